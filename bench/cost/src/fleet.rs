@@ -11,9 +11,9 @@ use crate::count::callgrind_total;
 use crate::meter::{self, COUNTED, UNCOUNTED, UncountedIo};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use tidelog::LogOptions;
 use tidelog::config::Config;
 use tidelog::internal::{InboxReceiver, Options};
-use tidelog::{Engine, LogOptions};
 use tidelog_net::internal::NetTransport;
 use tidelog_sim::World;
 use tidelog_testing::internal::{SimNodes, net_options};
@@ -99,7 +99,7 @@ pub(crate) fn run_shards(shards: u32) -> Result<()> {
         [("io.backend", "blocking"), ("io.spin", "0s"), ("wal.segment_size", "64MiB"), ("wal.cache", "8MiB")];
     settings.iter().try_for_each(|(key, value)| config.set(key, value))?;
     config.set("node.shards", &shards.to_string())?;
-    let engine = Engine::open(config)?;
+    let engine = tidelog::open(config).wait()?;
     let log = engine.cluster().create_log("cost", LogOptions::until_trimmed().partitions(shards)).wait()?;
     let (mut queue, mut completions) = (engine.cluster().request_queue(BATCH_RECORDS as usize), Vec::new());
     let payload = bytes::Bytes::from_static(&[0; CostCase::SMALL]);
@@ -118,7 +118,7 @@ pub(crate) fn run_shards(shards: u32) -> Result<()> {
     set_instrumentation("on");
     append_batches(BATCHES)?;
     set_instrumentation("off");
-    engine.close()?;
+    engine.close().wait()?;
     Ok(std::fs::remove_dir_all(dir)?)
 }
 

@@ -29,7 +29,8 @@ pub(crate) fn run(case: CostCase, dir: &Path) {
         run_marked_rounds(case, |records| node.round(records));
     } else {
         let open = |id| {
-            tidelog_net::open_with(config(id), case.state_machines())
+            tidelog::open_with(config(id), case.state_machines())
+                .wait()
                 .unwrap_or_else(|error| panic!("{error}"))
         };
         let nodes: Vec<_> = (1..=case.nodes).map(open).collect();

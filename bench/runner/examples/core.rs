@@ -106,7 +106,7 @@ fn watch(client: &Client, duration: Duration) -> Result<Vec<f64>, BoxError> {
     let change_count = (duration.as_secs_f64() / CHANGE_INTERVAL.as_secs_f64()) as usize;
     let mut watch = core.watch("watched", core.version().wait()? + 1);
     let watcher = std::thread::spawn(move || -> Result<Vec<_>, BoxError> {
-        (0..change_count).map(|_| watch.wait_next().map(|_| now()).map_err(BoxError::from)).collect()
+        (0..change_count).map(|_| watch.next().wait().map(|_| now()).map_err(BoxError::from)).collect()
     });
     let mut sent_at = Vec::new();
     for _ in 0..change_count {

@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use tidelog::config::{self, Config, InitialMember};
+use tidelog::embedded::Opening;
 use tidelog::internal::Options;
+use tidelog::internal::engine::prepare_without_network;
 use tidelog::internal::space::SpaceRequirement;
 use tidelog::{Cluster, Engine, LogOptions, Partition};
 use tidelog_net::Client;
@@ -143,7 +145,9 @@ impl<'a> DeploymentSpec<'a> {
             DeploymentSpec::Embedded(config) => {
                 let (work_dir, mut config) = prepare_work_dir(config, 1, requirements)?;
                 config.cluster.partitions = 1;
-                let engine = Engine::open(config)?;
+                // The benchmark measures the engine alone, whichever ports the configuration names.
+                let prepared = prepare_without_network(&config, tidelog::embedded::no_machines());
+                let engine = Opening::on_threads(prepared).wait()?;
                 let log = engine
                     .cluster()
                     .create_log("bench", options)
@@ -288,7 +292,7 @@ impl SystemUnderTest {
 
     /// Stops the nodes of the run, and removes their files.
     pub(crate) fn close(self) -> Result<(), BenchError> {
-        Ok(self.engine.as_ref().map_or(Ok(()), Engine::close)?)
+        Ok(self.engine.as_ref().map_or(Ok(()), |engine| engine.close().wait())?)
     }
 }
 

@@ -94,7 +94,7 @@ impl Cluster {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// # let cluster = engine.cluster();
     /// use tidelog::{Error, LogOptions, logs::LogChange};
     /// let orders = cluster.create_log("orders", LogOptions::until_trimmed().partitions(4)).wait()?;

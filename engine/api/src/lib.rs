@@ -21,7 +21,7 @@
 //! # Examples
 //! ```
 //! # let dir = tempfile::tempdir()?;
-//! # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+//! # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
 //! use tidelog::{Batch, LogOptions};
 //! let cluster = engine.cluster(); // or tidelog_client::connect(["db1:7101"])?
 //! let wal = cluster.create_log("region-7", LogOptions::until_trimmed()).wait()?.partition(0);
@@ -52,6 +52,7 @@ mod shard_thread;
 mod tail;
 mod target;
 mod token;
+mod waiting;
 mod writer;
 
 /// Everything that the backend crates (`tidelog` and `tidelog-client`) re-export.
@@ -64,6 +65,7 @@ pub mod public {
     pub use crate::partition::Partition;
     pub use crate::pending::Pending;
     pub use crate::token::Token;
+    pub use crate::waiting::Waiting;
     pub use crate::writer::Writer;
     pub use bytes::Bytes;
     pub use tidelog_protocol::{Appended, Batch, ConsistencyLevel, NoResult, Outcome, Record, RequestError};

@@ -25,7 +25,7 @@ const CONCURRENT_REQUESTS_MAX: usize = 256;
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+/// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
 /// let log = engine.cluster().open_log("default").wait()?;
 /// log.partition_for("customer 7").append("two apples").wait()?;
 /// for (number, partition) in log.describe().wait()?.all()?.iter().enumerate() {
@@ -130,7 +130,7 @@ impl Log {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// # let log = engine.cluster().open_log("default").wait()?;
     /// for (number, sealed) in log.seal().wait()? {
     ///     match sealed {

@@ -115,7 +115,7 @@ impl Partition {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
     /// use tidelog::Batch;
     /// let first = orders.append("two apples").wait()?; // in async code, use .await instead of .wait()
@@ -134,7 +134,7 @@ impl Partition {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
     /// use tidelog::writes::{Sequence, SessionKey, SessionRef};
     /// let session = orders.open_session(SessionKey(7)).wait()?;
@@ -160,7 +160,7 @@ impl Partition {
     /// Two writers that each append after what they have read do not overwrite each other's decisions:
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
     /// use tidelog::{RequestError, writes::AppendOptions};
     /// let last_seen = orders.append("two apples").wait()?;
@@ -294,7 +294,7 @@ impl Partition {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
     /// let first = orders.append("two apples").wait()?;
     /// orders.set_cursor("billing", first.offsets.start).wait()?;

@@ -27,7 +27,7 @@ pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+/// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
 /// use std::time::Duration;
 /// use tidelog::Outcome;
 /// let orders = engine.cluster().open_log("default").wait()?.partition(0);

@@ -6,6 +6,7 @@
 //! A position is an offset together with a *recovery epoch*, which advances when a disaster recovery may have discarded
 //! committed records. `PageFetcher` and `ReadProgress` also serve tails, the streams that follow new commits.
 
+use crate::Waiting;
 use crate::backend::{SendOptions, send};
 use crate::partition::into_page;
 use crate::shard_thread::assert_may_block;
@@ -26,7 +27,7 @@ use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+/// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
 /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
 /// use tidelog::{Batch, Offset};
 /// orders.append(Batch::from_iter(["apples", "pears", "plums"])).wait()?;
@@ -78,8 +79,9 @@ impl Reader {
     }
 
     /// Waits for the next record. This is cancel safe: dropping the future loses no record.
-    pub async fn next(&mut self) -> Option<Result<Record, Error>> {
-        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+    #[allow(clippy::should_implement_trait, reason = "it returns a future, as the method of a stream does")]
+    pub fn next(&mut self) -> Waiting<impl Future<Output = Option<Result<Record, Error>>> + Unpin> {
+        Waiting::new(poll_fn(move |cx| Pin::new(&mut *self).poll_next(cx)))
     }
 
     /// Collects the remaining records in memory.
@@ -145,6 +147,16 @@ impl Stream for Reader {
             }
         }
         Poll::Ready(reader.progress.records.pop_front().map(Ok))
+    }
+}
+
+/// Awaiting a reader collects [all](Reader::all) its records.
+impl IntoFuture for Reader {
+    type Output = Result<Vec<Record>, Error>;
+    type IntoFuture = Pending<Vec<Record>>;
+
+    fn into_future(self) -> Pending<Vec<Record>> {
+        self.all()
     }
 }
 

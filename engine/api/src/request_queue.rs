@@ -5,6 +5,7 @@
 //! network client) wakes the caller once for all available responses, and the caller wakes the backend once for all
 //! appends that it queued before its next wait.
 
+use crate::Waiting;
 use crate::backend::{Backend, SendOptions};
 use crate::pending::ReplyMapper;
 use crate::response::ResponseQueue;
@@ -44,7 +45,7 @@ pub struct Completed<T = Appended> {
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+/// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
 /// # let cluster = engine.cluster();
 /// let orders = cluster.open_log("default").wait()?.partition(0);
 /// let mut queue = cluster.request_queue(100);
@@ -193,10 +194,10 @@ impl<T> RequestQueue<T> {
         if completed.len() > len_before || self.in_flight == 0 { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Flushes, waits asynchronously until there are responses, and adds them to `completed`. Returns immediately if
+    /// Flushes, waits until there are responses, and adds them to `completed`. Returns immediately if
     /// nothing is in flight. This is cancel safe: dropping the future loses no response.
-    pub async fn next(&mut self, completed: &mut Vec<Completed<T>>) {
-        std::future::poll_fn(|cx| self.poll(cx, completed)).await;
+    pub fn next(&mut self, completed: &mut Vec<Completed<T>>) -> Waiting<impl Future<Output = ()> + Unpin> {
+        Waiting::new(std::future::poll_fn(move |cx| self.poll(cx, completed)))
     }
 
     /// Flushes, blocks for at most `timeout` until there are responses, and adds them to `completed`. It returns

@@ -12,6 +12,7 @@
 //! *forced recovery* is an operator's restart of a partition that has lost its quorum, which may lose the tail of its
 //! log.
 
+use crate::Waiting;
 use crate::backend::SendOptions;
 use crate::reader::{PageFetcher, ReadProgress, unreadable_error};
 use crate::reads::{Blocking, Target};
@@ -98,7 +99,7 @@ pub enum TailError {
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+/// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
 /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
 /// use tidelog::reads::{Start, TailEvent};
 /// orders.append("two apples").wait()?;
@@ -134,8 +135,9 @@ impl Tail {
     }
 
     /// Waits for the next item. This is cancel safe: dropping the future loses no item.
-    pub async fn next(&mut self) -> Option<Result<TailEvent, TailError>> {
-        poll_fn(|cx| self.poll_next(cx)).await
+    #[allow(clippy::should_implement_trait, reason = "it returns a future, as the method of a stream does")]
+    pub fn next(&mut self) -> Waiting<impl Future<Output = Option<Result<TailEvent, TailError>>> + Unpin> {
+        Waiting::new(poll_fn(move |cx| self.poll_next(cx)))
     }
 
     /// Polls for the next item, as [`Stream::poll_next`] does.

@@ -18,7 +18,7 @@ use tidelog_types::{LogId, Offset, OffsetAndEpoch, PartitionId, Position, Recove
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
+/// # let engine = tidelog::open(tidelog::Config::single(dir.path())).wait()?;
 /// # let wal = engine.cluster().open_log("default").wait()?.partition(0);
 /// let done = wal.append("in the checkpoint").wait()?;
 /// let text = wal.token(&done).to_string(); // for a checkpoint, or a cookie

@@ -21,12 +21,14 @@ macro_rules! configuration {
                 #[doc = concat!("`[", stringify!($section), "]`.")]
                 pub $section: $Section,
             )+
-            /// Whether the node is new or was wiped, and joins a running cluster (`tidelog serve --join`). No key sets this,
+            /// Whether the node is new or was wiped, and joins a running cluster ([`Config::join`]). No key sets this,
             /// because it applies to one start only.
             pub joins: bool,
-            /// Seed addresses from `tidelog serve --join`: running nodes of the cluster whose IDs are unknown. While
+            /// Seed addresses from [`Config::join`]: running nodes of the cluster whose IDs are unknown. While
             /// some of its peers are not connected, the node queries the seeds for its peers.
             pub seeds: Vec<Address>,
+            /// Whether the node may run without a network. See [`Config::needs_network`].
+            pub(super) is_in_process: bool,
             /// For upgrade tests: the node reports a feature level (the version of the formats that it understands)
             /// that is one higher than this version supports. The engine ignores this field unless its Cargo feature
             /// `testing` is enabled.
@@ -55,6 +57,7 @@ macro_rules! configuration {
                     $($section: $Section { $($key: Default::default(),)+ },)+
                     joins: false,
                     seeds: Vec::new(),
+                    is_in_process: false,
                     as_later_version: false,
                     origins: BTreeMap::new(),
                     warnings: Vec::new(),

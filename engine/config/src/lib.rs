@@ -300,8 +300,8 @@ impl Config {
         load::parse(text, source_name, Path::new(""), None, &Environment::default())
     }
 
-    /// Returns the configuration of a single-node cluster with one partition, for development. The node listens on a
-    /// free port of the loopback interface, and creates its data directory.
+    /// Returns the configuration of a single-node cluster with one partition, for use inside one process. The node
+    /// creates its data directory, and opens no port unless you set one or call [`Config::with_network`].
     ///
     /// ```
     /// let config = tidelog_config::Config::single("data");
@@ -316,8 +316,38 @@ impl Config {
         let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         config.cluster.nodes = vec![InitialMember::new(NodeId(1), vec![listen])];
         config.cluster.partitions = 1;
+        config.is_in_process = true;
         config.derive_defaults();
         config
+    }
+
+    /// Makes the node of [`Config::single`] accept clients on a free port of the loopback interface. Without TLS, every
+    /// user of the host then has all permissions.
+    #[must_use]
+    pub fn with_network(self) -> Config {
+        Config { is_in_process: false, ..self }
+    }
+
+    /// Whether the node listens for peers and clients. Only the node of [`Config::single`] does not, as long as no
+    /// setting asks for a network.
+    pub fn needs_network(&self) -> bool {
+        let has_no_port = |member: &InitialMember| member.addresses.iter().all(|address| address.port() == 0);
+        !self.is_in_process
+            || !matches!(&self.cluster.nodes[..], [only] if has_no_port(only))
+            || self.joins
+            || [&self.node.listen, &self.node.advertise, &self.kafka.listen].iter().any(|it| it.is_some())
+            || self.security.certificate.is_some()
+            || self.security.mode != SecurityMode::Auto
+    }
+
+    /// Makes a node with an empty data directory join a running cluster, instead of bootstrapping a new one. `seeds`
+    /// are addresses of running nodes. They are tried in addition to `cluster.nodes`, so the list may be empty.
+    ///
+    /// The node then waits until the cluster admits it, as a new node or as the replacement of a lost one. Later starts
+    /// do not need this call, because the data directory remembers that it has joined.
+    #[must_use]
+    pub fn join(self, seeds: impl IntoIterator<Item = Address>) -> Config {
+        Config { joins: true, seeds: seeds.into_iter().collect(), ..self }
     }
 
     /// Applies a built-in profile, or a profile file relative to the working directory. The profile overrides keys that
@@ -387,7 +417,14 @@ impl Config {
     /// # Errors
     /// Lists every problem. Positions refer to the text of [`Config::to_toml`].
     pub fn validated(&self) -> Result<Config, ConfigError> {
-        Config::parse(&self.to_toml(), "configuration")
+        self.reparse(&Environment::default())
+    }
+
+    /// Parses the keys again, and keeps the fields that no key sets.
+    fn reparse(&self, environment: &Environment) -> Result<Config, ConfigError> {
+        let parsed = load::parse(&self.to_toml(), "configuration", Path::new(""), None, environment)?;
+        let Config { joins, is_in_process, as_later_version, .. } = *self;
+        Ok(Config { joins, seeds: self.seeds.clone(), is_in_process, as_later_version, ..parsed })
     }
 
     /// Returns this configuration with the overrides from environment variables applied, and validates it.
@@ -395,7 +432,7 @@ impl Config {
     /// # Errors
     /// As [`Config::validated`].
     pub fn with_env_overrides(&self) -> Result<Config, ConfigError> {
-        load::parse(&self.to_toml(), "configuration", Path::new(""), None, &Environment::from_process())
+        self.reparse(&Environment::from_process())
     }
 
     /// Validates the configuration with `node.shards = "auto"` resolved to `shards`.

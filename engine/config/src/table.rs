@@ -447,7 +447,7 @@ configuration! {
 
     /// The HTTP port for operators, and the thresholds of alarms.
     admin: AdminSection {
-        /// The address on which `tidelog serve` serves HTTP requests for /metrics, /livez, /readyz and /debug. The
+        /// The address on which the node serves HTTP requests for /metrics, /livez, /readyz and /debug. The
         /// usual port is 7180. All endpoints are read-only. /debug shows the node's configuration and its recent log
         /// lines: to everybody in plaintext mode, and otherwise to security.admins. A node with a certificate also
         /// serves HTTPS there.

@@ -33,7 +33,8 @@ pub mod directory {
 pub mod engine {
     pub use crate::api::backend::Connect;
     pub use crate::api::engine::{CommandSender, Handles, command_channel, connect_shards};
-    pub use crate::api::opening::OpenHook;
+    pub use crate::api::opening::{Prepared, prepare, prepare_without_network};
+    pub use crate::api::service::Service;
     pub use crate::mailbox::lifecycle::CatalogView;
     pub use crate::runtime::MakeTransport;
     pub use crate::runtime::checks::startup_errors;

@@ -20,7 +20,6 @@ pub use api::engine::{Engine, machines};
 pub use api::local_replica::LocalReplica;
 pub use model::error::Error as EngineError;
 pub use model::state_machine::{self, StateMachine};
-pub use node::directory_checks::init;
 #[doc(inline)]
 pub use tidelog_api::public::*;
 #[doc(inline)]
@@ -29,6 +28,7 @@ pub use tidelog_config::{self as config, Config};
 /// The lifecycle of an embedded node: its startup, its state machines, its events and its shutdown.
 pub mod embedded {
     pub use crate::api::engine::no_machines;
+    pub use crate::api::opening::Opening;
     pub use crate::api::waits::{Ended, WaitServing};
     pub use crate::mailbox::events::{Event, Events};
     pub use crate::mailbox::watermarks::{Leadership, Watermarks};
@@ -41,7 +41,6 @@ pub mod embedded {
 
 /// Running shards on the application's own executor, and buffers for zero-copy writes.
 pub mod hosting {
-    pub use crate::api::opening::Opening;
     pub use crate::runtime::{Shard, UnstartedShard, io_plan};
     pub use tidelog_io::{AlignedBuf, BufferPool, Next};
 }

@@ -35,6 +35,7 @@ impl Driver {
             waker: io.waker(),
             send_waker: io.waker(),
             thread: None,
+            exit: None,
         };
         let client = Client::new(vec![handle], Arc::default(), clock.clone(), &options);
         let worker = Worker::new(options, commands, Arc::clone(&client.shared.cluster_tag));

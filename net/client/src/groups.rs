@@ -2,6 +2,7 @@
 //! the members of a group, as Kafka assigns partitions to a consumer group. [`Membership`] is an application's
 //! membership in such a group, with the tasks that it holds. It lasts as long as a lease that the client renews.
 
+use crate::Waiting;
 use crate::consistent_core::{ConsistentCore, long_poll};
 use crate::coordination::ResourceHeld;
 use crate::leases::{Lease, milliseconds};
@@ -65,7 +66,7 @@ impl ConsistentCore {
     /// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
     /// let mut membership = client.consistent_core().join("index", 16, Duration::from_secs(10)).wait()?;
     /// loop {
-    ///     match membership.wait_next()? {
+    ///     match membership.next_event().wait()? {
     ///         TaskEvent::Assigned(task) => println!("start task {}", task.number),
     ///         TaskEvent::ReleaseRequested(task) => membership.release_task(task).wait()?,
     ///         _ => break,
@@ -135,7 +136,11 @@ impl Membership {
     ///
     /// # Errors
     /// If the nodes do not understand the query, perhaps because they run another version.
-    pub async fn next_event(&mut self) -> Result<TaskEvent, Error> {
+    pub fn next_event(&mut self) -> Waiting<impl Future<Output = Result<TaskEvent, Error>> + Unpin> {
+        Waiting::new(Box::pin(self.poll_group()))
+    }
+
+    async fn poll_group(&mut self) -> Result<TaskEvent, Error> {
         loop {
             if self.ended || self.lease.remaining().is_zero() {
                 self.tasks.clear();
@@ -156,16 +161,6 @@ impl Membership {
                 Some(Err(error)) => return Err(error),
             }
         }
-    }
-
-    /// Blocks this thread until the next event.
-    ///
-    /// # Errors
-    /// See [`Membership::next_event`].
-    pub fn wait_next(&mut self) -> Result<TaskEvent, Error> {
-        let mut next = core::pin::pin!(self.next_event());
-        tidelog_io::wait_on_this_thread(None, |cx| next.as_mut().poll(cx))
-            .unwrap_or_else(|| Err(Error::unexpected_reply()))
     }
 
     /// Compares a new state of the group with the held tasks, and queues the resulting events.

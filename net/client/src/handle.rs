@@ -4,6 +4,7 @@
 //! one wake-up per batch. Results come back as futures, or in batches for callers with many requests in flight. A
 //! single caller that blocks on its result runs the client's event loop itself, which saves the handoff to that thread.
 
+use crate::Waiting;
 use crate::commands::{CommandQueue, WorkerCommand};
 use crate::consistent_core::ConsistentCore;
 use crate::event_loop::SharedEventLoop;
@@ -38,7 +39,7 @@ const RING_CONNECTIONS_MIN: usize = 1024;
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
+/// # let node = tidelog::open(tidelog::config::Config::single(dir.path()).with_network()).wait()?;
 /// # let address = node.ready().address.expect("it listens").to_string();
 /// use tidelog_client::LogOptions;
 /// let cluster = tidelog_client::connect([address])?;
@@ -68,7 +69,7 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
+/// # let node = tidelog::open(tidelog::config::Config::single(dir.path()).with_network()).wait()?;
 /// # let address = node.ready().address.expect("it listens");
 /// use tidelog_client::{Client, ClientOptions};
 /// let client = Client::connect(ClientOptions::new(vec![address]))?;
@@ -131,10 +132,15 @@ impl Client {
         }
     }
 
-    /// Drops this handle. If it is the last one, blocks until the requests in flight have finished or timed out. Long
+    /// Drops this handle. If it is the last one, waits until the requests in flight have finished or timed out. Long
     /// polls (reads that wait for new data), and reads that no caller waits for, end immediately.
-    pub fn close(mut self) {
-        Arc::get_mut(&mut self.shared).into_iter().for_each(ClientShared::join);
+    pub fn close(mut self) -> Waiting<impl Future<Output = ()> + Unpin> {
+        let exits = Arc::get_mut(&mut self.shared).map(ClientShared::take_exits).unwrap_or_default();
+        Waiting::new(Box::pin(async {
+            for exit in exits {
+                _ = exit.await;
+            }
+        }))
     }
 
     /// Returns a handle to the same client whose requests use a different timeout.
@@ -179,7 +185,7 @@ impl Client {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let node = tidelog_net::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let node = tidelog::open(tidelog::config::Config::single(dir.path()).with_network()).wait()?;
     /// # let address = node.ready().address.expect("it listens");
     /// # let client = tidelog_client::Client::connect(tidelog_client::ClientOptions::new(vec![address]))?;
     /// let status = client.status(tidelog_client::reads::Target::Address(address.into())).wait()?;
@@ -286,9 +292,11 @@ fn start_worker(
     let (started_tx, started_rx) = bounded(1);
     let start_error =
         |message: String| BackEndError::System { operation: "starting the client's thread", message };
+    let (exit_guard, exit) = futures_channel::oneshot::channel::<()>();
     let thread = std::thread::Builder::new()
         .name("tidelog-client".into())
         .spawn(move || {
+            let _exit_guard = exit_guard;
             let on_started = |wakers| drop(started_tx.send(Ok(wakers)));
             if let Err(error) = run_thread(
                 back_end,
@@ -301,7 +309,7 @@ fn start_worker(
         })
         .map_err(|e| start_error(e.to_string()))?;
     let (waker, send_waker) = started_rx.recv().unwrap_or_else(|e| Err(start_error(e.to_string())))?;
-    Ok(WorkerHandle { commands, waker, send_waker, thread: Some(thread) })
+    Ok(WorkerHandle { commands, waker, send_waker, thread: Some(thread), exit: Some(exit) })
 }
 
 /// Runs the client's thread. Once the backend is open, `on_started` gets [`WorkerHandle::waker`] and

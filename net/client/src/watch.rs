@@ -1,8 +1,9 @@
 //! [`Watch`] streams the changes to the key-value store of the consistent core (the Raft group that stores the
 //! cluster's metadata), in order. Each change has a version, which is higher than that of every earlier change.
 
+use crate::Waiting;
 use crate::consistent_core::{ConsistentCore, long_poll};
-use crate::reads::{Blocking, Stream};
+use crate::reads::Stream;
 use crate::{Error, Pending};
 use core::future::{Future, poll_fn};
 use core::pin::Pin;
@@ -56,7 +57,7 @@ impl ConsistentCore {
     /// println!("{:?}", core.list("jobs/").wait()?);
     /// let mut watch = core.watch("jobs/", version + 1);
     /// loop {
-    ///     println!("{:?}", watch.wait_next()?);
+    ///     println!("{:?}", watch.next().wait()?);
     /// }
     /// # #[allow(unreachable_code)]
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -77,16 +78,9 @@ impl Watch {
     ///
     /// # Errors
     /// See [`WatchError`].
-    pub async fn next(&mut self) -> Result<Change, WatchError> {
-        poll_fn(|cx| self.poll_change(cx)).await
-    }
-
-    /// Blocks this thread until the next change.
-    ///
-    /// # Errors
-    /// See [`WatchError`].
-    pub fn wait_next(&mut self) -> Result<Change, WatchError> {
-        Blocking(self).next().expect("a watch never ends")
+    #[allow(clippy::should_implement_trait, reason = "it returns a future, as the method of a stream does")]
+    pub fn next(&mut self) -> Waiting<impl Future<Output = Result<Change, WatchError>> + Unpin> {
+        Waiting::new(poll_fn(move |cx| self.poll_change(cx)))
     }
 
     fn poll_change(&mut self, cx: &mut Context<'_>) -> Poll<Result<Change, WatchError>> {

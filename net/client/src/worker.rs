@@ -9,6 +9,7 @@ use crate::leases::LeaseRenewer;
 use crate::{ClientCore, ClientOptions, ClientRequest, Error, FinishedRequest};
 use core::time::Duration;
 use crossbeam_channel::{Sender, bounded};
+use futures_channel::oneshot;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
@@ -46,6 +47,8 @@ pub(crate) struct WorkerHandle {
     /// Triggers a tick for new requests, possibly on the calling thread.
     pub(crate) send_waker: Waker,
     pub(crate) thread: Option<JoinHandle<()>>,
+    /// Completes when the thread exits.
+    pub(crate) exit: Option<oneshot::Receiver<()>>,
 }
 
 /// Returns a random lease holder name that no other application has.
@@ -100,12 +103,11 @@ impl ClientShared {
         random_name(&self.clock)
     }
 
-    /// Waits for the requests in flight to finish and for the threads to exit.
-    pub(crate) fn join(&mut self) {
-        self.workers.iter().for_each(|worker| worker.send(WorkerCommand::Close));
-        if !self.is_worker_thread() {
-            self.workers.iter_mut().filter_map(|worker| worker.thread.take()).for_each(|it| drop(it.join()));
-        }
+    /// Returns the futures that complete when the threads exit. On one of those threads it returns none, because the
+    /// thread cannot wait for itself.
+    pub(crate) fn take_exits(&mut self) -> Vec<oneshot::Receiver<()>> {
+        let may_wait = !self.is_worker_thread();
+        self.workers.iter_mut().filter_map(|worker| worker.exit.take().filter(|_| may_wait)).collect()
     }
 }
 

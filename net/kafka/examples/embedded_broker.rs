@@ -38,13 +38,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = Config::load(arguments.next().ok_or("usage: embedded_broker NODE.toml [SEED...]")?)?;
     config.seeds = arguments.map(|seed| seed.parse()).collect::<Result<_, _>>()?;
     config.joins = !config.seeds.is_empty();
-    let kafka_port = tidelog_kafka::Port::bind(&config)?.ok_or("the configuration needs kafka.listen")?;
-    let engine = tidelog_net::open_with(
+    let engine = tidelog::open_with(
         config,
         // Only the partitions of the log `digest` get a state machine.
         tidelog::machines(|partition| (partition.log.as_str() == "digest").then_some(Digest([0; 4]))),
-    )?;
+    )
+    .wait()?;
     engine.wait_serving(|reason| tracing::info!("{reason}")).wait()?;
-    println!(r#"{{"event":"ready","kafka":"{}"}}"#, kafka_port.start(&engine)?);
-    Ok(engine.join()?)
+    println!(
+        r#"{{"event":"ready","kafka":"{}"}}"#,
+        engine.ready().kafka_address.ok_or("the configuration needs kafka.listen")?
+    );
+    Ok(engine.ended().wait()?)
 }

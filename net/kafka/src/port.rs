@@ -2,23 +2,24 @@
 
 use crate::{Gateway, Socket, Time};
 use bytes::BytesMut;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, select};
 use futures_util::{StreamExt, ready};
 use std::io::{self, IoSlice};
-use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidelog_node::Engine;
+use tidelog_net::internal::{ServiceSocket, credentials};
 use tidelog_node::config::{Config, SecurityMode};
+use tidelog_node::embedded::OpenedNode;
+use tidelog_node::internal::engine::Service;
+use tidelog_node::{Engine, EngineError};
 use tokio::net::TcpStream;
 
-/// The backoff after a failed `accept`.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// The listening socket for `kafka.listen`.
+/// The port `kafka.listen`. It accepts connections from the moment when the node serves its log. When the node has
+/// stopped, its threads exit and close their connections.
 pub struct Port {
-    listener: TcpListener,
+    socket: Arc<ServiceSocket>,
     config: Config,
 }
 
@@ -41,35 +42,27 @@ impl Port {
     ///
     /// # Errors
     /// Fails if the address is in use, or if it would give other hosts full access without authentication.
-    pub fn bind(config: &Config) -> io::Result<Option<Port>> {
+    pub fn bind(config: &Config) -> Result<Option<Port>, EngineError> {
         let Some(address) = &config.kafka.listen else { return Ok(None) };
-        let to_error = |reason: &dyn std::fmt::Display| {
-            io::Error::other(format!("cannot listen on {address} (kafka.listen): {reason}"))
-        };
-        let listener = TcpListener::bind(address.to_string()).map_err(|error| to_error(&error))?;
-        let (bound_address, mut config) = (listener.local_addr()?, config.clone());
-        if let Some(reason) = bind_rejection(&config, bound_address) {
-            return Err(to_error(&reason));
+        let (socket, mut config) = (ServiceSocket::bind(address, "kafka.listen")?, config.clone());
+        if let Some(reason) = bind_rejection(&config, socket.address()) {
+            return Err(EngineError::Listen {
+                address: format!("{address} (kafka.listen)"),
+                reason: reason.into(),
+            });
         }
-        config.kafka.listen = Some(bound_address.into());
-        Ok(Some(Port { listener, config }))
+        config.kafka.listen = Some(socket.address().into());
+        Ok(Some(Port { socket: Arc::new(socket), config }))
     }
 
-    /// Starts the threads that serve the node's Kafka clients until the process exits. Returns the listening address.
-    ///
-    /// # Errors
-    /// If the certificates cannot be read, or a thread cannot be started.
-    pub fn start(self, engine: &Engine) -> io::Result<SocketAddr> {
-        let (Port { listener, config }, mut thread_queues) = (self, Vec::new());
-        let (tls, address) =
-            (tidelog_net::internal::credentials(&config).map_err(io::Error::other)?, listener.local_addr()?);
-        let gateway =
-            Arc::new(Gateway::new(&config, engine.handles(), engine.cluster(), tls, Box::new(SystemTime)));
-        for _ in 0..config.kafka.threads {
+    fn spawn_threads(&self, gateway: Arc<Gateway>, engine: Engine) -> io::Result<()> {
+        let mut thread_queues = Vec::new();
+        for _ in 0..self.config.kafka.threads {
             let (gateway, (sender, connections)) = (Arc::clone(&gateway), futures_channel::mpsc::channel(16));
             thread_queues.push(sender);
             spawn(
                 "kafka",
+                &engine,
                 Box::new(move || {
                     Box::pin(connections.for_each(move |(socket, remote)| {
                         tokio::task::spawn_local(serve(Arc::clone(&gateway), socket, remote));
@@ -78,30 +71,58 @@ impl Port {
                 }),
             )?;
         }
-        spawn("kafka-groups", Box::new(move || Box::pin(async move { gateway.run().await })))?;
-        let acceptor = tokio::runtime::Builder::new_current_thread().build()?;
+        spawn("kafka-groups", &engine, Box::new(move || Box::pin(async move { gateway.run().await })))?;
+        let (acceptor, socket) =
+            (tokio::runtime::Builder::new_current_thread().build()?, Arc::clone(&self.socket));
         std::thread::Builder::new().name("kafka-accept".into()).spawn(move || {
+            // After an error the node has stopped, so the socket is closed.
+            _ = engine.wait_serving(|_| {}).wait();
             // Hand the connections to the threads round-robin, and accept one only when the next thread's queue has
             // room.
             for thread_index in (0..thread_queues.len()).cycle() {
                 _ = acceptor.block_on(std::future::poll_fn(|cx| thread_queues[thread_index].poll_ready(cx)));
-                match listener.accept() {
-                    Ok(connection) => drop(thread_queues[thread_index].try_send(connection)),
-                    Err(_) => std::thread::park_timeout(ACCEPT_BACKOFF),
-                }
+                let Some(connection) = socket.accept() else { break };
+                drop(thread_queues[thread_index].try_send(connection));
             }
         })?;
-        Ok(address)
+        Ok(())
     }
 }
 
-/// Starts a thread that runs the future from `main` on its own single-threaded runtime.
-fn spawn(name: &str, main: Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>) -> io::Result<()> {
+impl Service for Port {
+    fn describe(&self, opened: &mut OpenedNode) {
+        opened.kafka_address = Some(self.socket.address());
+    }
+
+    fn start(&self, engine: Engine) -> Result<(), EngineError> {
+        let tls = credentials(&self.config)?;
+        let gateway =
+            Gateway::new(&self.config, engine.handles(), engine.cluster(), tls, Box::new(SystemTime));
+        self.spawn_threads(Arc::new(gateway), engine).map_err(|error| EngineError::Host {
+            reason: format!("cannot start the threads for kafka.listen: {error}"),
+        })
+    }
+
+    fn stop(&self) {
+        self.socket.close();
+    }
+}
+
+/// Starts a thread that runs the future from `main` on its own single-threaded runtime, from the moment when the node
+/// serves its log until it has stopped.
+fn spawn(
+    name: &str,
+    engine: &Engine,
+    main: Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>,
+) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    std::thread::Builder::new()
-        .name(name.into())
-        .spawn(move || tokio::task::LocalSet::new().block_on(&runtime, main()))
-        .map(drop)
+    let (serving, ended) = (engine.wait_serving(|_| {}), engine.ended());
+    let run = move || {
+        if serving.wait().is_ok() {
+            drop(tokio::task::LocalSet::new().block_on(&runtime, select(ended, main())));
+        }
+    };
+    std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
 }
 
 async fn serve(gateway: Arc<Gateway>, socket: std::net::TcpStream, remote: SocketAddr) {

@@ -1,29 +1,6 @@
-//! Runs a node of a Tidelog cluster inside an application. [`open`] and [`open_with`] return its [`Engine`].
+//! The network of a Tidelog node.
 //!
-//! This crate re-exports all of [`tidelog_node`], whose front page introduces the API, as well as the [`client`]. So it is
-//! the only dependency that the application needs.
-//!
-//! # Examples
-//! This example runs three nodes in one process. Each node accepts appends and reads, whichever of them is the leader.
-//! ```
-//! use tidelog_net::{Config, LogOptions};
-//! # let dir = tempfile::tempdir()?;
-//! # let free = [0; 3].map(|_| std::net::TcpListener::bind("127.61.0.1:0").unwrap());
-//! # let addresses = free.map(|listener| listener.local_addr().unwrap());
-//! let mut nodes = Vec::new();
-//! for id in 1..=3 {
-//!     let mut config = Config::builder("shop").node(id, dir.path().join(id.to_string())).set("node.shards", 1);
-//!     for (member, address) in (1..).zip(addresses) { // each is a `SocketAddr`
-//!         config = config.initial_member(member, address);
-//!     }
-//!     // Only at the first start: a node that has lost its directory must not make a new one.
-//!     nodes.push(tidelog_net::open(config.set("node.create", true).build()?)?);
-//! }
-//! let orders = nodes[0].cluster().create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0);
-//! orders.writer().wait()?.send("two apples").wait()?.wait()?;
-//! assert_eq!(nodes[2].cluster().open_log("orders").wait()?.partition(0).read(..).wait()?.len(), 1);
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! Applications depend on the crate `tidelog`, whose function `open` starts a node on this network.
 //!
 //! # The network
 //! A node has one long-lived connection to each peer shard, which all partitions share (requirement R6 in
@@ -52,6 +29,7 @@ mod listener;
 mod open;
 mod options;
 mod peers;
+mod service_socket;
 mod transport;
 mod wire;
 
@@ -63,8 +41,9 @@ pub mod internal {
     pub use crate::accounts::Pool;
     pub use crate::audit::{Audit, CLIENT_LINE, allowed as audit_allowed};
     pub use crate::descriptors::descriptors_max;
-    pub use crate::open::{config_errors, credentials, preflight_errors};
+    pub use crate::open::{config_errors, credentials, preflight_errors, prepare};
     pub use crate::options::{Limits, NetOptions, Security, Tls};
+    pub use crate::service_socket::ServiceSocket;
     pub use crate::transport::NetTransport;
 
     /// The wire format of the connections between nodes, and of those to clients.
@@ -73,7 +52,6 @@ pub mod internal {
     }
 }
 
-pub use open::{hosted, open, open_with};
 pub use tidelog_client as client;
 #[doc(hidden)]
 pub use tidelog_client::wire::{ClientCore, ClientRequest};

@@ -9,9 +9,7 @@ use tidelog_connection::LayerFactory;
 use tidelog_io::descriptor_limit;
 use tidelog_node::config::{Config, SecurityMode};
 use tidelog_node::embedded::MachineFactory;
-use tidelog_node::embedded::no_machines;
-use tidelog_node::hosting::{Opening, UnstartedShard};
-use tidelog_node::internal::engine::MakeTransport;
+use tidelog_node::internal::engine::{self, MakeTransport, Prepared, Service};
 use tidelog_node::{Engine, EngineError, Error};
 
 /// The number of urgent (record-free) messages per partition that may be queued to one peer. The queue must have room
@@ -19,70 +17,13 @@ use tidelog_node::{Engine, EngineError, Error};
 /// leader.
 const URGENT_MESSAGES_PER_PARTITION: usize = 4;
 
-/// Opens a node of the configured cluster and listens. The call does not wait for other nodes. The cluster is
-/// bootstrapped when all initial members are connected, and a partition accepts appends when it has a leader.
-///
-/// The handles of [`Engine::cluster`] reach every log of the cluster. A request that this node cannot serve is
-/// forwarded through a client, whose thread starts with the first such request.
-///
-/// The data directory must exist ([`tidelog_node::init`]), unless `node.create` is set or the node joins a running cluster.
+/// Prepares a node that listens for peers and clients. Its handles forward the requests that it cannot serve itself
+/// through a client, whose thread starts with the first such request.
 ///
 /// # Errors
-/// If the data directory or the certificates cannot be used, the WAL cannot be recovered, the address is in use or not
-/// allowed by `security.mode`, or the process's file descriptor limit is too low for the WAL, the peers and the
-/// configured connections.
-///
-/// # Examples
-/// ```no_run
-/// use tidelog::config::Config;
-/// let node = tidelog_net::open(Config::load("node.toml")?)?;
-/// println!("listening on {:?}", node.ready().address);
-/// node.join()?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-pub fn open(config: Config) -> Result<Engine, EngineError> {
-    open_with(config, no_machines())
-}
-
-/// Opens a node like [`open`], and runs a state machine for each partition for which `machines` returns one.
-///
-/// # Errors
-/// As [`open`].
-///
-/// # Examples
-/// ```
-/// # let dir = tempfile::tempdir()?;
-/// # fn orders_machine() -> Option<Box<dyn tidelog::StateMachine>> { None }
-/// use tidelog::{config::Config, embedded::PartitionName};
-/// let machines = |partition: &PartitionName| orders_machine().filter(|_| partition.log.as_str() == "orders");
-/// let node = tidelog_net::open_with(Config::single(dir.path()), Box::new(machines))?;
-/// node.close()?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, EngineError> {
-    Engine::run_on_threads(hosted(config, machines)?)
-}
-
-/// Prepares a node like [`open_with`], but lets the application run the shards on its own threads. See
-/// [`Engine::hosted`] and [`tidelog_node::hosting::Shard`]. Each shard serves its peers and clients whenever the application
-/// ticks it.
-///
-/// # Errors
-/// As [`open`]. Errors during recovery are reported through the [`Opening`].
-///
-/// # Examples
-/// ```
-/// # let dir = tempfile::tempdir()?;
-/// let mut config = tidelog::config::Config::single(dir.path());
-/// config.node.shards = 2;
-/// let (opening, shards) = tidelog_net::hosted(config, tidelog::embedded::no_machines())?;
-/// assert_eq!(shards.len(), 2); // send each to its thread, with a clone of `opening`
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
-pub fn hosted(
-    mut config: Config,
-    machines: MachineFactory,
-) -> Result<(Opening, Vec<UnstartedShard>), EngineError> {
+/// If the data directory or the certificates cannot be used, the address is in use or not allowed by `security.mode`,
+/// or the process's file descriptor limit is too low for the WAL, the peers and the configured connections.
+pub fn prepare(mut config: Config, machines: MachineFactory) -> Result<Prepared, EngineError> {
     let clients = descriptors::check(&config, descriptor_limit())?;
     // Apply the number of clients per shard that fits the descriptor limit, and warn if that lowers the setting.
     if clients < std::mem::replace(&mut config.limits.client_connections, clients) {
@@ -104,38 +45,41 @@ pub fn hosted(
             "the node runs in plaintext mode: it accepts connections without TLS, and anybody who can reach its ports has all permissions"
         );
     }
-    Engine::prepare(
-        &config,
-        transport_factory(&config, security),
-        machines,
-        Box::new(move |engine| enable_forwarding(engine, tls.as_ref(), started_as_single_node)),
-    )
+    let (opening, shards) = engine::prepare(&config, transport_factory(&config, security), machines)?;
+    opening.attach(Arc::new(Forwarding { tls, started_as_single_node }));
+    Ok((opening, shards))
 }
 
 /// Makes the node's handles forward the requests that it cannot serve itself. The forwarding client authenticates with
 /// the node's certificate.
-fn enable_forwarding(engine: &Engine, tls: Option<&Tls>, started_as_single_node: bool) {
-    let Some(local_address) = engine.ready().address else { return };
-    // The client needs only the local address, because this node tells every new client about the other nodes.
-    let mut options = ClientOptions::new(vec![local_address]);
-    options.tls = tls.map(|tls| Arc::clone(&tls.layer_factory));
-    let connect = move || match Client::connect(options.clone()) {
-        Ok(client) => Ok(client.cluster()),
-        Err(error) => {
-            Err(Error::Unavailable { reason: format!("this node cannot forward the request: {error}") })
-        }
-    };
-    engine.forward_through(Box::new(connect), started_as_single_node);
+struct Forwarding {
+    tls: Option<Tls>,
+    started_as_single_node: bool,
 }
 
-/// Returns every reason why [`open`] would reject this configuration right now. The check changes nothing on disk and
+impl Service for Forwarding {
+    fn start(&self, engine: Engine) -> Result<(), EngineError> {
+        let Some(local_address) = engine.ready().address else { return Ok(()) };
+        // The client needs only the local address, because this node tells every new client about the other nodes.
+        let mut options = ClientOptions::new(vec![local_address]);
+        options.tls = self.tls.as_ref().map(|tls| Arc::clone(&tls.layer_factory));
+        let connect = move || match Client::connect(options.clone()) {
+            Ok(client) => Ok(client.cluster()),
+            Err(error) => {
+                Err(Error::Unavailable { reason: format!("this node cannot forward the request: {error}") })
+            }
+        };
+        engine.forward_through(Box::new(connect), self.started_as_single_node);
+        Ok(())
+    }
+}
+
+/// Returns every reason why [`prepare`] would reject this configuration right now. The check changes nothing on disk and
 /// does not read the WAL.
 pub fn preflight_errors(config: &Config) -> Vec<EngineError> {
     let security = load_security(config);
-    let engine_errors = tidelog_node::internal::engine::startup_errors(
-        config,
-        &transport_factory(config, security.clone().unwrap_or_default()),
-    );
+    let engine_errors =
+        engine::startup_errors(config, &transport_factory(config, security.clone().unwrap_or_default()));
     descriptors::check(config, descriptor_limit())
         .err()
         .into_iter()
@@ -175,8 +119,8 @@ pub fn credentials(config: &Config) -> Result<Option<Arc<dyn LayerFactory>>, Eng
             let loaded = Credentials::load_node(Files { ca, certificate, key }, config.node.id);
             loaded.map(|credentials| Some(credentials as _)).map_err(|error| error.to_string())
         }
-        _ => Err("TLS needs security.ca, security.certificate and security.key, and a build with the `tls` feature of \
-             tidelog-net".into()),
+        _ if cfg!(feature = "tls") => Err("TLS needs security.ca, security.certificate and security.key".into()),
+        _ => Err("this build has no TLS, which the section [security] asks for. Enable the cargo feature `tls` of the crate tidelog".into()),
     };
     loaded.map_err(|reason| EngineError::Host { reason })
 }

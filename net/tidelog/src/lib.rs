@@ -1,72 +1,41 @@
-//! Tidelog: an embeddable replicated write-ahead log. An acknowledged record is durable on a quorum (a majority) of its
-//! replicas.
+//! Tidelog is a replicated write-ahead log that runs inside your application. A record is acknowledged when it has been
+//! fsynced on a quorum (a majority) of its replicas.
 //!
-//! | Your application is | Its only dependency | Entry point |
-//! |---|---|---|
-//! | a single node | `tidelog` | [`Engine::open`] |
-//! | a node of a cluster | `tidelog-net`, which re-exports all of this crate | `tidelog_net::open` |
-//! | a client of a cluster | `tidelog-client`, which has the same handles | `tidelog_client::connect` |
-//! | its own Raft implementation, which needs only a local log | `tidelog-local` | `LocalLog::open` |
-//!
-//! Each call returns a [`Pending`] result. Block on it with `.wait()`, or `.await` it on any executor.
-//! `tidelog-testing` provides simulated clusters for tests, and `simulate`, which searches for bugs in a state machine.
-//!
-//! # 1. Append and read
-//! A [`Log`] has partitions. A [`Partition`] numbers its records by [`Offset`], from 0 and without gaps.
 //! ```
-//! use tidelog::{Batch, Config, Engine, LogOptions};
-//! # let dir = tempfile::tempdir()?;
-//! let engine = Engine::open(Config::single(dir.path()))?;
-//! let orders = engine.cluster().create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0);
-//! let appended = orders.append(Batch::from_iter(["two apples", "three pears"])).wait()?; // both or none
-//! assert_eq!(orders.read(appended.offsets).wait()?[1].payload, "three pears");
-//! engine.close()?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! use tidelog::{Batch, Config, LogOptions};
 //!
-//! # 2. The WAL of a database
-//! A [`Writer`] appends in order and exactly once, even across failovers. Acquiring the writer fences all earlier
-//! writers. A [`Token`] is a position in the log that the application can store.
-//! ```
-//! # let dir = tempfile::tempdir()?;
-//! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
-//! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-//! let mut writer = orders.acquire_writer().wait()?;
-//! let sent = writer.send("put a 1").wait()?; // waits for buffer space
-//! sent.wait()?; // waits until it is durable
-//! let checkpoint = writer.token().to_string(); // store this with the flushed database, then trim
-//! writer.trim(writer.end()).wait()?;
-//! writer.send("put b 2").wait()?.wait()?;
-//!
-//! // After a crash:
-//! let writer = orders.acquire_writer().wait()?;
-//! let replay = orders.read_from(orders.resolve(checkpoint.parse()?)?).until(writer.end()).wait()?;
-//! assert_eq!(replay[0].payload, "put b 2");
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
-//! # 3. A queue
-//! A [tail](Partition::tail) follows the log. A cursor stores the consumer's progress (like a committed offset in
-//! Kafka), and protects the unread records from being trimmed.
-//! ```
-//! # let dir = tempfile::tempdir()?;
-//! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
-//! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-//! orders.append("two apples").wait()?;
-//! let from = orders.cursor("billing").wait()?.unwrap_or_default();
-//! for event in orders.tail(from) {
-//!     let tidelog::reads::TailEvent::Record(record) = event? else { break }; // it has caught up
-//!     orders.set_cursor("billing", record.end()).wait()?;
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! #   let dir = tempfile::tempdir()?;
+//! #   std::env::set_current_dir(dir.path())?;
+//!     let engine = tidelog::open(Config::single("data")).wait()?;
+//!     let orders = engine.cluster().create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0);
+//!     let appended = orders.append(Batch::from_iter(["two apples", "three pears"])).wait()?; // both or none
+//!     assert_eq!(orders.read(appended.offsets).wait()?[1].payload, "three pears");
+//!     Ok(engine.close().wait()?)
 //! }
-//! assert_eq!(orders.cursor("billing").wait()?, Some(tidelog::Offset(1)));
-//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # 4. A replicated state machine
-//! Every replica applies the records to its [`StateMachine`], and the sender gets the result. [`state_machine`]
-//! describes the rules for state that is stored on disk.
+//! **The [tutorial] builds a replicated key-value store of three processes**, and shows how to monitor, restart and
+//! replace its nodes.
+//!
+//! | Your application is | It calls |
+//! |---|---|
+//! | a single node | [`open`] with [`Config::single`] |
+//! | a node of a cluster | [`init`] once, and then [`open`] with [`Config::load`] or [`Config::builder`] |
+//! | either of these, with a [`StateMachine`] | [`open_with`] instead of [`open`] |
+//! | a remote client | [`connect`], or [`client::Client`] for TLS and administration |
+//!
+//! All of them lead to a [`Cluster`], which creates and opens logs. A [`Log`] has partitions, and a [`Partition`] numbers
+//! its records by [`Offset`], from 0 and without gaps.
+//!
+//! Every call that can wait has two forms: block the thread with `.wait()`, or `.await` it on any executor.
+//!
+//! # A replicated state machine
+//! Every replica applies the records to its [`StateMachine`], and the sender gets the result. With
+//! [`LogOptions::until_snapshotted`], records are removed once snapshots cover them. [`state_machine`] describes the
+//! rules for state that is stored on disk.
 //! ```
-//! use tidelog::{Config, ConsistencyLevel, Engine, LogOptions, state_machine::*};
+//! use tidelog::{Config, ConsistencyLevel, LogOptions, state_machine::*};
 //!
 //! struct Count(u64);
 //!
@@ -91,21 +60,59 @@
 //! }
 //!
 //! # let dir = tempfile::tempdir()?;
-//! let machines = tidelog::machines(|name| (name.log.as_str() == "visits").then_some(Count(0)));
-//! let engine = Engine::open_with(Config::single(dir.path()), machines)?;
-//! let visits = engine.cluster().create_log("visits", LogOptions::until_trimmed()).wait()?.partition(0);
+//! let machines = tidelog::machines(|partition| (partition.log.as_str() == "visits").then_some(Count(0)));
+//! let engine = tidelog::open_with(Config::single(dir.path()), machines).wait()?;
+//! let visits = engine.cluster().create_log("visits", LogOptions::until_snapshotted()).wait()?.partition(0);
 //! let appended = visits.writer().wait()?.send("Ada").wait()?.wait()?;
 //! assert_eq!(appended.result?, "1");
 //! assert_eq!(visits.query("", ConsistencyLevel::Linearizable).wait()?, "1");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # 5. Conditions and errors
+//! # The WAL of a database
+//! A [`Writer`] appends in order and exactly once, even across failovers. Acquiring the writer fences all earlier
+//! writers. A [`Token`] is a position in the log that the application can store.
+//! ```
+//! # let dir = tempfile::tempdir()?;
+//! # let engine = tidelog::open(tidelog::Config::single(dir.path())).wait()?;
+//! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
+//! let mut writer = orders.acquire_writer().wait()?;
+//! let sent = writer.send("put a 1").wait()?; // waits for buffer space
+//! sent.wait()?; // waits until it is durable
+//! let checkpoint = writer.token().to_string(); // store this with the flushed database, then trim
+//! writer.trim(writer.end()).wait()?;
+//! writer.send("put b 2").wait()?.wait()?;
+//!
+//! // After a crash:
+//! let writer = orders.acquire_writer().wait()?;
+//! let replay = orders.read_from(orders.resolve(checkpoint.parse()?)?).until(writer.end()).wait()?;
+//! assert_eq!(replay[0].payload, "put b 2");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # A queue
+//! A [tail](Partition::tail) follows the log. A cursor stores the consumer's progress (like a committed offset in
+//! Kafka), and protects the unread records from being trimmed.
+//! ```
+//! # let dir = tempfile::tempdir()?;
+//! # let engine = tidelog::open(tidelog::Config::single(dir.path())).wait()?;
+//! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
+//! orders.append("two apples").wait()?;
+//! let from = orders.cursor("billing").wait()?.unwrap_or_default();
+//! for event in orders.tail(from) {
+//!     let tidelog::reads::TailEvent::Record(record) = event? else { break }; // it has caught up
+//!     orders.set_cursor("billing", record.end()).wait()?;
+//! }
+//! assert_eq!(orders.cursor("billing").wait()?, Some(tidelog::Offset(1)));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Conditions and errors
 //! [`Error::outcome`] returns whether a request took effect, and [`Error::retry`] whether to retry it.
 //! ```
 //! use tidelog::{Offset, Outcome, Retry, writes::AppendOptions};
 //! # let dir = tempfile::tempdir()?;
-//! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
+//! # let engine = tidelog::open(tidelog::Config::single(dir.path())).wait()?;
 //! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
 //! let if_first = AppendOptions::new().expect(Offset(0));
 //! orders.append_with(if_first, "mine").wait()?;
@@ -113,11 +120,30 @@
 //! assert_eq!((error.outcome(), error.retry()), (Outcome::NotDone, Retry::No));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+//!
+//! # Cargo features
+//! A configuration that needs a feature which is not enabled makes [`open`] fail.
+//!
+//! | Feature | Default | Provides |
+//! |---|---|---|
+//! | `uring` | yes | io_uring; without it the node uses blocking system calls |
+//! | `tls` | yes | mutual TLS between nodes and to clients |
+//! | `admin` | yes | the HTTP port `admin.listen`, with `/metrics`, `/livez` and `/readyz` |
+//! | `kafka` | no | the port `kafka.listen` for Kafka clients, on tokio threads of its own |
+//! | `compression` | with `kafka` | reading the compressed batches of Kafka producers |
+//!
+//! # Related crates
+//! `tidelog-testing` provides simulated clusters for tests, and `simulate`, which searches for bugs in a state machine.
+//! `tidelog-client` is the client without the engine, and `tidelog-local` is the WAL alone, for an application with its
+//! own Raft implementation.
 
+mod seeds;
+mod start;
+pub mod tutorial;
+
+pub use start::{hosted, init, open, open_with};
 #[doc(inline)]
 pub use tidelog_client::connect;
-#[doc(inline)]
-pub use tidelog_net::{hosted, open, open_with};
 #[doc(inline)]
 pub use tidelog_node::*;
 

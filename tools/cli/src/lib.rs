@@ -4,7 +4,6 @@
 //!   success, 1 for a failure, and 2 for incorrect usage or configuration.
 //! - **Out of scope.** The actual work, which each command delegates to the crate that implements it.
 
-mod admin_port;
 mod advice;
 mod announcer;
 mod cli;
@@ -24,6 +23,7 @@ mod owner;
 mod preflight;
 mod progress;
 mod signals;
+mod systemd;
 
 use std::process::ExitCode;
 

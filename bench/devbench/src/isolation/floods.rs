@@ -159,7 +159,7 @@ impl Flood {
             }
         }
         drop(queue);
-        client.close();
+        client.close().wait();
         Ok(responses)
     }
 

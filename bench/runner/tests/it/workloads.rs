@@ -176,7 +176,7 @@ fn scans_run_alone_and_concurrently_with_appends() {
 #[test]
 fn run_on_cluster_creates_and_deletes_own_log() {
     let (_dir, config) = small_config();
-    let node = tidelog_net::open(config).unwrap();
+    let node = tidelog::open(config.with_network()).wait().unwrap();
     let log_names =
         || Vec::from_iter(node.cluster().list_logs().wait().unwrap().into_iter().map(|log| log.name));
     let log =
@@ -198,7 +198,7 @@ fn run_on_cluster_creates_and_deletes_own_log() {
     // The benchmark has written nothing to the cluster's own log.
     let default_partition = node.cluster().open_log("default").wait().unwrap().partition(0);
     assert_eq!(default_partition.describe().wait().unwrap().bounds.end.get(), 0);
-    node.close().unwrap();
+    node.close().wait().unwrap();
 }
 
 #[test]
@@ -235,7 +235,7 @@ fn shard_scaling_reports_each_count_in_one_plot() {
 #[test]
 fn scheduled_run_counts_every_record_per_second() {
     let (_dir, config) = small_config();
-    let node = tidelog_net::open(config).unwrap();
+    let node = tidelog::open(config.with_network()).wait().unwrap();
     let log =
         BenchLog::connect(tidelog_net::ClientOptions::new(vec![node.ready().address.unwrap()])).unwrap();
     let scheduled_in = |delay| Run {
@@ -257,7 +257,7 @@ fn scheduled_run_counts_every_record_per_second() {
         "the per-second counts ({counted_records}) add up to the due records: {report}"
     );
     log.close().unwrap();
-    node.close().unwrap();
+    node.close().wait().unwrap();
 }
 
 #[test]

@@ -49,7 +49,7 @@ use tidelog_types::{Fence, Monotonic, Offset, OffsetAndEpoch, SessionKey};
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
-/// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+/// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
 /// # let wal = engine.cluster().open_log("default").wait()?.partition(0);
 /// let mut writer = wal.acquire_writer().wait()?; // in async code: .await
 /// for number in 0..100 {

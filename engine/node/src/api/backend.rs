@@ -139,8 +139,7 @@ impl Backend for EmbeddedBackend {
             return forwarder.forward(request, send_options, responder);
         }
         if !matches!(send_options.target, Target::Leader) && self.inbox.lifecycle().outcome().is_none() {
-            let reason = "this handle can only reach its own node: use the default target, or open the node with \
-                 tidelog_net::open";
+            let reason = "this node has no network, so it reaches no other node: use the default target";
             responder.fail(RequestError::invalid(InvalidReason::UnknownNode, reason));
             return None;
         }

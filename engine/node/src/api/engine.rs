@@ -1,13 +1,13 @@
-//! [`Engine`]: a node whose shards run on their own threads, or on the application's threads ([`Engine::hosted`]).
+//! [`Engine`]: a node whose shards run on their own threads, or on the application's threads (`tidelog::hosted`).
 //!
 //! **Lifecycle.** A node runs until [`Engine::stop`] or [`Engine::close`] is called on any clone, until the last clone
 //! of [`Engine`] is dropped (which closes it), or until it fails. [`Cluster`], [`Partition`], [`LocalReplica`] and
 //! [`Events`] do not keep it open; once it has stopped, their calls fail as *unavailable*.
 //!
 //! Closing completes all requests in flight, closes the WAL and unlocks the directory. When [`Engine::close`] or
-//! [`Engine::join`] returns, the directory can be opened again. Both may be called from any number of threads and as
+//! [`Engine::ended`] completes, the directory can be opened again. Both may be called from any number of threads and as
 //! often as needed, and always return the same outcome. A panic in a state machine, or in a waker that the shard calls,
-//! stops the node with [`Error::Panicked`]; the outcome of the requests in flight is then *unknown*.
+//! stops the node with [`Panicked`](crate::EngineError::Panicked); the outcome of the requests in flight is then *unknown*.
 
 use crate::api::backend::{BackendState, Connect, EmbeddedBackend, Forwarder};
 use crate::api::local_replica::LocalReplica;
@@ -19,7 +19,6 @@ use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::lifecycle::CatalogView;
 use crate::mailbox::node_thread;
 use crate::mailbox::shared_view::SharedView;
-use crate::model::error::Error;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::request::{Metrics, NodeStatus, Read, Reply, Request, ShardReport};
@@ -32,48 +31,59 @@ use tidelog_api::{Cluster, Partition, Pending};
 use tidelog_io::Waker;
 use tidelog_types::{Monotonic, PartitionId};
 
-/// An open node, shared by all clones. Dropping the last clone closes the node and waits, as [`Engine::close`] does. On
+/// An open node, shared by all clones. Dropping the last clone closes the node and blocks until it has shut down. On
 /// one of the node's own threads, the drop only requests the stop.
+///
+/// `tidelog::open` returns it.
 #[derive(Clone, Debug)]
 pub struct Engine {
-    owner: Arc<NodeOwner>,
+    shared: Arc<BackendState>,
+    opened: Arc<OpenedNode>,
+    /// `None` in the handles of the node's own services, which must not keep it open.
+    _owner: Option<Arc<NodeOwner>>,
 }
 
 /// Closes the node when dropped.
 #[derive(Debug)]
 struct NodeOwner {
     shared: Arc<BackendState>,
-    opened: OpenedNode,
 }
 
 impl Engine {
     pub(super) fn new(inboxes: Inboxes, opened: OpenedNode) -> Engine {
-        Engine { owner: Arc::new(NodeOwner { shared: BackendState::new(inboxes, Clock::default()), opened }) }
+        let shared = BackendState::new(inboxes, Clock::default());
+        let owner = Arc::new(NodeOwner { shared: Arc::clone(&shared) });
+        Engine { shared, opened: Arc::new(opened), _owner: Some(owner) }
+    }
+
+    /// Returns a clone that does not keep the node open.
+    pub(super) fn without_ownership(&self) -> Engine {
+        Engine { _owner: None, ..self.clone() }
     }
 
     /// Makes the handles ([`Cluster`] and [`Partition`]) forward requests that this node cannot serve. The network
     /// crate calls this, once. `started_alone` says whether the node started as a single-node cluster.
     #[doc(hidden)]
     pub fn forward_through(&self, connect: Connect, started_alone: bool) {
-        drop(self.owner.shared.forwarder.set(Forwarder::new(connect, started_alone)));
+        drop(self.shared.forwarder.set(Forwarder::new(connect, started_alone)));
     }
 
     /// Returns the information that was gathered when the node was opened. The call does not wait.
     pub fn ready(&self) -> &OpenedNode {
-        &self.owner.opened
+        &self.opened
     }
 
     /// Returns the subset of handles that a simulated node also provides.
     #[doc(hidden)]
     pub fn handles(&self) -> Handles {
-        Handles { shared: Arc::clone(&self.owner.shared) }
+        Handles { shared: Arc::clone(&self.shared) }
     }
 
     /// Returns a handle to the logs of this node's cluster. The node serves a read from its own replica if it has one,
     /// and a write if that replica is the leader. It forwards every other request, and never retries a write whose
     /// outcome is unknown.
     pub fn cluster(&self) -> Cluster {
-        self.owner.shared.cluster()
+        self.shared.cluster()
     }
 
     /// Shorthand for [`Cluster::partition_by_id`].
@@ -83,12 +93,12 @@ impl Engine {
 
     /// This node's own replica of the partition with this [id](Partition::id).
     pub fn replica(&self, id: PartitionId) -> LocalReplica {
-        LocalReplica::new(&self.owner.shared, id)
+        LocalReplica::new(&self.shared, id)
     }
 
     /// The number of the shard that holds, or would hold, this node's replica of a partition. The number never changes.
     pub fn shard_of(&self, id: PartitionId) -> u32 {
-        self.owner.shared.inboxes.shard_of(id) as u32
+        self.shared.inboxes.shard_of(id) as u32
     }
 
     /// Shorthand for [`Cluster::request_queue`].
@@ -100,7 +110,7 @@ impl Engine {
     /// and the node's shutdown. At most `capacity` events (capped at 65,536) are buffered. Further events are dropped
     /// and counted.
     pub fn events(&self, capacity: usize) -> Events {
-        self.owner.shared.inboxes.first().lifecycle().events.subscribe(capacity)
+        self.shared.inboxes.first().lifecycle().events.subscribe(capacity)
     }
 
     /// Returns the counters and gauges of this node as of its last event-loop tick. The call sends no request, and is
@@ -109,16 +119,16 @@ impl Engine {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
     /// let metrics = engine.metrics();
     /// assert!(metrics.records > 0 && metrics.syncs > 0);
     /// println!("{} records in {} batches", metrics.records, metrics.batches);
-    /// # engine.close()?;
+    /// # engine.close().wait()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn metrics(&self) -> Metrics {
-        self.owner.shared.inboxes.metrics()
+        self.shared.inboxes.metrics()
     }
 
     /// Returns the last report of each shard, with its histograms and alarms. A shard reports about once a second. The
@@ -126,14 +136,14 @@ impl Engine {
     ///
     /// # Examples
     /// ```no_run
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single("data"))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single("data")).wait()?;
     /// for report in engine.reports() {
     ///     println!("shard {}: 99% of the writes within {:?} µs", report.shard, report.write_us.quantile(0.99));
     /// }
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn reports(&self) -> Vec<Arc<ShardReport>> {
-        self.owner.shared.inboxes.reports()
+        self.shared.inboxes.reports()
     }
 
     /// Returns the status of this node and its partitions.
@@ -141,7 +151,7 @@ impl Engine {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// for partition in engine.status().wait()?.partitions {
     ///     println!("partition {} is a {}", partition.partition, partition.role);
     /// }
@@ -156,12 +166,19 @@ impl Engine {
     pub fn status_from(&self, first: PartitionId) -> Pending<NodeStatus> {
         let request = Request::Read(Read::Status { first, partitions_max: u32::MAX });
         let may_forward = false;
-        let backend = EmbeddedBackend::new(&self.owner.shared, PartitionId::CORE, may_forward);
+        let backend = EmbeddedBackend::new(&self.shared, PartitionId::CORE, may_forward);
         send(&*backend, request, &SendOptions::default(), |reply| match reply {
             Reply::Status(status) => Ok(*status),
             _ => Err(tidelog_api::Error::unexpected_reply()),
         })
         .read_only()
+    }
+
+    /// Returns the reason why the node does not serve its log at the moment, for example because the cluster has not
+    /// admitted it yet. Returns `None` while it serves.
+    pub fn waiting_reason(&self) -> Option<String> {
+        let lifecycle = self.shared.inboxes.first().lifecycle();
+        lifecycle.serving()?.err().filter(|_| lifecycle.outcome().is_none())
     }
 
     /// Waits until the node serves its log: the cluster is bootstrapped, the WAL is open, and the peers do not reject
@@ -171,76 +188,51 @@ impl Engine {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// engine.wait_serving(|reason| eprintln!("waiting: {reason}")).wait()?; // in async code, use .await
-    /// # engine.close()?;
+    /// # engine.close().wait()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn wait_serving<F: FnMut(&str)>(&self, on_waiting: F) -> WaitServing<F> {
-        WaitServing::new(self.owner.shared.inboxes.first().clone(), on_waiting)
+        WaitServing::new(self.shared.inboxes.first().clone(), on_waiting)
     }
 
-    /// Stops the node and waits until it has shut down. New requests are rejected, requests in flight are completed,
-    /// and the WAL is closed. The directory is then unlocked.
-    ///
-    /// # Errors
-    /// The cause of the failure, if the node had already failed. [`Error::OwnThread`] if called from a state machine or
-    /// a waker, because the node's thread cannot wait for itself; the node is still asked to stop.
+    /// Stops the node, and returns a future that completes when it has shut down. New requests are rejected, requests in
+    /// flight are completed, the WAL and all ports are closed, and the directory is unlocked.
     ///
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// use tidelog::{Engine, config::Config};
-    /// let engine = Engine::open(Config::single(dir.path()))?;
-    /// engine.close()?;
-    /// let reopened = Engine::open(Config::single(dir.path()))?;
+    /// use tidelog::Config;
+    /// let engine = tidelog::open(Config::single(dir.path())).wait()?;
+    /// engine.close().wait()?; // in async code, use .await
+    /// let reopened = tidelog::open(Config::single(dir.path())).wait()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn close(&self) -> Result<(), Error> {
+    pub fn close(&self) -> Ended {
         self.stop();
-        self.join()
+        self.ended()
     }
 
-    /// Waits until the node has stopped, either because it has failed or because another handle has stopped or closed
-    /// it.
-    ///
-    /// # Errors
-    /// The cause of the failure, if the node has failed. [`Error::OwnThread`] if called from a state machine or a
-    /// waker, because the node's thread cannot wait for itself.
+    /// Returns a future that completes when the node has stopped, either because it has failed or because another
+    /// handle has stopped or closed it. A process that only runs a node ends its `main` with this call.
     ///
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// let engine = tidelog::open(tidelog::Config::single(dir.path())).wait()?;
     /// let engine_clone = engine.clone();
     /// std::thread::spawn(move || engine_clone.stop());
-    /// engine.join()?; // returns when the node has stopped
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn join(&self) -> Result<(), Error> {
-        self.owner.shared.inboxes.first().lifecycle().wait()
-    }
-
-    /// Returns a future that completes when the node has stopped, for use in a task or with a timeout.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// # use std::time::Duration;
-    /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
-    /// assert!(engine.ended().wait_timeout(Duration::ZERO).is_none());
-    /// engine.stop();
-    /// let outcome = engine.ended().wait_timeout(Duration::from_secs(60)); // in async code, use .await
-    /// assert!(matches!(outcome, Some(Ok(()))));
+    /// engine.ended().wait()?; // in async code, use .await
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn ended(&self) -> Ended {
-        Ended::new(Arc::clone(self.owner.shared.inboxes.first().lifecycle()))
+        Ended::new(Arc::clone(self.shared.inboxes.first().lifecycle()))
     }
 
     /// Asks the node to stop, without waiting.
     pub fn stop(&self) {
-        self.owner.shared.inboxes.stop();
+        self.shared.inboxes.stop();
     }
 }
 
@@ -363,7 +355,7 @@ impl Handles {
 }
 
 /// Returns a factory that creates state machines with `create`, for the case that all are of one type.
-/// [`Engine::open_with`] has an example.
+/// `tidelog::open_with` takes it; the crate's front page has an example.
 pub fn machines<M: StateMachine>(
     mut create: impl FnMut(&PartitionName) -> Option<M> + Send + 'static,
 ) -> MachineFactory {

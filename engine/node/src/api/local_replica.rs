@@ -57,7 +57,7 @@ impl LocalReplica {
     /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
     /// # use doc::Counter;
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0))))?;
+    /// # let engine = tidelog::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0)))).wait()?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
     /// use tidelog::ConsistencyLevel;
     /// let appended = orders.append("two apples").wait()?;
@@ -93,7 +93,7 @@ impl LocalReplica {
     /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
     /// # use doc::Counter;
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0))))?;
+    /// # let engine = tidelog::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0)))).wait()?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
     /// let appended = orders.append("two apples").wait()?;
     /// let last_covered = orders.snapshot().wait()?;
@@ -118,7 +118,7 @@ impl LocalReplica {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
     /// use std::time::Duration;
     /// let leader = orders.wait_for_leader().wait_timeout(Duration::from_secs(10))?; // in async code, use .await

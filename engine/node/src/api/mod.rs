@@ -7,4 +7,5 @@ pub(crate) mod backend;
 pub(crate) mod engine;
 pub(crate) mod local_replica;
 pub(crate) mod opening;
+pub(crate) mod service;
 pub(crate) mod waits;

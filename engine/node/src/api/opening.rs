@@ -1,6 +1,7 @@
-//! The constructors of [`Engine`], and [`Opening`]: a future that completes when all shards of a node are open.
+//! The preparation of a node, and [`Opening`]: a future that completes when all its shards are open.
 
-use crate::api::engine::{Engine, no_machines};
+use crate::api::engine::Engine;
+use crate::api::service::Service;
 use crate::config::Config;
 use crate::mailbox::node_thread::assert_may_block;
 use crate::model::error::Error;
@@ -9,140 +10,99 @@ use crate::runtime::{self, MakeTransport, Rendezvous, UnstartedShard};
 use crate::shard::MachineFactory;
 use atomic_waker::AtomicWaker;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 
-impl Engine {
-    /// Opens a single node without a network, so the configuration must list only one node. The data directory is
-    /// created if it does not exist.
-    ///
-    /// # Errors
-    /// If the configuration lists several nodes, the directory cannot be used, or the log cannot be recovered.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// use tidelog::{Engine, config::Config};
-    /// let engine = Engine::open(Config::single(dir.path()))?;
-    /// engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
-    /// engine.close()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn open(config: Config) -> Result<Engine, Error> {
-        Engine::open_with(config, no_machines())
-    }
+/// A node whose data directory is locked, and whose shards have not started.
+pub type Prepared = (Opening, Vec<UnstartedShard>);
 
-    /// Like [`Self::open`], with a state machine on each partition for which `machines` returns one.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    ///
-    /// # Examples
-    /// ```
-    /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
-    /// # use doc::Counter;
-    /// # let dir = tempfile::tempdir()?;
-    /// use tidelog::{Engine, config::Config, machines};
-    /// let engine = Engine::open_with(Config::single(dir.path()), machines(|_| Some(Counter(0))))?;
-    /// let appended = engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
-    /// assert_eq!(appended.result?, "1");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
-        Engine::run_on_threads(Engine::hosted(config, machines)?)
-    }
-
-    /// Prepares a single node like [`Self::open_with`], but the application runs the shards on its own threads. Returns
-    /// a future of the engine, and the shards in order. [`Shard`](crate::hosting::Shard) has an example.
-    ///
-    /// This call blocks while it checks the configuration, and creates and locks the data directory. The shards do
-    /// everything else in their event loops. `node.cores`, `io.spin` and `io.polled` have no effect on them.
-    ///
-    /// # Errors
-    /// If the configuration lists several nodes, or the directory cannot be used. Errors during recovery are returned
-    /// by the [`Opening`].
-    pub fn hosted(
-        mut config: Config,
-        machines: MachineFactory,
-    ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
-        if config.cluster.nodes.len() > 1 {
-            let reason = "[cluster] nodes lists several nodes, which requires networking: open this node with \
-                 tidelog_net::open";
-            return Err(Error::Config { reason: reason.into() });
-        }
-        config.node.create = true;
-        Engine::prepare(&config, Box::new(|_| Ok(Box::new(NoTransport))), machines, Box::new(|_| {}))
-    }
-
-    /// Prepares a node over a transport. The network crate calls this.
-    ///
-    /// # Errors
-    /// As [`Self::hosted`], plus the errors of the transport.
-    #[doc(hidden)]
-    pub fn prepare(
-        config: &Config,
-        transport: MakeTransport,
-        machines: MachineFactory,
-        on_open: OpenHook,
-    ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
-        let (rendezvous, shards) = runtime::prepare(config, transport, machines)?;
-        Ok((Opening::new(rendezvous, on_open), shards))
-    }
-
-    /// Runs each shard of a prepared node on its own thread, and waits until the node is open.
-    ///
-    /// # Errors
-    /// The reason why the node stopped before it was open.
-    #[doc(hidden)]
-    pub fn run_on_threads((opening, shards): (Opening, Vec<UnstartedShard>)) -> Result<Engine, Error> {
-        let spawn_result = runtime::spawn(shards);
-        spawn_result.and(opening.wait_for_threads())
-    }
+/// Checks the configuration, and creates and locks the data directory. The shards do everything else.
+///
+/// # Errors
+/// If a check fails, or the directory cannot be used. The [`Opening`] returns the errors of the recovery.
+pub fn prepare(
+    config: &Config,
+    transport: MakeTransport,
+    machines: MachineFactory,
+) -> Result<Prepared, Error> {
+    let (rendezvous, shards) = runtime::prepare(config, transport, machines)?;
+    let state = OpeningState { rendezvous, services: Mutex::default(), engine: OnceLock::new() };
+    Ok((Opening::new(Ok(Arc::new(state))), shards))
 }
 
-/// A hook that finishes setting up an engine before the application receives it.
-pub type OpenHook = Box<dyn Fn(&Engine) + Send + Sync>;
+/// Like [`prepare`], for a single node that listens on no port.
+///
+/// # Errors
+/// As [`prepare`], and if the configuration lists several nodes.
+pub fn prepare_without_network(config: &Config, machines: MachineFactory) -> Result<Prepared, Error> {
+    if config.cluster.nodes.len() > 1 {
+        let reason = "cluster.nodes lists several nodes, but this node runs without a network".into();
+        return Err(Error::Config { reason });
+    }
+    let mut config = config.clone();
+    config.node.create = true;
+    prepare(&config, Box::new(|_| Ok(Box::new(NoTransport))), machines)
+}
 
-/// The future of a node's [`Engine`], from [`Engine::hosted`]. It completes when every shard is open, or with an error
-/// if the node stops before that.
+/// The future of a node's [`Engine`], from `tidelog::open`. It completes when every shard has recovered its WAL, or with
+/// the error that prevents the node from starting.
 ///
 /// Each thread may await a clone, and all get the same engine. A clone keeps the node open, as an [`Engine`] does.
-#[must_use = "dropping it stops the node"]
+#[must_use = "dropping it stops the node: await it, or call wait()"]
 pub struct Opening {
-    shared: Arc<OpeningState>,
+    shared: Result<Arc<OpeningState>, Error>,
     waker: Arc<AtomicWaker>,
+    /// Whether the shards run on their own threads, so that any other thread may block on them.
+    has_threads: bool,
 }
 
 struct OpeningState {
     /// The state that the node's shards share during startup and shutdown. Each shard reports there that it is open.
     rendezvous: Arc<Rendezvous>,
-    on_open: OpenHook,
+    /// The services that have not been started yet.
+    services: Mutex<Vec<Arc<dyn Service>>>,
     /// Created by the first clone of the [`Opening`] that finds the node open.
-    engine: OnceLock<Engine>,
+    engine: OnceLock<Result<Engine, Error>>,
 }
 
 impl Opening {
-    fn new(rendezvous: Arc<Rendezvous>, on_open: OpenHook) -> Opening {
-        Opening {
-            shared: Arc::new(OpeningState { rendezvous, on_open, engine: OnceLock::new() }),
-            waker: Arc::default(),
-        }
+    fn new(shared: Result<Arc<OpeningState>, Error>) -> Opening {
+        Opening { shared, waker: Arc::default(), has_threads: false }
     }
 
-    /// Blocks this thread until the node is open. Other threads must drive its shards.
+    /// Runs each shard of a prepared node on its own thread.
+    #[doc(hidden)]
+    pub fn on_threads(prepared: Result<Prepared, Error>) -> Opening {
+        let spawn = |(opening, shards): Prepared| match runtime::spawn(shards) {
+            Ok(()) => opening.shared,
+            Err(error) => {
+                // The shards that did start must release the directory before the error is reported.
+                drop(Opening { has_threads: true, ..opening }.wait());
+                Err(error)
+            }
+        };
+        Opening { has_threads: true, ..Opening::new(prepared.and_then(spawn)) }
+    }
+
+    /// Runs `service` for as long as the node runs. The shards must not have started yet.
+    #[doc(hidden)]
+    pub fn attach(&self, service: Arc<dyn Service>) {
+        let Ok(shared) = &self.shared else { return service.stop() };
+        shared.services.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&service));
+        shared.rendezvous.on_exit(Box::new(move || service.stop()));
+    }
+
+    /// Blocks this thread until the node is open.
     ///
     /// # Errors
-    /// The reason why the node stopped before it was open.
+    /// The reason why the node did not start.
     ///
     /// # Panics
-    /// On a thread that hosts a shard, where blocking would deadlock.
-    pub fn wait(self) -> Result<Engine, Error> {
-        assert_may_block("Opening::wait");
-        self.wait_for_threads()
-    }
-
-    /// Waits for a node whose shards run on their own threads, so any other thread may block here.
-    fn wait_for_threads(mut self) -> Result<Engine, Error> {
+    /// If the application runs the shards and this thread hosts one, because blocking would deadlock.
+    pub fn wait(mut self) -> Result<Engine, Error> {
+        if !self.has_threads {
+            assert_may_block("Opening::wait");
+        }
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx))
             .expect("a wait without a timeout returns a value")
     }
@@ -152,17 +112,19 @@ impl Future for Opening {
     type Output = Result<Engine, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let OpeningState { rendezvous, on_open, engine } = &*self.shared;
+        let OpeningState { rendezvous, services, engine } = &**self.shared.as_ref().map_err(Error::clone)?;
         // Register before checking, so that a change in between is not missed.
         rendezvous.lifecycle.wake_on_change(&self.waker, cx);
         let outcome = rendezvous.lifecycle.outcome();
-        if let Some((inboxes, opened)) = rendezvous.opened() {
+        if let Some((inboxes, mut opened)) = rendezvous.opened() {
             let create_engine = || {
+                let services = std::mem::take(&mut *services.lock().unwrap_or_else(PoisonError::into_inner));
+                services.iter().for_each(|service| service.describe(&mut opened));
                 let engine = Engine::new(inboxes, opened);
-                on_open(&engine);
-                engine
+                services.iter().try_for_each(|service| service.start(engine.without_ownership()))?;
+                Ok(engine)
             };
-            return Poll::Ready(Ok(engine.get_or_init(create_engine).clone()));
+            return Poll::Ready(engine.get_or_init(create_engine).clone());
         }
         let stopped_error = || Error::Host { reason: "the node stopped during startup".into() };
         outcome.map_or(Poll::Pending, |outcome| Poll::Ready(Err(outcome.err().unwrap_or_else(stopped_error))))
@@ -171,7 +133,7 @@ impl Future for Opening {
 
 impl Clone for Opening {
     fn clone(&self) -> Opening {
-        Opening { shared: Arc::clone(&self.shared), waker: Arc::default() }
+        Opening { has_threads: self.has_threads, ..Opening::new(self.shared.clone()) }
     }
 }
 

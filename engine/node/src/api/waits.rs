@@ -64,7 +64,7 @@ impl<F: FnMut(&str)> WaitServing<F> {
     /// Blocks this thread until the node serves its log.
     ///
     /// # Errors
-    /// [`RequestError::Unavailable`] if the node has stopped; [`crate::Engine::join`] returns the reason.
+    /// [`RequestError::Unavailable`] if the node has stopped; [`crate::Engine::ended`] returns the reason.
     ///
     /// # Panics
     /// On a shard thread (in a state machine or a waker), where blocking would deadlock.
@@ -113,9 +113,10 @@ impl<F: FnMut(&str)> Future for WaitServing<F> {
     }
 }
 
-/// A future that completes when the node has stopped, from [`crate::Engine::ended`]. It does not keep the engine open.
+/// A future that completes when the node has stopped, from [`crate::Engine::ended`] or [`crate::Engine::close`]. It
+/// does not keep the engine open.
 #[derive(Debug)]
-#[must_use = "this does nothing unless it is awaited or wait_timeout() is called"]
+#[must_use = "this does nothing unless it is awaited or wait() is called"]
 pub struct Ended {
     lifecycle: Arc<Lifecycle>,
     waker: Arc<AtomicWaker>,
@@ -124,6 +125,15 @@ pub struct Ended {
 impl Ended {
     pub(crate) fn new(lifecycle: Arc<Lifecycle>) -> Ended {
         Ended { lifecycle, waker: Arc::default() }
+    }
+
+    /// Blocks this thread until the node has stopped.
+    ///
+    /// # Errors
+    /// The cause of the failure, if the node has failed. [`Error::OwnThread`] if called from a state machine or a
+    /// waker, because the node's thread cannot wait for itself.
+    pub fn wait(self) -> Result<(), Error> {
+        self.lifecycle.wait()
     }
 
     /// Blocks this thread until the node has stopped, for at most `timeout`. Returns `None` on a timeout.
@@ -137,7 +147,7 @@ impl Ended {
 }
 
 impl Future for Ended {
-    /// The same outcome that [`crate::Engine::join`] returns.
+    /// The cause of the failure, if the node has failed.
     type Output = Result<(), Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {

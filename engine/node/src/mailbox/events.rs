@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use tidelog_api::Waiting;
 use tidelog_consensus::Role;
 use tidelog_io::wait_on_this_thread;
 use tidelog_types::{Generation, NodeId, PartitionId};
@@ -194,9 +195,9 @@ impl HubState {
 ///
 /// # Examples
 /// ```
-/// use tidelog::{Engine, config::Config, embedded::Event};
+/// use tidelog::{config::Config, embedded::Event};
 /// # let dir = tempfile::tempdir()?;
-/// let engine = Engine::open(Config::single(dir.path()))?;
+/// let engine = tidelog::open(Config::single(dir.path())).wait()?;
 /// let (events, mut task_events) = (engine.events(64), engine.events(64));
 /// let task = async move {
 ///     while let Some(event) = task_events.recv().await {
@@ -208,7 +209,7 @@ impl HubState {
 ///     }
 /// };
 /// # drop(task);
-/// engine.close()?;
+/// engine.close().wait()?;
 /// assert!(matches!(events.last(), Some(Event::Stopped { reason: None })));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -221,10 +222,10 @@ pub struct Events {
 }
 
 impl Events {
-    /// Waits for the next event without blocking the thread. Returns `None` after the last event. No event is lost if
+    /// Waits for the next event. Returns `None` after the last event. No event is lost if
     /// the future is dropped.
-    pub async fn recv(&mut self) -> Option<Event> {
-        std::future::poll_fn(|cx| self.poll_next(cx)).await
+    pub fn recv(&mut self) -> Waiting<impl Future<Output = Option<Event>> + Unpin> {
+        Waiting::new(std::future::poll_fn(move |cx| self.poll_next(cx)))
     }
 
     /// Polls for the next event, as [`Stream::poll_next`](crate::reads::Stream::poll_next) does. Yields `None` after
@@ -243,7 +244,7 @@ impl Events {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
+    /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
     /// let mut events = engine.events(64);
     /// while let Some(event) = events.try_next() {
     ///     println!("{event:?}");

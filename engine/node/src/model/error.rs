@@ -99,8 +99,7 @@ pub enum Error {
     /// A state machine or a waker tried to wait for the node to stop. Both run on the node's own thread, so this would
     /// deadlock.
     #[error(
-        "waiting for the node to stop on its own thread would deadlock: call close() or join() on another thread, or \
-         call stop(), which does not block"
+        "waiting for the node to stop on its own thread would deadlock: wait on another thread, or use .await"
     )]
     OwnThread,
     /// A child that was forked without exec tried to close its parent's node, or to wait for it.

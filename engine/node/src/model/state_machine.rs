@@ -86,7 +86,7 @@ pub type Snapshot = Box<dyn Read + Send>;
 /// ```
 /// use std::io::{Cursor, Read};
 /// use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot};
-/// use tidelog::{Engine, PartitionId, StateMachine, config::Config};
+/// use tidelog::{PartitionId, StateMachine, config::Config};
 ///
 /// /// Counts the bytes of all records.
 /// #[derive(Default)]
@@ -112,7 +112,7 @@ pub type Snapshot = Box<dyn Read + Send>;
 /// }
 ///
 /// # let dir = tempfile::tempdir()?;
-/// let engine = Engine::open_with(Config::single(dir.path()), tidelog::machines(|_| Some(Size::default())))?;
+/// let engine = tidelog::open_with(Config::single(dir.path()), tidelog::machines(|_| Some(Size::default()))).wait()?;
 /// let appended = engine.partition_by_id(PartitionId(0)).append("two apples").wait()?;
 /// assert_eq!(appended.result?[..], 10u64.to_le_bytes());
 /// # Ok::<(), Box<dyn std::error::Error>>(())

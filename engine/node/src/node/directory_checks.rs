@@ -93,15 +93,6 @@ pub(crate) fn check_may_create(options: &Options) -> Result<(), Error> {
 ///
 /// # Errors
 /// If the directory already belongs to a node, is not empty, or cannot be written.
-///
-/// # Examples
-/// ```
-/// # let dir = tempfile::tempdir()?;
-/// let config = tidelog::config::Config::single(dir.path());
-/// tidelog::init(&config)?;
-/// assert!(tidelog::init(&config).is_err(), "a directory is created once");
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 pub fn init(config: &Config) -> Result<(), Error> {
     let options = Options::from(config);
     let dir = &options.data_dir;

@@ -7,7 +7,7 @@ use std::os::fd::{BorrowedFd, FromRawFd};
 use std::time::Duration;
 use tidelog_io::{Guest, Next};
 
-/// A shard that has not been bound to its host thread yet, as returned by [`Engine::hosted`](crate::Engine::hosted).
+/// A shard that has not been bound to its host thread yet, as returned by `tidelog::hosted`.
 /// The node opens only when all of its shards are started and ticked. Dropping a shard shuts the node down with
 /// [`EngineError::Dropped`](crate::EngineError::Dropped).
 #[must_use = "the node opens only when every shard is started and ticked"]
@@ -44,8 +44,8 @@ impl UnstartedShard {
 ///
 /// - **A tick never blocks** on the disk or the network, even while the shard opens, recovers or closes.
 /// - **A request from this thread** to a partition that this shard leads is served on this thread.
-/// - **The thread must not block on the node** until the shard has ended. On this thread, `wait()` panics and
-///   [`Engine::close`](crate::Engine::close) returns an error. Await the futures instead.
+/// - **The thread must not block on the node** until the shard has ended. On this thread, `wait()` panics or
+///   returns an error. Await the futures instead.
 /// - **To close the node**, call [`Engine::stop`](crate::Engine::stop), and tick each shard until it has ended.
 ///   [`Engine::ended`](crate::Engine::ended) then provides the outcome.
 /// - **A shard that is dropped before it has ended** behaves as if its process had been killed, and its node shuts down
@@ -57,10 +57,10 @@ impl UnstartedShard {
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// use std::time::Duration;
-/// use tidelog::{Engine, config::Config, hosting::Next, embedded::no_machines};
+/// use tidelog::{config::Config, hosting::Next, embedded::no_machines};
 /// # use tidelog_io::wait_readable as poll;
-/// let (opening, mut shards) = Engine::hosted(Config::single(dir.path()), no_machines())?;
-/// let closing_thread = std::thread::spawn(move || opening.wait()?.close());
+/// let (opening, mut shards) = tidelog::hosted(Config::single(dir.path()), no_machines())?;
+/// let closing_thread = std::thread::spawn(move || opening.wait()?.close().wait());
 /// let mut shard = shards.remove(0).start()?;
 /// loop {
 ///     match shard.tick(Duration::from_micros(500)) {

@@ -18,17 +18,20 @@ use tidelog_io::{DirectoryLock, Waker};
 use tidelog_types::ShardId;
 
 /// The result of opening a node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct OpenedNode {
     /// The address on which shard 0 listens, or `None` without a network.
     pub address: Option<SocketAddr>,
+    /// The address of the HTTP port with `/metrics`, or `None` without `admin.listen`.
+    pub admin_address: Option<SocketAddr>,
+    /// The address of the port for Kafka clients, or `None` without `kafka.listen`.
+    pub kafka_address: Option<SocketAddr>,
     /// A description of what recovery found. Empty before the cluster's bootstrap.
     pub recovery: String,
 }
 
 /// The state that the shards of a node share during startup and shutdown.
-#[derive(Debug)]
 pub(crate) struct Rendezvous {
     shard_count: usize,
     pub(crate) lifecycle: Arc<Lifecycle>,
@@ -38,12 +41,13 @@ pub(crate) struct Rendezvous {
 }
 
 /// What the shards have reported so far, and the lock on the data directory.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct ShardReports {
     inboxes: BTreeMap<ShardId, Inbox>,
     open: BTreeMap<ShardId, OpenedNode>,
     exited: BTreeMap<ShardId, Result<(), Error>>,
     lock: Option<DirectoryLock>,
+    exit_hooks: Vec<Box<dyn FnOnce() + Send>>,
 }
 
 impl Rendezvous {
@@ -110,6 +114,11 @@ impl Rendezvous {
         std::mem::forget(self.reports().lock.take());
     }
 
+    /// Calls `hook` when the last shard has exited, before the node's outcome is published.
+    pub(crate) fn on_exit(&self, hook: Box<dyn FnOnce() + Send>) {
+        self.reports().exit_hooks.push(hook);
+    }
+
     /// Records the exit of a shard that has released all its resources, and stops the other shards.
     pub(super) fn record_exit(&self, shard: ShardId, outcome: Result<(), Error>) {
         self.lifecycle.stop();
@@ -122,7 +131,9 @@ impl Rendezvous {
         // A hung disk takes precedence over other errors, because it explains why the directory stays locked.
         let errors = reports.exited.values().filter_map(|outcome| outcome.as_ref().err());
         let first_error = errors.min_by_key(|error| !matches!(error, Error::DiskHangs { .. })).cloned();
+        let exit_hooks = std::mem::take(&mut reports.exit_hooks);
         drop(reports);
+        exit_hooks.into_iter().for_each(|hook| hook());
         self.lifecycle.finish(first_error.map_or(Ok(()), Err));
     }
 }

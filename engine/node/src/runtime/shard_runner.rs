@@ -119,7 +119,10 @@ impl ShardRunner {
             if !is_open && node.is_ready() {
                 is_open = true;
                 let recovery = node.shard().recovery().map(recovery::describe).unwrap_or_default();
-                self.rendezvous.record_open(self.shard, OpenedNode { address: node.address(), recovery });
+                self.rendezvous.record_open(
+                    self.shard,
+                    OpenedNode { address: node.address(), recovery, ..OpenedNode::default() },
+                );
             }
             match node.tick(io, wait)? {
                 TickOutcome::WakeAt(deadline) => wait = Wait::Until(deadline),

@@ -12,7 +12,7 @@ use tidelog::{ConsistencyLevel, Engine, EngineError, Error, LogOptions, Offset, 
 fn open(dir: &TempDir, machines: MachineFactory) -> Engine {
     let mut config = config(dir.path());
     config.cluster.partitions = 2;
-    Engine::open_with(config, machines).unwrap()
+    tidelog::open_with(config, machines).wait().unwrap()
 }
 
 #[test]
@@ -62,13 +62,13 @@ fn hung_call_is_reported_and_does_not_block_shutdown() {
         store.await_call(call);
         engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap();
         engine.replica(PartitionId(1)).snapshot().wait().unwrap();
-        let error = engine.close().unwrap_err();
+        let error = engine.close().wait().unwrap_err();
         assert!(
             matches!(error, EngineError::StateMachineHangs { call: reported_call, .. } if reported_call == call),
             "{error}"
         );
         store.unblock_calls();
-        open(&dir, tidelog::embedded::no_machines()).close().unwrap();
+        open(&dir, tidelog::embedded::no_machines()).close().wait().unwrap();
     };
     std::thread::scope(|scope| {
         for call in ["apply", "query", "flush", "snapshot", "read"] {
@@ -84,7 +84,7 @@ fn panic_on_apply_thread_stops_node_and_drops_state_machine() {
     store.shared().panic_on = Some("apply");
     let append_error = engine.replica(PartitionId(0)).append("its last entry").wait().unwrap_err();
     assert!(matches!(append_error, Error::Unknown { .. }), "{append_error}");
-    let error = engine.join().unwrap_err();
+    let error = engine.ended().wait().unwrap_err();
     assert!(
         matches!(&error, EngineError::Panicked { message } if message.contains("no more of this")),
         "{error}"
@@ -100,7 +100,7 @@ fn only_state_machine_of_deleted_log_is_notified_of_removal() {
     engine.cluster().create_log("orders", LogOptions::until_trimmed()).wait().unwrap();
     engine.cluster().delete_log("orders").wait().unwrap();
     store.await_call("removed");
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
     // The two initial partitions and the partition of "orders" were opened.
     assert_eq!((store.call_count("open"), store.call_count("removed")), (3, 1));
 }

@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 use tidelog::config::{BackEnd, Config};
+use tidelog::embedded::Opening;
 use tidelog::embedded::no_machines;
-use tidelog::hosting::{Next, Opening, Shard};
+use tidelog::hosting::{Next, Shard};
 use tidelog::{Engine, EngineError, PartitionId};
 use tidelog_io::testing::HeldFile;
 use tidelog_io::wait_readable;
@@ -32,7 +33,7 @@ struct Host(Vec<Shard>);
 
 impl Host {
     fn start(config: Config) -> (Host, Opening) {
-        let (opening, shards) = Engine::hosted(config, no_machines()).unwrap();
+        let (opening, shards) = tidelog::hosted(config, no_machines()).unwrap();
         (Host(shards.into_iter().rev().map(|shard| shard.start().unwrap()).collect()), opening)
     }
 
@@ -79,7 +80,7 @@ fn is_readable(shard: &Shard) -> bool {
 }
 
 fn payloads(config: Config, partition: PartitionId) -> Vec<bytes::Bytes> {
-    let engine = Engine::open(config).unwrap();
+    let engine = tidelog::open(config).wait().unwrap();
     engine.replica(partition).read(..).wait().unwrap().into_iter().map(|record| record.payload).collect()
 }
 
@@ -102,7 +103,7 @@ fn tick_does_not_block_on_hung_disk_during_wal_open() {
     for backend in BACKENDS {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), backend, 1);
-        Engine::open(config.clone()).unwrap().close().unwrap();
+        tidelog::open(config.clone()).wait().unwrap().close().wait().unwrap();
         let wal = tidelog::internal::DataDir::new(dir.path()).wal(tidelog_types::ShardId(0));
         let files =
             std::fs::read_dir(wal).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
@@ -172,7 +173,7 @@ fn host_thread_cannot_block_on_its_running_node() {
     let dir = tempfile::tempdir().unwrap();
     let (host, engine) = Host::open(config(dir.path(), BackEnd::Auto, 1));
     assert!(catch_unwind(AssertUnwindSafe(|| engine.status().wait())).is_err());
-    assert!(matches!(engine.join(), Err(EngineError::OwnThread)));
+    assert!(matches!(engine.ended().wait(), Err(EngineError::OwnThread)));
     host.close(&engine);
     assert!(engine.status().wait().is_err());
 }
@@ -188,7 +189,7 @@ fn dropped_shard_keeps_acknowledged_records_and_unlocks_directory() {
         host.tick();
         drop(host);
         let is_acknowledged = in_flight.wait().is_ok();
-        assert!(matches!(engine.join(), Err(EngineError::Dropped { shard: 0 })));
+        assert!(matches!(engine.ended().wait(), Err(EngineError::Dropped { shard: 0 })));
 
         // Drop the shard before its first tick, and in the middle of recovery.
         for ticks in [0, 5] {
@@ -209,14 +210,14 @@ fn dropped_shard_keeps_acknowledged_records_and_unlocks_directory() {
 fn node_exits_when_shard_is_never_started() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), BackEnd::Auto, 3);
-    let (opening, shards) = Engine::hosted(config.clone(), no_machines()).unwrap();
+    let (opening, shards) = tidelog::hosted(config.clone(), no_machines()).unwrap();
     let mut shards = shards.into_iter();
     let mut host = Host(shards.by_ref().take(2).map(|shard| shard.start().unwrap()).collect());
     (0..3).for_each(|_| host.tick());
     host.0.pop(); // drops the second shard while it waits for the third
     drop(shards);
     assert!(matches!(host.run(opening), Err(EngineError::Dropped { shard: 1 })));
-    drop(Engine::hosted(config, no_machines()).expect("the directory is unlocked"));
+    drop(tidelog::hosted(config, no_machines()).expect("the directory is unlocked"));
 }
 
 #[test]
@@ -228,13 +229,13 @@ fn engine_opened_from_pinned_thread_sees_all_cores() {
         let dir = tempfile::tempdir().unwrap();
         // A shard count of 0 means "auto", which depends on the number of usable cores.
         let shard_count =
-            Engine::hosted(config(dir.path(), BackEnd::Auto, 0), no_machines()).unwrap().1.len();
+            tidelog::hosted(config(dir.path(), BackEnd::Auto, 0), no_machines()).unwrap().1.len();
         // State machines are created on the shard's thread.
         let (sender, receiver) = std::sync::mpsc::channel();
         let machines = move |_: &tidelog::embedded::PartitionName| {
             sender.send(tidelog_io::cores().unwrap()).ok().and(None)
         };
-        drop(Engine::open_with(config(dir.path(), BackEnd::Auto, 1), Box::new(machines)).unwrap());
+        drop(tidelog::open_with(config(dir.path(), BackEnd::Auto, 1), Box::new(machines)).wait().unwrap());
         (shard_count, receiver.recv().unwrap())
     };
     let open_on_new_thread = |is_pinned| std::thread::spawn(move || open(is_pinned)).join().unwrap();

@@ -17,12 +17,12 @@ use tidelog::{ConsistencyLevel, Engine, EngineError, Error, PartitionId, Request
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn open(dir: &TempDir) -> Engine {
-    Engine::open(config(dir.path())).unwrap()
+    tidelog::open(config(dir.path())).wait().unwrap()
 }
 
 fn open_with(dir: &TempDir, apply: impl FnMut(&[u8]) + Send + 'static) -> Engine {
     let mut machine = Some(on_shard_state_machine(apply));
-    Engine::open_with(config(dir.path()), Box::new(move |_: &PartitionName| machine.take())).unwrap()
+    tidelog::open_with(config(dir.path()), Box::new(move |_: &PartitionName| machine.take())).wait().unwrap()
 }
 
 #[test]
@@ -30,16 +30,16 @@ fn close_waits_while_another_thread_joins() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
     let (joining_engine, (sender, join_receiver)) = (engine.clone(), mpsc::channel());
-    std::thread::spawn(move || sender.send(joining_engine.join().is_ok()).unwrap());
+    std::thread::spawn(move || sender.send(joining_engine.ended().wait().is_ok()).unwrap());
     engine.replica(PartitionId(0)).append("a").wait().unwrap();
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
     // The directory is unlocked as soon as `close` returns, even if another thread was waiting too.
     let reopened = open(&dir);
     assert!(join_receiver.recv_timeout(TIMEOUT).unwrap());
     // Closing and joining can be repeated.
-    engine.close().unwrap();
-    engine.join().unwrap();
-    reopened.close().unwrap();
+    engine.close().wait().unwrap();
+    engine.ended().wait().unwrap();
+    reopened.close().wait().unwrap();
 }
 
 /// Every request that is queued when the node shuts down, or that arrives during the shutdown, gets a response, however
@@ -48,10 +48,10 @@ fn close_waits_while_another_thread_joins() {
 #[ignore = "a stress test: `.ci/long` runs it"]
 fn requests_queued_at_shutdown_get_responses() {
     let stop_methods: [fn(Engine); 3] = [
-        |engine| engine.close().unwrap(),
+        |engine| engine.close().wait().unwrap(),
         |engine| {
             engine.stop();
-            engine.join().unwrap();
+            engine.ended().wait().unwrap();
         },
         drop,
     ];
@@ -121,7 +121,7 @@ fn requests_queued_after_panic_get_responses() {
             idle_waits = if completions.len() == count_before { idle_waits + 1 } else { 0 };
         }
         assert_eq!(completions.len(), 10_000);
-        assert!(matches!(engine.join(), Err(EngineError::Panicked { .. })));
+        assert!(matches!(engine.ended().wait(), Err(EngineError::Panicked { .. })));
     }
 }
 
@@ -146,7 +146,7 @@ fn handles_do_not_keep_the_engine_open() {
     queue.append(&log, 1, "c").unwrap();
     assert_closed(drain(&mut queue).remove(0).outcome.unwrap_err());
     assert!(matches!(events.last(), Some(Event::Stopped { reason: None })));
-    reopened.close().unwrap();
+    reopened.close().wait().unwrap();
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn panic_in_apply_reaches_all_callers_and_leaves_log_intact() {
     let bad_result = log.append("bad").wait();
     assert!(matches!(bad_result, Err(Error::Unknown { .. })), "{bad_result:?}");
     for _ in 0..3 {
-        let outcome = engine.close();
+        let outcome = engine.close().wait();
         assert!(
             matches!(&outcome, Err(EngineError::Panicked { message }) if message.contains("a bad entry")),
             "{outcome:?}"
@@ -172,7 +172,7 @@ fn panic_in_apply_reaches_all_callers_and_leaves_log_intact() {
         reopened.replica(PartitionId(0)).read(..).consistency(ConsistencyLevel::Local).wait().unwrap();
     let payloads: Vec<_> = records.into_iter().map(|record| record.payload).collect();
     assert_eq!(payloads, ["good", "bad"]);
-    reopened.close().unwrap();
+    reopened.close().wait().unwrap();
 }
 
 /// A waker that runs its function on the waking thread, which is the shard's, and then sets its flag.
@@ -205,7 +205,7 @@ fn on_wake(engine: Engine, call: impl FnOnce(Engine) + Send + 'static) {
 /// Opens an engine as soon as the previous one has exited by itself and unlocked the directory.
 fn open_when_free(dir: &TempDir) -> Engine {
     loop {
-        match Engine::open(config(dir.path())) {
+        match tidelog::open(config(dir.path())).wait() {
             Ok(engine) => return engine,
             Err(error) => assert!(error.to_string().contains("use"), "{error}"),
         }
@@ -217,7 +217,7 @@ fn open_when_free(dir: &TempDir) -> Engine {
 fn last_drop_inside_waker_stops_engine() {
     let dir = TempDir::new().unwrap();
     on_wake(open(&dir), drop);
-    open_when_free(&dir).close().unwrap();
+    open_when_free(&dir).close().wait().unwrap();
 }
 
 #[test]
@@ -226,9 +226,9 @@ fn close_inside_waker_is_rejected_and_engine_stops() {
     let engine = open(&dir);
     let outside_handle = engine.clone();
     let (sender, receiver) = mpsc::channel();
-    on_wake(engine, move |engine| sender.send(engine.close()).unwrap());
+    on_wake(engine, move |engine| sender.send(engine.close().wait()).unwrap());
     assert!(matches!(receiver.recv_timeout(TIMEOUT).unwrap(), Err(EngineError::OwnThread)));
-    outside_handle.join().unwrap();
+    outside_handle.ended().wait().unwrap();
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn wait_inside_apply_panics_instead_of_deadlocking() {
     });
     *handle.lock().unwrap() = Some(engine.replica(PartitionId(0)));
     drop(engine.replica(PartitionId(0)).append("a").wait());
-    let outcome = engine.join();
+    let outcome = engine.ended().wait();
     assert!(
         matches!(&outcome, Err(EngineError::Panicked { message }) if message.contains("own thread")),
         "{outcome:?}"
@@ -267,36 +267,36 @@ fn pending_response_is_spawnable_future() {
         std::thread::yield_now();
     };
     assert!(result.is_ok(), "{result:?}");
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }
 
 #[test]
 fn failed_open_reports_reason_and_unlocks_directory() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let error = Engine::open(config(dir.path())).unwrap_err();
+    let error = tidelog::open(config(dir.path())).wait().unwrap_err();
     assert!(matches!(&error, EngineError::Directory { reason, .. } if reason.contains("use")), "{error}");
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
     let panicking_factory =
         Box::new(|_: &PartitionName| -> Option<Box<dyn StateMachine>> { panic!("no machine today") });
-    let error = Engine::open_with(config(dir.path()), panicking_factory).unwrap_err();
+    let error = tidelog::open_with(config(dir.path()), panicking_factory).wait().unwrap_err();
     assert!(
         matches!(&error, EngineError::Panicked { message } if message.contains("no machine today")),
         "{error}"
     );
-    open(&dir).close().unwrap();
+    open(&dir).close().wait().unwrap();
 }
 
 #[test]
 fn single_node_reports_itself_as_leader() {
     let dir = TempDir::new().unwrap();
-    let engine = Engine::open_with(config(dir.path()), no_machines()).unwrap();
+    let engine = tidelog::open_with(config(dir.path()), no_machines()).wait().unwrap();
     let log = engine.replica(PartitionId(0));
     let leader = log.wait_for_leader().wait_timeout(TIMEOUT).unwrap();
     let leadership = log.leadership().unwrap();
     assert_eq!((leadership.leader, leadership.role), (Some(leader), Role::Leader));
     assert_eq!(leader.get(), 1);
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }
 
 /// The lengths of the WAL's segments, which are taken to be all files larger than 1 MiB below `dir`.
@@ -315,17 +315,17 @@ fn engine_uses_little_disk_until_log_grows() {
     let mut config = Config::single(dir.path());
     (config.node.shards, config.wal.segment_size) = (1, 32 << 20);
     for _ in 0..3 {
-        Engine::open(config.clone()).unwrap().close().unwrap();
+        tidelog::open(config.clone()).wait().unwrap().close().wait().unwrap();
         assert!(segment_lengths(dir.path()).iter().sum::<u64>() < 32 << 20);
     }
-    let engine = Engine::open(config.clone()).unwrap();
+    let engine = tidelog::open(config.clone()).wait().unwrap();
     let partition = engine.replica(PartitionId(0));
     for n in 0..64u8 {
         partition.append(vec![n; 512 << 10]).wait().unwrap();
     }
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
     assert!(segment_lengths(dir.path()).contains(&(32 << 20)));
-    let engine = Engine::open(config).unwrap();
+    let engine = tidelog::open(config).wait().unwrap();
     assert_eq!(engine.replica(PartitionId(0)).append("a").wait().unwrap().offsets.start.0, 64);
 }
 

@@ -81,7 +81,7 @@ fn factory(echo: &Echo) -> tidelog::embedded::MachineFactory {
 fn open(dir: &Path, echo: &Echo) -> Engine {
     let mut config = config(dir);
     config.cluster.partitions = 2;
-    Engine::open_with(config, factory(echo)).unwrap()
+    tidelog::open_with(config, factory(echo)).wait().unwrap()
 }
 
 fn result_text(appended: &Appended) -> Option<String> {
@@ -115,7 +115,7 @@ fn many_appends_in_flight_each_get_their_own_result() {
     for (number, (appended, payload)) in responses.iter().enumerate() {
         assert_eq!(result_text(appended), Some(format!("{number} 0 {payload}")));
     }
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn empty_result_is_returned_and_oversized_result_is_not() {
     assert_eq!(result("next").as_deref(), Ok(&b"3 0 next"[..]));
     let log_only = engine.replica(PartitionId(1));
     assert_eq!(log_only.append("a").wait().unwrap().result, Err(NoResult::NoStateMachine));
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }
 
 /// The state machine is slow, so retries can arrive before the entry is committed, between its commit and its
@@ -175,7 +175,7 @@ fn sequence_zero_is_rejected() {
         assert_eq!(rejected.outcome(), Outcome::NotDone);
         append(next).unwrap();
     }
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn fatal_state_machine_error_stops_node_without_data_loss() {
         assert!(is_expected, "{}: {error}", later.tag);
     }
     let fatal_index = Index(good_append.index.get() + 11);
-    match engine.join() {
+    match engine.ended().wait() {
         Err(EngineError::StateMachine { partition: PartitionId(0), index, reason }) => {
             assert_eq!((index, reason.as_str()), (fatal_index, "`apply` has failed: its index file is gone"));
         }
@@ -221,7 +221,8 @@ fn fatal_state_machine_error_stops_node_without_data_loss() {
     config.cluster.partitions = 2;
     let failing_echo = Echo::default();
     let opened =
-        Engine::open_with(config, Box::new(move |_: &PartitionName| Some(Box::new(failing_echo.clone()))));
+        tidelog::open_with(config, Box::new(move |_: &PartitionName| Some(Box::new(failing_echo.clone()))))
+            .wait();
     assert!(matches!(opened, Err(EngineError::StateMachine { .. })), "{opened:?}");
     let fixed_echo = Echo { is_fixed: true, ..Echo::default() };
     let engine = open(dir.path(), &fixed_echo);
@@ -230,7 +231,7 @@ fn fatal_state_machine_error_stops_node_without_data_loss() {
     let payloads = fixed_echo.payloads.lock().unwrap().clone();
     assert_eq!((&payloads[0][..], &payloads[11][..]), (&b"good"[..], &b"fatal"[..]));
     assert!(payloads.len() >= 13);
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }
 
 #[test]

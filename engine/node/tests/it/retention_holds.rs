@@ -4,7 +4,7 @@
 //! the first entry that readers may see, whereas the low-water mark is the first entry that the node retains.
 
 use crate::sim_node::{SEGMENT, SimNode};
-use std::io::{Cursor, Read, Result};
+use std::io::{Cursor, Read};
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::internal::Options;

@@ -30,7 +30,7 @@ fn read_all(engine: &Engine) -> BTreeMap<u64, Vec<Vec<u8>>> {
 #[test]
 fn appends_from_several_threads_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = Engine::open(config(dir.path(), SHARDS)).unwrap();
+    let engine = tidelog::open(config(dir.path(), SHARDS)).wait().unwrap();
     let appended_count = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..3u64)
             .map(|thread| {
@@ -77,25 +77,25 @@ fn appends_from_several_threads_survive_restart() {
         "the partitions of all shards, in order"
     );
     assert_eq!(status.scrub.len(), SHARDS as usize);
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
     // A shard publishes its counters at the end of a tick, which may be after it has sent its responses.
     assert!(engine.metrics().records >= appended_count);
     for shard in 0..SHARDS {
         assert!(dir.path().join(format!("shard-{shard:04}")).is_dir());
     }
 
-    let reopened = Engine::open(config(dir.path(), SHARDS)).unwrap();
+    let reopened = tidelog::open(config(dir.path(), SHARDS)).wait().unwrap();
     assert_eq!(read_all(&reopened), payloads_before_restart);
-    reopened.close().unwrap();
+    reopened.close().wait().unwrap();
 }
 
 #[test]
 fn shard_count_is_fixed_and_shard_identities_are_checked() {
     let dir = tempfile::tempdir().unwrap();
-    let open_with_shards = |shards| Engine::open(config(dir.path(), shards));
+    let open_with_shards = |shards| tidelog::open(config(dir.path(), shards)).wait();
     let engine = open_with_shards(2).unwrap();
     engine.replica(PartitionId(3)).append("three").wait().unwrap();
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
     for other_count in [1, 3] {
         let rejected = open_with_shards(other_count).unwrap_err();
         let message = rejected.to_string();
@@ -106,7 +106,7 @@ fn shard_count_is_fixed_and_shard_identities_are_checked() {
     let engine = open_with_shards(0).unwrap();
     assert_eq!(engine.status().wait().unwrap().shards, 2);
     assert_eq!(read_all(&engine)[&3], [b"three".to_vec()]);
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 
     // Simulate restoring only shard 1 to an older state, whose WAL is missing entries that were acknowledged since.
     let identity_file = dir.path().join("identity-0001");
@@ -116,11 +116,11 @@ fn shard_count_is_fixed_and_shard_identities_are_checked() {
     let message = open_with_shards(2).unwrap_err().to_string();
     assert!(message.contains("copied or restored") && message.contains("`identity-0001`"), "{message}");
     std::fs::rename(dir.path().join("newest"), &identity_file).unwrap();
-    open_with_shards(2).unwrap().close().unwrap();
+    open_with_shards(2).unwrap().close().wait().unwrap();
 
     // The identity file of another node is not valid for this WAL.
     let other_dir = tempfile::tempdir().unwrap();
-    Engine::open(config(other_dir.path(), 2)).unwrap().close().unwrap();
+    tidelog::open(config(other_dir.path(), 2)).wait().unwrap().close().wait().unwrap();
     std::fs::rename(&identity_file, dir.path().join("newest")).unwrap();
     std::fs::rename(other_dir.path().join("identity-0001"), &identity_file).unwrap();
     let message = open_with_shards(2).unwrap_err().to_string();
@@ -141,11 +141,11 @@ fn state_machines_of_different_shards_run_at_the_same_time() {
         let barrier = Arc::clone(&barrier);
         (partition.number < 2).then(|| on_shard_state_machine(move |_| _ = barrier.wait()))
     };
-    let engine = Engine::open_with(config(dir.path(), 2), Box::new(state_machines)).unwrap();
+    let engine = tidelog::open_with(config(dir.path(), 2), Box::new(state_machines)).wait().unwrap();
     let [one, other] = [0, 1].map(|id| engine.replica(PartitionId(id)).append("together"));
     one.wait_timeout(Duration::from_secs(60)).unwrap();
     other.wait_timeout(Duration::from_secs(60)).unwrap();
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }
 
 #[test]
@@ -154,16 +154,16 @@ fn failed_shard_stops_node_and_unlocks_directory() {
     let state_machines = |partition: &PartitionName| {
         (partition.id == PartitionId(3)).then(|| on_shard_state_machine(|_| panic!("deliberate panic")))
     };
-    let engine = Engine::open_with(config(dir.path(), SHARDS), Box::new(state_machines)).unwrap();
+    let engine = tidelog::open_with(config(dir.path(), SHARDS), Box::new(state_machines)).wait().unwrap();
     engine.replica(PartitionId(0)).append("kept").wait().unwrap();
     drop(engine.replica(PartitionId(3)).append("the end"));
     let outcome = engine.ended().wait_timeout(Duration::from_secs(60)).expect("the node exits by itself");
     assert!(matches!(outcome, Err(EngineError::Panicked { .. })), "{outcome:?}");
     let rejected = engine.replica(PartitionId(0)).append("late").wait();
     assert!(rejected.is_err());
-    let reopened = Engine::open(config(dir.path(), SHARDS)).unwrap();
+    let reopened = tidelog::open(config(dir.path(), SHARDS)).wait().unwrap();
     assert_eq!(read_all(&reopened)[&0], [b"kept".to_vec()]);
-    reopened.close().unwrap();
+    reopened.close().wait().unwrap();
 }
 
 /// The cores that each thread with this name prefix may run on, as reported by the kernel.
@@ -192,7 +192,7 @@ fn shards_run_on_configured_cores() {
     let open = |cores: Vec<u16>| {
         let mut config = config(dir.path(), 0);
         config.node.cores = cores;
-        Engine::open(config)
+        tidelog::open(config).wait()
     };
     let error = open(vec![last_core, 1023]).unwrap_err().to_string();
     assert!(error.contains("node.cores") && error.contains("[1023]"), "{error}");
@@ -204,5 +204,5 @@ fn shards_run_on_configured_cores() {
     let pinned_count =
         cores_of("tidelog-shard-").iter().filter(|(_, cores)| *cores == last_core.to_string()).count();
     assert!(pinned_count >= 1, "{:?}", cores_of("tidelog-shard-"));
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }

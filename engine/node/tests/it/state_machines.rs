@@ -456,8 +456,9 @@ fn query_error_fails_only_that_query() {
         assert_eq!(node.run(node.log().query("", ConsistencyLevel::Local)).unwrap(), "3");
         failure
     };
-    assert_eq!(query_failing_with(MachineError::RetryAfter(SECOND)), RequestError::busy(SECOND).into());
-    let variants = [MachineError::Rebuild, MachineError::StopPartition, MachineError::StopNode];
+    assert_eq!(query_failing_with(MachineError::RetryAfter(SECOND)), Error::from(RequestError::busy(SECOND)));
+    let variants: [fn(String) -> MachineError; 3] =
+        [MachineError::Rebuild, MachineError::StopPartition, MachineError::StopNode];
     for error in variants.map(|variant| variant("EIO".into())).into_iter().chain([io_failure()]) {
         let failure = query_failing_with(error);
         let Some(RequestError::Invalid { reason, message }) = failure.rejection() else {

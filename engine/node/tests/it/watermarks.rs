@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 use tidelog::writes::SessionKey;
-use tidelog::{Engine, LocalReplica, PartitionId};
+use tidelog::{LocalReplica, PartitionId};
 
 /// A waker that reads the watermarks when its owner is woken. It runs on the waking thread, in the middle of the
 /// event-loop iteration that sent the response.
@@ -49,7 +49,7 @@ fn wait_observing_mark<T>(log: &LocalReplica, request: impl IntoFuture<Output = 
 #[test]
 fn high_water_mark_covers_acknowledged_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = Engine::open(config(dir.path())).unwrap();
+    let engine = tidelog::open(config(dir.path())).wait().unwrap();
     let log = engine.replica(PartitionId(0));
     let (session, _) = wait_observing_mark(&log, log.open_session(SessionKey(7)));
     assert!(log.watermarks().high_water.0 >= session.unwrap().0);
@@ -67,7 +67,7 @@ fn high_water_mark_covers_acknowledged_entries() {
         }
     }
     assert!(wakeups > 0, "no append had to wait, so the test proves nothing");
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }
 
 /// Regression test: a shard that responds from memory in a closed loop never sleeps. On a busy host, the kernel worker
@@ -75,7 +75,7 @@ fn high_water_mark_covers_acknowledged_entries() {
 #[test]
 fn high_water_mark_advances_during_continuous_status_requests() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = Engine::open(config(dir.path())).unwrap();
+    let engine = tidelog::open(config(dir.path())).wait().unwrap();
     let log = engine.replica(PartitionId(0));
     let deadline = Instant::now() + Duration::from_secs(120);
     let high_water = || engine.status().wait().unwrap().partitions[0].high_water;
@@ -90,5 +90,5 @@ fn high_water_mark_advances_during_continuous_status_requests() {
             );
         }
     }
-    engine.close().unwrap();
+    engine.close().wait().unwrap();
 }

@@ -17,7 +17,7 @@ fn close_does_not_wait_for_abandoned_read() {
     assert!(client.cluster().open_log("orders").wait_timeout(SHORT_WAIT).is_err());
     let (done_tx, done_rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        client.close();
+        client.close().wait();
         done_tx.send(())
     });
     done_rx.recv_timeout(TEST_TIMEOUT).expect("closing the client must not wait for the read");

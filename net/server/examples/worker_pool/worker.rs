@@ -104,7 +104,7 @@ pub(crate) fn work(
         let core = client.consistent_core();
         let mut membership = core.join(job.name.as_str(), job.parts, job.timeout).wait()?;
         loop {
-            match membership.wait_next()? {
+            match membership.next_event().wait()? {
                 TaskEvent::Assigned(task) => {
                     let start_record = format!("{}: part {} begins", job.name, task.number);
                     let Some(after_start_record) = writer.append(task, start_record)? else { continue };

@@ -162,7 +162,7 @@ fn impostor_learns_no_secret_identifiers() {
 #[test]
 fn status_reveals_neither_cluster_id_nor_incarnation() {
     let data = tempfile::tempdir().unwrap();
-    let node = tidelog_net::open(Config::single(data.path())).unwrap();
+    let node = tidelog::open(Config::single(data.path()).with_network()).wait().unwrap();
     let identity = std::fs::read(data.path().join("identity")).unwrap();
     let identity = Identity::decode(&identity[..PAGE_BYTES]).unwrap();
     let cluster = identity.bootstrapped.unwrap().cluster;
@@ -187,5 +187,5 @@ fn status_reveals_neither_cluster_id_nor_incarnation() {
     // The nonces of the WAL epochs (one for each time the WAL was opened) are part of a node's hello, and secret too.
     let epoch_nonces = identity.epoch_history.iter().map(|wal_epoch| wal_epoch.nonce);
     assert_hides(&received, epoch_nonces.chain([cluster.0, identity.incarnation.0]));
-    node.close().unwrap();
+    node.close().wait().unwrap();
 }

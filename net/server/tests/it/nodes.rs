@@ -99,7 +99,7 @@ impl Nodes {
         config.cluster.nodes = self.initial_members.clone();
         (config.cluster.partitions, config.cluster.replication) = (1, self.initial_members.len());
         (self.adjust_config)(&mut config);
-        self.nodes.insert(id, tidelog_net::open_with(config, state_machines).unwrap());
+        self.nodes.insert(id, tidelog::open_with(config.with_network(), state_machines).wait().unwrap());
     }
 
     /// Waits until a node is serving and knows a leader.
@@ -109,7 +109,7 @@ impl Nodes {
     }
 
     pub(crate) fn stop(&mut self, id: u64) {
-        self.nodes.remove(&id).unwrap().close().unwrap();
+        self.nodes.remove(&id).unwrap().close().wait().unwrap();
     }
 
     /// Returns a node's own replica of `PARTITION`.
@@ -137,6 +137,6 @@ impl Nodes {
     }
 
     pub(crate) fn close(self) {
-        self.nodes.into_values().for_each(|node| node.close().unwrap());
+        self.nodes.into_values().for_each(|node| node.close().wait().unwrap());
     }
 }

@@ -54,7 +54,7 @@ fn multithreaded_client_preserves_order_per_partition() {
     assert_eq!(Vec::from_iter(client.nodes().into_keys()), [NodeId(1)]);
     // `close` waits for the requests of every thread.
     let final_appends = Vec::from_iter((0..PARTITIONS).map(send).map(drop));
-    client.close();
+    client.close().wait();
     for partition in (0..final_appends.len() as u64).map(PartitionId) {
         assert_eq!(
             nodes.client().partition_by_id(partition).describe().wait().unwrap().bounds.end,

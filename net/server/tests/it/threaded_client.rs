@@ -168,7 +168,7 @@ fn background_thread_serves_request_that_driving_caller_leaves() {
         drop_receiver.recv_timeout(LONG_TIMEOUT).unwrap();
         append.wait().unwrap();
         let last_append = client.partition_by_id(PARTITION).append("last");
-        client.close();
+        client.close().wait();
         last_append.wait_timeout(Duration::ZERO).unwrap();
     }
     server.close();
@@ -277,7 +277,7 @@ fn start_reports_address_in_use() {
     let (server, dir) = (start(BackEnd::Blocking), tempfile::tempdir().unwrap());
     let mut config = Config::single(dir.path());
     config.cluster.nodes[0].addresses = server.addresses(1).to_vec();
-    let error = tidelog_net::open(config).unwrap_err().to_string();
+    let error = tidelog::open(config).wait().unwrap_err().to_string();
     assert!(error.contains(&server.addresses(1)[0].to_string()) && error.contains("in use"), "{error}");
     server.close();
 }

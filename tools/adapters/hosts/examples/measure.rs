@@ -71,10 +71,10 @@ fn run_inline(executable: &str, dir: &Path, writers: usize, duration: Duration) 
 /// Runs the workload on a new single-node cluster, whose only shard is driven by `host`.
 fn run_round(host: &str, config: Config, writers: usize, duration: Duration) -> Metrics {
     if host == "threaded" {
-        let engine = Engine::open(config).expect("the node opens");
+        let engine = tidelog::open(config).wait().expect("the node opens");
         return tokio_uring::start(run_workload(engine, writers, duration, tokio::time::sleep));
     }
-    let (engine_future, mut shards) = Engine::hosted(config, no_machines()).expect("the node opens");
+    let (engine_future, mut shards) = tidelog::hosted(config, no_machines()).expect("the node opens");
     let shard = shards.remove(0).start().expect("the shard starts");
     if host == "glommio" {
         return glommio::LocalExecutor::default().run(async {

@@ -1,13 +1,13 @@
 //! Runs Tidelog's shards as tasks of an async runtime (the *host*), on the same threads that issue the application's
 //! requests. A shard is one single-threaded event loop of a node, with its own WAL and partitions.
 //!
-//! [`tidelog::Engine::hosted`] returns the shards of a node. Start each shard on its own thread, and spawn the `run`
+//! [`tidelog::hosted`] returns the shards of a node. Start each shard on its own thread, and spawn the `run`
 //! function for that thread's runtime as a local task. Dropping the task before it finishes also drops its
 //! [`tidelog::hosting::Shard`].
 //!
 //! **Stop the node and await the task before the executor exits.** A glommio executor never drops a detached task that
 //! is still pending. The shard of that task keeps the data directory locked until the process exits, and
-//! `Engine::close` would wait forever.
+//! `Engine::close().wait()` would fail.
 #![allow(clippy::disallowed_methods)] // a host has its own clock
 
 #[cfg(feature = "glommio")]

@@ -21,8 +21,8 @@ use tokio::io::{Interest, unix::AsyncFd};
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let temporary = tempfile::tempdir()?;
 /// # let dir = temporary.path();
-/// use tidelog::{Engine, config::Config, embedded::no_machines};
-/// let (opening, mut shards) = Engine::hosted(Config::single(dir), no_machines())?;
+/// use tidelog::{config::Config, embedded::no_machines};
+/// let (opening, mut shards) = tidelog::hosted(Config::single(dir), no_machines())?;
 /// let shard = shards.remove(0).start()?; // on the thread that will drive it
 /// tokio_uring::start(async {
 ///     let shard_task = tokio_uring::spawn(tidelog_hosts::tokio::run(shard));

@@ -4,14 +4,14 @@
 
 use replicated_sqlite::Database;
 use std::collections::VecDeque;
-use std::io::{Read};
+use std::io::Read;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use tidelog_net::client::{Admin, Client, ClientOptions};
-use tidelog_net::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine, Stored};
-use tidelog_net::{ConsistencyLevel, Engine, NodeId, Partition, PartitionId, config::Config};
+use tidelog::client::{Admin, Client, ClientOptions};
+use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine, Stored};
+use tidelog::{ConsistencyLevel, Engine, NodeId, Partition, PartitionId, config::Config};
 
 const PARTITION: PartitionId = PartitionId(0);
 const WRITERS: usize = 64;
@@ -71,10 +71,10 @@ impl Cluster {
         let builder = builder.set("retention.follower_bytes", "0B").set("replication.balance_after", "0s");
         let mut config = builder.set("cluster.partitions", 2).set("node.shards", 1).build().unwrap();
         config.joins = joins;
-        let machine_factory = move |name: &tidelog_net::embedded::PartitionName| {
+        let machine_factory = move |name: &tidelog::embedded::PartitionName| {
             (name.id == PARTITION).then(|| DelayedDatabase(Database::new(&dir.join("state"))))
         };
-        tidelog_net::open_with(config, tidelog_net::machines(machine_factory)).unwrap()
+        tidelog::open_with(config, tidelog::machines(machine_factory)).wait().unwrap()
     }
 
     /// Transfers the leadership of a partition to node 1, and returns the partition's handle on that node.
@@ -87,7 +87,7 @@ impl Cluster {
 
     /// Replaces node 3 with an empty node. Returns the seconds until the new node serves a query.
     fn replace_third_node(&mut self) -> f64 {
-        self.nodes.pop().unwrap().close().unwrap();
+        self.nodes.pop().unwrap().close().wait().unwrap();
         std::fs::remove_dir_all(self.dir.join("2")).unwrap();
         self.nodes.push(self.start(2, /* joins */ true));
         let (started_at, client) =
@@ -219,7 +219,7 @@ fn measure_large_state(cluster: &mut Cluster, mebibytes: u64) {
             .and_then(|_| replica.snapshot().wait())
             .unwrap();
     }
-    cluster.nodes.pop().unwrap().close().unwrap();
+    cluster.nodes.pop().unwrap().close().wait().unwrap();
     let started_at = Instant::now();
     cluster.nodes.push(cluster.start(2, /* joins */ false));
     cluster.nodes[2].replica(PARTITION).query("SELECT 1", ConsistencyLevel::Linearizable).wait().unwrap();

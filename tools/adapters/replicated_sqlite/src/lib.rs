@@ -10,10 +10,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, atomic::AtomicBool, atomic::Ordering::Relaxed};
 use std::time::Duration;
-use tidelog_net::state_machine::{
-    Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
-};
-use tidelog_net::state_machine::{files, unpack};
+use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog::state_machine::{files, unpack};
 
 /// `synchronous = NORMAL` makes commits skip the fsync. That is safe, because the log retains their entries until
 /// Tidelog has called `flush`.

@@ -7,7 +7,8 @@ use replicated_sqlite::Database;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
-use tidelog_net::{Client, ClientOptions, Cluster, Config, ConsistencyLevel, NodeId, Outcome, client::Admin};
+use tidelog::client::{Admin, Client, ClientOptions};
+use tidelog::{Cluster, Config, ConsistencyLevel, NodeId, Outcome};
 
 /// The database is the state machine of the first partition of this log. The cluster may have other logs.
 const LOG: &str = "default";
@@ -54,14 +55,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // database has not fsynced yet.
     let builder = builder.set("retention.bytes", "1MiB");
     let mut config = builder.set("cluster.partitions", 1).set("node.shards", 1).build()?;
-    config.joins = mode == "replace";
+    if mode == "replace" {
+        config = config.join([]);
+    }
     // The state's directory is named after the partition id, which is never reused. So the state of a deleted log
     // cannot be mistaken for the state of a new log with the same name.
-    let state_machines = tidelog_net::machines(move |partition| {
+    let state_machines = tidelog::machines(move |partition| {
         (partition.log.as_str() == LOG && partition.number == 0)
             .then(|| Database::new(&dir.join(format!("state/{}", partition.id))))
     });
-    let engine = tidelog_net::open_with(config, state_machines)?;
+    let engine = tidelog::open_with(config, state_machines).wait()?;
 
     let (listener, cluster) = (TcpListener::bind(address(10 + id))?, engine.cluster());
     std::thread::spawn(move || {
@@ -80,5 +83,5 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             std::thread::spawn(move || serve(&socket, &cluster));
         }
     });
-    Ok(engine.join()?)
+    Ok(engine.ended().wait()?)
 }

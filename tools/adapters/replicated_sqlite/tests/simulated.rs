@@ -8,10 +8,10 @@
 use replicated_sqlite::Database;
 use rusqlite::functions::FunctionFlags;
 use std::collections::HashSet;
-use std::io::{Read};
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
-use tidelog_net::state_machine::{self, Applied, Entry, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog::state_machine::{self, Applied, Entry, Result, Results, Snapshot, StateMachine, Stored};
 use tidelog_testing::{Random, Subject, simulate};
 
 #[derive(Clone, Copy, PartialEq)]
@@ -203,7 +203,7 @@ fn every_record_in_entry_is_executed() {
         let path = path.clone();
         Box::new(move |_| Some(Box::new(Database::new(&path))))
     });
-    let log = cluster.client().partition_by_id(tidelog_net::PartitionId(0));
-    let statements = tidelog_net::Batch::from_iter(["CREATE TABLE t (a)", "INSERT INTO t VALUES (1), (2)"]);
+    let log = cluster.client().partition_by_id(tidelog::PartitionId(0));
+    let statements = tidelog::Batch::from_iter(["CREATE TABLE t (a)", "INSERT INTO t VALUES (1), (2)"]);
     assert_eq!(cluster.run(log.append(statements)).unwrap().result.unwrap(), "OK 2");
 }

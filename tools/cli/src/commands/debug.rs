@@ -2,7 +2,6 @@
 //! records and no values of metadata keys.
 
 use super::ClusterArgs;
-use crate::admin_port::http;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::health::Health;
@@ -107,7 +106,7 @@ impl Bundle {
     /// Fetches `PAGES` from an admin port into `folder`. It stops at the first page that fails.
     fn add_pages(&mut self, folder: &str, admin_address: &Address) {
         for (path, name) in PAGES {
-            match http::get(&admin_address.to_string(), path, self.tls.as_deref()) {
+            match tidelog_admin::get(&admin_address.to_string(), path, self.tls.as_deref()) {
                 Ok(page) => self.files.push((format!("{folder}/{name}"), page)),
                 Err(error) => {
                     return self.missing.push(format!(

@@ -85,7 +85,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 fn diagnose(config: &Config, dir: &Path, is_new: bool) -> Result<Diagnosis, Failure> {
     let mut rejections: Vec<String> =
         tidelog_net::internal::preflight_errors(config).iter().map(ToString::to_string).collect();
-    rejections.extend(crate::admin_port::listen(config).err());
+    rejections.extend(tidelog_admin::Port::rejection(config).map(|error| error.to_string()));
     rejections.extend(DiskSpace::measure(config).ok().and_then(|space| space.rejection_reason(config)));
     let (preflight, not_measured) = match Preflight::measure(dir, config) {
         Ok(preflight) => (Some(preflight), None),

@@ -8,10 +8,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use tidelog::config::Config;
 
-/// The file in a data directory that holds the seeds (the addresses of existing nodes given with `init --join`) until
-/// the node is admitted to the cluster.
-pub(crate) const SEEDS_FILE: &str = "seeds";
-
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog init --config node.toml
 
@@ -40,7 +36,9 @@ struct InitOutput<'a> {
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut config = Config::load(&args.config)?;
-    config.joins = !args.join.is_empty();
+    if !args.join.is_empty() {
+        config = config.join(args.join.clone());
+    }
     if !config.joins && config.local_member().is_none() {
         let reason =
             format!("node {} is not among [cluster] nodes, so it can only join: add --join", config.node.id);
@@ -64,12 +62,6 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     // If this runs as root, create the files as the owner of the directory.
     crate::owner::switch_to_owner_of(existing_dir)?;
     tidelog::init(&config).map_err(Failure::failed)?;
-    if config.joins {
-        let (path, lines) =
-            (config.node.data_dir.join(SEEDS_FILE), args.join.iter().map(|seed| format!("{seed}\n")));
-        std::fs::write(&path, lines.collect::<String>())
-            .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))?;
-    }
     let (node, cluster) = (config.node.id.get(), &config.cluster.name);
     let data_dir = &config.node.data_dir.to_string_lossy();
     let text = format!("created {data_dir} for node {node} of cluster {cluster:?}");

@@ -342,7 +342,7 @@ fn watch(WatchArgs { of: args, from }: &WatchArgs) -> Result<Exit, Failure> {
     let mut watch = core.watch(args.prefix.as_str(), from_version);
     let mut out = Printer::new();
     loop {
-        let Change { version, key, value } = next_change(|| watch.wait_next())?;
+        let Change { version, key, value } = next_change(|| watch.next().wait())?;
         match (args.output.output, &value) {
             (Output::Json, Some(value)) => out.object(&KeyLine::new(&key, value, version))?,
             (Output::Json, None) => {

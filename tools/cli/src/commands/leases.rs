@@ -508,7 +508,7 @@ fn join(args: &JoinArgs) -> Result<Exit, Failure> {
         Ok(())
     };
     loop {
-        match membership.wait_next().map_err(to_failure)? {
+        match membership.next_event().wait().map_err(to_failure)? {
             TaskEvent::Assigned(task) => print_event("got", Some(task))?,
             TaskEvent::ReleaseRequested(task) => {
                 print_event("gave_back", Some(task))?;

@@ -1,6 +1,5 @@
 //! `tidelog serve`: runs one node in the foreground.
 
-use crate::admin_port::{AdminPort, waiting_reason};
 use crate::announcer::Announcer;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -90,7 +89,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         },
         (None, Some(dir)) => {
             // The flags take precedence over the environment.
-            let mut config = Config::single(&dir).with_env_overrides()?;
+            let mut config = Config::single(&dir).with_network().with_env_overrides()?;
             config.node.data_dir = dir;
             config.node.listen = args.listen.or(config.node.listen);
             let listen =
@@ -103,9 +102,6 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         (None, None) => return Err(Failure::usage("--dev needs --dir")),
     };
     crate::owner::switch_to_owner_of(&config.node.data_dir)?;
-    for warning in &config.warnings {
-        tracing::warn!("{warning}");
-    }
     let node = config.node.id.get();
     let stop_handler = StopHandler::default();
     let handler = stop_handler.clone();
@@ -120,44 +116,34 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         });
     }
     let announcer = Announcer::new();
-    config.joins = !args.join.is_empty();
-    // Seeds are the addresses at which the node first looks for its cluster.
-    let seeds_file = config.node.data_dir.join(super::init::SEEDS_FILE);
-    let stored_seeds = std::fs::read_to_string(&seeds_file).unwrap_or_default();
-    config.seeds =
-        args.join.into_iter().chain(stored_seeds.lines().filter_map(|line| line.parse().ok())).collect();
+    if !args.join.is_empty() {
+        config = config.join(args.join);
+    }
     config.as_later_version = args.as_later_version;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
-    let (admin_port, admin) = AdminPort::start(&config)?;
-    let kafka = tidelog_kafka::Port::bind(&config).map_err(Failure::failed)?;
+    tidelog_admin::set_log_source(logging::recent_lines);
     let started_at = crate::clock::now();
-    let engine = tidelog_net::open(config).map_err(Failure::failed)?;
+    let engine = tidelog::open(config).wait().map_err(Failure::failed)?;
     let recovered_ms = u64::try_from(crate::clock::now().since(started_at).as_millis()).unwrap_or(u64::MAX);
     stop_handler.register(&engine);
-    admin_port.on_node_opened(&engine)?;
+    crate::systemd::supervise(engine.clone())?;
     let ready = engine.ready().clone();
     let serving_result = engine
         .wait_serving(|reason| announcer.announce(&WaitingLine { event: "waiting", node, reason }))
         .wait();
-    let kafka = kafka
-        .filter(|_| serving_result.is_ok())
-        .map(|port| port.start(&engine))
-        .transpose()
-        .map_err(Failure::failed)?;
+    let (admin, kafka) = (ready.admin_address, ready.kafka_address);
     let addresses = ready.address.into_iter().collect();
     let ready_line =
         ReadyLine { event: "ready", node, addresses, admin, kafka, recovered_ms, recovery: ready.recovery };
     // A node that was stopped while it waited was never ready.
     if serving_result.is_ok() {
-        // The node knows its peers now. If the removal fails, the file only provides extra addresses to try.
-        _ = std::fs::remove_file(seeds_file);
         announcer.announce(&ready_line);
     }
     watch_serving(&engine, |reason| match reason {
         Some(reason) => announcer.announce(&WaitingLine { event: "waiting", node, reason }),
         None => announcer.announce(&ready_line),
     });
-    let result = engine.join();
+    let result = engine.ended().wait();
     announcer.finish();
     result.map_err(|error| {
         shut_down_sockets();
@@ -174,7 +160,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 fn watch_serving(engine: &Engine, report: impl Fn(Option<&str>)) {
     let mut reported_reason: Option<String> = None;
     while engine.ended().wait_timeout(WATCH_INTERVAL).is_none() {
-        let reason = waiting_reason(engine);
+        let reason = engine.waiting_reason();
         if reason != reported_reason {
             report(reason.as_deref());
             reported_reason = reason;

@@ -114,7 +114,12 @@ fn run_embedded_node(path: PathBuf) {
             applied: None,
         })
     });
-    tidelog_net::open_with(config, machines).expect("the node starts").join().expect("the node runs");
+    tidelog::open_with(config, machines)
+        .wait()
+        .expect("the node starts")
+        .ended()
+        .wait()
+        .expect("the node runs");
 }
 
 /// Starts this test binary as a node with state machines. If `joins` is set, the node joins the running cluster.

@@ -26,7 +26,7 @@ pub fn main(run_core: fn(UnstartedShard, Opening, SocketAddr) -> ServerResult) -
     };
     let port: u16 = port.parse()?;
     let (engine_future, shards) =
-        tidelog_net::hosted(Config::load(config_file)?, tidelog::embedded::no_machines())?;
+        tidelog::hosted(Config::load(config_file)?, tidelog::embedded::no_machines())?;
     let spawn_core = |(shard, port)| {
         let engine_future = engine_future.clone();
         std::thread::spawn(move || run_core(shard, engine_future, SocketAddr::from(([127, 0, 0, 1], port))))

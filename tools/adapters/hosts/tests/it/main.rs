@@ -65,8 +65,7 @@ impl Node {
         config: Config,
         task: impl AsyncFnOnce(Engine, Arc<TickControl>) + Send + 'static,
     ) -> Node {
-        let (engine_future, mut shards) =
-            tidelog_net::hosted(config, tidelog::embedded::no_machines()).unwrap();
+        let (engine_future, mut shards) = tidelog::hosted(config, tidelog::embedded::no_machines()).unwrap();
         let control = Arc::<TickControl>::default();
         let (task_control, tick_control, task_engine_future) =
             (control.clone(), control.clone(), engine_future.clone());
@@ -92,7 +91,7 @@ impl Node {
 
     fn close(self) {
         self.control.no_timers.store(false, SeqCst);
-        self.engine.close().unwrap();
+        self.engine.close().wait().unwrap();
         self.thread.join().unwrap();
     }
 }

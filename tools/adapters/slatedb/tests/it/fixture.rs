@@ -30,11 +30,11 @@ pub(crate) struct Fixture {
 fn start_node(dir: &TempDir) -> Engine {
     let text = format!(
         "profile = [\"laptop\"]\n[node]\nid = 1\ndata_dir = {:?}\ncreate = true\n[cluster]\nname = \"test\"\n\
-         nodes = [{{ id = 1, address = \"127.0.0.1:7101\" }}]\npartitions = 1\n\
+         nodes = [{{ id = 1, address = \"127.0.0.1:0\" }}]\npartitions = 1\n\
          [wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n",
         dir.path().join("node")
     );
-    Engine::open(Config::parse(&text, "the test").unwrap()).unwrap()
+    tidelog::open(Config::parse(&text, "the test").unwrap()).wait().unwrap()
 }
 
 /// Settings without background activity. A writer does not poll the manifest, so only the log can tell it that it is

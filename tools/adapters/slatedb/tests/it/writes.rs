@@ -32,7 +32,7 @@ async fn replay_restores_writes_after_last_memtable_flush() {
     db.flush().await.unwrap();
     let logged_row = db.get_key_value("logged").await.unwrap();
     close_without_flush(db).await;
-    fixture.engine.close().unwrap();
+    fixture.engine.close().wait().unwrap();
     fixture.restart();
 
     // Remove the two flushed batches from the log, so that a replay that wrongly began at offset 0 would fail.
@@ -185,7 +185,7 @@ async fn node_shutdown_closes_database() {
     let mut fixture = Fixture::new();
     let db = fixture.open().await;
     put(&db, "durable", "1").await.unwrap();
-    fixture.engine.close().unwrap();
+    fixture.engine.close().wait().unwrap();
     assert_eq!(put(&db, "refused", "2").await.unwrap_err().kind(), ErrorKind::Unavailable);
     assert!(db.status().close_reason.is_some() && db.flush().await.is_err());
     fixture.restart();

@@ -2,13 +2,13 @@
 //! records that have not been copied yet: neither a trim nor retention removes a record at or after a cursor. The
 //! cursor expires automatically if the backup process dies.
 //!
-//! `cargo run --release -p tidelog-node --example backup -- /tmp/log /tmp/copy`
+//! `cargo run --release -p tidelog --example backup -- /tmp/log /tmp/copy`
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::time::Duration;
 use tidelog::config::Config;
-use tidelog::{Engine, Error, LogOptions, Partition, RequestError};
+use tidelog::{Error, LogOptions, Partition, RequestError};
 
 const CURSOR_NAME: &str = "backup";
 const CURSOR_EXPIRY: Duration = Duration::from_secs(600);
@@ -45,7 +45,7 @@ fn back_up(log: &Partition, out: &mut impl Write) -> Result<u64, Box<dyn std::er
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let (dir, backup_path) = args.next().zip(args.next()).ok_or("usage: backup DIR COPY")?;
-    let engine = Engine::open(Config::single(dir))?;
+    let engine = tidelog::open(Config::single(dir)).wait()?;
     let log = engine.cluster().create_log("events", LogOptions::until_trimmed()).wait()?.partition(0);
     let mut writer = log.writer().wait()?;
     for number in 0..1000 {
@@ -55,6 +55,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     writer.flush().wait()?;
     let copied_records = back_up(&log, &mut BufWriter::new(File::create(&backup_path)?))?;
     println!("{copied_records} records");
-    engine.close()?;
+    engine.close().wait()?;
     Ok(())
 }

@@ -1,30 +1,19 @@
-//! The admin HTTP port of `tidelog serve`, which serves metrics, health probes and the data for a debug bundle. This
-//! module also pings systemd's watchdog.
-//!
-//! It runs on its own threads and reads the reports that the shards publish, so it responds even while a shard hangs or
-//! the WAL is being recovered. All endpoints are read-only.
+//! [`Port`]: the endpoints of the admin port, who may read them, and its threads.
 
-pub(crate) mod http;
-mod metrics;
-mod probes;
-mod process;
-mod tls_stream;
-
-use crate::clock;
-use crate::failure::Failure;
-use crate::logging;
-use http::Response;
-use probes::ShardLiveness;
-use sd_notify::NotifyState;
-use std::net::{SocketAddr, TcpListener};
+use crate::http::{self, Response};
+use crate::probes::{self, ShardLiveness};
+use crate::{metrics, process};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use tidelog::config::Config;
-use tidelog::{ConsistencyLevel, Engine};
 use tidelog_io::{Machine, Storage};
 use tidelog_metadata::{PermissionKind, Query, QueryResponse};
-use tidelog_net::internal::{Audit, audit_allowed};
+use tidelog_net::internal::{Audit, ServiceSocket, audit_allowed, credentials};
+use tidelog_node::config::Config;
+use tidelog_node::embedded::OpenedNode;
+use tidelog_node::internal::engine::Service;
+use tidelog_node::{ConsistencyLevel, Engine, EngineError};
 use tidelog_types::{Monotonic, PartitionId, Principal, PrincipalId};
 
 /// How long to wait for the node's status, which the per-log metrics need.
@@ -32,8 +21,23 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const ENDPOINTS: &str =
     "/metrics\n/metrics/logs\n/metrics/clients\n/livez\n/readyz\n/debug/config\n/debug/host\n/debug/log\n";
 
+/// Returns the recent log lines of the process.
+static LOG_SOURCE: OnceLock<fn() -> String> = OnceLock::new();
+
+/// Makes `/debug/log` show the text that `source` returns. Like the logger whose lines it shows, the source belongs to
+/// the whole process, and only the first call has an effect.
+pub fn set_log_source(source: fn() -> String) {
+    LOG_SOURCE.get_or_init(|| source);
+}
+
+/// The port `admin.listen`. It serves requests from the moment when it is bound until the node has stopped.
+pub struct Port {
+    socket: Arc<ServiceSocket>,
+    endpoints: Arc<Endpoints>,
+}
+
 /// The state from which the admin port serves its endpoints.
-pub(crate) struct AdminPort {
+struct Endpoints {
     config: Config,
     /// Unset while the node is being opened.
     engine: OnceLock<Engine>,
@@ -45,42 +49,51 @@ pub(crate) struct AdminPort {
     log_metrics_cache: Mutex<Option<(Monotonic, Response)>>,
 }
 
-impl AdminPort {
-    /// Starts listening if `admin.listen` is configured, and in that case also returns the bound address.
-    pub(crate) fn start(config: &Config) -> Result<(Arc<AdminPort>, Option<SocketAddr>), Failure> {
+impl Port {
+    /// Starts listening. Returns `None` if `admin.listen` is not set.
+    ///
+    /// # Errors
+    /// If the address is in use, the certificates cannot be read, or a thread cannot be started.
+    pub fn bind(config: &Config) -> Result<Option<Port>, EngineError> {
+        let Some(socket) = listen(config)?.map(Arc::new) else { return Ok(None) };
         let (engine, liveness, audit, log_metrics_cache) = Default::default();
-        let port = Arc::new(AdminPort {
-            config: config.clone(),
-            engine,
-            liveness,
-            started_at: clock::now(),
-            audit,
-            log_metrics_cache,
-        });
-        let Some(listener) = listen(config).map_err(Failure::failed)? else { return Ok((port, None)) };
-        let (address, handler) = (listener.local_addr().ok(), Arc::clone(&port));
-        let tls = tidelog_net::internal::credentials(config).map_err(Failure::failed)?;
-        spawn("admin", move || http::serve(&listener, tls.as_deref(), &*handler))?;
-        Ok((port, address))
+        let (config, started_at) = (config.clone(), tidelog_io::monotonic());
+        let tls = credentials(&config)?;
+        let endpoints =
+            Arc::new(Endpoints { config, engine, liveness, started_at, audit, log_metrics_cache });
+        let port = Port { socket: Arc::clone(&socket), endpoints: Arc::clone(&endpoints) };
+        spawn("admin", move || http::serve(&socket, tls.as_deref(), &*endpoints))?;
+        Ok(Some(port))
     }
 
-    /// Notifies systemd and starts monitoring the node, once its WALs have been recovered. systemd is not made to wait
-    /// until the cluster is available, because that depends on other nodes.
-    pub(crate) fn on_node_opened(self: Arc<AdminPort>, engine: &Engine) -> Result<(), Failure> {
-        let engine = self.engine.get_or_init(|| engine.clone()).clone();
-        notify_systemd(NotifyState::Ready);
-        // systemd's watchdog is pinged only while every shard is live, so that systemd notices a hung shard.
-        spawn("pulse", move || {
+    /// Returns the reason why [`Port::bind`] could not listen now, if any.
+    pub fn rejection(config: &Config) -> Option<EngineError> {
+        listen(config).err()
+    }
+}
+
+impl Service for Port {
+    fn describe(&self, opened: &mut OpenedNode) {
+        opened.admin_address = Some(self.socket.address());
+    }
+
+    fn start(&self, engine: Engine) -> Result<(), EngineError> {
+        let endpoints = Arc::clone(&self.endpoints);
+        endpoints.engine.get_or_init(|| engine.clone());
+        spawn("admin-probes", move || {
             while engine.ended().wait_timeout(probes::SAMPLE_INTERVAL).is_none() {
-                drop(self.audit()); // ticks the audit log, which reports how many rejections were suppressed
-                self.liveness().sample(&engine.reports());
-                if self.liveness().check().is_ok() {
-                    notify_systemd(NotifyState::Watchdog);
-                }
+                drop(endpoints.audit()); // ticks the audit log, which reports how many rejections were suppressed
+                endpoints.liveness().sample(&engine.reports());
             }
         })
     }
 
+    fn stop(&self) {
+        self.socket.close();
+    }
+}
+
+impl Endpoints {
     fn liveness(&self) -> std::sync::MutexGuard<'_, ShardLiveness> {
         self.liveness.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -88,7 +101,7 @@ impl AdminPort {
     /// Locks the audit log, after advancing it to the current rate-limiting period.
     fn audit(&self) -> std::sync::MutexGuard<'_, Audit> {
         let mut audit = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
-        audit.tick(Monotonic(0).after(clock::now().since(self.started_at)));
+        audit.tick(Monotonic(0).after(tidelog_io::monotonic().since(self.started_at)));
         audit
     }
 
@@ -131,7 +144,7 @@ impl AdminPort {
     /// built share it, and it is cached long enough that building it takes at most a fifth of the time.
     fn log_metrics(&self, engine: &Engine) -> Response {
         let (requested_at, mut cache) =
-            (clock::now(), self.log_metrics_cache.lock().unwrap_or_else(PoisonError::into_inner));
+            (tidelog_io::monotonic(), self.log_metrics_cache.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some((_, response)) = cache.as_ref().filter(|(expires_at, _)| requested_at < *expires_at) {
             return response.clone();
         }
@@ -139,12 +152,13 @@ impl AdminPort {
             Ok(status) => metrics::render(&self.config, metrics::LogMetrics::of(&status)),
             Err(error) => Response::text(503, format!("the node gives no status: {error}\n")),
         };
-        *cache = Some((requested_at.after(5 * clock::now().since(requested_at)), response.clone()));
+        *cache =
+            Some((requested_at.after(5 * tidelog_io::monotonic().since(requested_at)), response.clone()));
         response
     }
 }
 
-impl http::Handler for AdminPort {
+impl http::Handler for Endpoints {
     fn on_rejected(&self, principal: Option<&Principal>, from: SocketAddr, reason: &str) {
         self.audit().log_rejection(principal, from, &format!("the admin port: {reason}"));
     }
@@ -161,7 +175,8 @@ impl http::Handler for AdminPort {
         }
         let engine = self.engine.get();
         let (reports, liveness) = (engine.map(Engine::reports).unwrap_or_default(), self.liveness().check());
-        let readiness_checks = probes::readiness(&reports, liveness.clone(), engine.and_then(waiting_reason));
+        let readiness_checks =
+            probes::readiness(&reports, liveness.clone(), engine.and_then(Engine::waiting_reason));
         match path {
             "/" => Response::text(200, ENDPOINTS),
             "/livez" => probes::render(&[("shards", liveness)]),
@@ -179,7 +194,13 @@ impl http::Handler for AdminPort {
             "/metrics/clients" => metrics::render(&self.config, metrics::ClientMetrics(reports)),
             "/debug/config" => Response::text(200, self.config.to_toml()),
             "/debug/host" => Response::text(200, format!("{:#}\n", host_info(&self.config.node.data_dir))),
-            "/debug/log" => Response::text(200, logging::recent_lines()),
+            "/debug/log" => match LOG_SOURCE.get() {
+                Some(recent_lines) => Response::text(200, recent_lines()),
+                None => Response::text(
+                    404,
+                    "This node is embedded in an application, which keeps the log lines.\n",
+                ),
+            },
             _ => Response::text(404, format!("This port has no such page. It has:\n{ENDPOINTS}")),
         }
     }
@@ -201,31 +222,13 @@ fn host_info(dir: &Path) -> serde_json::Value {
 }
 
 /// Binds the socket for `admin.listen`. Returns `None` if the key is not set.
-pub(crate) fn listen(config: &Config) -> Result<Option<TcpListener>, String> {
-    let Some(address) = &config.admin.listen else { return Ok(None) };
-    TcpListener::bind(address.to_string()).map(Some).map_err(|error| {
-        format!("cannot listen on {address} for admin.listen: {error}. Stop the program that has this port, or change the key")
-    })
+fn listen(config: &Config) -> Result<Option<ServiceSocket>, EngineError> {
+    config.admin.listen.as_ref().map(|address| ServiceSocket::bind(address, "admin.listen")).transpose()
 }
 
-/// Returns the reason why the node is not serving its log at the moment, if there is one.
-pub(crate) fn waiting_reason(engine: &Engine) -> Option<String> {
-    let mut reason = None;
-    // With a zero timeout this does not wait, and only passes the current reason to the callback.
-    let _ = engine
-        .wait_serving(|current_reason| reason = Some(current_reason.to_owned()))
-        .wait_timeout(Duration::ZERO);
-    reason
-}
-
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), EngineError> {
     let spawned = std::thread::Builder::new().name(name.into()).spawn(run);
-    spawned.map(drop).map_err(|error| Failure::failed(format!("cannot start the thread `{name}`: {error}")))
-}
-
-/// Notifies systemd, if it started this process.
-fn notify_systemd(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::debug!(%error, "failed to notify systemd");
-    }
+    spawned
+        .map(drop)
+        .map_err(|error| EngineError::Host { reason: format!("cannot start the thread `{name}`: {error}") })
 }

@@ -1,25 +1,26 @@
 //! The liveness (`/livez`) and readiness (`/readyz`) checks. None of them depends on a quorum.
 
-use super::http::Response;
+use crate::http::Response;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog::status::{AlarmKind, ShardReport};
+use tidelog_node::status::{AlarmKind, ShardReport};
 
 /// The interval at which the shards' reports are sampled.
-pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shard counts as hung once its report is unchanged for this many samples. Because samples are counted instead of
 /// time, a pause of the whole process counts as only one sample, and is not mistaken for a hung shard.
 const STALE_SAMPLES_MAX: u32 = 10;
 
 /// The result of a check, with the reason if it failed.
-pub(super) type Check = Result<(), String>;
+pub(crate) type Check = Result<(), String>;
 
 /// For each shard, the uptime in its last report, and the number of samples since that report changed.
 #[derive(Default)]
-pub(super) struct ShardLiveness(Vec<(u64, u32)>);
+pub struct ShardLiveness(Vec<(u64, u32)>);
 
 impl ShardLiveness {
-    pub(super) fn sample(&mut self, reports: &[Arc<ShardReport>]) {
+    /// Records the current reports of the shards. Call it once in each [`SAMPLE_INTERVAL`].
+    pub fn sample(&mut self, reports: &[Arc<ShardReport>]) {
         self.0.resize(reports.len(), (0, 0));
         for ((last_uptime_ms, stale_samples), report) in self.0.iter_mut().zip(reports) {
             *stale_samples = if std::mem::replace(last_uptime_ms, report.uptime_ms) == report.uptime_ms {
@@ -30,7 +31,11 @@ impl ShardLiveness {
         }
     }
 
-    pub(super) fn check(&self) -> Check {
+    /// Checks that every shard has reported recently.
+    ///
+    /// # Errors
+    /// Names a shard that hangs.
+    pub fn check(&self) -> Result<(), String> {
         let hung_shard =
             self.0.iter().enumerate().find(|(_, (_, stale_samples))| *stale_samples >= STALE_SAMPLES_MAX);
         hung_shard.map_or(Ok(()), |(shard, (_, stale_samples))| {
@@ -42,7 +47,7 @@ impl ShardLiveness {
 /// Runs the checks of `/readyz`, and returns the name and the result of each. `reports` is empty while the node is
 /// still starting up. `waiting_reason` says why the node does not serve, for example because the cluster has not
 /// admitted it yet.
-pub(super) fn readiness(
+pub(crate) fn readiness(
     reports: &[Arc<ShardReport>],
     liveness: Check,
     waiting_reason: Option<String>,
@@ -71,7 +76,7 @@ pub(super) fn readiness(
 }
 
 /// Renders one line per check, in the format of the Kubernetes and etcd health endpoints.
-pub(super) fn render(checks: &[(&str, Check)]) -> Response {
+pub(crate) fn render(checks: &[(&str, Check)]) -> Response {
     let line = |(name, check): &(&str, Check)| match check {
         Ok(()) => format!("[+] {name} ok\n"),
         Err(reason) => format!("[-] {name} failed: {reason}\n"),
@@ -83,7 +88,7 @@ pub(super) fn render(checks: &[(&str, Check)]) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog::status::Alarm;
+    use tidelog_node::status::Alarm;
     use tidelog_types::filled;
 
     #[test]

@@ -4,14 +4,14 @@
 //! It is handwritten because the available synchronous HTTP servers bound none of these, and the others need an async
 //! runtime.
 
-use super::tls_stream::MaybeTlsStream;
-use crate::clock;
+use crate::tls_stream::MaybeTlsStream;
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Read, Result, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tidelog_connection::{LayerFactory, is_tls_handshake};
+use tidelog_net::internal::ServiceSocket;
 use tidelog_types::{Monotonic, Principal};
 
 /// Beyond this number, each new connection closes the oldest one, so that idle connections cannot lock out a health
@@ -29,24 +29,24 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum time between two accepted connections, because each costs a thread and a handshake on the CPUs that the
 /// shards use.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(4);
-/// The pause before accepting again when file descriptors or threads are exhausted.
+/// The pause before accepting again when all threads are busy.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(10);
 
 #[derive(Clone)]
-pub(super) struct Response {
-    pub(super) code: u16,
-    pub(super) content_type: &'static str,
-    pub(super) body: String,
+pub(crate) struct Response {
+    pub(crate) code: u16,
+    pub(crate) content_type: &'static str,
+    pub(crate) body: String,
 }
 
 impl Response {
-    pub(super) fn text(code: u16, body: impl Into<String>) -> Response {
+    pub(crate) fn text(code: u16, body: impl Into<String>) -> Response {
         Response { code, content_type: "text/plain; charset=utf-8", body: body.into() }
     }
 }
 
 /// Produces the responses of an HTTP port.
-pub(super) trait Handler: Sync {
+pub(crate) trait Handler: Sync {
     /// Returns the response for `path`. `principal` is the caller's authenticated identity, if any.
     fn handle(&self, path: &str, principal: Option<&Principal>, peer: SocketAddr) -> Response;
 
@@ -54,17 +54,18 @@ pub(super) trait Handler: Sync {
     fn on_rejected(&self, principal: Option<&Principal>, peer: SocketAddr, reason: &str);
 }
 
-/// Serves requests until the process exits. If `tls` is set, each client can choose between HTTP and HTTPS.
-pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, handler: &dyn Handler) {
+/// Serves requests until `socket` is closed. If `tls` is set, each client can choose between HTTP and HTTPS.
+pub(crate) fn serve(socket: &ServiceSocket, tls: Option<&dyn LayerFactory>, handler: &dyn Handler) {
     // The newest connection comes first. Each entry stays alive for as long as the thread that serves it.
     let mut connections: VecDeque<Weak<TcpStream>> = VecDeque::new();
     std::thread::scope(|scope| {
         loop {
             connections.retain(|stream| stream.strong_count() > 0);
-            let Some(Ok((stream, _))) = (connections.len() < THREADS_MAX).then(|| listener.accept()) else {
+            if connections.len() >= THREADS_MAX {
                 std::thread::park_timeout(ACCEPT_BACKOFF);
                 continue;
-            };
+            }
+            let Some((stream, _)) = socket.accept() else { break };
             let stream = Arc::new(stream);
             connections.push_front(Arc::downgrade(&stream));
             // Errors are ignored, because an error affects only its own connection, which is then closed.
@@ -79,6 +80,7 @@ pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, hand
             );
             std::thread::park_timeout(ACCEPT_INTERVAL);
         }
+        connections.iter().filter_map(Weak::upgrade).for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
     })
 }
 
@@ -125,7 +127,10 @@ fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler:
 
 /// Fetches a page from an admin port and returns its body, even if the status code is not 200. Only 403 is treated as
 /// an error.
-pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<Vec<u8>> {
+///
+/// # Errors
+/// If the port cannot be reached, does not speak HTTP, or denies access.
+pub fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<Vec<u8>> {
     let try_connect = |previous: Result<TcpStream>, addr| {
         previous.or_else(|_| TcpStream::connect_timeout(&addr, REQUEST_TIMEOUT / 4))
     };
@@ -151,11 +156,11 @@ struct DeadlineStream<'a> {
 
 impl DeadlineStream<'_> {
     fn new(stream: &TcpStream) -> DeadlineStream<'_> {
-        DeadlineStream { stream, deadline: clock::now().after(REQUEST_TIMEOUT) }
+        DeadlineStream { stream, deadline: tidelog_io::monotonic().after(REQUEST_TIMEOUT) }
     }
 
     fn remaining(&self) -> Result<Duration> {
-        Some(self.deadline.since(clock::now()))
+        Some(self.deadline.since(tidelog_io::monotonic()))
             .filter(|remaining| !remaining.is_zero())
             .ok_or(ErrorKind::TimedOut.into())
     }
@@ -204,8 +209,8 @@ mod tests {
     }
 
     fn echo_server() -> String {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+        let listener = ServiceSocket::bind(&"127.0.0.1:0".parse().unwrap(), "admin.listen").unwrap();
+        let address = listener.address().to_string();
         std::thread::spawn(move || serve(&listener, None, &Echo));
         address
     }

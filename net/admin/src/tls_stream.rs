@@ -7,7 +7,7 @@ use tidelog_connection::ByteLayer;
 use tidelog_types::Principal;
 
 /// A stream that is encrypted if it has a TLS layer, and plaintext otherwise.
-pub(super) struct MaybeTlsStream<S> {
+pub(crate) struct MaybeTlsStream<S> {
     stream: S,
     layer: Option<Box<dyn ByteLayer>>,
     /// Plaintext that has been received, and that `read` has not returned yet.
@@ -16,7 +16,7 @@ pub(super) struct MaybeTlsStream<S> {
 
 impl<S: Read + Write> MaybeTlsStream<S> {
     /// Wraps `stream`, and completes the TLS handshake if there is a layer.
-    pub(super) fn new(stream: S, layer: Option<Box<dyn ByteLayer>>) -> Result<MaybeTlsStream<S>> {
+    pub(crate) fn new(stream: S, layer: Option<Box<dyn ByteLayer>>) -> Result<MaybeTlsStream<S>> {
         let mut wrapped = MaybeTlsStream { stream, layer, decoded: VecDeque::new() };
         while let Some(layer) = wrapped.layer.as_mut().filter(|layer| layer.verified_identity().is_none()) {
             // Encoding no payload yields the bytes that TLS itself has to send, such as handshake messages.
@@ -29,7 +29,7 @@ impl<S: Read + Write> MaybeTlsStream<S> {
     }
 
     /// Returns the identity in the peer's verified certificate, or `None` on a plaintext stream.
-    pub(super) fn principal(&self) -> Option<&Principal> {
+    pub(crate) fn principal(&self) -> Option<&Principal> {
         Some(&self.layer.as_ref()?.verified_identity()?.principal)
     }
 

@@ -1,13 +1,13 @@
 //! A key-value store that survives restarts, on one partition and without a network. A `put` returns the previous value
 //! of the key, because the state machine's result is returned to the caller that appended the entry.
 //!
-//! `cargo run --release -p tidelog-node --example embed -- /tmp/store colour=red colour=blue shape=round`
+//! `cargo run --release -p tidelog --example embed -- /tmp/store colour=red colour=blue shape=round`
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use tidelog::config::Config;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
-use tidelog::{Engine, LogOptions, Partition};
+use tidelog::{LogOptions, Partition};
 
 /// The state machine, which receives every record of the log in order.
 #[derive(Default)]
@@ -56,9 +56,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let config = Config::single(args.next().ok_or("usage: embed DIR [KEY=VALUE...]")?);
     // The closure creates the state machine for each partition.
-    let engine = Engine::open_with(config, tidelog::machines(|_| Some(Store::default())))?;
-    // Retain about 1 MiB of records. Older records are removed once a snapshot covers them.
-    let options = LogOptions::until_trimmed().retention_bytes(1 << 20);
+    let engine = tidelog::open_with(config, tidelog::machines(|_| Some(Store::default()))).wait()?;
+    // Records are removed once a snapshot covers them.
+    let options = LogOptions::until_snapshotted();
     let log = engine.cluster().create_log("store", options).wait()?.partition(0);
     for pair in args {
         let (key, value) = pair.split_once('=').ok_or("each argument is KEY=VALUE")?;
@@ -67,6 +67,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             previous => println!("  it was {previous}"),
         }
     }
-    engine.close()?;
+    engine.close().wait()?;
     Ok(())
 }

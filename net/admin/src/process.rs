@@ -5,19 +5,19 @@ use nix::sys::time::TimeValLike;
 use std::path::Path;
 
 #[derive(Debug, Default)]
-pub(super) struct ProcessUsage {
-    pub(super) cpu_seconds: Option<f64>,
-    pub(super) resident_bytes: Option<f64>,
+pub(crate) struct ProcessUsage {
+    pub(crate) cpu_seconds: Option<f64>,
+    pub(crate) resident_bytes: Option<f64>,
     /// The number of open file descriptors.
-    pub(super) descriptors: Option<f64>,
+    pub(crate) descriptors: Option<f64>,
     /// The soft limit on open file descriptors (`RLIMIT_NOFILE`).
-    pub(super) descriptors_max: Option<f64>,
+    pub(crate) descriptors_max: Option<f64>,
     /// The total size of the file system that holds the data directory.
-    pub(super) disk_bytes: Option<f64>,
+    pub(crate) disk_bytes: Option<f64>,
 }
 
 impl ProcessUsage {
-    pub(super) fn read(data_dir: &Path) -> ProcessUsage {
+    pub(crate) fn read(data_dir: &Path) -> ProcessUsage {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let resident_kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
         let usage = getrusage(UsageWho::RUSAGE_SELF).ok();

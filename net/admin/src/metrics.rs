@@ -3,7 +3,7 @@
 //! The encoder writes OpenMetrics, which declares a counter without its `_total` suffix, and `promtool` then finds no
 //! help text for it. So counters are declared under their full names here, and their values are encoded like gauges.
 
-use super::http::Response;
+use crate::http::Response;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, text};
 use prometheus_client::metrics::MetricType::{self, Counter, Gauge};
@@ -11,8 +11,8 @@ use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 use std::fmt::Result;
 use std::sync::Arc;
-use tidelog::config::Config;
-use tidelog::status::{AlarmKind, Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport};
+use tidelog_node::config::Config;
+use tidelog_node::status::{AlarmKind, Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport};
 
 /// A metric's name, type and help text, and the function that extracts its value.
 type MetricRow<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
@@ -77,7 +77,7 @@ const HISTOGRAMS: [HistogramRow; 6] = [
 type Labels = Vec<(&'static str, String)>;
 
 /// Encodes `metrics` as an HTTP response, adding the labels `cluster` and `node` to every series.
-pub(super) fn render(config: &Config, metrics: impl Collector) -> Response {
+pub(crate) fn render(config: &Config, metrics: impl Collector) -> Response {
     let labels = [("cluster", config.cluster.name.clone()), ("node", config.node.id.to_string())];
     let labels = labels.into_iter().map(|(name, value)| (name.into(), value.into()));
     let (mut registry, mut body) = (Registry::with_prefix_and_labels("tidelog", labels), String::new());
@@ -101,11 +101,11 @@ fn family(
 
 /// The metrics of a node. The number of series does not grow with the number of partitions.
 #[derive(Debug)]
-pub(super) struct NodeMetrics {
-    pub(super) reports: Vec<Arc<ShardReport>>,
-    pub(super) is_live: bool,
-    pub(super) is_ready: bool,
-    pub(super) process: super::process::ProcessUsage,
+pub(crate) struct NodeMetrics {
+    pub(crate) reports: Vec<Arc<ShardReport>>,
+    pub(crate) is_live: bool,
+    pub(crate) is_ready: bool,
+    pub(crate) process: crate::process::ProcessUsage,
 }
 
 impl NodeMetrics {
@@ -227,7 +227,7 @@ fn power_of_two_buckets(histogram: &Histogram, scale: f64) -> Vec<(f64, u64)> {
 
 /// Throttle counts for the principals (authenticated clients) that each shard has throttled most often.
 #[derive(Debug)]
-pub(super) struct ClientMetrics(pub(super) Vec<Arc<ShardReport>>);
+pub(crate) struct ClientMetrics(pub(crate) Vec<Arc<ShardReport>>);
 
 impl Collector for ClientMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
@@ -250,7 +250,7 @@ impl Collector for ClientMetrics {
 /// Per-log metrics by log name, summed over this node's replicas of each log. The sums are in the order of
 /// `LOG_METRICS`.
 #[derive(Debug, Default)]
-pub(super) struct LogMetrics(BTreeMap<String, [u64; LOG_METRICS.len()]>);
+pub(crate) struct LogMetrics(BTreeMap<String, [u64; LOG_METRICS.len()]>);
 
 /// The name and the help text of each per-log metric.
 const LOG_METRICS: [(&str, &str); 4] = [
@@ -261,7 +261,7 @@ const LOG_METRICS: [(&str, &str); 4] = [
 ];
 
 impl LogMetrics {
-    pub(super) fn of(status: &NodeStatus) -> LogMetrics {
+    pub(crate) fn of(status: &NodeStatus) -> LogMetrics {
         let mut logs = LogMetrics::default();
         for replica in status.partitions.iter().filter(|replica| !replica.log.is_empty()) {
             let values =
