@@ -227,7 +227,7 @@ fn dropped_client_finishes_appends_but_abandons_waiting_reads() {
     append.wait().unwrap();
     let tail_read = tail_read.wait();
     assert!(
-        matches!(&tail_read, Err(Error::Unknown { reason }) if reason.contains("thread has ended")),
+        matches!(&tail_read, Err(Error::Unknown { reason }) if reason.contains("thread has stopped")),
         "{tail_read:?}"
     );
     nodes.close();

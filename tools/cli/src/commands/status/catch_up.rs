@@ -8,19 +8,19 @@ use crate::health::served_leaders;
 use crate::node_survey::NodeReport;
 use crate::output::{count, human_size};
 use std::collections::BTreeMap;
-use tidelog::status::{FollowerStatus, PartitionStatus};
+use tidelog::status::{AlarmKind, FollowerStatus, PartitionStatus};
 use tidelog_types::{NodeId, PartitionId};
 
 /// Rewrites the waits for a leader or for a membership change, in partitions that are served.
 pub(super) fn explain(reports: &mut [NodeReport], describe_lag: fn(&FollowerStatus) -> String) {
     let leaders = served_leaders(reports);
     let leaders = BTreeMap::from_iter(leaders.into_iter().map(|leader| (leader.partition, leader.clone())));
-    let reachable = reachable_nodes(reports);
+    let working = working_nodes(reports);
     for report in reports {
         let node = report.status.node;
         for wait in &mut report.status.waits {
             let Some(leader) = wait.partition.and_then(|partition| leaders.get(&partition)) else { continue };
-            let lagging = lagging_followers(leader, &reachable);
+            let lagging = lagging_followers(leader, &working);
             let progress = match &*wait.kind {
                 "leader" => {
                     Vec::from_iter(lagging.filter(|follower| follower.node == node).map(describe_lag))
@@ -36,7 +36,7 @@ pub(super) fn explain(reports: &mut [NodeReport], describe_lag: fn(&FollowerStat
                     wait.waits_for = "its replica to catch up with the leader".into();
                 }
                 wait.waits_for.extend(progress.iter().map(|lag| format!("; {lag}")));
-                wait.command = "tidelog health --wait 10min".into();
+                wait.command = "tidelog health --wait 1min".into();
             }
         }
     }
@@ -44,10 +44,10 @@ pub(super) fn explain(reports: &mut [NodeReport], describe_lag: fn(&FollowerStat
 
 /// Returns a line for each running node that has replicas which are out of sync, with the entries that they still need.
 pub(super) fn progress_lines(reports: &[NodeReport]) -> Vec<String> {
-    let reachable = reachable_nodes(reports);
+    let working = working_nodes(reports);
     let mut followers_by_node = BTreeMap::<NodeId, Vec<&FollowerStatus>>::new();
     for leader in served_leaders(reports) {
-        for follower in lagging_followers(leader, &reachable).filter(|follower| !follower.in_sync) {
+        for follower in lagging_followers(leader, &working).filter(|follower| !follower.in_sync) {
             followers_by_node.entry(follower.node).or_default().push(follower);
         }
     }
@@ -61,19 +61,22 @@ pub(super) fn progress_lines(reports: &[NodeReport]) -> Vec<String> {
     followers_by_node.into_iter().map(describe).collect()
 }
 
-fn reachable_nodes(reports: &[NodeReport]) -> Vec<NodeId> {
-    reports.iter().filter(|report| report.reachable).map(|report| report.status.node).collect()
+/// Returns the nodes that can catch up. A node whose disk is stalled or full needs the operator.
+fn working_nodes(reports: &[NodeReport]) -> Vec<NodeId> {
+    let is_working = |NodeReport { reachable, status, .. }: &&NodeReport| {
+        *reachable
+            && status.stalled_ms == 0
+            && status.alarms.iter().all(|alarm| alarm.kind != AlarmKind::DiskFull)
+    };
+    reports.iter().filter(is_working).map(|report| report.status.node).collect()
 }
 
 /// Returns the followers that are running, and are missing entries.
 fn lagging_followers<'a>(
     leader: &'a PartitionStatus,
-    reachable: &'a [NodeId],
+    working: &'a [NodeId],
 ) -> impl Iterator<Item = &'a FollowerStatus> {
-    leader
-        .followers
-        .iter()
-        .filter(|follower| follower.entries_behind > 0 && reachable.contains(&follower.node))
+    leader.followers.iter().filter(|follower| follower.entries_behind > 0 && working.contains(&follower.node))
 }
 
 #[cfg(test)]
@@ -115,6 +118,8 @@ mod tests {
             (leader.followers[1].entries_behind, leader.followers[1].in_sync) = (500, false);
         }
         assert_eq!(progress_lines(&reports), ["node 3 is catching up: 1000 entries behind in 2 partitions"]);
+        reports[2].status.stalled_ms = 5000;
+        assert!(progress_lines(&reports).is_empty());
         stop_node(&mut reports[2]);
         assert!(progress_lines(&reports).is_empty());
     }
