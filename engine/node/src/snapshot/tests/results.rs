@@ -37,7 +37,7 @@ fn entry_committed_before_wal_failure_is_acknowledged_without_result() {
         if process.failures() == 0 {
             continue; // the appends took too few writes to reach the injected fault
         }
-        let applied_count = process.machine.0.lock().unwrap().entries.len();
+        let applied_count = process.state_machine.0.lock().unwrap().entries.len();
         let mut acked_indexes = Vec::new();
         // The result of an entry is the number of entries applied so far, and three entries precede these appends.
         for (number, pending) in (4..).zip(appends) {
@@ -58,7 +58,7 @@ fn entry_committed_before_wal_failure_is_acknowledged_without_result() {
         }
         assert!(acked_indexes.len() < 5, "seed {seed}: one append was not written");
         process.run_for(Duration::from_secs(2)).unwrap();
-        let applied = process.machine.0.lock().unwrap();
+        let applied = process.state_machine.0.lock().unwrap();
         let is_applied = |acked_index: &u64| applied.entries.iter().any(|(index, _)| index == acked_index);
         assert!(acked_indexes.iter().all(is_applied), "seed {seed}: acknowledged entries are applied later");
     }
