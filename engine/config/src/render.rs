@@ -3,6 +3,7 @@
 use super::constraint::CONSTRAINTS;
 use super::key::{Key, Scope};
 use super::profile::{PROFILES, ProfileKind, find_built_in, one_line};
+use super::table::find;
 use super::{Config, Origin, keys};
 use std::fmt;
 use std::fmt::Write;
@@ -87,7 +88,14 @@ pub(super) fn effective_toml(config: &Config) -> String {
 
 /// Returns the reference of all keys and profiles in Markdown, which is the content of `docs/configuration.md`.
 pub fn reference() -> String {
-    let mut page = String::from(INTRODUCTION);
+    let mut page = String::from(OPENING);
+    for (name, purpose) in ESSENTIAL_KEYS {
+        let key = find(name).expect("the essential keys exist");
+        // Markdown renderers drop the dot from the anchor of a heading.
+        let _ =
+            writeln!(page, "| [`{name}`](#{}) | {purpose} | {} |", name.replace('.', ""), key.default_text());
+    }
+    page.push_str(INTRODUCTION);
     page.push_str(PROFILE_RULES);
     page.push_str("| Profile | For | Sets |\n|---|---|---|\n");
     for profile in PROFILES {
@@ -103,7 +111,9 @@ pub fn reference() -> String {
             section = key.section();
             let _ = writeln!(page, "\n## [{section}]");
         }
-        let _ = writeln!(page, "\n### `{}`\n{}\n", key.name, key.effect);
+        let is_essential = ESSENTIAL_KEYS.iter().any(|(name, _)| *name == key.name);
+        let mark = if is_essential { "" } else { "*Advanced.* " };
+        let _ = writeln!(page, "\n### `{}`\n{mark}{}\n", key.name, key.effect);
         let _ = writeln!(page, "- Takes: {}; {}.", key.type_description(), key.bounds());
         let _ = writeln!(page, "- Default: {}.", key.default_text());
         let _ = writeln!(page, "- Scope: {}.", key.scope.description());
@@ -120,9 +130,35 @@ pub fn reference() -> String {
     page
 }
 
-const INTRODUCTION: &str = r#"# Configuration
+/// The keys that most installations set, each with its purpose. The reference marks all others as advanced.
+const ESSENTIAL_KEYS: [(&str, &str); 10] = [
+    ("node.id", "The number that identifies this node in the cluster"),
+    ("node.data_dir", "The directory for the node's data"),
+    ("node.shards", "The number of threads, and so of CPU cores, that the node uses"),
+    ("cluster.name", "The name of the cluster, which is the same on all its nodes"),
+    ("cluster.nodes", "The ids and addresses of the nodes that form the new cluster"),
+    ("cluster.partitions", "The number of partitions of the log `default`"),
+    ("admin.listen", "The HTTP port for Prometheus metrics and health probes"),
+    ("security.ca", "The certificate authority for mTLS"),
+    ("security.certificate", "This node's certificate"),
+    ("security.key", "This node's private key"),
+];
 
-One TOML file configures a node. The file is checked before anything is opened. Unknown keys, values out of bounds, missing
+const OPENING: &str = r#"# Configuration
+
+One TOML file configures a node, and `tidelog config init` writes it for you.
+
+## The ten settings that matter
+Most installations set only these keys, and choose a [profile](#profiles) for their disk. All other keys are marked as *advanced*: leave
+them at their defaults until a measurement or a guide, such as the one for Kafka clients or for security, gives you a reason to change them.
+
+| Key | Purpose | Default |
+|---|---|---|
+"#;
+
+const INTRODUCTION: &str = r#"
+## The file
+The file is checked before anything is opened. Unknown keys, values out of bounds, missing
 units and contradictions between keys are rejected. All diagnostics are reported at once, each with key, value, bound, line and column.
 
 ```
@@ -193,6 +229,17 @@ A configuration names at most one built-in profile for the device, one for the g
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reference_opens_with_essential_keys_and_marks_the_others() {
+        let page = reference();
+        let opening = page.split("\n## ").nth(1).unwrap();
+        for key in keys() {
+            let is_listed = opening.contains(&format!("[`{}`]", key.name));
+            assert_ne!(is_listed, page.contains(&format!("### `{}`\n*Advanced.*", key.name)), "{}", key.name);
+            assert!(is_listed || !key.is_required(), "{} is required, so it cannot be advanced", key.name);
+        }
+    }
 
     #[test]
     fn reference_page_example_is_valid() {
