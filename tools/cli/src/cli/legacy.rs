@@ -38,3 +38,53 @@ pub(super) fn translate(command: Command) -> Command {
         command => command,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::Cli;
+    use clap::Parser;
+    use tidelog::positions::ReadToken;
+    use tidelog_types::{Generation, Index, PartitionId, Position};
+
+    /// Parses a line of `command-lines.txt`, and returns a description of the command that would run.
+    fn meaning(line: &str) -> String {
+        let token = ReadToken::new(1, PartitionId(0), Position::new(Index(7), Generation(2))).to_string();
+        // A build without encryption rejects every key.
+        let encrypt_to = match cfg!(feature = "encryption") {
+            true => "--encrypt-to age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p",
+            false => "",
+        };
+        let line = format!("tidelog {line}")
+            .replace("$TLS", "--tls-ca ca --tls-cert cert --tls-key key")
+            .replace("$TOKEN", &token)
+            .replace("$ENCRYPT_TO", encrypt_to);
+        let cli = Cli::try_parse_from(shlex::split(&line).unwrap())
+            .unwrap_or_else(|error| panic!("{line}\n{error}"));
+        let description = format!("{:?}", translate(cli.command));
+        // Leave out the field `patience`, because an explicit --timeout deliberately retries the first connection.
+        match description.split_once("patience: ") {
+            Some((before, rest)) => format!("{before}{}", rest.split_once(')').unwrap().1),
+            None => description,
+        }
+    }
+
+    #[test]
+    fn command_lines_of_version_0_2_keep_their_meaning() {
+        let lines = include_str!("../../tests/frozen/0.2/command-lines.txt").lines();
+        for line in lines.filter(|line| !line.starts_with('#')) {
+            match line.split_once("=>") {
+                Some((old, new)) => assert_eq!(meaning(old), meaning(new), "{line}"),
+                None => _ = meaning(line),
+            }
+        }
+    }
+
+    #[test]
+    fn kafka_words_are_aliases() {
+        for (alias, command) in [("topic create", "log create"), ("produce", "append"), ("consume", "tail")] {
+            let [alias, command] = [alias, command].map(|words| meaning(&format!("{words} x --cluster a:1")));
+            assert_eq!(alias, command);
+        }
+    }
+}
