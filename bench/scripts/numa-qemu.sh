@@ -34,7 +34,7 @@ done
 until [ "$(grep -l event /tmp/?.log | wc -l)" = 4 ]; do sleep 1; done
 for id in 2 3 4; do tidelog node add $id --address 127.0.0.1:7${id}01 --timeout 3min --cluster 127.0.0.1:7101; done
 tidelog log create load --partitions 4 --replicas 1
-append() { for partition in 0 1 2 3; do yes $(seq -s . 300) | head -n 4000 | tidelog append --log load --partition $partition --timeout $1 >/dev/null; done; }
+append() { for partition in 0 1 2 3; do yes $(seq -s . 300) | head -n 4000 | tidelog append load --partition $partition --timeout $1 >/dev/null; done; }
 # The buffers are the memory that the load adds. Other threads of the process, such as the admin port's, are not pinned.
 pages() { grep -v file= /proc/$(cat /tmp/$1.pid)/numa_maps | grep -o " N$2=[0-9]*" | awk -F= '{ n += $2 } END { print n + 0 }'; }
 for id in 1 2 3 4; do echo "$(pages $id 0) $(pages $id 1)" >/tmp/$id.before; done

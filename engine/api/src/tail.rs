@@ -116,16 +116,24 @@ pub enum TailError {
 pub struct Tail {
     fetcher: PageFetcher,
     state: TailState,
+    page_bytes_max: u32,
 }
 
 impl Tail {
     pub(crate) fn new(partition: Partition, from: Start) -> Tail {
-        Tail { fetcher: PageFetcher::new(partition), state: TailState::new(from) }
+        Tail { fetcher: PageFetcher::new(partition), state: TailState::new(from), page_bytes_max: u32::MAX }
     }
 
     /// Sets the timeout of each request of the tail. A request that waits for the next record gets up to 20 s more.
     pub fn within(mut self, timeout: Duration) -> Tail {
         self.fetcher.partition = self.fetcher.partition.within(timeout);
+        self
+    }
+
+    /// Lowers the size of the pages that the tail requests and buffers, which saves memory in an application that
+    /// follows many partitions. A batch that is larger still arrives, as a page of its own.
+    pub fn page_bytes_max(mut self, bytes: u32) -> Tail {
+        self.page_bytes_max = bytes.max(1);
         self
     }
 
@@ -146,8 +154,11 @@ impl Tail {
             if let Some(event) = self.state.pop_event() {
                 return Poll::Ready(Some(Ok(event)));
             }
-            let response =
-                ready!(self.fetcher.poll(cx, |partition| build_request(partition, self.state.next_read())));
+            let response = ready!(self.fetcher.poll(cx, |partition| build_request(
+                partition,
+                self.state.next_read(),
+                self.page_bytes_max
+            )));
             if let Err(error) = self.state.on_response(response) {
                 return Poll::Ready(Some(Err(error)));
             }
@@ -184,6 +195,7 @@ struct ReadParams {
 fn build_request(
     partition: &Partition,
     ReadParams { from, mut consistency, mut wait_policy }: ReadParams,
+    page_bytes_max: u32,
 ) -> (Request, SendOptions) {
     let mut send_options = partition.send_options().clone();
     if wait_policy.until == Until::FirstRecord {
@@ -210,7 +222,8 @@ fn build_request(
         _ => None,
     };
     // A read that only looks for the end of the log, or validates a position, needs no records.
-    let bytes_max = if from == Start::End || to.is_some() { 1 } else { partition.read_bytes_max() };
+    let bytes_max =
+        if from == Start::End || to.is_some() { 1 } else { partition.read_bytes_max().min(page_bytes_max) };
     (
         Request::Read(Read::Records {
             partition: partition.id(),
@@ -478,6 +491,7 @@ mod tests {
         fn respond(
             &mut self,
             ReadParams { from, consistency, wait_policy }: ReadParams,
+            page_bytes_max: u32,
         ) -> Result<Page, RequestError> {
             let is_long_poll = wait_policy.until == Until::FirstRecord;
             let position = if let Start::At(position) = from { Some(position) } else { None };

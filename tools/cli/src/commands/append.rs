@@ -40,8 +40,10 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog append --cluster 127.0.0.1:7101,127.0.0.1:7102 --input /etc/os-release --output json
   seq 100 | tidelog append --cluster 127.0.0.1:7101 --session import-7 --first-sequence 1
   tidelog log create votes --partitions 2 --cluster 127.0.0.1:7101
-  echo first | tidelog append --cluster 127.0.0.1:7101 --log votes --expect 0 --fence 7:3
-  seq 10 | tidelog append --cluster 127.0.0.1:7101 --log votes --key district-7 --batch 2
+  echo first | tidelog append votes --cluster 127.0.0.1:7101 --expect 0 --fence 7:3
+  seq 10 | tidelog append votes --cluster 127.0.0.1:7101 --key district-7 --batch 2
+
+Without --partition or --key, all records go to partition 0, where they keep their order.
 
 Exit code 0 if every record was acknowledged. The outcome of a record is unknown if no answer came in time: it may or may \
 not be in the log. With --session, send the same records again under the same sequence numbers: each is in the log once.";

@@ -33,7 +33,7 @@ struct ClusterFlags {
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
     /// Connect only to nodes of the cluster with this name
-    #[arg(long, value_name = "NAME", env = "TIDELOG_CLUSTER_NAME")]
+    #[arg(long, value_name = "NAME", env = "TIDELOG_CLUSTER_NAME", help_heading = "Advanced")]
     cluster_name: Option<String>,
     #[command(flatten)]
     tls: TlsArgs,

@@ -6,7 +6,7 @@
 
 use super::CommonArgs;
 use super::fence::{AuthorityArgs, failure_with_hint};
-use super::lookup::{PartitionArgs, open_log};
+use super::lookup::{LogArgs, PartitionArgs, open_log};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
 use crate::output::human_size;
@@ -16,39 +16,39 @@ use tidelog::logs::Cursor;
 use tidelog_types::{CursorName, LogName, OffsetAndEpoch};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog cursor set billing --log default --offset 0 --cluster 127.0.0.1:7101
-  tidelog cursor list --log default --cluster 127.0.0.1:7101
+  tidelog cursor set default billing --offset 0 --cluster 127.0.0.1:7101
+  tidelog cursor list default --cluster 127.0.0.1:7101
 
 A cursor is a durable name for an offset. No trim and no retention removes a record at or behind a cursor. A cursor that was set \
 with --fence is moved or deleted only with that token, a higher one, or --force.";
 const SET_EXAMPLES: &str = "Examples:
-  tidelog cursor set billing --log default --offset 0 --cluster 127.0.0.1:7101
-  tidelog cursor set backup --log default --offset 0 --expires 6h --cluster 127.0.0.1:7101";
+  tidelog cursor set default billing --offset 0 --cluster 127.0.0.1:7101
+  tidelog cursor set default backup --offset 0 --expires 6h --cluster 127.0.0.1:7101";
 const LIST_EXAMPLES: &str = "Example:
-  tidelog cursor list --log default --cluster 127.0.0.1:7101 --output json";
+  tidelog cursor list default --cluster 127.0.0.1:7101 --output json";
 const DELETE_EXAMPLES: &str = "Example:
-  tidelog cursor delete billing --log default --cluster 127.0.0.1:7101";
+  tidelog cursor delete default billing --cluster 127.0.0.1:7101";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
     /// Create or move a cursor
-    #[command(after_help = SET_EXAMPLES)]
+    #[command(allow_missing_positional = true, after_help = SET_EXAMPLES)]
     Set(SetArgs),
     /// List the cursors of a log, and the bytes that each retains
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
     /// Delete a cursor
-    #[command(after_help = DELETE_EXAMPLES)]
+    #[command(allow_missing_positional = true, after_help = DELETE_EXAMPLES)]
     Delete(NameArgs),
 }
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct NameArgs {
+    #[command(flatten)]
+    partition: PartitionArgs,
     /// Name of the cursor
     #[arg(value_name = "CURSOR")]
     name: CursorName,
-    #[command(flatten)]
-    partition: PartitionArgs,
     // The fencing token, or `--force`, that permits the change of a cursor that was set with a token.
     #[command(flatten)]
     by: AuthorityArgs,
@@ -70,9 +70,8 @@ pub(crate) struct SetArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ListArgs {
-    /// Name of the log
-    #[arg(long, value_name = "NAME", default_value = LogName::DEFAULT)]
-    log: LogName,
+    #[command(flatten)]
+    log: LogArgs,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -150,14 +149,14 @@ fn set_or_delete(
 }
 
 fn list(args: &ListArgs) -> Result<(), Failure> {
-    let log = open_log(&args.common.connect()?, &args.log, args.common.timeout);
+    let name = args.log.name();
+    let log = open_log(&args.common.connect()?, &name, args.common.timeout);
     let partitions = log.and_then(|log| log.describe().wait()?.all());
-    let partitions = partitions.map_err(|error| {
-        Failure::failed(format!("cannot list the cursors of the log {}: {error}", args.log))
-    })?;
+    let partitions = partitions
+        .map_err(|error| Failure::failed(format!("cannot list the cursors of the log {name}: {error}")))?;
     for (partition, description) in partitions.iter().enumerate() {
         for cursor in description.cursors.iter().map(CursorLine::of) {
-            let line = ListedCursor { log: &args.log, partition, cursor };
+            let line = ListedCursor { log: &name, partition, cursor };
             args.common.print(&line, || format!("partition {partition}: {}", line.cursor.describe()))?;
         }
     }

@@ -192,7 +192,7 @@ fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<
     text.extend(kafka.iter().map(|address| format!("Kafka's clients connect to {address}\n")));
     let addresses = cluster.cluster_addresses();
     text += &format!(
-        "\nIn another terminal:\n  export TIDELOG_CLUSTER={addresses}\n  echo hello | tidelog append\n  tidelog read\n\nCtrl-C stops the cluster."
+        "\nIn another terminal:\n  export TIDELOG_CLUSTER={addresses}\n  echo hello | tidelog append default\n  tidelog read default\n\nCtrl-C stops the cluster."
     );
     args.output.print(
         &json!({ "event": "ready", "addresses": addresses, "dir": dir.to_string_lossy(), "nodes": nodes, "kafka": kafka }),

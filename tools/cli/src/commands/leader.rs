@@ -1,7 +1,7 @@
 //! `tidelog partition transfer-leader`: transfers the leadership of partitions.
 
 use super::ClusterArgs;
-use super::lookup::LogArgs;
+use super::scope::ScopeArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -17,9 +17,9 @@ use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog partition transfer-leader --partition 0 --to 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog partition transfer-leader default/0 --to 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   tidelog partition transfer-leader --all --to 2 --cluster 127.0.0.1:7101 --output json
-  tidelog partition transfer-leader --log default --partition 0 --cluster 127.0.0.1:7101
+  tidelog partition transfer-leader default --all --cluster 127.0.0.1:7101
 
 Without --to, the leader chooses the voter that is best placed. A leader that cannot transfer its leadership yet is asked again until --timeout:
 it may just have been elected, or the target may be catching up. Writers are told to try again for some milliseconds, at most for an
@@ -38,11 +38,8 @@ pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition
-    #[arg(long, value_name = "P", value_parser = crate::flag::partition, required_unless_present = "all", conflicts_with = "all")]
-    partition: Option<u64>,
-    /// All partitions of the cluster, or of --log; with --to, those that have a replica on that node
+    scope: ScopeArgs,
+    /// All partitions of the cluster, or of the log; with --to, those that have a replica on that node
     #[arg(long)]
     all: bool,
     /// The node that should become the leader
@@ -75,10 +72,14 @@ struct TransferLine {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
+    if args.all == args.scope.partition().is_some() {
+        return Err(Failure::usage("this command needs either one partition or --all")
+            .advise("write `orders/0` for a partition, or `orders --all` for a log"));
+    }
     let client = args.cluster.connect()?;
     // Each partition is paired with a flag that is false if it is known to have no leader.
-    let mut partitions = match args.partition {
-        Some(partition) if !args.dry_run => vec![(args.log.id(&client, partition)?, true)],
+    let mut partitions = match args.scope.partition() {
+        Some(_) if !args.dry_run => vec![(args.scope.id(&client)?, true)],
         _ => {
             let leaders = current_leaders(&client, &args)?;
             if args.dry_run {
@@ -198,7 +199,7 @@ fn submit(
 
 /// Returns the selected partitions, each with its leader in the newest generation that any node reports.
 fn current_leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
-    let requested_ids = args.log.ids(client, args.partition)?;
+    let requested_ids = args.scope.ids(client)?;
     let reports = crate::node_survey::query_all(client, &args.cluster.cluster)?;
     let mut leaders: BTreeMap<u64, (u64, Option<u64>)> = BTreeMap::new();
     for replica in reports.iter().flat_map(|report| report.partitions()) {

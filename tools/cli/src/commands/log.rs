@@ -45,7 +45,7 @@ const DESCRIBE_EXAMPLES: &str = "Example:
 A partition has the records from `start` up to, but without, `end`. Exits with 1 if a partition does not answer.";
 const TRIM_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
-  seq 2000 | tidelog append --log region-7 --cluster 127.0.0.1:7101
+  seq 2000 | tidelog append region-7 --cluster 127.0.0.1:7101
   tidelog log trim region-7 --before 1000 --cluster 127.0.0.1:7101
 
 The records below the offset are removed on all replicas, for ever. A trim above the end of the log or above a cursor is refused. \

@@ -9,10 +9,8 @@
 use crate::failure::Failure;
 use crate::flag;
 use crate::output::count;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::{Cluster, Error, Log, Partition};
-use tidelog_net::Client;
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{LogName, PartitionId};
 
@@ -22,12 +20,28 @@ pub(super) const CORE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long operator commands wait for a cached copy of the catalog.
 pub(super) const CACHED_CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The log that a command reads or writes.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct LogArgs {
+    /// Name of the log. Default: the log named `default`
+    #[arg(value_name = "LOG")]
+    log: Option<LogName>,
+    /// Name of the log, in place of the argument LOG. `read` and `tail` then cover only one partition
+    #[arg(long = "log", value_name = "NAME", conflicts_with = "log", help_heading = "Advanced")]
+    log_flag: Option<LogName>,
+}
+
+impl LogArgs {
+    pub(crate) fn name(&self) -> LogName {
+        self.log.clone().or_else(|| self.log_flag.clone()).unwrap_or_default()
+    }
+}
+
 /// The partition that a command reads or writes.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct PartitionArgs {
-    /// Name of the log
-    #[arg(long, value_name = "NAME", default_value = LogName::DEFAULT)]
-    pub(crate) log: LogName,
+    #[command(flatten)]
+    log: LogArgs,
     /// Number of the partition in the log. Default: 0
     #[arg(long, value_name = "P", value_parser = flag::partition)]
     pub(crate) partition: Option<u64>,
@@ -45,6 +59,8 @@ pub(crate) struct NamedPartition {
     /// Whether the name was resolved from a cached catalog, so the consistent core has not confirmed that the partition
     /// belongs to this log.
     pub(crate) uses_cached_catalog: bool,
+    /// The number of partitions of the log, or `None` if the partition was addressed by its id.
+    pub(crate) partition_count: Option<u32>,
 }
 
 impl std::fmt::Display for NamedPartition {
@@ -57,86 +73,47 @@ impl std::fmt::Display for NamedPartition {
 }
 
 impl PartitionArgs {
+    /// Whether `--partition` or `--key` chooses a partition.
+    pub(crate) fn chooses_partition(&self) -> bool {
+        self.partition.is_some() || self.key.is_some()
+    }
+
+    /// Returns the log if it is the positional argument and no partition is chosen. `--log` and the default log do not
+    /// count, because scripts written for version 0.2 rely on them to mean partition 0.
+    pub(crate) fn whole_log(&self) -> Option<&LogName> {
+        self.log.log.as_ref().filter(|_| !self.chooses_partition())
+    }
+
+    /// Finds the chosen partition, or else partition 0.
     pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<NamedPartition, Failure> {
-        let number = self.partition.unwrap_or(0);
+        let (name, number) = (self.log.name(), self.partition.unwrap_or(0));
         let by_id = |cluster: &Cluster, uses_cached_catalog| NamedPartition {
-            log: self.log.clone(),
+            log: name.clone(),
             number,
             partition: cluster.partition_by_id(PartitionId(number)),
             uses_cached_catalog,
+            partition_count: None,
         };
         // No log has this many partitions, so the number is a partition id: that of the consistent core, or of a
         // partition whose log no longer exists.
-        if self.log.as_str() == LogName::DEFAULT && number >= PARTITIONS_MAX {
+        if name.as_str() == LogName::DEFAULT && number >= PARTITIONS_MAX {
             return Ok(by_id(cluster, false));
         }
         // The ids of the default log's partitions equal their numbers, so they can be addressed even if no node can
         // resolve the log's name.
-        let can_address_by_id = self.log.as_str() == LogName::DEFAULT && self.key.is_none();
-        match open_log(
-            cluster,
-            &self.log,
-            if can_address_by_id { timeout.min(CORE_TIMEOUT) } else { timeout },
-        ) {
+        let can_address_by_id = name.as_str() == LogName::DEFAULT && self.key.is_none();
+        match open_log(cluster, &name, if can_address_by_id { timeout.min(CORE_TIMEOUT) } else { timeout }) {
             Ok(log) => {
                 let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
-                look_up_partition(cluster, &log, &self.log, number, timeout)
+                look_up_partition(cluster, &log, &name, number, timeout)
             }
             Err(error)
                 if can_address_by_id && !error.is_denied() && !matches!(error, Error::NoSuchLog { .. }) =>
             {
                 Ok(by_id(&cluster.clone().with_cached_catalog(), true))
             }
-            Err(error) => Err(Failure::failed(format!("cannot open the log {}: {error}", self.log))),
+            Err(error) => Err(Failure::failed(format!("cannot open the log {name}: {error}"))),
         }
-    }
-}
-
-/// The optional `--log` flag of operator commands, which decides how partition numbers are interpreted.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct LogArgs {
-    /// Name of the log that the partition number refers to. Without it, the number is an id from
-    /// `tidelog status --partitions`
-    #[arg(long, value_name = "NAME")]
-    pub(crate) log: Option<LogName>,
-}
-
-impl LogArgs {
-    /// Opens the log, if `--log` was given.
-    pub(crate) fn open(&self, client: &Client) -> Result<Option<Log>, Failure> {
-        let open = |name| {
-            let log = open_log(&client.cluster(), name, CACHED_CATALOG_TIMEOUT);
-            log.map_err(|error| Failure::failed(format!("cannot open the log {name}: {error}")))
-        };
-        self.log.as_ref().map(open).transpose()
-    }
-
-    /// Resolves a partition number to a partition id.
-    pub(crate) fn id(&self, client: &Client, partition: u64) -> Result<u64, Failure> {
-        match self.open(client)?.zip(self.log.as_ref()) {
-            Some((log, name)) => {
-                Ok(look_up_partition(&client.cluster(), &log, name, partition, CACHED_CATALOG_TIMEOUT)?
-                    .partition
-                    .id()
-                    .get())
-            }
-            None => Ok(partition),
-        }
-    }
-
-    /// Returns the id of one partition, or the ids of all partitions of the log. `None` stands for all partitions of
-    /// the cluster.
-    pub(crate) fn ids(
-        &self,
-        client: &Client,
-        partition: Option<u64>,
-    ) -> Result<Option<BTreeSet<u64>>, Failure> {
-        Ok(match partition {
-            Some(partition) => Some([self.id(client, partition)?].into()),
-            None => {
-                self.open(client)?.map(|log| log.info().partitions.iter().map(PartitionId::get).collect())
-            }
-        })
     }
 }
 
@@ -180,7 +157,7 @@ pub(super) fn look_up_partition(
     partition_in(&log, name, number)
 }
 
-fn partition_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition, Failure> {
+pub(super) fn partition_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition, Failure> {
     let partition =
         u32::try_from(number).ok().and_then(|number| log.get_partition(number)).ok_or_else(|| {
             let partitions = count(log.partition_count().into(), "partition");
@@ -193,5 +170,6 @@ fn partition_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition
         number,
         partition,
         uses_cached_catalog: log.uses_cached_catalog(),
+        partition_count: Some(log.partition_count()),
     })
 }

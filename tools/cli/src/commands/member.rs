@@ -14,7 +14,8 @@ pub(crate) mod requests;
 pub(crate) mod target;
 
 use super::ClusterArgs;
-use super::lookup::{CACHED_CATALOG_TIMEOUT, CORE_TIMEOUT, LogArgs, partition_label};
+use super::lookup::{CACHED_CATALOG_TIMEOUT, CORE_TIMEOUT, partition_label};
+use super::scope::ScopeArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -40,10 +41,7 @@ pub(crate) struct ListArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition; all of the cluster, or of --log, if absent
-    #[arg(long, value_name = "P", value_parser = crate::flag::partition)]
-    partition: Option<u64>,
+    scope: ScopeArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -329,7 +327,7 @@ impl MembersClient<'_> {
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
-    let filter = args.log.ids(&cluster.client, args.partition)?;
+    let filter = args.scope.ids(&cluster.client)?;
     let requested_ids = filter.clone().map_or_else(|| cluster.partitions(), Ok)?;
     // Wait for leaders, because a leadership transfer may be in progress.
     let deadline = clock::now().after(ELECTION_WAIT);

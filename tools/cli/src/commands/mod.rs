@@ -30,6 +30,8 @@ pub(crate) mod node;
 mod outage_watch;
 pub(crate) mod pki;
 pub(crate) mod read;
+mod read_selection;
+mod scope;
 pub(crate) mod serve;
 pub(crate) mod skip_entry;
 pub(crate) mod snapshot;

@@ -6,9 +6,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tidelog_net::Client;
 
-/// The interval between checks of the connection while nothing arrives.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
 pub(super) struct OutageWatch<'a> {
     client: &'a Client,
     /// Whether an outage has been reported, and its end has not.
@@ -20,17 +17,18 @@ impl OutageWatch<'_> {
         OutageWatch { client, is_disconnected: false }
     }
 
-    /// Blocks until `poll` is ready, and reports on stderr when the connection is lost or restored in the meantime.
-    pub(super) fn wait<T>(&mut self, mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> T {
-        loop {
-            let result = tidelog_io::wait_on_this_thread(Some(CHECK_INTERVAL), &mut poll);
-            if result.is_none() || self.is_disconnected {
-                self.check();
-            }
-            if let Some(result) = result {
-                return result;
-            }
+    /// Blocks until `poll` is ready, or returns `None` after `timeout`. Reports on stderr if the connection has been lost
+    /// or restored.
+    pub(super) fn wait_timeout<T>(
+        &mut self,
+        timeout: Duration,
+        poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+    ) -> Option<T> {
+        let result = tidelog_io::wait_on_this_thread(Some(timeout), poll);
+        if result.is_none() || self.is_disconnected {
+            self.check();
         }
+        result
     }
 
     fn check(&mut self) {

@@ -1,5 +1,7 @@
 //! `tidelog read`: prints committed records.
 
+use super::lookup::NamedPartition;
+use super::read_selection::{PARTITION_HELP, ReadSelection};
 use super::{ClusterArgs, RecordArgs};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
@@ -7,27 +9,33 @@ use crate::framing::{self, Framing};
 use crate::output::{Output, OutputArgs, Printer, escaped, iso_time};
 use base64::Engine as _;
 use serde::Serialize;
+use std::collections::VecDeque;
 use std::io::Write;
 use std::time::Duration;
 use tidelog::internal::request::{Read, Reply, Request, WaitPolicy};
 use tidelog::positions::ReadToken;
 use tidelog::reads::{Page, Start};
-use tidelog::{ConsistencyLevel, Error, Partition, Record, RequestError};
+use tidelog::{ConsistencyLevel, Error, Partition, Pending, Record, RequestError};
 use tidelog_net::reads::Target;
 use tidelog_types::{NodeId, Offset};
 
 pub(crate) const READ_EXAMPLES: &str = "Examples:
-  tidelog read --cluster 127.0.0.1:7101 --log default --from 0 --to 200 --output json
-  tidelog read --cluster 127.0.0.1:7101 --last 10 --timestamps
-  tidelog read --cluster 127.0.0.1:7101 --from 2026-03-01T12:00:00Z
-  tidelog read --cluster 127.0.0.1:7101,127.0.0.1:7102 --node 2 --framing length > copy
-  tidelog read --cluster 127.0.0.1:7101 --node 2 --max-staleness 200ms --output json
+  tidelog read default --cluster 127.0.0.1:7101
+  tidelog read default --last 10 --timestamps --cluster 127.0.0.1:7101
+  tidelog read default --from 2026-03-01T12:00:00Z --cluster 127.0.0.1:7101
+  tidelog read default --partition 0 --from 0 --to 200 --output json --cluster 127.0.0.1:7101
+  tidelog read default --partition 0 --node 2 --framing length --cluster 127.0.0.1:7101 > copy
+
+The command prints all partitions of LOG, one after the other, unless --partition or --key chooses one. Offsets count within a \
+partition, so they need that choice. Without the argument LOG, the command reads only partition 0.
 
 Without --from or --last the command begins at the first record that is kept. On a terminal, bytes that are not text are \
 escaped. A file or a pipe gets them as they are.";
 
 /// The maximum number of bytes requested per page.
 const PAGE_BYTES_MAX: u32 = 2 << 20;
+/// The maximum number of partitions with a request in flight. It bounds the memory for pages that wait to be printed.
+const CONCURRENT_PARTITIONS_MAX: usize = 32;
 
 /// The consistency level of a read, as given on the command line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -51,30 +59,55 @@ pub(crate) struct StartArgs {
     /// (`2026-03-01T12:00:00Z`), a date in UTC, a time ago (`10min`), or milliseconds since 1970 (`@1760000000000`)
     #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start)]
     from: Option<Start>,
-    /// Begin with the last N records
+    /// Begin with the last N records of each partition
     #[arg(short = 'n', long, value_name = "N", conflicts_with = "from")]
     last: Option<u64>,
 }
 
 impl StartArgs {
-    /// Returns the start position that the flags select, if any.
+    /// Describes the flag that has a meaning only within one partition, if there is one.
+    pub(super) fn single_partition_flag(&self) -> Option<&'static str> {
+        matches!(self.from, Some(Start::At(_))).then_some("an offset in --from")
+    }
+
+    /// Returns where to begin in a partition that is added while the command runs. All its records are new.
+    pub(super) fn for_added_partition(&self) -> Start {
+        self.from.filter(|from| matches!(from, Start::Time(_))).unwrap_or(Start::First)
+    }
+
+    /// Returns where to begin in each partition, which is `default` if no flag selects a start. `handle_of` returns the
+    /// handle through which a partition is read.
     pub(super) fn resolve(
         &self,
-        partition: &Partition,
+        partitions: &[NamedPartition],
+        handle_of: impl Fn(&NamedPartition) -> Partition,
         consistency: ConsistencyLevel,
-    ) -> Result<Option<Start>, Error> {
-        let Some(record_count) = self.last else { return Ok(self.from) };
-        // Read an empty range, only to learn the partition's start and end offsets.
-        let bounds = partition.read_page(..Offset::ZERO, consistency).wait()?.bounds;
-        let first_offset = Offset(bounds.end.0.saturating_sub(record_count));
-        Ok(Some(if first_offset > bounds.start { first_offset.into() } else { Start::First }))
+        default: Start,
+    ) -> Result<Vec<Start>, Failure> {
+        let Some(record_count) = self.last else {
+            return Ok(vec![self.from.unwrap_or(default); partitions.len()]);
+        };
+        let mut starts = Vec::new();
+        for chunk in partitions.chunks(CONCURRENT_PARTITIONS_MAX) {
+            // Read an empty range, only to learn the partition's start and end offsets.
+            let pages = Vec::from_iter(
+                chunk.iter().map(|partition| handle_of(partition).read_page(..Offset::ZERO, consistency)),
+            );
+            for (partition, page) in chunk.iter().zip(pages) {
+                let bounds =
+                    page.wait().map_err(|error| Failure::failed(format!("{partition}: {error}")))?.bounds;
+                let first_offset = Offset(bounds.end.0.saturating_sub(record_count));
+                starts.push(if first_offset > bounds.start { first_offset.into() } else { Start::First });
+            }
+        }
+        Ok(starts)
     }
 }
 
 /// Controls how records are printed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PrintArgs {
-    /// Begin each line of text with the record's time and offset
+    /// Begin each line of text with the record's time, its partition if all are read, and its offset
     #[arg(long, conflicts_with = "framing")]
     timestamps: bool,
     #[command(flatten)]
@@ -86,21 +119,21 @@ impl PrintArgs {
         self.output.output == Output::Json
     }
 
+    /// Prints a record of the partition with the number `partition`.
     pub(super) fn print_record(
         &self,
         out: &mut Printer,
         framing: Framing,
+        selection: &ReadSelection,
+        partition: u64,
         record: &Record,
     ) -> std::io::Result<()> {
         if self.is_json() {
-            out.object(&RecordLine::of(record))
+            out.object(&InPartition { partition, line: RecordLine::of(record) })
         } else if self.timestamps {
-            out.line(format_args!(
-                "{} {} {}",
-                iso_time(record.timestamp.get()),
-                record.offset,
-                escaped(&record.payload)
-            ))
+            let partition = if selection.is_whole_log() { format!("{partition} ") } else { String::new() };
+            let (time, payload) = (iso_time(record.timestamp.get()), escaped(&record.payload));
+            out.line(format_args!("{time} {partition}{} {payload}", record.offset))
         } else if out.is_terminal() {
             out.line(escaped(&record.payload))
         } else {
@@ -110,6 +143,7 @@ impl PrintArgs {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("partition", |partition| partition.help(PARTITION_HELP)))]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
@@ -143,6 +177,14 @@ pub(crate) struct Args {
     pub(crate) timeout: Duration,
     #[command(flatten)]
     print: PrintArgs,
+}
+
+/// A line of the JSON output, with the number of the partition that it concerns.
+#[derive(Serialize)]
+pub(super) struct InPartition<T> {
+    pub(super) partition: u64,
+    #[serde(flatten)]
+    pub(super) line: T,
 }
 
 /// The JSON line for one record.
@@ -185,7 +227,7 @@ impl RecordLine {
     }
 }
 
-/// The last line of the JSON output, which describes the partition at the time of the read.
+/// The last line of a partition in the JSON output, which describes the partition at the time of the read.
 #[derive(Serialize)]
 struct EndLine {
     event: &'static str,
@@ -208,26 +250,44 @@ pub(crate) struct ReadParameters {
     pub(crate) timeout: Duration,
 }
 
+impl ReadParameters {
+    /// Sends the request for one page.
+    fn request_page(&self, handle: &Partition, from: Start, to: Option<Offset>) -> Pending<Reply> {
+        let read = Request::Read(Read::Records {
+            partition: handle.id(),
+            from,
+            to,
+            bytes_max: PAGE_BYTES_MAX,
+            consistency: self.consistency,
+            wait_policy: WaitPolicy::NONE,
+        });
+        handle.at(self.target.clone()).within(self.timeout).request(read, Ok)
+    }
+}
+
 /// Reads page by page up to `to`, or up to the end offset in the first response, and passes each record to `on_record`.
 /// Returns the first page without its records.
 pub(crate) fn read_all(
     handle: &Partition,
     parameters: &ReadParameters,
+    on_record: impl FnMut(Record) -> Result<(), Failure>,
+) -> Result<Page, Failure> {
+    let first_request = parameters.request_page(handle, parameters.from, parameters.to);
+    finish_read(handle, &format!("partition {}", handle.id()), parameters, first_request, on_record)
+}
+
+/// Does the work of [`read_all`] after the first request has been sent. Errors call the partition `name`.
+fn finish_read(
+    handle: &Partition,
+    name: &str,
+    parameters: &ReadParameters,
+    mut request: Pending<Reply>,
     mut on_record: impl FnMut(Record) -> Result<(), Failure>,
 ) -> Result<Page, Failure> {
-    let ReadParameters { mut from, mut to, consistency, .. } = *parameters;
-    let (partition, handle) = (handle.id(), handle.at(parameters.target.clone()).within(parameters.timeout));
+    let ReadParameters { mut from, mut to, .. } = *parameters;
     let mut first_page = None;
     loop {
-        let read = Request::Read(Read::Records {
-            partition,
-            from,
-            to,
-            bytes_max: PAGE_BYTES_MAX,
-            consistency,
-            wait_policy: WaitPolicy::NONE,
-        });
-        let mut page = match handle.request(read, Ok).wait() {
+        let mut page = match request.wait() {
             Ok(Reply::Records(records)) => Page::try_from(&*records).map_err(Failure::failed)?,
             Ok(_) => {
                 return Err(Failure::failed(
@@ -237,7 +297,7 @@ pub(crate) fn read_all(
             Err(Error::Rejected(error @ RequestError::NotLeader { .. }))
                 if let Target::Node(node) = parameters.target =>
             {
-                return Err(Failure::failed(format!("node {node} cannot answer for partition {partition}: {error}")).advise(
+                return Err(Failure::failed(format!("node {node} cannot answer for {name}: {error}")).advise(
                     "it may have no replica: `tidelog partition members` names the nodes that have one. Without --node the leader answers",
                 ));
             }
@@ -247,7 +307,7 @@ pub(crate) fn read_all(
                 } else {
                     String::new()
                 };
-                return Err(Failure::failed(format!("cannot read{at}: {error}")));
+                return Err(Failure::failed(format!("cannot read {name}{at}: {error}")));
             }
         };
         let (records, next) = (std::mem::take(&mut page.records), page.next);
@@ -266,6 +326,7 @@ pub(crate) fn read_all(
             )));
         }
         (from, to, first_page) = (next.into(), Some(end), Some(page));
+        request = parameters.request_page(handle, from, to);
     }
 }
 
@@ -304,38 +365,44 @@ fn read(args: Args) -> Result<Exit, Failure> {
     if let (Some(Start::At(from)), Some(to)) = (args.start.from, args.to)
         && from.offset.0 > to
     {
-        return Err(Failure::usage(format!("--from {} is behind --to {to}", from.offset)));
+        return Err(Failure::usage(format!("--from {} is after --to {to}", from.offset)));
     }
     let client = args.cluster.connect()?.with_timeout(args.timeout);
-    let named_partition = args.records.partition.find(&client.cluster(), args.timeout)?;
+    let selection = ReadSelection::find(&args.records.partition, "read", &client.cluster(), args.timeout)?;
+    selection.check_single_partition_flag(
+        args.start.single_partition_flag().or(args.to.map(|_| "--to")).or(args.token.map(|_| "--token")),
+    )?;
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
-    let from =
-        args.start.resolve(&named_partition.partition.at(target.clone()).within(args.timeout), consistency);
-    let parameters = ReadParameters {
-        from: from
-            .map_err(|error| Failure::failed(format!("{named_partition}: {error}")))?
-            .unwrap_or(Start::First),
-        to: args.to.map(Offset),
-        consistency,
-        target,
-        timeout: args.timeout,
-    };
+    let handle_of = |named: &NamedPartition| named.partition.at(target.clone()).within(args.timeout);
+    let starts = args.start.resolve(selection.partitions(), handle_of, consistency, Start::First)?;
+    // Advancing this iterator requests a partition's first page. It runs ahead of the output, so that a log with
+    // thousands of partitions does not cost one round trip after the other.
+    let mut reads = selection.partitions().iter().zip(starts).map(|(named, from)| {
+        let (to, target) = (args.to.map(Offset), target.clone());
+        let parameters = ReadParameters { from, to, consistency, target, timeout: args.timeout };
+        (named, parameters.request_page(&named.partition, from, to), parameters)
+    });
+    let mut in_flight = VecDeque::from_iter(reads.by_ref().take(CONCURRENT_PARTITIONS_MAX));
     let mut out = Printer::new();
-    let Page { bounds, high_water, staleness, .. } =
-        read_all(&named_partition.partition, &parameters, |record| {
-            Ok(args.print.print_record(&mut out, args.records.framing, &record)?)
-        })?;
-    if args.print.is_json() {
-        // A linearizable read includes everything that was acknowledged before it began, so its staleness is zero.
-        let staleness = if consistency.is_linearizable() { Some(Duration::ZERO) } else { staleness };
-        let staleness_ms = staleness.map(ceil_millis);
-        out.object(&EndLine {
-            event: "end",
-            end: bounds.end.get(),
-            sealed: bounds.sealed,
-            high_water: high_water.get(),
-            staleness_ms,
-        })?;
+    while let Some((named, first_request, parameters)) = in_flight.pop_front() {
+        let print = |record| {
+            Ok(args.print.print_record(&mut out, args.records.framing, &selection, named.number, &record)?)
+        };
+        let Page { bounds, high_water, staleness, .. } =
+            finish_read(&named.partition, &named.to_string(), &parameters, first_request, print)?;
+        if args.print.is_json() {
+            // A linearizable read includes everything that was acknowledged before it began, so its staleness is zero.
+            let staleness = if consistency.is_linearizable() { Some(Duration::ZERO) } else { staleness };
+            let line = EndLine {
+                event: "end",
+                end: bounds.end.get(),
+                sealed: bounds.sealed,
+                high_water: high_water.get(),
+                staleness_ms: staleness.map(ceil_millis),
+            };
+            out.object(&InPartition { partition: named.number, line })?;
+        }
+        in_flight.extend(reads.next());
     }
     out.flush()?;
     std::io::stdout().flush()?;

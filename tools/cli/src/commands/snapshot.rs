@@ -1,7 +1,7 @@
 //! `tidelog snapshot`: snapshots of state machines.
 
 use super::ClusterArgs;
-use super::lookup::LogArgs;
+use super::scope::ScopeArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -37,10 +37,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition
-    #[arg(long, value_name = "P", value_parser = crate::flag::partition, default_value_t = 0)]
-    partition: u64,
+    scope: ScopeArgs,
     /// Time to wait for the snapshots. Progress is reported on stderr
     #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
     timeout: Duration,
@@ -73,7 +70,7 @@ const REDIRECTED_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Take(args) = command;
     let client = args.cluster.connect()?;
-    let partition = args.log.id(&client, args.partition)?;
+    let partition = args.scope.id_or(&client, 0)?;
     let mut queue = client.raw_queue();
     let mut nodes: Vec<SnapshotNode> = args.cluster.cluster.iter().cloned().map(SnapshotNode::new).collect();
     for (tag, node) in (0..).zip(&nodes) {

@@ -1,31 +1,44 @@
 //! `tidelog tail`: prints committed records, and then each new record as it is committed.
 
+use super::lookup::NamedPartition;
 use super::member::POLL_INTERVAL;
 use super::outage_watch::OutageWatch;
-use super::read::{PrintArgs, StartArgs};
+use super::read::{InPartition, PrintArgs, StartArgs};
+use super::read_selection::{PARTITION_HELP, ReadSelection};
 use super::{ClusterArgs, RecordArgs};
 use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::Printer;
 use crate::{flag, logging, signals};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::Serialize;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
-use tidelog::reads::{Start, TailError, TailEvent};
+use tidelog::reads::{Start, Tail, TailError, TailEvent};
 use tidelog::{ConsistencyLevel, Error, RequestError};
 use tidelog_net::reads::Target;
-use tidelog_types::{NodeId, Offset};
+use tidelog_types::limits::PARTITIONS_MAX;
+use tidelog_types::{Monotonic, NodeId, Offset};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog tail --cluster 127.0.0.1:7101,127.0.0.1:7102 --output json
-  tidelog tail --cluster 127.0.0.1:7101 --log default --from 1h --timestamps
-  tidelog tail --cluster 127.0.0.1:7101 --from first --node 2 --framing length > copy
+  tidelog tail default --cluster 127.0.0.1:7101
+  tidelog tail default --from 1h --timestamps --cluster 127.0.0.1:7101
+  tidelog tail default --partition 0 --from first --output json --cluster 127.0.0.1:7101
+
+The command follows all partitions of LOG, including those that are added later, unless --partition or --key chooses one. Records \
+keep their order only within a partition. Without the argument LOG, the command follows only partition 0.
 
 The command goes on until it is interrupted or the log is sealed: through fail-over and restarts, without a gap and without printing a record \
 twice. With --output json it also says when it has printed all that was acknowledged before it began, and when it was so slow that records were removed before \
 it had read them. Without --from or --last it prints only new records. It fails if --from lies beyond the end of the log.";
 
+/// The memory that the buffered pages of all partitions share.
+const BUFFER_BYTES: u32 = 64 << 20;
+/// The smallest page that a partition requests, however many partitions there are.
+const PAGE_BYTES_MIN: u32 = 4 << 10;
+
 #[derive(Debug, clap::Args)]
+#[command(mut_arg("partition", |partition| partition.help(PARTITION_HELP)))]
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
@@ -62,73 +75,138 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 fn follow(args: &Args) -> Result<Exit, Failure> {
-    let client = args.cluster.connect()?.with_timeout(args.timeout);
+    // Each partition has one request in flight, and lookups of the log need some more.
+    let options = args.cluster.options()?.in_flight_max(2 * PARTITIONS_MAX as usize);
+    let client = args.cluster.connect_with(options)?.with_timeout(args.timeout);
+    let cluster = client.cluster();
+    let mut selection = ReadSelection::find(&args.records.partition, "tail", &cluster, args.timeout)?;
+    selection.check_single_partition_flag(args.start.single_partition_flag())?;
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
-    let named_partition = args.records.partition.find(&client.cluster(), args.timeout)?;
-    let partition = named_partition.partition.at(target).within(args.timeout);
-    let from = args
-        .start
-        .resolve(&partition, ConsistencyLevel::Linearizable)
-        .map_err(|error| Failure::failed(format!("{named_partition}: {error}")))?;
-    let mut tail = partition.tail(from.unwrap_or(Start::End)).within(args.timeout);
+    let handle_of = |named: &NamedPartition| named.partition.at(target.clone()).within(args.timeout);
+    let start_tail = |named: &NamedPartition, from: Start| {
+        let page_bytes = (BUFFER_BYTES / named.partition_count.unwrap_or(1)).max(PAGE_BYTES_MIN);
+        let tail = handle_of(named).tail(from).within(args.timeout).page_bytes_max(page_bytes);
+        PartitionTail { named: named.clone(), tail, expects_replica: false, missing_replica: None }
+    };
+    let starts =
+        args.start.resolve(selection.partitions(), handle_of, ConsistencyLevel::Linearizable, Start::End)?;
+    // Only the tails that have a response are polled, so idle partitions cost nothing here.
+    let mut running = FuturesUnordered::from_iter(
+        selection.partitions().iter().zip(starts).map(|(named, from)| start_tail(named, from).next()),
+    );
+    // The tails that are retried at `check_at`, which is also when added partitions are discovered.
+    let (mut paused, mut check_at) = (Vec::new(), clock::now());
     signals::on_stdout_closed(|| Exit::Success)?;
     let mut out = Printer::new();
     let mut outage_watch = OutageWatch::new(&client);
-    let is_json = args.print.is_json();
-    // `has_responded` is set after the first response. `missing_replica` holds the first and the latest time at which
-    // the node was found to have no replica.
-    let (mut has_responded, mut missing_replica) = (false, None);
     loop {
+        let all_have_ended = running.is_empty() && paused.is_empty();
+        if all_have_ended {
+            out.flush()?;
+            // The log may have gained partitions just before it was sealed.
+            selection.refresh(&cluster, args.timeout)?;
+        }
+        if all_have_ended || clock::now() >= check_at {
+            let added = selection.discover_partitions()?.iter().map(|named| PartitionTail {
+                expects_replica: true,
+                ..start_tail(named, args.start.for_added_partition())
+            });
+            running.extend(paused.drain(..).chain(added).map(PartitionTail::next));
+            if running.is_empty() {
+                return Ok(Exit::Success);
+            }
+            check_at = clock::now().after(POLL_INTERVAL);
+        }
+        let mut poll = |cx: &mut Context<'_>| match running.poll_next_unpin(cx) {
+            Poll::Ready(Some(next)) => Poll::Ready(next),
+            Poll::Ready(None) | Poll::Pending => Poll::Pending,
+        };
         // Flush only before waiting, so that a reader sees each record promptly but a long log is not slowed down.
-        let poll_result = tidelog_io::with_thread_context(|cx| tail.poll_next(cx));
-        let next = match poll_result {
-            Poll::Ready(next) => next,
+        let next = match tidelog_io::with_thread_context(&mut poll) {
+            Poll::Ready(next) => Some(next),
             Poll::Pending => {
                 out.flush()?;
-                outage_watch.wait(|cx| tail.poll_next(cx))
+                outage_watch.wait_timeout(POLL_INTERVAL, poll)
             }
         };
-        let Some(next) = next else {
-            out.flush()?;
-            return Ok(Exit::Success);
-        };
-        match next {
-            Ok(TailEvent::Record(record)) => {
-                args.print.print_record(&mut out, args.records.framing, &record)?
+        let Some((mut tail, Some(item))) = next else { continue };
+        match print_item(args, &mut out, &selection, &tail.named, item)? {
+            None => {
+                (tail.expects_replica, tail.missing_replica) = (true, None);
+                running.push(tail.next());
             }
-            Ok(TailEvent::CaughtUp { end }) if is_json => out.object(&Event::CaughtUp { end })?,
-            Ok(TailEvent::Sealed { end }) if is_json => out.object(&Event::Sealed { end })?,
-            Ok(_) => {}
-            Err(TailError::Lagged { first }) if is_json => out.object(&Event::Lagged { first })?,
-            Err(TailError::Lagged { first }) => {
-                logging::eprint_line(&format!(
-                    "warning: the log begins at offset {first} now: records before it were removed before this command had read them"
-                ));
-            }
-            Err(TailError::Diverged { next }) if is_json => out.object(&Event::Replaced { next })?,
-            Err(error @ TailError::Diverged { .. }) => logging::eprint_line(&format!("warning: {error}")),
-            Err(error) => {
-                // A node that is being replaced has no replica for a while.
-                let is_transient = has_responded
-                    && matches!(error, TailError::Failed(Error::Rejected(RequestError::NoSuchPartition(_))));
-                let now = clock::now();
-                // After ten poll intervals without this error, assume a new outage and restart the timeout.
-                let (missing_since, _) = missing_replica
-                    .filter(|(_, last_missing_at)| now.since(*last_missing_at) < 10 * POLL_INTERVAL)
-                    .unwrap_or((now, now));
-                missing_replica = Some((missing_since, now));
-                if !is_transient || now.since(missing_since) >= args.timeout {
-                    out.flush()?;
-                    let from = tail.position().map(|at| format!(" from offset {}", at.offset));
-                    return Err(Failure::failed(format!(
-                        "{named_partition}{}: {error}",
-                        from.unwrap_or_default()
-                    )));
-                }
-                std::thread::park_timeout(POLL_INTERVAL);
-                continue;
+            Some(error) => {
+                out.flush()?;
+                tail.check_retryable(&error, args.timeout)?;
+                paused.push(tail);
             }
         }
-        (has_responded, missing_replica) = (true, None);
+    }
+}
+
+/// Prints a record, an event or a warning. Returns the error instead if the item is a failed request.
+fn print_item(
+    args: &Args,
+    out: &mut Printer,
+    selection: &ReadSelection,
+    named: &NamedPartition,
+    item: Result<TailEvent, TailError>,
+) -> std::io::Result<Option<TailError>> {
+    let is_json = args.print.is_json();
+    let event = |line| InPartition { partition: named.number, line };
+    match item {
+        Ok(TailEvent::Record(record)) => {
+            args.print.print_record(out, args.records.framing, selection, named.number, &record)?
+        }
+        Ok(TailEvent::CaughtUp { end }) if is_json => out.object(&event(Event::CaughtUp { end }))?,
+        Ok(TailEvent::Sealed { end }) if is_json => out.object(&event(Event::Sealed { end }))?,
+        Ok(_) => {}
+        Err(TailError::Lagged { first }) if is_json => out.object(&event(Event::Lagged { first }))?,
+        Err(TailError::Lagged { first }) => logging::eprint_line(&format!(
+            "warning: {named} begins at offset {first} now: records before it were removed before this command had read them"
+        )),
+        Err(TailError::Diverged { next }) if is_json => out.object(&event(Event::Replaced { next }))?,
+        Err(error @ TailError::Diverged { .. }) => {
+            logging::eprint_line(&format!("warning: {named}: {error}"))
+        }
+        Err(error) => return Ok(Some(error)),
+    }
+    Ok(None)
+}
+
+/// The tail of one partition.
+struct PartitionTail {
+    named: NamedPartition,
+    tail: Tail,
+    /// Whether a missing replica is likely to appear, because the partition has responded before or was just added.
+    expects_replica: bool,
+    /// The first and the latest time at which the node was found to have no replica.
+    missing_replica: Option<(Monotonic, Monotonic)>,
+}
+
+impl PartitionTail {
+    /// Waits for the next item, which is `None` if the tail has ended.
+    async fn next(mut self) -> (PartitionTail, Option<Result<TailEvent, TailError>>) {
+        let item = Tail::next(&mut self.tail).await;
+        (self, item)
+    }
+
+    /// Fails unless the error is transient and has lasted for less than `timeout`.
+    fn check_retryable(&mut self, error: &TailError, timeout: Duration) -> Result<(), Failure> {
+        // A node that is being replaced has no replica for a while.
+        let is_transient = self.expects_replica
+            && matches!(error, TailError::Failed(Error::Rejected(RequestError::NoSuchPartition(_))));
+        let now = clock::now();
+        // After ten poll intervals without this error, assume a new outage and restart the timeout.
+        let (missing_since, _) = self
+            .missing_replica
+            .filter(|(_, last_missing_at)| now.since(*last_missing_at) < 10 * POLL_INTERVAL)
+            .unwrap_or((now, now));
+        self.missing_replica = Some((missing_since, now));
+        if is_transient && now.since(missing_since) < timeout {
+            return Ok(());
+        }
+        let from = self.tail.position().map(|at| format!(" from offset {}", at.offset));
+        Err(Failure::failed(format!("{}{}: {error}", self.named, from.unwrap_or_default())))
     }
 }

@@ -230,8 +230,8 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         ("log create b --partitions 65537", 2, "65537 is not in 1..=65536"),
         ("log create b --quota 0", 2, "`none` means no limit"),
         ("log alter a", 2, "nothing to change"),
-        ("read --log a --from 2 --to 1", 2, "--from 2 is behind --to 1"),
         ("log create b --partitions 65536", 1, "too many partitions: 65536 requested"),
+        ("read --log a --from 2 --to 1", 2, "--from 2 is after --to 1"),
         (
             "log create b --replicas 2",
             1,
@@ -330,7 +330,7 @@ fn admin_commands_accept_partition_by_log_name() {
     cluster.append_acked("kept\n", &["--log", "solo"]);
     let drained = run_ok(&cluster, &format!("node drain {node}")).remove(0);
     assert_eq!((&drained["holds"], &drained["keeps"]), (&json!(0), &json!(3)), "{drained}");
-    assert_eq!(read(&cluster, "--log solo"), "kept");
+    assert_eq!(read(&cluster, "solo"), "kept");
 }
 
 /// Regression: a node that was restarted with a stale `[retention]` section removed acknowledged records on all

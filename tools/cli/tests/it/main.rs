@@ -18,5 +18,6 @@ mod monitoring;
 mod replication;
 mod security;
 mod wal;
+mod whole_log;
 
 use processes::{clock, cluster, command, history, node};

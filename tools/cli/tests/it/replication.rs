@@ -60,12 +60,15 @@ fn records_round_trip_through_three_nodes() {
         for (payload, (ack, line)) in ["b25l", "", "dGhyZWUgw7w="].into_iter().zip(acks.iter().zip(&lines)) {
             assert_eq!(
                 sorted_keys(line),
-                ["era", "generation", "index", "offset", "payload", "timestamp_ms"]
+                ["era", "generation", "index", "offset", "partition", "payload", "timestamp_ms"]
             );
             assert_eq!((&line["payload"], &line["index"]), (&json!(payload), &ack["index"]), "node {node}");
             assert_eq!((&line["offset"], &line["generation"]), (&ack["offset"], &ack["generation"]));
         }
-        assert_eq!(sorted_keys(&lines[3]), ["end", "event", "high_water", "sealed", "staleness_ms"]);
+        assert_eq!(
+            sorted_keys(&lines[3]),
+            ["end", "event", "high_water", "partition", "sealed", "staleness_ms"]
+        );
         assert_eq!((&lines[3]["event"], lines.len()), (&json!("end"), 4));
     }
 

@@ -13,7 +13,8 @@ use super::{
 use crate::clock;
 use crate::commands::confirmation::{DestructiveArgs, YesArgs};
 use crate::commands::leader;
-use crate::commands::lookup::{CACHED_CATALOG_TIMEOUT, LogArgs, open_log, partition_label};
+use crate::commands::lookup::{CACHED_CATALOG_TIMEOUT, open_log, partition_label};
+use crate::commands::scope::{ScopeArgs, one_partition};
 use crate::failure::{Exit, Failure};
 use crate::logging;
 use crate::node_survey::reachable_statuses;
@@ -36,27 +37,27 @@ const MEMBERS_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
-  tidelog partition explain 0 --cluster 127.0.0.1:7101";
+  tidelog partition explain default/0 --cluster 127.0.0.1:7101";
 const LIST_EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
-  tidelog partition list --log default --moving --cluster 127.0.0.1:7101 --output json
+  tidelog partition list default --moving --cluster 127.0.0.1:7101 --output json
 
 The consistent core knows where each partition is, and moves partitions when nodes join, leave or are drained.";
 const EXPLAIN_EXAMPLES: &str = "Examples:
-  tidelog partition explain 0 --cluster 127.0.0.1:7101
-  tidelog partition explain --log default --key customer-7 --cluster 127.0.0.1:7101
+  tidelog partition explain default/0 --cluster 127.0.0.1:7101
+  tidelog partition explain default --key customer-7 --cluster 127.0.0.1:7101
 
 Says why the partition is on its nodes and not on others: hosts, zones, loads, disks, drained nodes, and the order in which the partition
 prefers the nodes.";
 const MOVE_EXAMPLES: &str = "Example:
-  tidelog partition move 0 --from 1 --to 4 --wait --cluster 127.0.0.1:7101
+  tidelog partition move default/0 --from 1 --to 4 --wait --cluster 127.0.0.1:7101
 
 This needs a fourth node, as in `tidelog dev -n 4`.
 
 Node 4 gets the log first, and then votes in the place of node 1. Without --wait, `tidelog partition list --moving` shows when that is done. The \
 cluster may move the partition again to level the loads, unless `tidelog partition balance off` forbids that.";
 const CANCEL_EXAMPLES: &str = "Example:
-  tidelog partition cancel 0 --cluster 127.0.0.1:7101
+  tidelog partition cancel default/0 --cluster 127.0.0.1:7101
 
 The partition keeps the nodes that it had before the move. If the reason for the move still holds, it begins again: see
 `tidelog partition balance` and `tidelog node undrain`.";
@@ -73,14 +74,14 @@ A node that was away while it was removed gives up its replica when two nodes te
 that, `tidelog status` says so, and this command confirms it. The node refuses if no other node says that the replica was
 removed.";
 const FORGET_STATE_EXAMPLES: &str = "Example:
-  tidelog partition forget-state 0 --cluster 127.0.0.1:7101
+  tidelog partition forget-state default/0 --cluster 127.0.0.1:7101
 
 Once a partition has fed a state machine, moves, trims and backups protect its state, also while no node runs that state
 machine. This command ends the protection, so the state may then be lost for good. It has no lasting effect while a replica
 runs the state machine.";
 
 const RECONFIGURE_EXAMPLES: &str = "Examples:
-  ID=$(tidelog partition members --partition 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
+  ID=$(tidelog partition members 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --dry-run --cluster 127.0.0.1:7101
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --cluster 127.0.0.1:7101
 
@@ -125,7 +126,7 @@ pub(crate) enum Command {
 #[derive(clap::Args, Debug)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
-    log: LogArgs,
+    scope: ScopeArgs,
     /// Show only partitions that are moving
     #[arg(long)]
     moving: bool,
@@ -138,12 +139,9 @@ pub(crate) struct ListArgs {
 #[derive(clap::Args, Debug)]
 pub(crate) struct ExplainArgs {
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition
-    #[arg(value_name = "P", value_parser = crate::flag::partition, required_unless_present = "key")]
-    partition: Option<u64>,
-    /// The partition of this key, in --log or in the log `default`
-    #[arg(long, value_name = "KEY", conflicts_with = "partition")]
+    scope: ScopeArgs,
+    /// The partition of this key, in LOG or in the log `default`
+    #[arg(long, value_name = "KEY")]
     key: Option<String>,
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -152,12 +150,10 @@ pub(crate) struct ExplainArgs {
 }
 
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("scope", one_partition))]
 pub(crate) struct MoveArgs {
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition
-    #[arg(value_name = "P", value_parser = crate::flag::partition)]
-    partition: u64,
+    scope: ScopeArgs,
     /// The node that has the replica, by its id
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     from: u64,
@@ -179,12 +175,10 @@ pub(crate) struct MoveArgs {
 }
 
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("scope", one_partition))]
 pub(crate) struct PartitionArgs {
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition
-    #[arg(value_name = "P", value_parser = crate::flag::partition)]
-    partition: u64,
+    scope: ScopeArgs,
     #[command(flatten)]
     dry_run_args: DryRunArgs,
     #[command(flatten)]
@@ -213,12 +207,10 @@ pub(crate) struct BalanceArgs {
     output: OutputArgs,
 }
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("scope", one_partition))]
 pub(crate) struct ReconfigureArgs {
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition
-    #[arg(value_name = "P", value_parser = crate::flag::partition)]
-    partition: u64,
+    scope: ScopeArgs,
     /// The id of the configuration that is to be changed
     #[arg(long, value_name = "ID")]
     expect: u64,
@@ -236,12 +228,10 @@ pub(crate) struct ReconfigureArgs {
 }
 
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("scope", |scope| one_partition(scope).index(1)), mut_arg("node", |node| node.index(2)))]
 pub(crate) struct ForgetArgs {
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition
-    #[arg(value_name = "P", value_parser = crate::flag::partition)]
-    partition: u64,
+    scope: ScopeArgs,
     /// The node that has the replica, by its id
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     node: u64,
@@ -404,7 +394,8 @@ type LogNames = BTreeMap<LogId, String>;
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let core = cluster.client.consistent_core();
-    let selected_log = args.log.open(&cluster.client)?.map(|log| log.id());
+    let selected_id = args.scope.partition().map(|_| args.scope.id(&cluster.client)).transpose()?;
+    let selected_log = args.scope.open(&cluster.client)?.map(|log| log.id());
     let (mut views, logs) = match core.partitions().wait() {
         Ok(views) => (views, cluster.log_names()),
         // Every node has a copy of the partition map, so fall back to a possibly stale read.
@@ -415,6 +406,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     };
     views.retain(|view| selected_log.is_none_or(|selected_log| view.log == selected_log));
+    views.retain(|view| selected_id.is_none_or(|selected_id| view.partition.get() == selected_id));
     let any_moving = views.iter().any(|view| view.move_request.is_some());
     let full_nodes = if any_moving { fetch_full_nodes(&cluster)? } else { Nodes::new() };
     let copy_work = if any_moving && args.moving { remaining_copy_work(&cluster) } else { BTreeMap::new() };
@@ -488,7 +480,7 @@ fn already_moved_message(view: &PartitionView, from: u64, to: u64) -> Option<Str
 
 fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
-    let (partition, from, to) = (args.log.id(&cluster.client, args.partition)?, args.from, args.to);
+    let (partition, from, to) = (args.scope.id(&cluster.client)?, args.from, args.to);
     if let Some(text) =
         fetch_view(&cluster, partition)?.and_then(|view| already_moved_message(&view, from, to))
     {
@@ -596,7 +588,7 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
 
 fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
-    let partition = args.log.id(&cluster.client, args.partition)?;
+    let partition = args.scope.id(&cluster.client)?;
     if args.dry_run_args.dry_run {
         return forecast::print_dry_run(
             &cluster,
@@ -630,7 +622,7 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
 fn forget_state(ForgetStateArgs { partition: args, yes }: &ForgetStateArgs) -> Result<Exit, Failure> {
     let confirmation = yes.begin(&args.cluster, args.dry_run_args.dry_run)?;
     let cluster = MembersClient::connect(&args.cluster)?;
-    let partition = PartitionId(args.log.id(&cluster.client, args.partition)?);
+    let partition = PartitionId(args.scope.id(&cluster.client)?);
     if args.dry_run_args.dry_run {
         return forecast::print_dry_run(&cluster, &args.output, [CoreCommand::ForgetStateMachine(partition)]);
     }
@@ -746,17 +738,21 @@ fn candidates(
 }
 
 fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
+    if args.key.is_some() == args.scope.partition().is_some() {
+        return Err(Failure::usage("this command needs either one partition or --key")
+            .advise("write `orders/0`, or `orders --key KEY`"));
+    }
     let cluster = MembersClient::connect(&args.cluster)?;
     let core = cluster.client.consistent_core();
     let views = core.partitions().wait().map_err(Failure::failed)?;
-    let partition = match (&args.key, args.partition) {
-        (Some(key), _) => {
-            let name = args.log.log.clone().unwrap_or_default();
+    let partition = match &args.key {
+        Some(key) => {
+            let name = args.scope.log().cloned().unwrap_or_default();
             let log = open_log(&cluster.client.cluster(), &name, CACHED_CATALOG_TIMEOUT)
                 .map_err(Failure::failed)?;
             log.partition_for(key).id()
         }
-        (None, partition) => PartitionId(args.log.id(&cluster.client, partition.unwrap_or(0))?),
+        None => PartitionId(args.scope.id(&cluster.client)?),
     };
     let Some(view) = views.iter().find(|view| view.partition == partition) else {
         return Err(Failure::failed(format!("the cluster has no partition {partition}"))
@@ -805,7 +801,7 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
         learners: args.learners.iter().copied().collect(),
     };
     let cluster = MembersClient::connect(&args.options.cluster)?;
-    let partition = args.log.id(&cluster.client, args.partition)?;
+    let partition = args.scope.id(&cluster.client)?;
     reconfigure_to(&cluster, &args.options, &[partition], args.expect, args.force, |_| {
         desired_members.clone()
     })
@@ -814,7 +810,7 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
     let confirmation = args.destructive.begin(&args.cluster)?;
     let cluster = MembersClient::connect(&args.cluster)?;
-    let (partition, node) = (args.log.id(&cluster.client, args.partition)?, args.node);
+    let (partition, node) = (args.scope.id(&cluster.client)?, args.node);
     let action = format!("discard the replica of partition {} on node {node}", PartitionId(partition));
     if !confirmation.should_proceed(&action, args.output)? {
         return Ok(Exit::Success);

@@ -13,7 +13,8 @@ use crate::clock;
 use crate::commands::ClusterArgs;
 use crate::commands::confirmation::YesArgs;
 use crate::commands::log::describe_settings;
-use crate::commands::lookup::{LogArgs, partition_label};
+use crate::commands::lookup::partition_label;
+use crate::commands::scope::ScopeArgs;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::node_survey::query_all_with_retry;
@@ -82,15 +83,11 @@ pub(crate) enum Command {
 }
 
 #[derive(clap::Args, Debug)]
-#[command(mut_arg("log", |log| log.requires("partition")))]
 pub(crate) struct PlanArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
-    log: LogArgs,
-    /// The partition; all if absent
-    #[arg(long, value_name = "P", value_parser = flag::partition)]
-    partition: Option<u64>,
+    scope: ScopeArgs,
     /// Describe every partition, including healthy ones and repetitions of the same case
     #[arg(short, long)]
     verbose: bool,
@@ -174,7 +171,7 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
     if args.output.output == Output::Text && plan.partitions.iter().any(PartitionPlan::continues_alone) {
         let lost_flag = Some(format_nodes(&plan.unreachable())).filter(|lost_flag| !lost_flag.is_empty());
         let lost_flag = lost_flag.map_or(String::new(), |lost_flag| format!(" --lost {lost_flag}"));
-        let selected = args.partition.and(plan.partitions.first());
+        let selected = args.scope.partition().and(plan.partitions.first());
         let partition_flag = selected.map_or(String::new(), |partition_plan| {
             format!(" --partition {}", PartitionId(partition_plan.partition))
         });
@@ -253,7 +250,7 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
 }
 
 fn name_orphans(NameArgs { name, new_name, partitions, cluster, output }: NameArgs) -> Result<Exit, Failure> {
-    let plan_args = PlanArgs { cluster, log: LogArgs { log: None }, partition: None, verbose: false, output };
+    let plan_args = PlanArgs { cluster, scope: ScopeArgs::default(), verbose: false, output };
     let (admin, RecoveryPlan { mut orphans, .. }, _) = build_plan(&plan_args)?;
     orphans.retain(|orphan| {
         orphan.log == name.as_str() && (partitions.is_empty() || partitions.contains(&orphan.partition))
@@ -291,9 +288,12 @@ fn name_orphans(NameArgs { name, new_name, partitions, cluster, output }: NameAr
 
 /// Queries all nodes, and computes the recovery plan.
 fn build_plan(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, PartitionNames), Failure> {
+    if args.scope.log().is_some() && args.scope.partition().is_none() {
+        return Err(args.scope.missing_partition());
+    }
     let client = super::MembersClient::connect(&args.cluster)?.client;
     let reports = query_all_with_retry(&client, &args.cluster.cluster)?;
-    let selected_id = args.partition.map(|partition| args.log.id(&client, partition)).transpose()?;
+    let selected_id = args.scope.partition().map(|_| args.scope.id(&client)).transpose()?;
     let replicas =
         reports.iter().flat_map(|report| report.partitions()).filter(|replica| !replica.log.is_empty());
     let replicas = replicas
@@ -352,7 +352,7 @@ fn print_plan<'a>(
     (plan, names): (&RecoveryPlan, &PartitionNames),
     partitions: impl Iterator<Item = &'a PartitionPlan>,
 ) -> Result<(), Failure> {
-    let shows_all = args.verbose || args.partition.is_some() || args.output.output == Output::Json;
+    let shows_all = args.verbose || args.scope.partition().is_some() || args.output.output == Output::Json;
     let mut routine_count = 0;
     for partition_plan in partitions {
         let may_omit = !shows_all && !is_orphan(plan, partition_plan);
@@ -448,7 +448,8 @@ fn print_partition(
         Output::Json => out.object(&RecoveryLine { partition, plan: &plan.id, name, orphan })?,
         Output::Text => {
             let (log, number) = name.map_or(("", 0), |name| (&name.log, name.number));
-            let short_text = torn_tail_text(partition).filter(|_| !args.verbose && args.partition.is_none());
+            let short_text =
+                torn_tail_text(partition).filter(|_| !args.verbose && args.scope.partition().is_none());
             out.line(format!(
                 "{}: {}",
                 partition_label(id, log, number),
