@@ -54,7 +54,7 @@ const TASKS: &[Task] = &[
         "devbench NAME [OPTIONS]",
         "Run the development benchmark `storage` or `isolation` in a release build",
     ),
-    script("pages", "Write the generated pages of the documentation"),
+    script("pages", "Write the generated pages of the documentation, and the CLI transcripts"),
     script("crates", "Build every public crate from its package alone"),
 ];
 

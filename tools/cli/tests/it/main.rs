@@ -17,6 +17,7 @@ mod logs;
 mod monitoring;
 mod replication;
 mod security;
+mod transcripts;
 mod wal;
 mod whole_log;
 
