@@ -123,6 +123,8 @@ pub(crate) struct Profile {
     retention: Retention,
     /// The limits, in bytes and in time, up to which a log is retained for a lagging replica. `None` means no limit.
     follower_lag_limit: Option<(u64, Duration)>,
+    /// The time after which a state machine takes a snapshot, however little it has applied.
+    pub(crate) snapshot_interval: Option<Duration>,
     /// How long the logs of removed replicas are retained.
     pub(crate) removed_age: Duration,
     pub(crate) session_expiry: Duration,
@@ -230,6 +232,7 @@ impl Profile {
             failing_cores: Vec::new(),
             core_fault: panic_on_poison,
             follower_lag_limit: Profile::draw_follower_lag_limit(random, replication),
+            snapshot_interval: Some(Duration::from_secs(3)),
             // In every third run, idle sessions expire within the run. In half of these they expire within a failover,
             // between two attempts of an append.
             session_expiry: Duration::from_millis(match random.below(6) {
@@ -429,6 +432,7 @@ impl Profile {
             batches_in_flight: 1,
             retention: Retention { age: None, bytes: None },
             follower_lag_limit: None,
+            snapshot_interval: Some(Duration::from_secs(3)),
             disk_bytes: None,
             shards: Vec::new(),
             has_hostile_member: false,
@@ -624,8 +628,7 @@ impl Profile {
         let (follower_bytes, follower_age) = self.follower_lag_limit.unwrap_or((u64::MAX, Duration::MAX));
         RetentionOptions {
             snapshot_every: if self.state_machines { 96 << 10 } else { u64::MAX },
-            snapshot_interval: if self.state_machines { Some(Duration::from_secs(3)) } else { None },
-
+            snapshot_interval: self.snapshot_interval.filter(|_| self.state_machines),
             follower_bytes,
             follower_age,
             fetcher_bytes: u64::MAX,

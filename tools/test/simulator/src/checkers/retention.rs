@@ -28,7 +28,8 @@ struct ObservedRetention {
     snapshot: Position,
     log_start: Index,
     high_water: Index,
-    /// Whether the replica runs a state machine, and does not wait for the snapshot of a peer.
+    /// Whether the replica runs a state machine that its own snapshot and log can rebuild. That ends when it accepts a
+    /// snapshot point from a peer.
     has_state: bool,
 }
 
@@ -101,9 +102,9 @@ impl RetentionChecker {
             },
         )?;
         // After a restart, the state machine installs its snapshot, and applies all entries after it again.
-        let environment = replica.environment();
-        let has_state = environment.has_state_machine && !environment.missing_state;
-        if has_state && previous.has_state && low_water.0 > previous.low_water {
+        let has_state =
+            replica.environment().has_state_machine && snapshot.index >= replica.log().snapshot_point().index;
+        if previous.has_state && low_water.0 > previous.low_water {
             ensure(10, low_water <= snapshot.index.next(), || {
                 format!(
                     "{}: it removes entries below {low_water}, which its snapshot of {snapshot:?} needs",

@@ -8,10 +8,12 @@ use tidelog_net::client::LogOptions;
 use tidelog_net::client::logs::LogChange;
 use tidelog_net::reads::Target;
 
-/// Runs state machines on the nodes below `first_log_only`. About half of them keep their state on disk.
+/// Runs state machines on the nodes below `first_log_only`. About half of them keep their state on disk, and they take
+/// snapshots only on request.
 fn state_machines_below(first_log_only: u64) -> impl Fn(&mut Profile) {
     move |profile| {
         profile.limit_follower_lag();
+        profile.snapshot_interval = None;
         (profile.state_machines, profile.state_machine_profile.on_disk) = (true, 2);
         profile.state_machine_profile.log_only_from = Some(first_log_only);
     }
@@ -134,7 +136,9 @@ fn replaced_node_recovers_state_of_removed_records() {
         });
         restart_wiped(s, 3);
         s.admit(3, true).unwrap();
-        s.wait_for_convergence();
+        s.wait_until(WAIT_TIMEOUT, "the new replica votes", || {
+            s.replica(3, id).is_some_and(|replica| replica.configuration().is_voter(NodeId(3)))
+        });
         s.make_leader(3, id);
         let client = s.client();
         assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result.is_ok()));
