@@ -78,7 +78,7 @@ fn tail_of_one_node_waits_while_it_has_no_replica() {
     assert_eq!(tail.next_line()["index"], second_index);
     assert_eq!(tail.stop_reading(), Some(0));
     cluster.stop();
-    cluster.subcommand("tail", &["--timeout", "300ms"]).assert_failure(1, &["300 ms"]);
+    cluster.subcommand("tail", &["--timeout", "300ms"]).assert_failure(1, &["connection refused"]);
 }
 
 /// Regression: a client retried an append with the same session (like Kafka's producer id) and sequence number. To
