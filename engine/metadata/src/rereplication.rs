@@ -46,7 +46,7 @@ impl ClusterSettings {
     /// A message that names the setting that is out of bounds.
     pub fn check(&self) -> Result<(), String> {
         if self.heal_after_ms != 0 && !(15_000..=7 * 86_400_000).contains(&self.heal_after_ms) {
-            return Err("heal-after must be from 15s to 7d, or 0s to disable re-replication".into());
+            return Err("rereplicate-after must be from 15s to 7d, or 0s to disable re-replication".into());
         }
         (30..=100)
             .contains(&self.disk_high_percent)

@@ -114,8 +114,16 @@ fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler:
                 let path = path.split_once('?').map_or(path, |(path, _)| path);
                 (handler.handle(path, stream.principal(), peer), method == "GET")
             }
-            (Ok(true), ..) => (Response::text(405, "This port only answers GET and HEAD.\n"), true),
-            _ => (Response::text(400, "This port takes HTTP/1 requests of at most 8 KiB.\n"), true),
+            (Ok(true), ..) => {
+                (Response::text(405, "Method not allowed: the admin port accepts only GET and HEAD.\n"), true)
+            }
+            _ => (
+                Response::text(
+                    400,
+                    "Bad request: the admin port accepts HTTP/1 requests of at most 8 KiB.\n",
+                ),
+                true,
+            ),
         };
     };
     let (reason, length) = (if code == 200 { "OK" } else { "Error" }, body.len());
@@ -144,7 +152,7 @@ pub fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<
             Err(Error::other(String::from_utf8_lossy(&page[head_len..]).trim()))
         }
         Ok(httparse::Status::Complete(head_len)) => Ok(page.split_off(head_len)),
-        _ => Err(Error::other("the answer is not HTTP")),
+        _ => Err(Error::other("the response is not valid HTTP")),
     }
 }
 

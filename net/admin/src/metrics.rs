@@ -24,41 +24,41 @@ const SHARD_METRICS: [MetricRow<ShardReport>; 32] = [
     ("wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
     ("wal_written_bytes_total", Counter, "Bytes written to the WAL, with headers and padding.", |r| r.metrics.log_bytes as f64),
     ("wal_read_bytes_total", Counter, "Bytes read from the WAL's files.", |r| r.metrics.read_bytes as f64),
-    ("wal_size_bytes", Gauge, "Bytes of the WAL's segments and sorted files, with the prepared segments.", |r| r.metrics.disk_bytes as f64),
+    ("wal_size_bytes", Gauge, "Disk space of the WAL: segments, sorted segments and preallocated segments.", |r| r.metrics.disk_bytes as f64),
     ("wal_live_bytes", Gauge, "Bytes of the live entries outside the two newest segments.", |r| r.storage.live_bytes as f64),
-    ("wal_garbage_bytes", Gauge, "Bytes beside the live entries in their files.", |r| r.storage.garbage_bytes as f64),
-    ("wal_unsorted_bytes", Gauge, "Bytes of the old segments that await sorting; see wal.budget.", |r| r.storage.unsorted_bytes as f64),
-    ("wal_sorted_files", Gauge, "Sorted files.", |r| r.storage.sorted_segments as f64),
+    ("wal_garbage_bytes", Gauge, "Bytes of garbage that segment rewrites can reclaim.", |r| r.storage.garbage_bytes as f64),
+    ("wal_unsorted_bytes", Gauge, "Bytes of old segments that are not yet sorted by partition; see wal.budget.", |r| r.storage.unsorted_bytes as f64),
+    ("wal_sorted_files", Gauge, "Number of sorted segments.", |r| r.storage.sorted_segments as f64),
     ("wal_checkpoint_bytes", Gauge, "Bytes of the newest checkpoint.", |r| r.storage.checkpoint_bytes as f64),
-    ("wal_passes_total", Counter, "Passes that have copied live entries into sorted files.", |r| r.storage.rewrites as f64),
-    ("wal_pass_read_bytes_total", Counter, "Bytes that passes have read.", |r| r.storage.rewrite_read_bytes as f64),
-    ("wal_pass_written_bytes_total", Counter, "Bytes that passes have written.", |r| r.storage.rewrite_written_bytes as f64),
-    ("wal_failures_total", Counter, "Failed writes and syncs, after which the WAL was opened again.", |r| r.metrics.wal_failures as f64),
+    ("wal_passes_total", Counter, "Segment rewrites, which copy live entries into sorted segments.", |r| r.storage.rewrites as f64),
+    ("wal_pass_read_bytes_total", Counter, "Bytes read by segment rewrites.", |r| r.storage.rewrite_read_bytes as f64),
+    ("wal_pass_written_bytes_total", Counter, "Bytes written by segment rewrites.", |r| r.storage.rewrite_written_bytes as f64),
+    ("wal_failures_total", Counter, "Failed writes and fsyncs, after which the WAL was reopened.", |r| r.metrics.wal_failures as f64),
     ("disk_free_bytes", Gauge, "Free bytes of the file system, which all shards share.", |r| r.metrics.free_bytes as f64),
     ("disk_stalls_total", Counter, "Writes that took longer than replication.stall_timeout.", |r| r.metrics.stalls as f64),
     ("peer_sent_bytes_total", Counter, "Bytes sent to other nodes.", |r| r.traffic.peer_sent_bytes as f64),
     ("peer_received_bytes_total", Counter, "Bytes received from other nodes.", |r| r.traffic.peer_received_bytes as f64),
-    ("denials_total", Counter, "Connections and requests refused for lack of a certificate, a right or a quota.", |r| r.traffic.denials as f64),
-    ("elections_won_total", Counter, "Elections won, also after a transfer.", |r| r.metrics.elections_won as f64),
+    ("denials_total", Counter, "Connections and requests rejected because of a missing certificate or permission, or a quota.", |r| r.traffic.denials as f64),
+    ("elections_won_total", Counter, "Elections won, including leadership transfers.", |r| r.metrics.elections_won as f64),
     ("leadership_changes_total", Counter, "Changes of a partition's leader or of the replica's role.", |r| r.metrics.leadership_changes as f64),
-    ("pauses_total", Counter, "Turns that began half an election time-out late.", |r| r.metrics.pauses as f64),
-    ("replicas", Gauge, "Replicas, with that of the consistent core.", |r| r.replicas.all as f64),
-    ("partitions_led", Gauge, "Replicas that lead.", |r| r.replicas.leaders as f64),
-    ("partitions_leaderless", Gauge, "Replicas without a leader for ten election time-outs.", |r| r.replicas.leaderless as f64),
-    ("partitions_under_replicated", Gauge, "Leaders with too few voters in sync.", |r| r.replicas.under_replicated as f64),
-    ("damage_found_total", Counter, "Findings of damage in the WAL.", |r| r.corruption_found as f64),
-    ("damaged_entries", Gauge, "Damaged entries that wait for repair.", |r| r.replicas.corrupt_entries as f64),
-    ("repaired_entries_total", Counter, "Entries that scrubbing has had repaired or rewritten.", |r| r.metrics.repaired as f64),
-    ("cursor_held_bytes", Gauge, "The most bytes that one cursor holds at a leader.", |r| r.replicas.cursor_bytes as f64),
-    ("clock_skew_seconds", Gauge, "Lead of the host's clock over most of the peers.", |r| r.clock_skew_ms as f64 / 1e3),
+    ("pauses_total", Counter, "Event-loop iterations that began at least half an election timeout late.", |r| r.metrics.pauses as f64),
+    ("replicas", Gauge, "Replicas on this shard, including that of the consistent core (the metadata Raft group).", |r| r.replicas.all as f64),
+    ("partitions_led", Gauge, "Partitions that this shard leads.", |r| r.replicas.leaders as f64),
+    ("partitions_leaderless", Gauge, "Replicas that have had no leader for ten election timeouts.", |r| r.replicas.leaderless as f64),
+    ("partitions_under_replicated", Gauge, "Partitions led by this shard that have fewer in-sync voters than their replication factor.", |r| r.replicas.under_replicated as f64),
+    ("damage_found_total", Counter, "Times that recovery, a read or scrubbing found corruption in the WAL.", |r| r.corruption_found as f64),
+    ("damaged_entries", Gauge, "Corrupt entries that are waiting for repair.", |r| r.replicas.corrupt_entries as f64),
+    ("repaired_entries_total", Counter, "Entries that scrubbing queued for repair or rewrote.", |r| r.metrics.repaired as f64),
+    ("cursor_held_bytes", Gauge, "The most bytes that a single cursor retains in a partition that this shard leads.", |r| r.replicas.cursor_bytes as f64),
+    ("clock_skew_seconds", Gauge, "How far this host's clock is ahead of most peers; negative if it is behind.", |r| r.clock_skew_ms as f64 / 1e3),
 ];
 
 #[rustfmt::skip]
 const PEER_METRICS: [MetricRow<PeerReport>; 4] = [
-    ("peer_up", Gauge, "1 if the peer answers heartbeats.", |p| p.round_trip_us.is_some().into()),
-    ("peer_round_trip_seconds", Gauge, "Round trip of the last heartbeat.", |p| p.round_trip_us.map_or(f64::NAN, |us| us as f64 / 1e6)),
-    ("peer_lag_entries", Gauge, "Committed entries that the peer has not confirmed to leaders here.", |p| p.lag_entries as f64),
-    ("peer_lag_bytes", Gauge, "Bytes of the committed entries that the peer has not confirmed.", |p| p.lag_bytes as f64),
+    ("peer_up", Gauge, "1 if the peer responds to heartbeats.", |p| p.round_trip_us.is_some().into()),
+    ("peer_round_trip_seconds", Gauge, "Round-trip time of the last heartbeat.", |p| p.round_trip_us.map_or(f64::NAN, |us| us as f64 / 1e6)),
+    ("peer_lag_entries", Gauge, "Committed entries that the peer has not acknowledged, in partitions that this shard leads.", |p| p.lag_entries as f64),
+    ("peer_lag_bytes", Gauge, "Bytes of the committed entries that the peer has not acknowledged.", |p| p.lag_bytes as f64),
 ];
 
 /// A histogram's name, its scale (recorded units per exported unit, such as microseconds per second), its help text,
@@ -66,11 +66,15 @@ const PEER_METRICS: [MetricRow<PeerReport>; 4] = [
 type HistogramRow = (&'static str, f64, &'static str, fn(&ShardReport) -> &Histogram);
 
 const HISTOGRAMS: [HistogramRow; 6] = [
-    ("append_seconds", 1e6, "Acknowledged appends, from arrival to answer.", |r| &r.traffic.append_us),
-    ("commit_seconds", 1e6, "Commits, from the proposal of their oldest entry.", |r| &r.commit_us),
-    ("wal_write_seconds", 1e6, "Durable writes to the WAL.", |r| &r.write_us),
-    ("apply_seconds", 1e6, "Batches of entries in state machines.", |r| &r.apply_us),
-    ("turn_seconds", 1e6, "Turns of the shard, without the wait for work.", |r| &r.tick_us),
+    ("append_seconds", 1e6, "Latency of acknowledged appends, from arrival to response.", |r| {
+        &r.traffic.append_us
+    }),
+    ("commit_seconds", 1e6, "Commit latency, from the proposal of the oldest newly committed entry.", |r| {
+        &r.commit_us
+    }),
+    ("wal_write_seconds", 1e6, "Latency of durable WAL writes, including the fsync.", |r| &r.write_us),
+    ("apply_seconds", 1e6, "Time to apply a batch of entries to a state machine.", |r| &r.apply_us),
+    ("turn_seconds", 1e6, "Duration of event-loop iterations, excluding idle time.", |r| &r.tick_us),
     ("wal_batch_bytes", 1.0, "Sizes of the WAL's batches.", |r| &r.batch_bytes),
 ];
 
@@ -130,7 +134,7 @@ fn shard_label(report: &ShardReport) -> (&'static str, String) {
 impl Collector for NodeMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
         let (out, version) = (&mut out, vec![("version", env!("CARGO_PKG_VERSION").into())]);
-        family(out, ("build_info", Gauge, "The version of the program."), [(version, 1.0)])?;
+        family(out, ("build_info", Gauge, "The version of Tidelog, as a label."), [(version, 1.0)])?;
         family(out, ("live", Gauge, "1 if /livez passes."), [(Labels::new(), self.is_live.into())])?;
         family(out, ("ready", Gauge, "1 if /readyz passes."), [(Labels::new(), self.is_ready.into())])?;
         let expiry = self.reports.iter().find_map(|report| report.traffic.certificate_expiry_ms);
@@ -146,7 +150,7 @@ impl Collector for NodeMetrics {
         family(out, descriptor, age.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
         let process = &self.process;
         for (name, kind, help, value) in [
-            ("process_cpu_seconds_total", Counter, "Processor time of the process.", process.cpu_seconds),
+            ("process_cpu_seconds_total", Counter, "CPU time of the process.", process.cpu_seconds),
             (
                 "process_resident_memory_bytes",
                 Gauge,
@@ -155,7 +159,7 @@ impl Collector for NodeMetrics {
             ),
             ("process_open_fds", Gauge, "Open file descriptors.", process.descriptors),
             ("process_max_fds", Gauge, "The limit on file descriptors.", process.descriptors_max),
-            ("disk_size_bytes", Gauge, "Bytes of the data directory's file system.", process.disk_bytes),
+            ("disk_size_bytes", Gauge, "Size of the data directory's file system.", process.disk_bytes),
         ] {
             family(out, (name, kind, help), value.map(|value| (Labels::new(), value)))?;
         }
@@ -171,19 +175,15 @@ impl Collector for NodeMetrics {
         }
         let requests =
             self.series_by("kind", |r| r.traffic.requests.iter().map(|(kind, count)| (kind, *count as f64)));
-        family(out, ("requests_total", Counter, "Requests of clients."), requests)?;
+        family(out, ("requests_total", Counter, "Client requests, by kind."), requests)?;
         let errors =
             self.series_by("kind", |r| r.traffic.errors.iter().map(|(kind, count)| (kind, *count as f64)));
-        family(out, ("request_errors_total", Counter, "Errors that clients were told."), errors)?;
+        family(out, ("request_errors_total", Counter, "Errors returned to clients, by kind."), errors)?;
         let throttles = self
             .series_by("limit", |r| r.traffic.throttles.iter().map(|(limit, count)| (limit, *count as f64)));
-        family(
-            out,
-            ("throttles_total", Counter, "Times that a client has met a limit of its account."),
-            throttles,
-        )?;
+        family(out, ("throttles_total", Counter, "Times that a client was throttled, by limit."), throttles)?;
         let used = self.series_by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.used as f64)));
-        family(out, ("queue_used", Gauge, "Content of a queue, in the unit that ends its name."), used)?;
+        family(out, ("queue_used", Gauge, "Usage of a queue, in the unit at the end of its name."), used)?;
         let limits =
             self.series_by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.limit as f64)));
         family(out, ("queue_limit", Gauge, "Capacity of a queue."), limits)?;
@@ -192,7 +192,7 @@ impl Collector for NodeMetrics {
                 .iter()
                 .map(|(kind, name)| (name, r.alarms.iter().any(|alarm| alarm.kind == *kind).into()))
         });
-        family(out, ("symptom", Gauge, "1 while the shard has this symptom."), alarms)?;
+        family(out, ("symptom", Gauge, "1 while this alarm is active on the shard."), alarms)?;
         for (name, scale, help, histogram_of) in HISTOGRAMS {
             let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
             for report in &self.reports {
@@ -241,7 +241,7 @@ impl Collector for ClientMetrics {
         });
         family(
             &mut out,
-            ("client_throttles_total", Counter, "Times that this principal has met this limit."),
+            ("client_throttles_total", Counter, "Times that this client was throttled by this limit."),
             series,
         )
     }
@@ -254,10 +254,10 @@ pub(crate) struct LogMetrics(BTreeMap<String, [u64; LOG_METRICS.len()]>);
 
 /// The name and the help text of each per-log metric.
 const LOG_METRICS: [(&str, &str); 4] = [
-    ("log_replicas", "The node's replicas of the log."),
-    ("log_partitions_led", "Those of them that lead."),
-    ("log_size_bytes", "Bytes that they keep."),
-    ("log_end_offsets", "The sum of their end offsets."),
+    ("log_replicas", "Replicas of the log on this node."),
+    ("log_partitions_led", "Partitions of the log that this node leads."),
+    ("log_size_bytes", "Bytes in the log's replicas on this node."),
+    ("log_end_offsets", "Sum of the end offsets of the log's replicas on this node."),
 ];
 
 impl LogMetrics {

@@ -112,15 +112,20 @@ impl Endpoints {
         let Config { security, admin, .. } = &self.config;
         match (path, principal) {
             ("/" | "/livez" | "/readyz", _) | ("/metrics", Some(_)) => None,
-            (_, None) if admin.tls => Some("This page needs HTTPS and a certificate of the cluster.\n"),
+            (_, None) if admin.tls => {
+                Some("This endpoint requires HTTPS and a certificate from the cluster's CA.\n")
+            }
             ("/metrics", None) => None,
             (_, Some(Principal::Client(name))) if security.admins.contains(name) => None,
             _ if security.accepts_plaintext() => None,
             ("/metrics/logs" | "/metrics/clients", _) => match principal {
                 Some(Principal::Client(name)) if self.may_observe(name) => None,
-                _ => Some("This page needs HTTPS and the certificate of a client with the right observe.\n"),
+                _ => Some(
+                    "This endpoint requires HTTPS and the certificate of a client with the observe \
+                    permission.\n",
+                ),
             },
-            _ => Some("This page needs HTTPS and the certificate of a client in security.admins.\n"),
+            _ => Some("This endpoint requires HTTPS and the certificate of a client in security.admins.\n"),
         }
     }
 
@@ -150,7 +155,7 @@ impl Endpoints {
         }
         let response = match engine.status().wait_timeout(STATUS_TIMEOUT) {
             Ok(status) => metrics::render(&self.config, metrics::LogMetrics::of(&status)),
-            Err(error) => Response::text(503, format!("the node gives no status: {error}\n")),
+            Err(error) => Response::text(503, format!("cannot get the status of the node: {error}\n")),
         };
         *cache =
             Some((requested_at.after(5 * tidelog_io::monotonic().since(requested_at)), response.clone()));
@@ -189,8 +194,9 @@ impl http::Handler for Endpoints {
                     metrics::NodeMetrics { reports, is_live: liveness.is_ok(), is_ready, process },
                 )
             }
-            "/metrics/logs" => engine
-                .map_or(Response::text(503, "the node is being opened\n"), |engine| self.log_metrics(engine)),
+            "/metrics/logs" => engine.map_or(Response::text(503, "the node is still starting\n"), |engine| {
+                self.log_metrics(engine)
+            }),
             "/metrics/clients" => metrics::render(&self.config, metrics::ClientMetrics(reports)),
             "/debug/config" => Response::text(200, self.config.to_toml()),
             "/debug/host" => Response::text(200, format!("{:#}\n", host_info(&self.config.node.data_dir))),
@@ -198,10 +204,10 @@ impl http::Handler for Endpoints {
                 Some(recent_lines) => Response::text(200, recent_lines()),
                 None => Response::text(
                     404,
-                    "This node is embedded in an application, which keeps the log lines.\n",
+                    "This node is embedded in an application, so its log messages are in the log of that application.\n",
                 ),
             },
-            _ => Response::text(404, format!("This port has no such page. It has:\n{ENDPOINTS}")),
+            _ => Response::text(404, format!("Not found. The admin port has these endpoints:\n{ENDPOINTS}")),
         }
     }
 }

@@ -39,7 +39,10 @@ impl ShardLiveness {
         let hung_shard =
             self.0.iter().enumerate().find(|(_, (_, stale_samples))| *stale_samples >= STALE_SAMPLES_MAX);
         hung_shard.map_or(Ok(()), |(shard, (_, stale_samples))| {
-            Err(format!("shard {shard} has not turned for {:?}", SAMPLE_INTERVAL * *stale_samples))
+            Err(format!(
+                "shard {shard} is hung: its event loop has not run for {:?}",
+                SAMPLE_INTERVAL * *stale_samples
+            ))
         })
     }
 }
@@ -61,15 +64,21 @@ pub(crate) fn readiness(
     });
     [
         ("shards", liveness),
-        ("recovered", fail_if(reports.is_empty(), "the WAL is being opened")),
+        ("recovered", fail_if(reports.is_empty(), "WAL recovery is in progress")),
         ("admitted", waiting_reason.map_or(Ok(()), Err)),
         (
             "staying",
-            fail_if(reports.iter().any(|report| report.is_leaving), "the node stops, or leaves its cluster"),
+            fail_if(
+                reports.iter().any(|report| report.is_leaving),
+                "the node is shutting down or leaving the cluster",
+            ),
         ),
         (
             "caught_up",
-            fail_if(reports.iter().any(|report| !report.has_caught_up), "replicas lack committed entries"),
+            fail_if(
+                reports.iter().any(|report| !report.has_caught_up),
+                "some replicas are still catching up",
+            ),
         ),
         ("disk", disk_alarm.map_or(Ok(()), |alarm| Err(alarm.text.clone()))),
     ]
@@ -100,7 +109,7 @@ mod tests {
             assert_eq!(liveness.check(), Ok(()));
             liveness.sample(&[report_at(sample + 1), report_at(1)]);
         }
-        assert_eq!(liveness.check(), Err("shard 1 has not turned for 10s".into()));
+        assert_eq!(liveness.check(), Err("shard 1 is hung: its event loop has not run for 10s".into()));
         liveness.sample(&[report_at(99), report_at(99)]);
         assert_eq!(liveness.check(), Ok(()));
     }

@@ -33,8 +33,7 @@ impl Advice {
             || storage.mount.as_ref().is_some_and(|mount| matches!(&*mount.file_system, "tmpfs" | "ramfs"));
         let mut warnings = Vec::new();
         if is_in_memory {
-            warnings
-                .push("this directory is in memory and not durable: a restart of the host loses it".into());
+            warnings.push("this directory is in memory and not durable: a reboot erases it".into());
         } else {
             warnings.extend(unsafe_mount_warning(storage));
             warnings.extend(too_fast_warning(&leaf_devices, sync_latency));
@@ -60,7 +59,8 @@ fn unsafe_mount_warning(storage: &Storage) -> Option<String> {
     };
     let option = storage.mount.as_ref()?.options.split(',').find(is_unsafe)?;
     Some(format!(
-        "the file system is mounted with `{option}`, so a sync does not flush the disk, and a power loss can lose acknowledged records. Remove the option"
+        "the file system is mounted with `{option}`, so fsync does not flush the disk, and a power loss can lose \
+         acknowledged records. Remount it without that option"
     ))
 }
 
@@ -76,7 +76,9 @@ fn too_fast_warning(leaf_devices: &[&Device], sync_latency: Duration) -> Option<
         leaf_devices.iter().map(physical_limit).min().unwrap_or((ANY_DEVICE_SYNC_MIN, "any disk"));
     (sync_latency < min_latency).then(|| {
         format!(
-            "a durable write takes {} us, which is too fast for {medium}. A cache answers in place of the medium. Unless that cache has power-loss protection, a power loss can lose acknowledged records: check the disk, its controller and the hypervisor's cache mode",
+            "a durable write takes {} us, which is too fast for {medium}, so a write cache is acknowledging fsync. \
+             Unless that cache has power-loss protection, a power loss can lose acknowledged records: check the disk, \
+             its controller and the hypervisor's cache mode",
             sync_latency.as_micros()
         )
     })

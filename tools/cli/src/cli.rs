@@ -35,8 +35,9 @@ fn after_help() -> String {
     let mut help = String::from(
         "Example: tidelog dev, and in another terminal: echo hello | tidelog append\n\n\
          `tidelog COMMAND -h` shows the common flags and examples, and --help all flags.\n\
-         Kafka's words work too: topic (log), produce (append) and consume (tail).\n\
-         Exit codes: 0 success, 1 failure, 2 wrong usage or configuration.\n\
+         To set up a real cluster, begin with `tidelog config --help`.\n\
+         Kafka-style aliases: topic (log), produce (append) and consume (tail).\n\
+         Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.\n\
          Errors and logs go to stderr. Set TIDELOG_LOG=info to see more.",
     );
     if !missing.is_empty() {
@@ -55,13 +56,13 @@ impl Cli {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Kill a leader under load, and check every record
+    /// Kill a leader under load and verify every record
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::Args),
-    /// Run a cluster on this machine until Ctrl-C
+    /// Run a local development cluster until Ctrl-C
     #[command(after_help = dev::EXAMPLES)]
     Dev(dev::Args),
-    /// Check whether the cluster is healthy, and why not
+    /// Check whether the cluster is healthy
     #[command(after_help = cluster::health::EXAMPLES)]
     Health(cluster::health::Args),
     /// Create the data directory of a node
@@ -70,7 +71,7 @@ pub(crate) enum Command {
     /// Run a node in the foreground
     #[command(after_help = serve::EXAMPLES)]
     Serve(serve::Args),
-    /// Create, list, alter, trim and delete logs
+    /// Create, list, alter, trim and delete logs (topics)
     #[command(subcommand, alias = "topic", after_help = log::EXAMPLES)]
     Log(log::Command),
     /// Append records from standard input or a file
@@ -82,7 +83,7 @@ pub(crate) enum Command {
     /// Follow a log, and print each new record
     #[command(alias = "consume", after_help = tail::EXAMPLES)]
     Tail(tail::Args),
-    /// Manage named offsets that retain records
+    /// Manage named offsets that protect unread records
     #[command(subcommand, after_help = cursor::EXAMPLES)]
     Cursor(cursor::Command),
     /// Show Kafka consumer groups and their lag
@@ -91,13 +92,13 @@ pub(crate) enum Command {
     /// Show the state of the nodes and their replicas
     #[command(after_help = status::EXAMPLES)]
     Status(status::Args),
-    /// Watch rates, latencies, lag and disks
+    /// Watch throughput, latency, lag and disk usage live
     #[command(after_help = top::EXAMPLES)]
     Top(top::Args),
     /// Collect diagnostics for a bug report
     #[command(subcommand, after_help = debug::EXAMPLES)]
     Debug(debug::Command),
-    /// Show and move replicas and leaders
+    /// Inspect partitions, and move replicas and leaders
     #[command(subcommand, after_help = member::partitions::EXAMPLES)]
     Partition(member::partitions::Command),
     /// Get, put and watch keys in the metadata store
@@ -118,7 +119,7 @@ pub(crate) enum Command {
     /// Create, list, verify and prune backups
     #[command(subcommand, after_help = backup::EXAMPLES)]
     Backup(backup::Command),
-    /// Restore a backup, or one log from it
+    /// Restore a cluster or a single log from a backup
     #[command(after_help = backup::RESTORE_EXAMPLES)]
     Restore(backup::RestoreArgs),
     /// Take snapshots of state machines
@@ -139,7 +140,7 @@ pub(crate) enum Command {
     /// Create a CA and certificates for mTLS
     #[command(subcommand, after_help = pki::EXAMPLES)]
     Pki(pki::Command),
-    /// Grant and revoke the permissions of clients
+    /// Grant and revoke client permissions
     #[command(subcommand, after_help = access::ACL_EXAMPLES)]
     Acl(access::AclCommand),
     /// Limit the resources that a client may use
@@ -148,16 +149,16 @@ pub(crate) enum Command {
     /// Measure throughput and latency
     #[command(subcommand, after_help = bench::EXAMPLES)]
     Bench(bench::Command),
-    /// Find the settings that suit a disk
+    /// Benchmark a disk to find the best settings for it
     #[command(after_help = tune::EXAMPLES)]
     Tune(tune::Args),
-    /// Check whether this host is fit to run a node
+    /// Check this host's kernel, disk and limits
     #[command(after_help = doctor::EXAMPLES)]
     Doctor(doctor::Args),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     #[command(after_help = manual::COMPLETIONS_EXAMPLES)]
     Completions(manual::CompletionsArgs),
-    /// Write the manual pages
+    /// Generate the man pages
     #[command(after_help = manual::MAN_EXAMPLES)]
     Man(manual::ManArgs),
     /// The former name of commands that are now under `node` and `partition`

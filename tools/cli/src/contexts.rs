@@ -55,7 +55,8 @@ impl Contexts {
     /// Replaces the file atomically, so that a concurrent command never reads half of it.
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let path = Contexts::path().ok_or_else(|| {
-            Failure::usage("there is no directory for the contexts").advise("set XDG_CONFIG_HOME or HOME")
+            Failure::usage("cannot save contexts: no configuration directory was found")
+                .advise("set XDG_CONFIG_HOME or HOME to an absolute path")
         })?;
         // A symbolic link, as from a repository of dotfiles, stays in place.
         let path = path.canonicalize().unwrap_or(path);

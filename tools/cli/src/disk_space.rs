@@ -65,7 +65,8 @@ impl DiskSpace {
             && file_bytes_max < segment_bytes
         {
             return Some(format!(
-                "a segment has {segment_size}, and files of this process may have {}: raise the limit (`ulimit -f`, LimitFSIZE=)",
+                "wal.segment_size is {segment_size}, but the file size limit of this process is {}; raise the limit \
+                 with `ulimit -f`, or LimitFSIZE= in systemd",
                 format_rounded_size(file_bytes_max)
             ));
         }
@@ -76,7 +77,8 @@ impl DiskSpace {
         let shards = u64::from(Options::from(config).shard_count_for_new_dir());
         (self.disk_free_bytes.saturating_add(spare_bytes) < segment_bytes * shards).then(|| {
             format!(
-                "no space for a segment of {segment_size} for each shard: {} are free. Make room on that disk, or use a smaller wal.segment_size",
+                "not enough disk space: each shard needs a WAL segment of {segment_size}, but only {} is free. Free \
+                 up space, or use a smaller wal.segment_size",
                 format_rounded_size(self.disk_free_bytes)
             )
         })
@@ -88,7 +90,7 @@ impl DiskSpace {
             (self.disk_free_bytes, self.disk_least_bytes.saturating_mul(node_count));
         (free_bytes < needed_bytes).then(|| {
             format!(
-                "{} has {} free, and the nodes need {}",
+                "not enough disk space: {} has {} free, but the nodes need {}",
                 self.directory.display(),
                 format_rounded_size(free_bytes),
                 format_rounded_size(needed_bytes)

@@ -82,8 +82,8 @@ impl Failure {
 impl From<tidelog::config::ConfigError> for Failure {
     fn from(error: tidelog::config::ConfigError) -> Failure {
         let advice = match &error {
-            tidelog::config::ConfigError::Read { .. } => "give the path of a node's configuration file",
-            _ => "change what is named above; `tidelog config reference` lists every key",
+            tidelog::config::ConfigError::Read { .. } => "pass the path of a node's configuration file",
+            _ => "fix the settings listed above; `tidelog config reference` describes every key",
         };
         Failure::usage(error).advise(advice)
     }

@@ -22,7 +22,7 @@ pub(crate) fn bytes(text: &str) -> Result<u64, String> {
 pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     Some(duration(text)?)
         .filter(|time| time.as_millis() > 0)
-        .ok_or_else(|| "the time must be 1ms or more".into())
+        .ok_or_else(|| "the duration must be at least 1ms".into())
 }
 
 /// An optional limit, where `None` means unlimited.
@@ -37,7 +37,7 @@ pub(crate) fn duration_limit(text: &str) -> Result<Limit<Duration>, String> {
 /// Parses a size of at least one byte, or `none`.
 pub(crate) fn bytes_limit(text: &str) -> Result<Limit<u64>, String> {
     match (text != "none").then(|| bytes(text)).transpose()? {
-        Some(0) => Err("the size must be 1 byte or more; `none` means no limit".into()),
+        Some(0) => Err("the size must be at least 1 byte; use `none` for no limit".into()),
         limit => Ok(Limit(limit)),
     }
 }
@@ -47,8 +47,11 @@ pub(crate) fn bytes_limit(text: &str) -> Result<Limit<u64>, String> {
 pub(crate) fn offset_and_epoch(text: &str) -> Result<OffsetAndEpoch, String> {
     let (offset, recovery_epoch) =
         text.split_once('@').map_or((text, None), |(offset, recovery_epoch)| (offset, Some(recovery_epoch)));
-    let number =
-        |text: &str| text.parse().map_err(|_| "write OFFSET or OFFSET@ERA, such as 17 or 17@0".to_owned());
+    let number = |text: &str| {
+        text.parse().map_err(|_| {
+            "expected an offset such as 17, or an offset with its recovery epoch such as 17@0".to_owned()
+        })
+    };
     Ok(OffsetAndEpoch {
         offset: Offset(number(offset)?),
         recovery_epoch: recovery_epoch.map(number).transpose()?.map(RecoveryEpoch),
@@ -68,7 +71,8 @@ pub(crate) fn time(text: &str) -> Result<ReplicatedMs, String> {
             .and_then(|ago| u64::try_from(clock::wall().saturating_sub(ago).as_millis()).ok()),
     };
     ms.map(ReplicatedMs).ok_or_else(|| {
-        "write a time with its zone (2026-03-01T12:00:00Z), a date in UTC (2026-03-01), a time ago (10min), or `@` and milliseconds since 1970".into()
+        "use a timestamp with a time zone (2026-03-01T12:00:00Z), a UTC date (2026-03-01), a duration before now \
+         (10min), or Unix milliseconds (@1772366400000)".into()
     })
 }
 
@@ -80,7 +84,7 @@ pub(crate) fn start(text: &str) -> Result<Start, String> {
         (_, Ok(position)) => Ok(Start::At(position)),
         _ => time(text)
             .map(Start::Time)
-            .map_err(|hint| format!("expected an offset, `first`, `now` or a time: {hint}")),
+            .map_err(|hint| format!("expected an offset, `first`, `now` or a time; for a time, {hint}")),
     }
 }
 
@@ -93,14 +97,19 @@ pub(crate) fn address(text: &str) -> Result<Address, String> {
 pub(crate) fn partition(text: &str) -> Result<u64, String> {
     match text {
         "core" => Ok(PartitionId::CORE.get()),
-        _ => text.parse().map_err(|_| format!("{text:?} is no partition: write its number, or `core`")),
+        _ => text.parse().map_err(|_| {
+            format!(
+                "{text:?} is not a partition: expected a number, or `core` for the \
+            consistent core (the cluster's metadata)"
+            )
+        }),
     }
 }
 
 /// Parses a number, or `none`.
 pub(crate) fn count_limit(text: &str) -> Result<Limit<u64>, String> {
-    let number =
-        (text != "none").then(|| text.parse().map_err(|_| "give a whole number, or none".to_owned()));
+    let number = (text != "none")
+        .then(|| text.parse().map_err(|_| "expected a whole number, or `none` for no limit".to_owned()));
     number.transpose().map(Limit)
 }
 

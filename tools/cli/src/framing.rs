@@ -9,7 +9,7 @@ pub(crate) enum Framing {
     /// One record per line; the newline is not part of the record
     #[default]
     Lines,
-    /// Each record is preceded by its length, a 32-bit little-endian number
+    /// Each record is preceded by its length in bytes, as a 32-bit little-endian integer. Use this for binary data
     Length,
 }
 
@@ -19,11 +19,12 @@ pub(crate) enum InputError {
     #[error("cannot read the input: {0}")]
     Io(#[from] std::io::Error),
     #[error(
-        "record {record} has {bytes} bytes, over the limit of {PAYLOAD_BYTES_MAX}; split it into several records"
+        "record {record} is too large: {bytes} bytes, over the limit of {PAYLOAD_BYTES_MAX}; split it into several \
+         records"
     )]
     // The record is skipped, so the next one can be read.
     TooLarge { record: u64, bytes: u64 },
-    #[error("the input ends within record {record}: {actual_bytes} of {expected_bytes} bytes")]
+    #[error("the input ends in the middle of record {record}: got {actual_bytes} of {expected_bytes} bytes")]
     Truncated { record: u64, actual_bytes: u64, expected_bytes: u64 },
 }
 

@@ -66,30 +66,32 @@ impl std::fmt::Display for Finding {
 
 fn advice_for(kind: &str) -> &'static str {
     match kind {
-        "no_kafka_gateway" => "Set kafka.listen on all nodes, and restart those that lack it.",
-        "two_logs" => "Stop the node that was given up. `tidelog recover plan` names all such nodes.",
+        "no_kafka_gateway" => "Set kafka.listen on these nodes, and restart them.",
+        "two_logs" => "Stop this node. `tidelog recover plan` lists every node that must be stopped.",
         "unavailable" => {
-            "Bring the missing nodes back. If they are lost for good, run `tidelog recover plan`."
+            "Bring the missing nodes back. If they are permanently lost, run `tidelog recover plan`."
         }
         "torn_entries" => {
-            "Start all nodes. Then run `tidelog recover plan`, and the command in its last line."
+            "Start all nodes, run `tidelog recover plan`, and then run the command that it prints last."
         }
         "corrupt_entries" => "Start a node that has an intact copy. Otherwise run `tidelog recover plan`.",
         "awaiting_repair" => "Start all nodes, and check again after ten election timeouts.",
         "node_down" => {
-            "Start it, or restart it if it hangs. If it is lost for good, run `tidelog node replace` or `tidelog node remove`."
+            "Start the node, or restart it if it hangs. If it is permanently lost, run `tidelog node replace` or \
+             `tidelog node remove`."
         }
-        "under_replicated" => "Stop no further node until the replicas have caught up.",
+        "under_replicated" => "Do not stop another node until the replicas have caught up.",
         "state_missing" => {
-            "Run the program with the state machine on these nodes, or on others. If the state is obsolete, run `tidelog partition forget-state`."
+            "Run the application that embeds the state machine on these nodes, or on others. If the state is \
+             obsolete, run `tidelog partition forget-state`."
         }
-        "restoring" => "Repeat `tidelog restore` if it was interrupted.",
+        "restoring" => "Wait for `tidelog restore` to finish, or run it again if it was interrupted.",
         "no_answer" => "Check --cluster and --cluster-name.",
-        "stray_address" => "Take it out of --cluster.",
-        "disk_full" | "disk_low" => "Free space, or run `tidelog log trim`.",
-        "node_slow" => "Check the host's processors, its swap and the limits of the process.",
-        "disk_slow" => "Check the disk. `tidelog node drain` takes the load off the node.",
-        "clock_skew" => "Correct the clock. If it is right, run `tidelog cluster accept-time`.",
+        "stray_address" => "Remove this address from --cluster.",
+        "disk_full" | "disk_low" => "Free up disk space, or delete old records with `tidelog log trim`.",
+        "node_slow" => "Check the host's CPU load, its swap usage and the resource limits of the process.",
+        "disk_slow" => "Check the disk. To move the replicas off this node, run `tidelog node drain`.",
+        "clock_skew" => "Fix the node's clock. If the clock is correct, run `tidelog cluster accept-time`.",
         "damage" => {
             "Check the disk. If no replica has an intact copy of a record, remove it with `tidelog log trim`."
         }
@@ -97,16 +99,18 @@ fn advice_for(kind: &str) -> &'static str {
             "Fix the file's owner, permissions or attributes, and do not delete it. No restart is needed."
         }
         "peer_unreachable" | "peer_slow" => "Check the network between the nodes, in both directions.",
-        "cursor_behind" => "Start its reader, or run `tidelog cursor delete`.",
+        "cursor_behind" => "Start the consumer that advances this cursor, or run `tidelog cursor delete`.",
         "backup_old" => "Check the job that runs `tidelog backup create`.",
         "quota_reached" => "Run `tidelog log trim`, or raise the quota with `tidelog log alter`.",
-        "accepts_plain" => "Remove that key once all nodes and clients use TLS, and restart the node.",
-        "same_machine" => "Give them the same node.host, and restart them.",
-        "healing_held" => "`tidelog node drain` moves them all the same.",
-        "no_place" => "Start or add a node on another host, or free space.",
+        "accepts_plain" => "Once all nodes and clients use TLS, remove that setting and restart the node.",
+        "same_machine" => "Set node.host to the same value on these nodes, and restart them.",
+        "healing_held" => "To re-replicate without waiting, run `tidelog node drain`.",
+        "no_place" => "Start or add a node on another host, or free up disk space.",
         "no_room_to_heal" => "Add a drive to that host, or add a host.",
-        "settings_differ" => "Make the nodes equal, unless a rolling change is under way.",
-        _ => "`tidelog status --partitions` and the node's log have the details.",
+        "settings_differ" => {
+            "Use the same value on all nodes, unless a rolling restart or upgrade is in progress."
+        }
+        _ => "For details, see `tidelog status --partitions` and the node's log output.",
     }
 }
 
@@ -159,17 +163,17 @@ impl Health {
             let text = format_partitions(
                 partitions - served.len(),
                 &unserved,
-                "without a leader and a working majority",
+                "without a leader or without a quorum",
             ) + &format_affected_nodes(
-                if all_reachable { "unable to take appends" } else { "missing" },
+                if all_reachable { "unable to accept appends" } else { "missing" },
                 &nodes,
             );
             let finding =
                 Finding::new(Severity::Error, "unavailable", nodes, text, max_waited_ms.unwrap_or(0));
             let advice = if all_reachable && is_blocked_by_corruption {
-                "The findings above name the cause."
+                "See the findings above for the cause."
             } else if all_reachable {
-                "These nodes answer, so do not recover. The other findings say what they lack."
+                "These nodes are reachable, so do not run `tidelog recover`. See the other findings for the cause."
             } else {
                 finding.advice
             };
@@ -178,7 +182,7 @@ impl Health {
         let restoring = Vec::from_iter(served.iter().copied().filter(|partition| partition.status.restoring));
         if !restoring.is_empty() {
             let (_, text) =
-                describe_partitions(restoring.len(), &restoring, "not served until a restore ends");
+                describe_partitions(restoring.len(), &restoring, "unavailable until a restore finishes");
             findings.push(Finding::new(Severity::Error, "restoring", [], text, 0));
         }
         match reports.iter().find_map(|report| report.error.clone()).filter(|_| view.reachable.is_empty()) {
@@ -186,7 +190,7 @@ impl Health {
             None => findings.extend(reports.iter().filter_map(|report| view.node_finding(report))),
         }
         findings.extend(non_members.iter().map(|report| {
-            let text = format!("{} is the address of no member", report.status.address);
+            let text = format!("{} is not the address of any cluster member", report.status.address);
             Finding::new(Severity::Note, "stray_address", [], text, 0)
         }));
         view.add_alarms(&mut findings);
@@ -241,7 +245,7 @@ impl Health {
         let Some(max_bytes) = nodes.iter().map(|(_, bytes)| *bytes).max() else { return };
         let nodes = BTreeSet::from_iter(nodes.iter().map(|(node, _)| *node));
         let text = format!(
-            "if a drive fails, the other drives of its host lack up to {} for its replicas ({})",
+            "if a drive fails, the other drives of its host are up to {} short of the space to re-replicate it ({})",
             human_size(max_bytes),
             format_nodes(&nodes)
         );
@@ -260,7 +264,7 @@ impl Health {
         let backup =
             self.backup_age_ms.map_or(String::new(), |ms| format!(", last backup {} ago", format_age(ms)));
         match nodes_up {
-            0 => format!("{result}: no node answers"),
+            0 => format!("{result}: no node is reachable"),
             _ => format!(
                 "{result}: {nodes_up} of {nodes} nodes up, {served} of {partitions} partitions served{backup}"
             ),
@@ -289,7 +293,7 @@ pub(crate) fn served_leaders(reports: &[NodeReport]) -> Vec<&PartitionStatus> {
 pub(crate) fn reason_not_to_stop(reports: &[NodeReport], nodes: &[NodeId]) -> Option<String> {
     let view = ClusterView::new(reports);
     if view.reachable.is_empty() || !reports.iter().any(|report| nodes.contains(&report.status.node)) {
-        return Some("no node that answers knows it".into());
+        return Some("it is not known to any reachable node".into());
     }
     let depends_on_nodes = |partition: &&PartitionHealth<'_>| {
         partition.voters().any(|voter| nodes.contains(&voter)) && !partition.is_served(nodes)
@@ -306,10 +310,15 @@ pub(crate) fn reason_not_to_stop(reports: &[NodeReport], nodes: &[NodeId]) -> Op
     };
     let losing_state = Vec::from_iter(view.partitions.values().filter(holds_last_copy));
     let describe_state_loss = || {
-        describe_partitions(losing_state.len(), &losing_state, "would have no working copy of the state").1
+        describe_partitions(
+            losing_state.len(),
+            &losing_state,
+            "would have no working copy of the state machine",
+        )
+        .1
     };
     (dependent_count > 0)
-        .then(|| describe_partitions(dependent_count, &dependent, "would have no working majority").1)
+        .then(|| describe_partitions(dependent_count, &dependent, "would have no quorum").1)
         .or_else(|| (!losing_state.is_empty()).then(describe_state_loss))
 }
 
@@ -351,7 +360,7 @@ fn format_partitions(total: usize, reported: &[&PartitionHealth<'_>], problem: &
     }));
     names.extend((reported.len() > LISTED_PARTITIONS_MAX).then(|| "…".into()));
     names.extend(
-        (total > reported.len()).then(|| format!("{} on no node that answers", total - reported.len())),
+        (total > reported.len()).then(|| format!("{} with no reachable replica", total - reported.len())),
     );
     format!("{} {problem} ({})", count(total as u64, "partition"), names.join(", "))
 }
@@ -474,7 +483,7 @@ impl<'a> ClusterView<'a> {
     fn blocked_re_replication(&self) -> impl Iterator<Item = Finding> {
         self.reachable.values().flat_map(|node| &node.waits).filter_map(|wait| {
             let kind = ["healing_held", "no_place"].into_iter().find(|kind| *kind == wait.kind)?;
-            let text = format!("replicas wait for {}", wait.waits_for);
+            let text = format!("re-replication is waiting for {}", wait.waits_for);
             Some(Finding::new(Severity::Note, kind, [], text, wait.waited_ms))
         })
     }
@@ -524,7 +533,8 @@ impl<'a> ClusterView<'a> {
                 .is_some_and(|current| is_before_recovery(old_leader.generation, current.status.generation))
         })?;
         let text = format!(
-            "partition {} has two logs that serve clients: node {node} was given up as lost in a recovery, and leads again",
+            "split brain in partition {}: node {node} was declared lost in a forced recovery, but is serving clients \
+             as a second leader",
             old_leader.partition
         );
         Some(Finding::new(Severity::Error, "two_logs", [node], text, 0))
@@ -537,12 +547,12 @@ impl<'a> ClusterView<'a> {
             (
                 RecoveryOutlook::Undecidable,
                 "torn_entries",
-                "stopped by a torn write that may have been committed, as after a power cut",
+                "blocked by a torn write that may have been committed, as happens after a power loss",
             ),
             (
                 RecoveryOutlook::Corrupt,
                 "corrupt_entries",
-                "stopped by a committed entry that is corrupt on every replica",
+                "blocked by a committed entry that is corrupt on every replica",
             ),
             (
                 RecoveryOutlook::Waits,
@@ -580,7 +590,7 @@ impl<'a> ClusterView<'a> {
         let (_, text) = describe_partitions(
             affected.len(),
             &affected,
-            &format!("without a copy of the state on {}", format_nodes(&nodes)),
+            &format!("without a copy of the state machine on {}", format_nodes(&nodes)),
         );
         let severity = if min_copies == 0 { Severity::Error } else { Severity::Warning };
         Some(Finding::new(severity, "state_missing", nodes, text, 0))
@@ -592,23 +602,26 @@ impl<'a> ClusterView<'a> {
         let known_id = Some(*node).filter(|node| node.get() > 0);
         let (kind, text) = match error {
             Some(_) if known_id.is_none() => {
-                ("node_down", format!("no node of the cluster answers at {address}"))
+                ("node_down", format!("no node of the cluster is reachable at {address}"))
             }
-            Some(_) => ("node_down", format!("node {node} at {address} does not answer")),
+            Some(_) => ("node_down", format!("node {node} at {address} is unreachable")),
             None if !status.waiting.is_empty() => {
-                ("node_waiting", format!("node {node} does not serve: {}", status.waiting))
+                ("node_waiting", format!("node {node} is not serving requests: {}", status.waiting))
             }
             None if status.reports.len() < status.shards as usize => (
                 "shard_silent",
                 format!(
-                    "only {} of the {} shards of node {node} answer",
+                    "only {} of the {} shards of node {node} respond",
                     status.reports.len(),
                     status.shards
                 ),
             ),
             None if status.partitions.iter().any(|replica| replica.contradicted) => (
                 "contradicted",
-                format!("node {node} has committed entries that its leader lacks: keep its directory"),
+                format!(
+                    "node {node} has committed entries that its leader is missing, so do not delete its data \
+                    directory"
+                ),
             ),
             None => return None,
         };
@@ -684,7 +697,10 @@ impl<'a> ClusterView<'a> {
         };
         nodes_by_boot_id.into_values().filter(hosts_differ).map(|colocated| {
             let nodes = BTreeSet::from_iter(colocated.iter().map(|node| node.node));
-            let text = format!("{} run on one kernel, and count as different hosts", format_nodes(&nodes));
+            let text = format!(
+                "{} run on the same machine, but replica placement treats them as different hosts",
+                format_nodes(&nodes)
+            );
             Finding::new(Severity::Note, "same_machine", nodes, text, 0)
         })
     }
@@ -798,7 +814,7 @@ pub(crate) mod tests {
             "node 1 still believes that it is the leader"
         );
         stop_node(&mut reports[0]);
-        assert!(Health::from_reports(&reports).findings[0].text.contains("2 on no node that answers"));
+        assert!(Health::from_reports(&reports).findings[0].text.contains("2 with no reachable replica"));
     }
 
     #[test]
@@ -832,8 +848,8 @@ pub(crate) mod tests {
         let mut reports = cluster();
         reports.iter_mut().for_each(|report| raise_alarm(report, AlarmKind::DiskFull, None));
         let finding = &Health::from_reports(&reports).findings[0];
-        assert!(finding.text.ends_with("unable to take appends: nodes 1, 2, 3"), "{finding}");
-        assert!(finding.advice.contains("do not recover"));
+        assert!(finding.text.ends_with("unable to accept appends: nodes 1, 2, 3"), "{finding}");
+        assert!(finding.advice.contains("do not run `tidelog recover`"));
     }
 
     /// Regression test: the health check said "do not recover" and "check the disk", although only a recovery helps.
@@ -852,9 +868,7 @@ pub(crate) mod tests {
         reports[..3].iter_mut().for_each(|report| report.status.partitions[0].leaderless = true);
         assert_eq!(findings(&reports), ["torn_entries nodes 1, 2", "unavailable nodes 1, 2"]);
         let text = Health::from_reports(&reports).finding_lines(8).concat();
-        assert!(
-            text.contains("(orders/0)") && text.contains("recover plan") && !text.contains("not recover")
-        );
+        assert!(text.contains("(orders/0)") && text.contains("recover plan") && !text.contains("do not run"));
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub(crate) fn cluster_spec(
 ) -> Result<ClusterSpec, Error> {
     Ok(ClusterSpec {
         program: std::env::current_exe()
-            .map_err(|e| Error::other(format!("cannot find this program: {e}")))?,
+            .map_err(|e| Error::other(format!("cannot find the path of the tidelog executable: {e}")))?,
         customize_command: configure_command,
         name: name.into(),
         addresses,

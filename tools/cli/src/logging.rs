@@ -91,7 +91,7 @@ impl Logging {
         }
         std::panic::set_hook(Box::new(|panic| {
             let thread = std::thread::current();
-            eprint_line(&format!("thread '{}' {panic}", thread.name().unwrap_or("without a name")));
+            eprint_line(&format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>")));
         }));
         Logging(())
     }
@@ -244,8 +244,11 @@ impl LineWriter {
                 None => {}
             }
             let dropped = unreported_lines + self.dropped.swap(0, Ordering::Relaxed);
-            let notice =
-                || message_line(&format!("log: {dropped} lines are missing here, stderr did not take them"));
+            let notice = || {
+                message_line(&format!(
+                    "log: {dropped} lines were dropped here, because stderr was blocked or could not be written"
+                ))
+            };
             let is_reported = dropped == 0 || stderr.write_all(&notice()).is_ok();
             unreported_lines = if is_reported { 0 } else { dropped };
         }
@@ -291,7 +294,7 @@ mod tests {
     fn lines_dropped_by_full_queue_are_reported() {
         assert_eq!(
             output_of(&["a\n", "b\n", "c\n", "d\n"], 2, 0),
-            "a\nlog: 2 lines are missing here, stderr did not take them\nb\n"
+            "a\nlog: 2 lines were dropped here, because stderr was blocked or could not be written\nb\n"
         );
     }
 
@@ -300,7 +303,7 @@ mod tests {
         // The writes of the first line, its notice and the second line fail. The second notice succeeds.
         assert_eq!(
             output_of(&["a\n", "b\n", "c\n"], 9, 3),
-            "log: 2 lines are missing here, stderr did not take them\nc\n"
+            "log: 2 lines were dropped here, because stderr was blocked or could not be written\nc\n"
         );
     }
 

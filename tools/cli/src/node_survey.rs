@@ -235,8 +235,8 @@ pub(crate) fn require_response(reports: &[NodeReport]) -> Result<(), Failure> {
         return Ok(());
     }
     let reason = reports.iter().find_map(|report| report.error.as_deref()).unwrap_or_default();
-    Err(Failure::failed(format!("no node answers: {reason}"))
-        .advise("check --cluster, and that the nodes run"))
+    Err(Failure::failed(format!("no node is reachable: {reason}"))
+        .advise("check that the nodes are running, and that --cluster has their addresses"))
 }
 
 /// The name and id of the cluster whose nodes responded. Both are empty before the cluster is bootstrapped.

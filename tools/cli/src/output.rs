@@ -6,18 +6,18 @@ use std::io::{BufWriter, IsTerminal, StdoutLock, Write};
 /// The format of the output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Output {
-    /// Readable lines.
+    /// Human-readable text
     #[default]
     Text,
-    /// One JSON object per line, for scripts. Field names include the unit.
+    /// One JSON object per line, for scripts. Field names include their unit, such as `_ms` or `_bytes`
     Json,
 }
 
 /// The `--output` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct OutputArgs {
-    /// Format of the output
-    #[arg(short, long, value_enum, default_value_t = Output::Text)]
+    /// Output format
+    #[arg(short, long, value_enum, value_name = "FORMAT", default_value_t = Output::Text)]
     pub(crate) output: Output,
 }
 
@@ -123,7 +123,7 @@ impl FailureCollapser {
         let repeats = std::mem::take(&mut self.repeats);
         let repeat_line = previous
             .filter(|_| repeats > 0)
-            .map(|(item, _)| format!("  the same for {repeats} more, up to {item}"));
+            .map(|(item, _)| format!("  same error for {repeats} more, up to {item}"));
         repeat_line
             .into_iter()
             .chain(self.last_failure.iter().map(|(item, reason)| format!("{item}: {reason}")))

@@ -18,7 +18,7 @@ pub(crate) fn switch_to_owner_of(dir: &Path) -> Result<(), Failure> {
     let (name, gid) =
         user.map_or((uid.to_string(), Gid::from_raw(metadata.gid())), |user| (user.name, user.gid));
     setgroups(&[]).and_then(|()| setgid(gid)).and_then(|()| setuid(uid)).map_err(|error| {
-        Failure::failed(format!("cannot become the user {name}, who owns {dir}: {error}"))
+        Failure::failed(format!("cannot switch to the user {name}, who owns {dir}: {error}"))
             .advise("run the command as that user")
     })?;
     tracing::warn!("running as the user {name}, who owns {dir}");

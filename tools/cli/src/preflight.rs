@@ -174,11 +174,13 @@ impl Preflight {
         lines.extend(self.io_uring.missing.iter().map(|text| row("", text)));
         let file_system = &self.file_system;
         let direct = match (file_system.direct, file_system.alignment_bytes) {
-            (false, _) => "no: writes go through the page cache and are synced".into(),
+            (false, _) => "no: writes go through the page cache and are then fsynced".into(),
             (true, Some(bytes)) if file_system.supports_page_direct_io => {
-                format!("yes, in units of {bytes} bytes")
+                format!("yes, with {bytes}-byte alignment")
             }
-            (true, Some(bytes)) => format!("no: it wants units of {bytes} bytes, larger than 4096"),
+            (true, Some(bytes)) => {
+                format!("no: it requires {bytes}-byte alignment, but Tidelog writes 4096-byte pages")
+            }
             (true, None) => "yes".into(),
         };
         lines.push(row("file system", format!("{}; direct I/O: {direct}", file_system.name)));
@@ -295,7 +297,7 @@ impl ResourceLimit {
         if self.soft == self.hard {
             format_limit(self.soft)
         } else {
-            format!("{} (may be raised to {})", format_limit(self.soft), format_limit(self.hard))
+            format!("{} (hard limit: {})", format_limit(self.soft), format_limit(self.hard))
         }
     }
 }
@@ -359,7 +361,7 @@ mod tests {
             "seccomp",
             "backend = \"blocking\"",
             "tmpfs; direct I/O: no",
-            "8MiB (may be raised to no limit)",
+            "8MiB (hard limit: no limit)",
             "descriptors     1024\n",
             "4KiB, RWF_DSYNC: p50 200 us",
             "sdq: no FUA, NUMA node 1\n",

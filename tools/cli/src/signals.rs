@@ -164,7 +164,10 @@ fn sweep(dirs: &[PathBuf]) -> Exit {
         entries.filter(|entry| belongs_to_process(&entry.file_name().to_string_lossy())).map(|e| e.path())
     {
         if let Err(error) = remove(&path) {
-            logging::eprint_line(&format!("  next: remove {}: {error}", path.display()));
+            logging::eprint_line(&format!(
+                "  next: remove {} manually, because the cleanup failed: {error}",
+                path.display()
+            ));
         }
     }
     Exit::Failed

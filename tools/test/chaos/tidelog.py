@@ -19,7 +19,7 @@ Record = collections.namedtuple('Record', 'ordinal generation payload rest', def
 READY, PANICKED, ELECTED = '"event":"ready"', 'panicked', 'role=Leader'
 CORE_SNAPSHOT = 'snapshot taken partition=core'
 # In the error of a command that was interrupted.
-REPEAT = 'give the command again'
+REPEAT = 'run the command again'
 # In the errors for raising the feature level before all nodes are upgraded, and for a rollback after it was raised.
 NOT_UPGRADED, TOO_OLD = 'runs an earlier version', 'is too old'
 ADMIN_COMMANDS = {
@@ -159,7 +159,7 @@ class Commands:
     async def follow(self, advice):
         """Runs a command that `status` suggests. Returns its output, and the `recover apply` that it may offer, for `accept`."""
         _, out, err = await run(*self.line(*advice.split()[1:]))
-        return out + err, out.partition('to accept this: tidelog ')[2].split()
+        return out + err, out.partition('to execute this plan: tidelog ')[2].split()
 
     async def accept(self, offer):
         return await run(*self.line(*offer, timeout='30s'))

@@ -41,7 +41,7 @@ impl AbsenceCounter {
             .iter()
             .filter(|(node, new_state)| new_state.is_failed && !map.nodes().rereplication(*node).is_failed)
         {
-            tracing::warn!(%node, "node was offline for longer than heal-after: re-replicating its replicas to other nodes");
+            tracing::warn!(%node, "node was offline for longer than rereplicate-after: re-replicating its replicas to other nodes");
         }
         (!changes.is_empty()).then_some(Command::CountAbsences(absent_nodes))
     }

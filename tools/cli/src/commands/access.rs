@@ -19,36 +19,54 @@ pub(crate) const ACL_EXAMPLES: &str = "Examples:
   tidelog acl grant shop read,append --log orders --cluster 127.0.0.1:7101
   tidelog acl list --cluster 127.0.0.1:7101
 
-A client with a certificate has no right until it is granted. Connections without TLS have all rights, where a node accepts them. \
-Each change waits until all nodes enforce it. Exit code 1 if a node has not confirmed it in time.";
+A client is identified by the name in its TLS certificate (see `tidelog pki issue`), and has no permissions until \
+you grant them. The exception is the clients listed in the nodes' security.admins setting, which may do everything. \
+If a node accepts connections without TLS, those connections have all permissions.
+
+Each change waits until all nodes enforce it. The exit code is 1 if a node has not confirmed the change within \
+--wait.";
 const GRANT_EXAMPLES: &str = "Examples:
   tidelog acl grant shop read,append,own --logs shop- --cluster 127.0.0.1:7101
   tidelog acl grant shop read,write --keys shop/ --resources shop/ --cluster 127.0.0.1:7101
   tidelog acl grant monitor observe --cluster 127.0.0.1:7101
 
---log, --key and --resource take one name. Their plurals take a prefix, and an empty one covers all names. No right includes another one, except admin.";
+Name the permissions, and the objects that they apply to. --log, --key and --resource take one exact name. --logs, \
+--keys and --resources take a prefix, and the empty prefix '' matches all names. The permissions observe and admin \
+apply to the whole cluster, so they take no name.
+
+Only admin implies other permissions. For example, a client that writes and reads a log needs both append and read.";
 const REVOKE_EXAMPLES: &str = "Examples:
   tidelog acl grant intern read,append --log orders --cluster 127.0.0.1:7101
   tidelog acl revoke intern append --log orders --cluster 127.0.0.1:7101
   tidelog acl revoke intern --cluster 127.0.0.1:7101
 
-With rights, exactly these grants end. Without, the client itself is revoked: it loses all rights, and every certificate with its \
-name is refused. In both cases the nodes close its connections. The rights of security.admins are not grants.";
+With PERMISSIONS, the command removes exactly the grants that you name, so give the same name or prefix as when you \
+granted them. Without PERMISSIONS, it revokes the client itself: the client loses all its grants, and every \
+certificate with its name is rejected until you run `tidelog acl reinstate`. In both cases the nodes close the \
+client's connections.
+
+Permissions that come from the security.admins setting are not grants. To remove them, edit the nodes' configuration \
+files.";
 const REINSTATE_EXAMPLES: &str = "Example:
   tidelog acl reinstate intern --cluster 127.0.0.1:7101
 
-Every valid certificate with this name counts again, also a stolen one. The earlier grants do not come back.";
+Every valid certificate with this name is accepted again, including a stolen one. The client's earlier grants are \
+not restored, so run `tidelog acl grant` next.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog acl list --cluster 127.0.0.1:7101 --output json
 
-The clients in security.admins of the nodes need no grant, and are not listed.";
+The clients in the nodes' security.admins setting have all permissions without a grant, and are not listed.";
 pub(crate) const QUOTA_EXAMPLES: &str = "Examples:
   tidelog quota set shop --connections 16 --bytes-per-second 20MB --logs 10 --cluster 127.0.0.1:7101
   tidelog quota set '*' --keys 1000 --leases none --cluster 127.0.0.1:7101
   tidelog quota list --cluster 127.0.0.1:7101
 
-A limit of '*' holds for each client that has none of its own. The value none removes a limit. A lower limit deletes nothing. \
-Without a limit, a client gets a fair share.";
+A client is identified by the name in its TLS certificate. A limit for the name '*' is the default for every client \
+that has no such limit of its own, and the value none removes a limit. A client without a limit gets a fair share of \
+the resource.
+
+A client that exceeds --bytes-per-second is throttled, and a request that would exceed any other limit is rejected. \
+Lowering a limit deletes nothing.";
 
 /// The interval between polls of the nodes while waiting for them to confirm a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -58,7 +76,7 @@ pub(crate) enum AclCommand {
     /// Grant permissions to a client
     #[command(after_help = GRANT_EXAMPLES, mut_arg("rights", |rights| rights.required(true)))]
     Grant(PermissionArgs),
-    /// Revoke permissions of a client, or block it
+    /// Revoke some of a client's permissions, or block the client entirely
     #[command(after_help = REVOKE_EXAMPLES)]
     Revoke(PermissionArgs),
     /// Let a revoked client connect again
@@ -71,10 +89,10 @@ pub(crate) enum AclCommand {
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum QuotaCommand {
-    /// Set limits of a client
+    /// Set or remove the limits of a client
     #[command(after_help = QUOTA_EXAMPLES)]
     Set(Box<QuotaArgs>),
-    /// List the limits
+    /// List the clients and their limits
     #[command(after_help = QUOTA_EXAMPLES)]
     List(ListArgs),
 }
@@ -89,11 +107,11 @@ pub(crate) struct ListArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ChangeArgs {
-    /// The name in the client's certificate
+    /// The client's name, as in its TLS certificate
     #[arg(value_name = "CLIENT", value_parser = |name: &str| if name == EVERY_CLIENT { Ok(name.into()) } else { flag::principal(name) })]
     name: String,
-    /// How long to wait until all nodes have confirmed the change
-    #[arg(long, value_name = "D", default_value = "5s", value_parser = flag::duration)]
+    /// How long to wait for all nodes to confirm the change
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = flag::duration)]
     wait: Duration,
     #[command(flatten)]
     common: ListArgs,
@@ -101,17 +119,17 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum PermissionArg {
-    /// Read logs, keys or the holders of resources
+    /// Read logs and metadata keys, and see who holds a lease or a task
     Read,
     /// Append to logs
     Append,
     /// Create, alter, trim, seal, fence and delete logs, and set their cursors
     Own,
-    /// Change keys, or hold resources and tasks
+    /// Put and delete metadata keys, and hold leases and tasks
     Write,
-    /// See the state of the cluster, without records and keys
+    /// See the status and health of the cluster, but not its records or keys
     Observe,
-    /// Everything
+    /// Do everything, including membership changes, recovery, backups, permissions and quotas
     Admin,
 }
 
@@ -120,24 +138,24 @@ pub(crate) struct PermissionArgs {
     #[command(flatten)]
     change: ChangeArgs,
     /// The permissions, separated by commas
-    #[arg(value_name = "RIGHTS", value_delimiter = ',')]
+    #[arg(value_name = "PERMISSIONS", value_delimiter = ',')]
     rights: Vec<PermissionArg>,
-    /// For the log with this name
+    /// Apply the permissions to the log with this name
     #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "logs")]
     log: Option<tidelog_types::LogName>,
-    /// For this key. Lists and watches need --keys
+    /// Apply the permissions to this metadata key. Listing and watching keys requires --keys instead
     #[arg(long, value_name = "KEY", requires = "rights", conflicts_with = "keys")]
     key: Option<String>,
-    /// For the resource or task group with this name
+    /// Apply the permissions to this resource (the name that a lease is acquired on) or task group
     #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "resources")]
     resource: Option<String>,
-    /// For the logs whose names begin with this prefix
+    /// Apply the permissions to all logs whose names begin with this prefix
     #[arg(long, value_name = "PREFIX", requires = "rights")]
     logs: Option<String>,
-    /// For the keys that begin with this prefix
+    /// Apply the permissions to all metadata keys that begin with this prefix
     #[arg(long, value_name = "PREFIX", requires = "rights")]
     keys: Option<String>,
-    /// For the resources and task groups whose names begin with this prefix
+    /// Apply the permissions to all resources and task groups whose names begin with this prefix
     #[arg(long, value_name = "PREFIX", requires = "rights")]
     resources: Option<String>,
 }
@@ -152,8 +170,10 @@ impl PermissionArgs {
         const RESOURCES: usize = 2;
         const CLUSTER: usize = 3;
         let mismatch = || {
-            Failure::usage("the rights and the names do not fit each other")
-                .advise("give --log or --logs with read, append or own; --key, --keys, --resource or --resources with read or write; none with observe or admin")
+            Failure::usage("the permissions do not match the logs, keys or resources that you named").advise(
+                "use --log(s) with read, append or own; --key(s) or --resource(s) with read or write; and \
+                    none of them with observe or admin",
+            )
         };
         let log = self.log.as_ref().map(ToString::to_string);
         // For each kind of object: the flag with an exact name, and the flag with a prefix. Cluster-wide permissions
@@ -203,26 +223,26 @@ impl PermissionArgs {
 pub(crate) struct QuotaArgs {
     #[command(flatten)]
     change: ChangeArgs,
-    /// Connections to each shard
-    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    /// Maximum number of connections to each shard (an event-loop thread of a node)
+    #[arg(long, value_name = "N|none", value_parser = flag::count_limit)]
     connections: Option<Limit<u64>>,
-    /// Request and response bytes per second, on each shard. A faster client is throttled
-    #[arg(long, value_name = "BYTES", value_parser = flag::bytes_limit)]
+    /// Maximum request and response bytes per second on each shard, such as 20MB. A faster client is throttled
+    #[arg(long, value_name = "SIZE|none", value_parser = flag::bytes_limit)]
     bytes_per_second: Option<Limit<u64>>,
-    /// Logs that the client has created
-    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    /// Maximum number of logs that the client may create
+    #[arg(long, value_name = "N|none", value_parser = flag::count_limit)]
     logs: Option<Limit<u64>>,
-    /// Partitions of these logs
-    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    /// Maximum total number of partitions in the client's logs
+    #[arg(long, value_name = "N|none", value_parser = flag::count_limit)]
     partitions: Option<Limit<u64>>,
-    /// Open sessions in each partition
-    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    /// Maximum number of open sessions (idempotent producers) in each partition
+    #[arg(long, value_name = "N|none", value_parser = flag::count_limit)]
     sessions: Option<Limit<u64>>,
-    /// Keys whose last writer is this client
-    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    /// Maximum number of metadata keys that this client wrote last
+    #[arg(long, value_name = "N|none", value_parser = flag::count_limit)]
     keys: Option<Limit<u64>>,
-    /// Leases and group memberships
-    #[arg(long, value_name = "N", value_parser = flag::count_limit)]
+    /// Maximum number of leases and task group memberships
+    #[arg(long, value_name = "N|none", value_parser = flag::count_limit)]
     leases: Option<Limit<u64>>,
 }
 
@@ -239,7 +259,8 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
             }
             if !args.change.common.accounts()?.iter().any(|account| account.name == args.change.name) {
                 logging::eprint_line(
-                    "warning: this client has no grants. Check its name, and remove it from security.admins if it is there",
+                    "warning: this client has no grants. Check the spelling of its name. If it is listed in \
+                     security.admins, remove it there too",
                 );
             }
             args.change.apply("is revoked", AccountChange::Revoke)
@@ -262,7 +283,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
                     || same_permission.any(|revoked| remaining.covers(revoked.name.as_bytes()) || revoked.covers(remaining.name.as_bytes()))
             };
             for remaining in current_grants.iter().filter(|grant| !grants.contains(grant)).filter(overlaps) {
-                logging::eprint_line(&format!("warning: client {name} keeps {remaining}"));
+                logging::eprint_line(&format!("warning: client {name} still has the overlapping grant {remaining}"));
             }
             let verb =
                 if grants.iter().any(|grant| current_grants.contains(grant)) { "no longer has" } else { "did not have" };
@@ -271,7 +292,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
         }
         AclCommand::Reinstate(args) => args.apply("may connect", AccountChange::Reinstate),
         AclCommand::List(args) => {
-            args.list("with rights or a revocation", |Account { name, revoked, grants, .. }| {
+            args.list("with permissions or a revocation", |Account { name, revoked, grants, .. }| {
                 let grants_json = grants.iter().map(
                     |grant| json!({ "right": grant.permission, (if grant.is_exact { "name" } else { "prefix" }): grant.name }),
                 );
@@ -297,9 +318,10 @@ pub(crate) fn run_quota(command: QuotaCommand) -> Result<Exit, Failure> {
             // A flag with the value `none` yields the limit `None`, which removes the quota.
             let limits = Vec::from_iter(flags.into_iter().filter_map(|(quota, flag)| Some((quota, flag?.0))));
             if limits.is_empty() {
-                return Err(
-                    Failure::usage("no limit is given").advise("`tidelog quota set --help` lists them")
-                );
+                return Err(Failure::usage("no limit was specified").advise(
+                    "add a limit such as --connections 16; `tidelog \
+                        quota set --help` lists them all",
+                ));
             }
             args.change.apply("has its new quota", AccountChange::Limit(limits))
         }
@@ -381,7 +403,9 @@ impl ChangeArgs {
             return Ok(Exit::Success);
         }
         let nodes = comma_separated(unconfirmed.iter().map(|node| format!("node {node}")));
-        Err(Failure::failed(format!("the change is committed, but not confirmed by {nodes}"))
-            .advise("such a node follows the old rights until it reaches another node. Stop it, or give the command again when it is back"))
+        Err(Failure::failed(format!("the change is committed, but not confirmed by {nodes}")).advise(
+            "an unconfirmed node enforces the old permissions and quotas until it reaches another node. Stop \
+                it, or repeat this command when it is back",
+        ))
     }
 }

@@ -45,8 +45,16 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 Without --partition or --key, all records go to partition 0, where they keep their order.
 
-Exit code 0 if every record was acknowledged. The outcome of a record is unknown if no answer came in time: it may or may \
-not be in the log. With --session, send the same records again under the same sequence numbers: each is in the log once.";
+By default, each line of the input becomes one record in partition 0 of the log named default. Use --log to choose \
+another log (create it first with `tidelog log create`), and --key or --partition to choose the partition. To read \
+the records back, run `tidelog read` with the same flags.
+
+Each record has one of three outcomes. It is acknowledged once it is durable on a quorum of replicas. It is rejected \
+(\"refused\" in JSON) if it is certainly not in the log. Its outcome is unknown if no response arrived within \
+--timeout, so it may or may not be in the log. The exit code is 0 only if every record was acknowledged.
+
+To make retries idempotent, use --session. If you repeat the command with the same input, --session, \
+--first-sequence and --batch, each record is in the log exactly once, provided that the session has not expired.";
 
 /// The largest allowed `--first-sequence`. No input is long enough to overflow a `u64` from there.
 const FIRST_SEQUENCE_MAX: u64 = 1 << 63;
@@ -57,37 +65,40 @@ pub(crate) struct Args {
     pub(crate) cluster: ClusterArgs,
     #[command(flatten)]
     pub(crate) records: RecordArgs,
-    /// File with the records. Default: standard input
+    /// Read the records from this file. Default: standard input
     #[arg(long, value_name = "FILE")]
     pub(crate) input: Option<PathBuf>,
-    /// Append every N records as one atomic batch. A batch is at most 2MiB, and takes one sequence number
+    /// Group every N records into one atomic batch. A batch may be at most 2MiB, and uses one sequence number
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(RECORDS_MAX)))]
     pub(crate) batch: u32,
-    /// Maximum number of batches in flight
+    /// Maximum number of batches that are sent but not yet acknowledged
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Advanced")]
     pub(crate) in_flight: u32,
-    /// Append idempotently in the session with this name: each sequence number enters the log at most once. A session
-    /// that is idle for `limits.session_expiry` expires. Its name then refers to a new session, whose sequence numbers
-    /// begin at 1
+    /// Append idempotently in the session with this name, so that each sequence number is appended at most once. A
+    /// session expires when it has been idle for limits.session_expiry (1h by default). After that, the name refers to
+    /// a new session, whose sequence numbers begin at 1
     #[arg(long, value_name = "NAME", requires = "first_sequence", help_heading = "Advanced")]
     pub(crate) session: Option<String>,
-    /// Sequence number of the first record in the session; later records are numbered consecutively
+    /// Sequence number of the first record (or batch) of the input. Later ones are numbered consecutively. Use 1 for a
+    /// new session
     #[arg(long, value_name = "N", requires = "session", value_parser = clap::value_parser!(u64).range(1..=FIRST_SEQUENCE_MAX), help_heading = "Advanced")]
     pub(crate) first_sequence: Option<u64>,
-    /// Close the session if every record was acknowledged. This frees its slot among the partition's 4096 sessions.
-    /// Repeating the command would then append its records again
+    /// Close the session if every record was acknowledged, which frees one of the 4096 session slots of the partition.
+    /// Repeating the command after that appends the records again
     #[arg(long, requires = "session", help_heading = "Advanced")]
     pub(crate) close_session: bool,
-    /// Append only if the first record gets this offset. Each further record must directly follow the previous one, and
-    /// the first failure stops the rest
+    /// Append only if the first record gets this offset (compare-and-append). Each further record must directly follow
+    /// the previous one, so the first failure stops the rest. ERA is the recovery epoch in which you saw the offset;
+    /// it changes when `tidelog recover` may have discarded records
     #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch, help_heading = "Advanced")]
     pub(crate) expect: Option<OffsetAndEpoch>,
-    /// Append only if the log has no higher fencing token for this resource. The resource is a name from
-    /// `tidelog lease grant`, or a number of your own. `@writer` is the partition's acquired writer
+    /// Append under this fencing token, so that the records are rejected if the partition has seen a higher token for
+    /// the resource. RESOURCE is a name from `tidelog lease grant`, a number that you choose, or `@writer` for the
+    /// partition's exclusive writer
     #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence, help_heading = "Advanced")]
     pub(crate) fence: Option<FenceArg>,
-    /// Timeout for one record, including retries. If it expires, the record's outcome is unknown
-    #[arg(long, value_name = "D", default_value = "5s", value_parser = flag::duration)]
+    /// Timeout for each record, including retries. If it expires, the record's outcome is unknown
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
@@ -140,7 +151,7 @@ impl AppendLine {
     /// Returns the line for a record that was not appended because it had to follow the failed record `predecessor`.
     fn blocked_by(predecessor: u64) -> AppendLine {
         AppendLine::rejected(format!(
-            "the record was not appended, because record {predecessor} was not appended before it"
+            "not appended, because it must follow record {predecessor}, which failed"
         ))
     }
 
@@ -159,9 +170,15 @@ impl AppendLine {
                 },
                 ..line
             },
-            Ok(_) => {
-                AppendLine { outcome: "unknown", error: Some("the node sent an answer that does not belong to an append: check that it runs the same version. The record may or may not be in the log".into()), ..line }
-            }
+            Ok(_) => AppendLine {
+                outcome: "unknown",
+                error: Some(
+                    "unexpected response to an append, so the record may or \
+                    may not be in the log. Check that the node runs the same version as this command"
+                        .into(),
+                ),
+                ..line
+            },
             Err(e @ Error::Unknown { .. }) => {
                 AppendLine { outcome: "unknown", error: Some(e.to_string()), ..line }
             }
@@ -170,7 +187,9 @@ impl AppendLine {
             Err(e) => {
                 let mut line = AppendLine::rejected(e.to_string());
                 match e {
-                    Error::Rejected(RequestError::Mismatch { end } | RequestError::Sealed { end }) => line.end = Some(end.get()),
+                    Error::Rejected(RequestError::Mismatch { end } | RequestError::Sealed { end }) => {
+                        line.end = Some(end.get())
+                    }
                     Error::Rejected(RequestError::TokenTooOld { newest }) => {
                         line.newest_token = Some(*newest);
                     }
@@ -256,7 +275,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                             .is_err()
                         {
                             return Err(Failure::failed(
-                                "the client refused a request although fewer than --in-flight are under way: this is an error in tidelog",
+                                "internal error: the client rejected a request although fewer than --in-flight are \
+                                 pending. Please report this bug",
                             ));
                         }
                     }
@@ -331,7 +351,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     {
         // Only warn, because a failure would make the caller repeat the command, perhaps in a new session.
         logging::eprint_line(&format!(
-            "warning: the session {name:?} may stay open until it expires: {error}"
+            "warning: cannot close the session {name:?}, so it may stay open until it expires: {error}"
         ));
     }
     match failure {
@@ -421,7 +441,8 @@ impl OutageDetector {
     fn rejection_message(&self) -> String {
         let (tag, timeout_ms) = (self.detected_by.unwrap_or(PROBE_TAG), self.timeout.as_millis());
         format!(
-            "the record was not sent, because the cluster has not answered since record {tag}, which got no answer within {timeout_ms} ms. Try again"
+            "not sent, because the cluster has not responded since record {tag} timed out after {timeout_ms} ms. \
+             Check `tidelog health`, and retry"
         )
     }
 }
@@ -518,7 +539,7 @@ impl OutcomeCounters {
             [&self.next_sequence, &self.acked, &self.unknown, &self.rejected]
                 .map(|n| n.load(Ordering::Relaxed));
         format!(
-            "{acked} acknowledged, {unknown} unknown, {rejected} refused; from record {next_sequence} on, any record that was sent may or may not be in the log"
+            "{acked} acknowledged, {unknown} unknown, {rejected} rejected; from record {next_sequence} on, any record that was sent may or may not be in the log"
         )
     }
 }
@@ -606,7 +627,8 @@ impl OutcomePrinter {
                 }
                 (Output::Text, error) => {
                     let noun = if record_count == 1 { "record" } else { "batch" };
-                    let reason = error.as_ref().map(|error| format!("{}: {error}", line.outcome));
+                    let outcome = if line.outcome == "refused" { "rejected" } else { line.outcome };
+                    let reason = error.as_ref().map(|error| format!("{outcome}: {error}"));
                     let lines = self
                         .failures
                         .record(reason.map(|reason| (format!("{noun} {}", line.sequence), reason)));
@@ -629,7 +651,7 @@ impl OutcomePrinter {
             // A closed terminal is no reason to stop appending.
             let _ = write!(
                 std::io::stderr(),
-                "\r{} acknowledged, {} unknown, {} refused",
+                "\r{} acknowledged, {} unknown, {} rejected",
                 self.acked,
                 self.unknown,
                 self.rejected
@@ -647,7 +669,7 @@ impl OutcomePrinter {
             self.failures.record(None).iter().try_for_each(|line| self.out.line(line))?;
             let records = count(self.acked + self.unknown + self.rejected, "record");
             self.out.line(format!(
-                "{records} to {}: {} acknowledged, {} unknown, {} refused",
+                "{records} to {}: {} acknowledged, {} unknown, {} rejected",
                 self.target, self.acked, self.unknown, self.rejected
             ))?;
         }

@@ -26,38 +26,61 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog backup create --to backups --cluster 127.0.0.1:7101
   tidelog backup list --from backups
   tidelog backup verify --from backups
-  tidelog backup prune --from backups --keep 14d";
+  tidelog backup prune --from backups --keep 14d
+
+Backups are taken while the cluster is running, and go to a destination: a directory, or s3://BUCKET/PREFIX. They \
+are incremental, so run `tidelog backup create` regularly with the same destination, and `tidelog backup prune` to \
+delete old backups. To restore a cluster or a single log, use `tidelog restore`.";
 const CREATE_EXAMPLES: &str = "Examples:
   tidelog backup create --to backups --cluster 127.0.0.1:7101
   tidelog backup create --to s3://bucket/tidelog --rate 50MiB --cluster 127.0.0.1:7101
 
-The backup has every record that was acknowledged before it began. It copies only the records that the destination lacks, so \
-the same command also continues a backup that was interrupted.
+A backup contains the logs, cursors, metadata keys, permissions and state machine snapshots of the cluster. It \
+includes every record that was acknowledged before it began, but it is not atomic across partitions. Only the \
+records that the destination does not have yet are copied, so repeating the command also resumes an interrupted \
+backup. With TLS, the command requires the admin permission.
 
-S3 takes its settings from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT.";
+Each destination holds the backups of one cluster. Check them with `tidelog backup verify`, and restore one with \
+`tidelog restore`.
+
+S3 requires a build with the s3 feature, and is configured by the environment variables AWS_ACCESS_KEY_ID, \
+AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT.";
 const LIST_EXAMPLES: &str = "Examples:
   tidelog backup create --to backups --cluster 127.0.0.1:7101
-  tidelog backup list --from backups";
+  tidelog backup list --from backups
+
+The command reads only the manifest of each backup, which is the file that lists its contents. To check the data \
+too, use `tidelog backup verify`. Pass a backup's ID to `tidelog restore --backup`. IDs increase, but are not \
+consecutive.";
 const VERIFY_EXAMPLES: &str = "Examples:
   tidelog backup create --to backups --cluster 127.0.0.1:7101
   tidelog backup verify --from backups
   tidelog backup verify --from backups --backup 1
 
-The exit code is 1 if a file is missing or damaged.";
+The command does not need a running cluster. The exit code is 1 if a file is missing or corrupt.";
 const PRUNE_EXAMPLES: &str = "Examples:
   tidelog backup create --to backups --cluster 127.0.0.1:7101
   tidelog backup prune --from backups --keep 14d --dry-run
   tidelog backup prune --from backups --keep 14d
 
-The newest complete backup always stays. The command may run beside a backup, and may be killed at any time.";
+The newest complete backup is always kept. It is safe to prune while a backup is running, and to interrupt the \
+command at any time.";
 pub(crate) const RESTORE_EXAMPLES: &str = "Examples:
   tidelog backup create --to backups --cluster 127.0.0.1:7101
   tidelog restore --from backups --log default --as copy --dry-run --cluster 127.0.0.1:7101
   tidelog restore --from backups --log default --as copy --cluster 127.0.0.1:7101
   tidelog restore --from backups --log default --as earlier --until 10min --cluster 127.0.0.1:7101
 
-Without --log, all logs, keys and rights are restored, and the cluster must be new. Files, space and clocks are checked before anything \
-changes. The same command continues a restore that was interrupted, and --abort gives it up.";
+To restore a single log into a cluster that is in use, name it with --log, and add --as if that name is taken. Add \
+--until for a point-in-time restore.
+
+To restore a whole cluster, stop the old nodes and their clients, start a new cluster of any size with empty data \
+directories, and run `tidelog restore --from DESTINATION` without --log. This restores all logs, cursors, metadata \
+keys and permissions, but not sessions or leases. Then start your applications, run `tidelog log alter NAME \
+--resume-retention` for each log that the output asks for, and back up the new cluster to a new destination.
+
+The backup's files, the nodes' free space and the timestamps are checked before anything is changed. If a restore is \
+interrupted, repeat the command to resume it, or use --abort to delete the unfinished logs.";
 
 /// The maximum number of list items that text output shows before abbreviating.
 const LISTED_ITEMS_MAX: usize = 10;
@@ -67,48 +90,50 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Copy the logs, cursors, keys, permissions and state machine snapshots of a running cluster to a directory or to
-    /// S3
+    /// Take an incremental backup of a running cluster, to a directory or to S3
     #[command(after_help = CREATE_EXAMPLES)]
     Create(CreateArgs),
-    /// List the backups in a destination, and the offsets and times that they can restore
+    /// List the backups, and the offsets and times that they can restore
     #[command(after_help = LIST_EXAMPLES)]
     List(FromArgs),
-    /// Read every byte of the backups in a destination, and list the files that are missing or corrupt
+    /// Read the backups in full, and report missing or corrupt files
     #[command(after_help = VERIFY_EXAMPLES)]
     Verify {
         #[command(flatten)]
         destination: FromArgs,
-        /// Verify only the backup with this number
-        #[arg(long, value_name = "N")]
+        /// Verify only the backup with this ID. Default: all backups
+        #[arg(long, value_name = "ID")]
         backup: Option<u64>,
         #[command(flatten)]
         keys: IdentityArgs,
     },
-    /// Remove old backups, and the files that no other backup needs
+    /// Delete old backups, and the files that no remaining backup needs
     #[command(after_help = PRUNE_EXAMPLES)]
     Prune(PruneArgs),
 }
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct CreateArgs {
-    /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
+    /// Where to store the backup: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "DESTINATION")]
     to: String,
-    /// Read at most this many bytes per second
-    #[arg(long, value_name = "B|none", default_value = "none", value_parser = flag::bytes_limit)]
+    /// Read at most this many bytes per second from the cluster, such as 50MiB
+    #[arg(long, value_name = "SIZE|none", default_value = "none", value_parser = flag::bytes_limit)]
     rate: Limit<u64>,
-    /// Omit these logs, for example one with an unavailable partition. The backup is marked as partial
-    #[arg(long, value_name = "A,B", value_delimiter = ',', help_heading = "Advanced")]
+    /// Skip these logs, for example one with an unavailable partition. The backup is marked as partial, and is only
+    /// restored if you select it with --backup
+    #[arg(long, value_name = "LOG,...", value_delimiter = ',', help_heading = "Advanced")]
     skip: Vec<String>,
-    /// Encrypt for these age public keys. The secret key of any one of them can restore the backup
-    #[arg(long, value_name = "KEY,KEY", value_delimiter = ',')]
+    /// Encrypt the backup to these age public keys (see age-keygen). Restoring it requires the secret key of any one of
+    /// them. Requires a build with the encryption feature
+    #[arg(long, value_name = "PUBLIC_KEY,...", value_delimiter = ',')]
     encrypt_to: Vec<Recipient>,
-    /// Back up what the surviving nodes have, without a quorum. The backup is marked as stale
+    /// Back up what the surviving nodes have, even without a quorum. The last acknowledged records may be missing, so
+    /// the backup is marked as stale, and is only restored if you select it with --backup
     #[arg(long, help_heading = "Advanced")]
     stale: bool,
-    /// Take an extra copy, which does not release trims that wait for a backup and does not count as the cluster's last
-    /// backup
+    /// Take a one-off backup that does not count as the cluster's last backup. Logs with --wait-for-backup keep their
+    /// records until the next regular backup
     #[arg(long, help_heading = "Advanced")]
     copy_only: bool,
     #[command(flatten)]
@@ -119,7 +144,7 @@ pub(crate) struct CreateArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct FromArgs {
-    /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
+    /// Where the backups are stored: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "DESTINATION")]
     from: String,
     #[command(flatten)]
@@ -128,7 +153,7 @@ pub(crate) struct FromArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct IdentityArgs {
-    /// The file with the secret keys for encrypted backups, as age-keygen writes it
+    /// File with the age secret keys that decrypt encrypted backups, as written by age-keygen
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
 }
@@ -149,11 +174,13 @@ impl IdentityArgs {
 pub(crate) struct PruneArgs {
     #[command(flatten)]
     destination: FromArgs,
-    /// Keep everything needed for a point-in-time restore within this period, counted back from the newest backup
-    #[arg(long, value_name = "D", value_parser = flag::duration)]
+    /// Keep everything needed for a point-in-time restore within this period (such as 14d), counted back from the
+    /// newest backup
+    #[arg(long, value_name = "DURATION", value_parser = flag::duration)]
     keep: Duration,
-    /// Abandon these backups, whose manifests are missing or corrupt
-    #[arg(long, value_name = "N,M", value_delimiter = ',', help_heading = "Advanced")]
+    /// Give up on the backups with these IDs, whose manifests are missing or corrupt. Otherwise pruning stops at an
+    /// unreadable manifest
+    #[arg(long, value_name = "ID,...", value_delimiter = ',', help_heading = "Advanced")]
     forget: Vec<u64>,
     /// Print what would be removed, and change nothing
     #[arg(long)]
@@ -164,38 +191,40 @@ pub(crate) struct PruneArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct RestoreArgs {
-    /// The destination of the backups: a directory, or s3://BUCKET/PREFIX
+    /// Where the backups are stored: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "DESTINATION", required_unless_present = "abort")]
     from: Option<String>,
-    /// The number of the backup. The default is the newest complete one
-    #[arg(long, value_name = "N")]
+    /// ID of the backup to restore, as shown by `tidelog backup list`. Default: the newest complete backup
+    #[arg(long, value_name = "ID")]
     backup: Option<u64>,
-    /// Restore only this log, and no keys. The cluster may have other logs
+    /// Restore only this log, without metadata keys. The cluster may be in use and have other logs
     #[arg(long, value_name = "NAME")]
     log: Option<LogName>,
-    /// Restore that log under another name
-    #[arg(long = "as", value_name = "NEW", requires = "log")]
+    /// Restore the log given by --log under this name
+    #[arg(long = "as", value_name = "NEW_NAME", requires = "log")]
     new_name: Option<LogName>,
-    /// Restore the logs as of this time: `2026-03-01T12:00:00Z`, or a time ago (`10min`). Keys and cursors come from the last backup before it
+    /// Point-in-time restore: omit the records after this time, given as a timestamp (`2026-03-01T12:00:00Z`) or as a
+    /// time ago (`10min`). Metadata keys and cursors come from the last backup before that time
     #[arg(long, value_name = "TIME", value_parser = flag::time)]
     until: Option<ReplicatedMs>,
-    /// Continue even if some records are in no backup, or their files are missing
+    /// Restore what is available even if some records are missing, because no backup has them or their files are lost
     #[arg(long, help_heading = "Advanced")]
     allow_gaps: bool,
-    /// Restore a log that has a state machine snapshot even if no replica runs its state machine. Later backups do not
-    /// contain that state
+    /// Restore a log with a state machine snapshot even if no replica runs that state machine. Later backups will not
+    /// contain the state machine's state
     #[arg(long, help_heading = "Advanced")]
     allow_missing_state: bool,
     /// Replace record timestamps that are in the future with the current time
     #[arg(long, help_heading = "Advanced")]
     clamp_times: bool,
-    /// Start even if a disk may fill up
+    /// Restore even if a node may run out of disk space
     #[arg(long, help_heading = "Advanced")]
     ignore_space: bool,
     /// Run all checks, print the plan, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Abort the restore: delete the logs that are being restored, or only the one that --log or --as names
+    /// Abort an unfinished restore by deleting the logs that are still being restored, or only the log named by --log
+    /// or --as
     #[arg(long, conflicts_with = "dry_run")]
     abort: bool,
     #[command(flatten)]
@@ -213,7 +242,7 @@ struct ClientArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Timeout for each request to the cluster, including retries
-    #[arg(long, value_name = "D", default_value = "30s", value_parser = flag::positive_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = flag::positive_duration)]
     timeout: Duration,
 }
 
@@ -223,11 +252,10 @@ impl ClientArgs {
     }
 }
 
-const RETRY_HINT: &str =
-    "check the nodes with `tidelog status`, and run the same command again: it goes on where it has stopped";
-const CORRUPT_HINT: &str = "`tidelog backup verify` shows which backups are whole, and --backup selects one. If none is, move the damaged files away, and restore with --allow-gaps";
-const UNREADABLE_HINT: &str =
-    "--skip leaves out a log that stays unreadable, and --stale saves nodes that have no majority";
+const RETRY_HINT: &str = "check `tidelog health`, then repeat this command to resume";
+const CORRUPT_HINT: &str = "find an intact backup with `tidelog backup verify`, and select it with --backup. If there \
+    is none, move the corrupt files away and restore with --allow-gaps";
+const UNREADABLE_HINT: &str = "If a partition has lost its quorum, omit its log with --skip, or back up the surviving replicas with --stale";
 
 /// Whether a request to the cluster failed in a way that a retry may fix.
 fn is_transient(error: &Error) -> bool {
@@ -288,7 +316,7 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
     warn(&outcome.gaps);
     if !outcome.gaps.is_empty() {
         crate::logging::eprint_line(
-            "  next: back up more often, or run `tidelog log alter NAME --wait-for-backup`",
+            "  next: to prevent gaps, back up more often, or run `tidelog log alter NAME --wait-for-backup`",
         );
     }
     for log in args.skip.iter().filter(|log| !outcome.left_out.contains(log)) {
@@ -299,7 +327,7 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
     for log in &outcome.left_out {
         let reason =
             if args.skip.contains(log) { "" } else { ", because it was being created, deleted or restored" };
-        args.output.print_summary(format!("the log {log} is left out{reason}"))?;
+        args.output.print_summary(format!("log {log} was skipped{reason}"))?;
     }
     let (number, totals, new_size) =
         (outcome.summary.backup, format_totals(&outcome.summary), human_size(outcome.new_bytes));
@@ -356,7 +384,7 @@ fn print_backups(
         let description = if faults.is_empty() {
             describe(summary)
         } else {
-            format!("is damaged:\n  {}", abbreviate(faults, "\n  "))
+            format!("is corrupt:\n  {}", abbreviate(faults, "\n  "))
         };
         output.print(backup, format!("backup {} {description}", summary.backup))?;
         restorable.iter().for_each(|span| spans_by_log.entry(&span.log).or_default().push(span));
@@ -399,7 +427,8 @@ fn list(FromArgs { from, output }: &FromArgs) -> Result<Exit, Failure> {
     match corrupt_count {
         0 => Ok(Exit::Success),
         _ => Err(Failure::failed(format!("{} cannot be read", count(corrupt_count, "manifest"))).advise(
-            "put the files back, or take a backup and give them up with `tidelog backup prune --forget`",
+            "put the manifest files back, or take a new backup and drop the unreadable ones with `tidelog backup \
+             prune --forget ID`",
         )),
     }
 }
@@ -411,12 +440,17 @@ fn verify(
 ) -> Result<Exit, Failure> {
     let backups = block_on(tidelog_backup::verify(&keys.open_store(from)?, backup, &CopyProgress::new()))?;
     if keys.identity.is_none() && backups.iter().any(|listed| !listed.summary.recipients.is_empty()) {
-        warn(&["encrypted files were checked only by their checksums: --identity also decrypts them"]);
+        warn(&[
+            "encrypted files were verified only by their checksums; add --identity to check that they can be \
+            decrypted",
+        ]);
     }
-    match print_backups(*output, &backups, |summary| format!("is whole: {}", format_totals(summary)))? {
+    match print_backups(*output, &backups, |summary| format!("is intact: {}", format_totals(summary)))? {
         0 => Ok(Exit::Success),
         corrupt_count => Err(Failure::failed(format!("{} cannot be restored in full", count(corrupt_count, "backup")))
-            .advise("delete the damaged files, and run `tidelog backup create`: it copies the records again that the cluster still has. `tidelog backup prune --forget` gives up a lost manifest")),
+            .advise("delete the corrupt files and run `tidelog backup create`, which copies the records that the \
+                cluster still has again. If a manifest is lost, drop its backup with `tidelog backup prune --forget \
+                ID`")),
     }
 }
 
@@ -458,7 +492,7 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
         let deleted =
             block_on(tidelog_backup::abort_restore(&client, log.as_ref().map(|(_, name)| &**name)))?;
         let text = if deleted.is_empty() {
-            "no restore is under way".into()
+            "no restore is in progress".into()
         } else {
             format!("deleted {}", abbreviate(&deleted, ", "))
         };
@@ -484,7 +518,8 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
         &CopyProgress::new(),
     ));
     let restored = restored.map_err(|error| match is_transient(&error) {
-        true => Failure::failed(&error).advise(format!("{RETRY_HINT}. --abort gives the restore up")),
+        true => Failure::failed(&error)
+            .advise(format!("{RETRY_HINT}. To cancel the restore instead, add --abort")),
         false => error.into(),
     })?;
     warn(&restored.warnings);
@@ -495,7 +530,8 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
 fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreOutcome) -> String {
     if restored.was_restored {
         return format!(
-            "backup {backup} was restored here before: no record and no key was written again. `tidelog log list` shows the logs that still need --resume-retention"
+            "backup {backup} has already been restored to this cluster, so no records or keys were written. `tidelog \
+             log list` shows the logs that still need --resume-retention"
         );
     }
     let logs = restored.logs.iter().map(|log| {
@@ -505,8 +541,9 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
             log.partitions.iter().map(|partition| format!("{}..{}", partition.start, partition.end)),
             ", ",
         );
-        let advice =
-            format!("; its retention is suspended until `tidelog log alter {name} --resume-retention`");
+        let advice = format!(
+            "; its retention is suspended until you run `tidelog log alter {name} --resume-retention`"
+        );
         format!(
             "{name}: {records} ({offsets}), {replicas}{}\n",
             if log.retention_suspended { &advice } else { "" }
@@ -517,11 +554,11 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
             let space = room_bytes.map_or("has not reported its space".into(), |bytes| {
                 format!("has space for {}", human_size(bytes))
             });
-            format!("node {node} gets {}, and {space}\n", human_size(*needed_bytes))
+            format!("node {node} needs {}, and {space}\n", human_size(*needed_bytes))
         });
-    let base_backup = restored
-        .base
-        .map(|base_backup| format!("starts, cursors and keys are those of backup {base_backup}\n"));
+    let base_backup = restored.base.map(|base_backup| {
+        format!("start offsets, cursors and metadata keys come from backup {base_backup}\n")
+    });
     let counts = [
         count(restored.logs.len() as u64, "log"),
         count(restored.keys, "key"),

@@ -20,8 +20,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog bench append --dir . --payload 1KiB --rate 20000 --save before.json
   tidelog bench sweep --dir . --nodes 3 --profile nvme
 
-With --dir, a run starts nodes of its own. With --cluster, it creates a log of its own on a running cluster. It removes \
-both at its end, and at Ctrl-C.";
+With --dir, a benchmark starts its own nodes with their data in that directory. With --cluster, it creates a \
+temporary log on a running cluster. The nodes' data or the temporary log is deleted when the benchmark ends, also on \
+Ctrl-C.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -33,10 +34,10 @@ pub(crate) enum Command {
     /// Compare two result files, or benchmark two configurations or binaries in alternation
     #[command(after_help = compare::EXAMPLES)]
     Compare(compare::Args),
-    /// Add up the results of load generators that ran at the same time
+    /// Combine the results of load generators that ran at the same time
     #[command(after_help = merge::EXAMPLES)]
     Merge(merge::Args),
-    /// Draw result files as one HTML page with plots
+    /// Render result files as an HTML page with plots
     #[command(after_help = report::EXAMPLES)]
     Report(report::Args),
     #[command(hide = true)]
@@ -56,7 +57,7 @@ pub(crate) struct MovedArgs {
 /// Returns the error for a subcommand that has moved to `cargo xtask devbench`.
 fn moved_error(name: &str) -> Failure {
     Failure::usage(format!(
-        "the {name} benchmark has moved out of this program, because it only serves development"
+        "the {name} benchmark is a development tool, and is no longer part of this binary"
     ))
     .advise(format!("run `cargo xtask devbench {name} …` with the same flags in Tidelog's source tree"))
 }
@@ -99,8 +100,11 @@ fn check_replaceable(path: &Path, prefix: &str) -> Result<(), Failure> {
         && (std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut file_start)).is_err()
             || file_start != prefix.as_bytes())
     {
-        let message = format!("{} exists, and this command did not write it", path.display());
-        return Err(Failure::usage(message).advise("name another file, or remove that one"));
+        let message = format!(
+            "{} already exists and was not written by this command, so it will not be overwritten",
+            path.display()
+        );
+        return Err(Failure::usage(message).advise("choose another file name, or delete the file"));
     }
     Ok(())
 }
@@ -125,10 +129,10 @@ impl From<BenchError> for Failure {
             BenchError::Config(error) => error.into(),
             BenchError::Options(_) | BenchError::NotBuilt { .. } => Failure::usage(error),
             BenchError::Results { .. } => {
-                Failure::failed(error).advise("give a file that `tidelog bench … --save FILE` has written")
+                Failure::failed(error).advise("use a result file written by `tidelog bench … --save FILE`")
             }
             BenchError::Space { .. } | BenchError::Full(_) => Failure::failed(error)
-                .advise("free some space, name another --dir, or make the log or wal.segment_size smaller"),
+                .advise("free some space, choose another --dir, or make the log or wal.segment_size smaller"),
             _ => Failure::failed(error),
         }
     }

@@ -20,14 +20,19 @@ use tidelog::internal::request::NodeStatus;
 use tidelog_net::{Client, ClientRequest};
 
 pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog cluster set --cluster 127.0.0.1:7101
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101
   tidelog cluster accept-time --cluster 127.0.0.1:7101";
 const FINALIZE_EXAMPLES: &str = "Examples:
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101 --dry-run
 
-Nodes are updated one after the other. When all of them run the new version, this command lets them use its new features. \
-After that a node with an earlier version is refused.";
+This is the last step of a rolling upgrade. First restart the nodes with the new binary one at a time, and run \
+`tidelog health --can-stop NODE` before you stop each. Meanwhile the cluster keeps its old feature level (a version \
+number like Kafka's metadata.version), so that old and new nodes work together.
+
+When all nodes run the new version, this command raises the feature level, which enables the new features. After \
+that you cannot roll back, because nodes with an older version are rejected.";
 
 /// The interval between two checks of the nodes' feature levels.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,13 +42,13 @@ pub(crate) enum Command {
     /// The same as `tidelog health`
     #[command(hide = true)]
     Health(health::Args),
-    /// Show or change when the replicas of offline nodes are re-replicated, and how full disks may get
+    /// Show or change the cluster-wide settings for re-replication and disk usage
     #[command(after_help = settings::EXAMPLES)]
     Set(settings::Args),
-    /// Let a cluster use the new features of the version that its nodes run
+    /// Finish a rolling upgrade by enabling the features of the new version
     #[command(alias = "raise", after_help = FINALIZE_EXAMPLES)]
     FinalizeUpgrade(FinalizeArgs),
-    /// Confirm a large jump of the nodes' wall clocks
+    /// Confirm that a large jump of the nodes' wall clocks is correct
     #[command(after_help = time::EXAMPLES)]
     AcceptTime(time::Args),
 }
@@ -55,8 +60,8 @@ pub(crate) struct FinalizeArgs {
     /// Show what would be done, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// How long to wait until every node uses the new level
-    #[arg(long, value_name = "D", default_value = "1min", value_parser = flag::duration)]
+    /// How long to wait for every node to use the new feature level
+    #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
@@ -87,10 +92,10 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         let target_level = nodes.iter().map(|node| node.feature_level_supported).max().unwrap_or(0);
         if let Some(node) = nodes.iter().find(|node| node.feature_level_supported < target_level) {
             return Err(Failure::failed(format!(
-                "node {} runs an earlier version, which speaks feature level {} and not {target_level}",
+                "node {} runs an earlier version, which supports feature level {} but not {target_level}",
                 node.node, node.feature_level_supported
             ))
-            .advise("update it first"));
+            .advise("upgrade that node, then repeat this command"));
         }
         // Skip nodes that still wait to be admitted, and so belong to no cluster yet. They adopt the cluster's level on
         // admission.
@@ -111,9 +116,9 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         if clock::now() >= deadline {
             return Err(Failure::failed(format!(
-                "not every node uses feature level {target_level} yet. {last_error}"
+                "timed out before every node switched to feature level {target_level}. {last_error}"
             ))
-            .advise("give the command again: it goes on from there"));
+            .advise("repeat this command to resume"));
         }
         std::thread::park_timeout(if last_error.is_empty() { POLL_INTERVAL } else { 10 * POLL_INTERVAL });
     }
@@ -128,8 +133,8 @@ fn member_statuses(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus
             0 => format!("the node at {}", report.status.address),
             node => format!("node {node}"),
         };
-        return Err(Failure::failed(format!("{name} does not answer, and may run an earlier version"))
-            .advise("start it; or remove it (`tidelog node remove`), if it is gone for good"));
+        return Err(Failure::failed(format!("{name} is unreachable, and may still run an older version"))
+            .advise("start the node, or remove it with `tidelog node remove` if it is permanently lost"));
     }
     Ok(reports.into_iter().map(|report| report.status).collect())
 }

@@ -22,23 +22,38 @@ use tidelog_io::{BackEnd, IoOptions, open_back_end};
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog config init first.toml
   tidelog config check first.toml
-  tidelog config explain first.toml wal.segment_size";
+  tidelog config explain first.toml wal.segment_size
+
+Each node has one TOML configuration file. To set up a cluster:
+
+1. For TLS, create a CA with `tidelog pki init`, and certificates for the nodes and for the client admin with \
+`tidelog pki issue`.
+
+2. Write each node's file with `tidelog config init`, giving each its own --id and the same --nodes. For TLS, use \
+--set to set security.mode=tls, security.ca, security.certificate and security.key.
+
+3. On each node, create the data directory with `tidelog init --config FILE`, and start the node with `tidelog serve \
+--config FILE`.
+
+4. Check the cluster with `tidelog health`, and create a log with `tidelog log create`.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Write a configuration file with comments, or one for each drive of a host
+    /// Write a commented configuration file for a node, or one for each drive of a host
     #[command(after_help = init::EXAMPLES)]
     Init(init::Args),
-    /// Check a configuration and its data directory, and list all errors and warnings. Exit code 2 on errors
-    #[command(after_help = "Example:\n  tidelog config check node.toml")]
+    /// Validate a configuration file and the node's data directory
+    #[command(after_help = "Example:\n  tidelog config check node.toml\n\n\
+        The command lists all errors and warnings. It changes nothing, so the node may be running. The exit code is 2 \
+        if there are errors.")]
     Check(FileArgs),
-    /// Show the value of every key, and whether it comes from the file, a profile or the defaults
+    /// Show the effective value of every setting, and whether it comes from the file, a profile or the defaults
     #[command(after_help = "Example:\n  tidelog config show node.toml > effective.toml")]
     Show(FileArgs),
-    /// Explain keys: value, unit, bounds and effect
+    /// Explain settings: their current value, unit, allowed range and effect
     #[command(after_help = "Example:\n  tidelog config explain node.toml wal.sync")]
     Explain(ExplainArgs),
-    /// Print the reference of all keys and profiles, in Markdown
+    /// Print the reference for all settings and profiles, in Markdown
     #[command(after_help = "Example:\n  tidelog config reference | less")]
     Reference,
 }
@@ -57,7 +72,7 @@ pub(crate) struct ExplainArgs {
     /// Configuration file of a node
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Keys, such as wal.sync, or sections, such as wal. Default: all keys
+    /// Settings to explain, such as wal.sync, or whole sections, such as wal. Default: all settings
     #[arg(value_name = "KEY")]
     keys: Vec<String>,
     #[command(flatten)]
@@ -164,7 +179,7 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
     if let Ok(shards) = shards(&mut *io, &options) {
         config.check_shards(shards).map_err(|error| match error {
             ConfigError::Invalid { mut diagnostics, .. } => {
-                let auto_prefix = format!("\"auto\" stands for {shards} shards here, and ");
+                let auto_prefix = format!("\"auto\" means {shards} shards on this host, and ");
                 diagnostics.iter_mut().for_each(|diagnostic| diagnostic.problem.insert_str(0, &auto_prefix));
                 ConfigError::Invalid { source_name: file.display().to_string(), diagnostics }
             }
@@ -175,13 +190,14 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         // A node is excluded from voting if it has lost entries that it had acknowledged.
         Ok(Some(Identity { excluded: Some(excluded), .. })) => {
             let warning = data_dir_diagnostic(format!(
-                "the node would start, but not vote or confirm records: {excluded}"
+                "the node would start, but would not vote or acknowledge records: {excluded}"
             ));
             config.warnings.push(warning);
         }
         Ok(None) if !config.node.create => {
             let warning = data_dir_diagnostic(
-                "it is missing or empty: run `tidelog init`, with --join for a running cluster".into(),
+                "the directory is missing or empty: create it with `tidelog init` (add --join to join a running \
+                 cluster)".into(),
             );
             config.warnings.push(warning);
         }
@@ -213,7 +229,7 @@ fn check(args: &FileArgs) -> Result<Exit, Failure> {
         printer.line(format_args!("warning: {file}:{warning}"))?;
     }
     printer.line(format_args!(
-        "{file} is sound: node {} of cluster {:?}, {}, {} x {}",
+        "{file} is valid: node {} of cluster {:?}, {}, {} x {}",
         config.node.id,
         config.cluster.name,
         count(config.cluster.nodes.len() as u64, "node"),
@@ -307,8 +323,8 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
             keys().iter().filter(|key| key.name == name || key.section() == name).map(|key| key.name),
         );
         if selected.len() == count_before {
-            return Err(Failure::usage(format!("there is no key or section {name:?}"))
-                .advise("`tidelog config reference` lists every key"));
+            return Err(Failure::usage(format!("unknown setting or section {name:?}"))
+                .advise("`tidelog config reference` lists all settings"));
         }
     }
     if args.keys.is_empty() {

@@ -13,7 +13,8 @@ use std::io::{IsTerminal, Write};
 // The flag of a destructive command that has its own dry run.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct YesArgs {
-    /// Do not ask before discarding data. Without a terminal, this also allows the default address
+    /// Do not ask for confirmation before discarding data. A script also needs this flag if it relies on the default
+    /// cluster address
     #[arg(short, long)]
     yes: bool,
 }
@@ -36,7 +37,7 @@ impl YesArgs {
             return Err(Failure::usage(format!(
                 "this command discards data, so without a terminal it does not use the default address {address}"
             ))
-            .advise("name the cluster with --cluster or --context, or pass --yes"));
+            .advise("select the cluster with --cluster or --context, or pass --yes"));
         }
         Ok(Confirmation { place: cluster, should_ask: !self.yes && has_terminal(), is_dry_run })
     }

@@ -25,9 +25,9 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_micros(500), Durati
 // The flags, before they are combined with a context.
 #[derive(clap::Args)]
 struct ClusterFlags {
-    /// Addresses of the cluster's nodes, separated by commas. One reachable node is enough. Default: the current
-    /// context, or 127.0.0.1:7101
-    #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', value_parser = flag::address)]
+    /// Addresses (HOST:PORT) of the cluster's nodes, separated by commas. One reachable node is enough. Default: the
+    /// current context, or 127.0.0.1:7101
+    #[arg(long, value_name = "ADDRESS,...", env = "TIDELOG_CLUSTER", value_delimiter = ',', value_parser = flag::address)]
     cluster: Vec<Address>,
     /// Use the addresses and TLS files of this saved context (see `tidelog context`)
     #[arg(long, value_name = "NAME")]
@@ -207,10 +207,10 @@ impl ClusterArgs {
         let has = |status| error.attempts.iter().any(|attempt| attempt.status == status);
         let hint = match () {
             () if has(ConnectStatus::Denied) && self.tls.is_none() => {
-                "pass the TLS files, or use a context that has them (--context NAME)"
+                "pass --tls-ca, --tls-cert and --tls-key, or use a context that has them (--context NAME)"
             }
             () if has(ConnectStatus::Denied) => {
-                "check that the address is a node's client port with TLS, and that the TLS files belong to its cluster"
+                "check that the node uses TLS on this port, and that the TLS files belong to its cluster"
             }
             () if has(ConnectStatus::WrongNode) => "check the addresses and the cluster name",
             () if has(ConnectStatus::WrongProtocol) => {

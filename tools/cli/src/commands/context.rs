@@ -15,15 +15,20 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog context add local --cluster 127.0.0.1:7101,127.0.0.1:7102
   tidelog context use local
 
-A command takes its cluster from the first of these: the flags --cluster and --context, the variable TIDELOG_CLUSTER, the \
-current context, and the default address 127.0.0.1:7101. Contexts are stored in $XDG_CONFIG_HOME/tidelog/contexts.toml, by \
-default below ~/.config.";
+A context saves the addresses and TLS files of a cluster under a name, so that you do not have to pass them to every \
+command.
+
+A command selects its cluster by the first of these that is set: the flag --cluster, the flag --context, the \
+variable TIDELOG_CLUSTER, the current context, and the default address 127.0.0.1:7101. Contexts are stored in \
+$XDG_CONFIG_HOME/tidelog/contexts.toml, which is ~/.config/tidelog/contexts.toml by default.";
 const ADD_EXAMPLES: &str = "Examples:
   tidelog context add local --cluster 127.0.0.1:7101
   tidelog pki init --dir pki && tidelog pki issue client admin --dir pki
   tidelog context add prod --cluster db1:7101,db2:7101 --tls-ca pki/ca.pem --tls-cert pki/client-admin.pem --tls-key pki/client-admin.key
 
-A context with the same name is replaced. The context stores the absolute paths of the TLS files, not their contents.";
+Next, make the context the default with `tidelog context use NAME`, or pass --context NAME to a single command. An \
+existing context with the same name is replaced. The context stores the absolute paths of the TLS files, not their \
+contents, so the files must stay where they are.";
 const USE_EXAMPLES: &str = "Examples:
   tidelog context add local --cluster 127.0.0.1:7101
   tidelog context use local
@@ -61,8 +66,8 @@ pub(crate) struct NameArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct AddArgs {
-    /// Addresses of the cluster's nodes, separated by commas
-    #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
+    /// Addresses (HOST:PORT) of the cluster's nodes, separated by commas
+    #[arg(long, value_name = "ADDRESS,...", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
     cluster: Vec<Address>,
     /// Connect only to nodes of the cluster with this name
     #[arg(long, value_name = "NAME", env = "TIDELOG_CLUSTER_NAME")]
@@ -130,7 +135,7 @@ fn add(mut contexts: Contexts, args: AddArgs) -> Result<(), Failure> {
 fn select(mut contexts: Contexts, UseArgs { name, output, .. }: UseArgs) -> Result<(), Failure> {
     let text = match &name {
         Some(name) => format!("using context {name:?} ({})", contexts.get(name)?.addresses.join(",")),
-        None => "using no context".into(),
+        None => "no context is selected now".into(),
     };
     contexts.current = name;
     contexts.save()?;

@@ -1,7 +1,7 @@
 //! `tidelog cursor`: manages cursors, which are named offsets in a partition. Records at or after a cursor are never
 //! trimmed or expired.
 //!
-//! On the command line, an offset may carry its recovery epoch (`OFFSET@ERA`). That number changes when a forced
+//! On the command line, an offset may carry its recovery epoch (`OFFSET@EPOCH`). That number changes when a forced
 //! recovery may have lost the end of the log, so that offsets are reused.
 
 use super::CommonArgs;
@@ -19,11 +19,18 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog cursor set default billing --offset 0 --cluster 127.0.0.1:7101
   tidelog cursor list default --cluster 127.0.0.1:7101
 
-A cursor is a durable name for an offset. No trim and no retention removes a record at or behind a cursor. A cursor that was set \
-with --fence is moved or deleted only with that token, a higher one, or --force.";
+A cursor is a named offset in one partition, stored durably with the log. Records at or after a cursor are never \
+trimmed or expired, so a consumer can use a cursor to save its position and to protect the records that it has not \
+processed yet.
+
+A cursor that was set with --fence can only be moved or deleted with the same fencing token, a higher token, or \
+--force.";
 const SET_EXAMPLES: &str = "Examples:
   tidelog cursor set default billing --offset 0 --cluster 127.0.0.1:7101
-  tidelog cursor set default backup --offset 0 --expires 6h --cluster 127.0.0.1:7101";
+  tidelog cursor set default backup --offset 0 --expires 6h --cluster 127.0.0.1:7101
+
+Records at or after the cursor are never trimmed or expired. A cursor that nobody moves therefore lets the partition \
+grow without limit, unless you pass --expires.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog cursor list default --cluster 127.0.0.1:7101 --output json";
 const DELETE_EXAMPLES: &str = "Example:
@@ -34,10 +41,10 @@ pub(crate) enum Command {
     /// Create or move a cursor
     #[command(allow_missing_positional = true, after_help = SET_EXAMPLES)]
     Set(SetArgs),
-    /// List the cursors of a log, and the bytes that each retains
+    /// List the cursors of a log, and how much data each one retains
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
-    /// Delete a cursor
+    /// Delete a cursor, so that its records can be trimmed or expired
     #[command(allow_missing_positional = true, after_help = DELETE_EXAMPLES)]
     Delete(NameArgs),
 }
@@ -60,11 +67,14 @@ pub(crate) struct NameArgs {
 pub(crate) struct SetArgs {
     #[command(flatten)]
     cursor: NameArgs,
-    /// The offset of the first record that the cursor retains
-    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch)]
+    /// The offset of the first record that the cursor retains. Add @EPOCH, the recovery epoch in which you read the
+    /// offset (`era` in JSON output), to have the request rejected if a disaster recovery has since replaced records
+    /// before it
+    #[arg(long, value_name = "OFFSET[@EPOCH]", value_parser = flag::offset_and_epoch)]
     offset: OffsetAndEpoch,
-    /// Delete the cursor after this time, unless it is set again. A renewal at the same offset lasts up to an eighth longer
-    #[arg(long, value_name = "D", value_parser = flag::positive_duration)]
+    /// Delete the cursor after this time, such as 6h, unless it is set again. If it is set again at the same offset, it
+    /// may last up to an eighth longer. Default: it never expires
+    #[arg(long, value_name = "DURATION", value_parser = flag::positive_duration)]
     expires: Option<Duration>,
 }
 
@@ -95,7 +105,7 @@ impl CursorLine {
     pub(super) fn describe(&self) -> String {
         let expiry = self.expires_in_ms.map(|ms| format!(", expires in {} s", ms.div_ceil(1000)));
         format!(
-            "cursor {} at offset {} holds {}{}",
+            "cursor {} at offset {} retains {}{}",
             self.name,
             self.offset,
             human_size(self.bytes),
@@ -144,7 +154,7 @@ fn set_or_delete(
         serde_json::json!({ "log": target.log, "partition": target.number, "name": name, "offset": offset });
     args.common.print(&json, || match offset {
         Some(offset) => format!("the cursor {name} of {target} is at offset {offset}"),
-        None => format!("{target} has no cursor {name} now"),
+        None => format!("the cursor {name} of {target} is deleted"),
     })
 }
 

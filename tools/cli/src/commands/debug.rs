@@ -17,8 +17,9 @@ use tidelog_types::Address;
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog debug bundle --cluster 127.0.0.1:7101
 
-The archive has the cluster's health and each node's status. From nodes with `admin.listen` it also has the configuration, the \
-metrics, the probes, facts about the host and the last 1,000 lines of the log. It has names and addresses, but no records.";
+The archive contains the cluster's health and each node's status. For nodes that have an admin port \
+(`admin.listen`), it also contains the configuration, the metrics, the readiness probe, a description of the host \
+and the last 1,000 log lines. It includes names and addresses, but no records.";
 
 /// The paths to fetch from each node's HTTP admin port, each with its file name in the archive.
 const PAGES: [(&str, &str); 5] = [
@@ -40,12 +41,12 @@ pub(crate) enum Command {
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// The archive, which must not exist. Default: tidelog-debug-TIME.tar.gz
+    /// The archive to write. It must not exist yet. Default: tidelog-debug-TIME.tar.gz
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Additional admin ports: those of hung nodes, or of nodes that are reached at an address other than their
-    /// `admin.listen`
-    #[arg(long, value_name = "A,B", value_delimiter = ',', value_parser = crate::flag::address, help_heading = "Advanced")]
+    /// Also collect from these admin ports (HOST:PORT, separated by commas). Use this for a hung node, or for a node
+    /// whose admin port is reached at an address other than its `admin.listen`
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = crate::flag::address, help_heading = "Advanced")]
     admin: Vec<Address>,
     #[command(flatten)]
     output: OutputArgs,
@@ -78,7 +79,7 @@ impl Bundle {
             return self.missing.push(format!(
                 "{}: {}",
                 status.address,
-                report.error.as_deref().unwrap_or("no answer")
+                report.error.as_deref().unwrap_or("no response")
             ));
         }
         self.add_json(format!("{folder}/status.json"), report);
@@ -110,7 +111,7 @@ impl Bundle {
                 Ok(page) => self.files.push((format!("{folder}/{name}"), page)),
                 Err(error) => {
                     return self.missing.push(format!(
-                        "{folder}: http://{admin_address}{path} and the further pages: {error}"
+                        "{folder}: http://{admin_address}{path} and the remaining pages: {error}"
                     ));
                 }
             }
@@ -150,7 +151,7 @@ pub(crate) fn run(Command::Bundle(args): Command) -> Result<Exit, Failure> {
     let created = File::options().write(true).create_new(true).mode(0o600).open(path);
     created.and_then(|file| bundle.write(file).inspect_err(|_| drop(std::fs::remove_file(path)))).map_err(
         |error| {
-            Failure::failed(format!("cannot write {name}: {error}")).advise("name another file with --out")
+            Failure::failed(format!("cannot write {name}: {error}")).advise("choose another file with --out")
         },
     )?;
     let mut out = Printer::new();
@@ -158,7 +159,7 @@ pub(crate) fn run(Command::Bundle(args): Command) -> Result<Exit, Failure> {
         out.object(&bundle)?;
     } else {
         bundle.missing.iter().try_for_each(|part| out.line(format!("missing: {part}")))?;
-        out.line(format!("{name} is written, with {}", count(bundle.files.len() as u64, "file")))?;
+        out.line(format!("wrote {name} with {}", count(bundle.files.len() as u64, "file")))?;
     }
     out.flush()?;
     Ok(Exit::Success)

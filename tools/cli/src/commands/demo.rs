@@ -34,8 +34,11 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog demo --tour --tls
   tidelog demo --input /etc/os-release
 
-Exit code 1 if an acknowledged record is missing, changed, doubled or out of order on any node, or if less than 90 % \
-of the records offered outside the fail-over were acknowledged.";
+The demo starts a cluster on this machine, appends records at a fixed rate, and kills a leader with SIGKILL halfway \
+through. It then compares every replica with the records that were acknowledged, and writes an HTML report.
+
+It exits with 1 if an acknowledged record is missing, changed, duplicated or out of order on any node, if the \
+cluster does not recover, or if less than 90% of the records sent outside the failover were acknowledged.";
 
 /// The default number of records offered per second.
 const DEFAULT_RATE: u64 = 2000;
@@ -47,49 +50,51 @@ const PARTITIONS: u32 = 3;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Number of nodes, each a process of its own
+    /// Number of nodes, each in its own process. With fewer than 3, no leader is killed
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub(crate) nodes: u64,
-    /// Shards of each node
+    /// Number of shards (event-loop threads, each with its own WAL) on each node
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16), help_heading = "Advanced")]
     pub(crate) shards: u32,
-    /// Duration of the load, in seconds. Default with --tour: 110, plus the time of its steps
+    /// Duration of the load, in seconds. With --tour, the default is 110, and the tour's steps take extra time
     #[arg(default_value_if("tour", "true", "110"))]
-    #[arg(long, value_name = "S", default_value_t = 20, value_parser = clap::value_parser!(u64).range(4..=86_400))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = clap::value_parser!(u64).range(4..=86_400))]
     pub(crate) seconds: u64,
-    /// Records offered per second, 2000 by default
-    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    /// Records to send per second. Default: 2000, or 500 with --tour
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub(crate) rate: Option<u64>,
     /// Size of each record's payload
-    #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = flag::bytes)]
+    #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = flag::bytes)]
     pub(crate) payload: u64,
-    /// Append the lines of this file, and compare the copy on each node with it by a hash
+    /// Append the lines of this file instead of generated records, and compare the SHA-256 of each node's copy with the
+    /// file's
     #[arg(long, value_name = "FILE", conflicts_with_all = ["rate", "payload", "seconds"], help_heading = "Advanced")]
     pub(crate) input: Option<PathBuf>,
-    /// Directory for the data of the nodes, which must be empty or not exist; it is kept. Default: a
-    /// temporary directory, which is removed after a success
+    /// Keep the nodes' data in this directory, which must be empty or not exist. Default: a temporary directory, which
+    /// is removed if the demo succeeds
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// Directory for report.html and the other files of the report. Default: a temporary directory
     #[arg(long, value_name = "DIR")]
     pub(crate) report: Option<PathBuf>,
-    /// Profiles of the nodes: names, or files such as the one that `tidelog tune` writes
+    /// Profiles (sets of tuning settings) for the nodes, separated by commas: names from `tidelog config reference`, or
+    /// files from `tidelog tune`
     #[arg(
         long,
-        value_name = "A,B",
+        value_name = "PROFILE,...",
         value_delimiter = ',',
         default_value = "laptop,balanced",
         help_heading = "Advanced"
     )]
     pub(crate) profile: Vec<String>,
-    /// Use TLS with certificates on every connection
+    /// Use mTLS on every connection, with generated certificates
     #[arg(long)]
     pub(crate) tls: bool,
-    /// Do not kill the leader half-way
+    /// Do not kill the leader
     #[arg(long)]
     pub(crate) no_kill: bool,
-    /// Run a two-minute tour under load, using an operator's commands: a leader is killed, a node joins, one is
-    /// drained, and one loses its disk and is replaced
+    /// Run a two-minute tour of cluster operations under load: a leader is killed, a node joins, a node loses its disk
+    /// and is replaced, and a node is drained
     #[arg(long, conflicts_with_all = ["input", "no_kill", "nodes", "shards"])]
     pub(crate) tour: bool,
     #[command(flatten)]
@@ -114,7 +119,10 @@ impl ProgressPrinter {
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if args.payload > tidelog_types::limits::PAYLOAD_BYTES_MAX as u64 {
-        return Err(Failure::usage(format!("--payload {} is over the limit of 2 MiB", args.payload)));
+        return Err(Failure::usage(format!(
+            "--payload {} exceeds the maximum record size of 2 MiB",
+            args.payload
+        )));
     }
     // Read the input first, so that a missing file starts no nodes.
     let input_file = args.input.as_deref().map(lines::InputFile::read).transpose()?;
@@ -126,7 +134,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let profiles = apply_profiles(&mut profile_config, &args.profile)?;
     if std::fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::usage(format!("{} is not empty", dir.display()))
-            .advise("name another --dir, or empty it"));
+            .advise("choose another --dir, or empty this one"));
     }
     report::check_replaceable(&report_dir)?;
     // Each shard has its own WAL, so it needs as much disk space as a node with one shard.
@@ -135,7 +143,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         .ok()
         .and_then(|space| space.rejection_reason_for_nodes(total_shards))
     {
-        return Err(Failure::failed(rejection).advise("make room, or name another --dir"));
+        return Err(Failure::failed(rejection).advise("free some disk space, or choose another --dir"));
     }
     clean_up_on_interrupt(temp_dir.clone())?;
     for path in [&dir, &report_dir] {
@@ -233,9 +241,9 @@ fn clean_up_on_interrupt(temp_dir: PathBuf) -> Result<(), Failure> {
     signals::on_interrupt(move || {
         tidelog_launcher::kill_all();
         let remove_result = signals::remove(&temp_dir);
-        logging::eprint_line("error: interrupted before the end, so the result is not known");
+        logging::eprint_line("error: interrupted before the end, so the demo has no result");
         if let Err(error) = remove_result {
-            logging::eprint_line(&format!("  next: remove {}: {error}", temp_dir.display()));
+            logging::eprint_line(&format!("  next: remove {} by hand ({error})", temp_dir.display()));
         }
         Exit::Failed
     })

@@ -20,8 +20,10 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog dev --kafka
   tidelog dev -n 5 --dir five --port 7201
 
-The cluster runs until Ctrl-C. The examples of the other commands work against it, from a second terminal. Each node is a \
-process: kill one, and the others go on. With --dir, the same command starts the same cluster again.";
+The cluster runs until you press Ctrl-C. In a second terminal, try `echo hello | tidelog append` and `tidelog read`, \
+or the examples of the other commands. Each node is a separate process, so you can kill one to watch a failover.
+
+The data is removed on exit, unless you pass --dir. With --dir, the same command starts the same cluster again.";
 
 const CLUSTER_NAME: &str = "dev";
 /// The offset from a node's port to its admin (metrics) port, as from 7101 to 7180.
@@ -32,13 +34,16 @@ pub(crate) struct Args {
     /// Number of nodes
     #[arg(short, long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
-    /// Keep configurations, data and logs here. Default: a temporary directory, which is removed at the end
+    /// Keep the nodes' configuration, data and log files in this directory. Default: a temporary directory, which is
+    /// removed on exit
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Port of node 1 on 127.0.0.1. The other nodes follow it. The metrics of a node are 79 ports higher
+    /// Port of node 1 on 127.0.0.1. The other nodes use the following ports. Each node serves its metrics 79 ports
+    /// higher (7180 for 7101)
     #[arg(long, value_name = "PORT", default_value_t = 7101, value_parser = clap::value_parser!(u16).range(1..=65_000))]
     port: u16,
-    /// Also serve Kafka clients: node 1 on this port, and the other nodes on the following ones
+    /// Also serve Kafka clients, with node 1 on this port (9092 if no port is given) and the other nodes on the
+    /// following ports
     #[arg(long, value_name = "PORT", num_args = 0..=1, default_missing_value = "9092", value_parser = clap::value_parser!(u16).range(1..=65_000))]
     kafka: Option<u16>,
     #[command(flatten)]
@@ -54,7 +59,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     {
         TcpListener::bind(("127.0.0.1", port)).map_err(|error| {
             Failure::failed(format!("cannot listen on 127.0.0.1:{port}: {error}"))
-                .advise("stop the program that listens there, or give another --port or --kafka")
+                .advise("stop the process that uses this port, or choose other ports with --port or --kafka")
         })?;
     }
     let new_temp_dir =
@@ -87,16 +92,16 @@ fn check_dir_reusable(dir: &Path, nodes: u16) -> Result<(), Failure> {
     match first_node_config(dir).filter(|config| config.cluster.name == CLUSTER_NAME) {
         None => {
             Err(Failure::usage(format!("{} is not empty, and `tidelog dev` did not write it", dir.display()))
-                .advise("name another --dir"))
+                .advise("choose another --dir"))
         }
         Some(config) if config.cluster.nodes.len() != usize::from(nodes) => {
             let existing_nodes = config.cluster.nodes.len() as u64;
             Err(Failure::usage(format!(
-                "{} has a cluster of {}",
+                "{} already contains a cluster of {}",
                 dir.display(),
                 count(existing_nodes, "node")
             ))
-            .advise(format!("give --nodes {existing_nodes}, or name another --dir")))
+            .advise(format!("pass --nodes {existing_nodes}, or choose another --dir")))
         }
         Some(config) => tidelog_io::check_unlocked(&config.node.data_dir).map_err(Failure::failed),
     }
@@ -189,7 +194,7 @@ fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<
         nodes.push(json!({ "node": node, "address": address, "admin": admin, "pid": pid }));
     }
     let kafka = args.kafka.map(|port| format!("127.0.0.1:{port}"));
-    text.extend(kafka.iter().map(|address| format!("Kafka's clients connect to {address}\n")));
+    text.extend(kafka.iter().map(|address| format!("Kafka clients connect to {address}\n")));
     let addresses = cluster.cluster_addresses();
     text += &format!(
         "\nIn another terminal:\n  export TIDELOG_CLUSTER={addresses}\n  echo hello | tidelog append default\n  tidelog read default\n\nCtrl-C stops the cluster."

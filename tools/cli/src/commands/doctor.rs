@@ -16,17 +16,19 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog doctor --dir .
   tidelog doctor --config node.toml
 
-The command runs the checks with which `tidelog serve` begins, and exits with 1 if the node would not start now. Warnings do
-not change the exit code. It does not read the WAL: `tidelog wal verify` does.";
+The command runs the startup checks of `tidelog serve`, measures the disk's fsync latency, and recommends a profile \
+(a set of tuning settings). It exits with 1 if the node would not start now. Warnings do not change the exit code.
+
+It does not read the WAL. To check a data directory for corruption, use `tidelog wal verify`.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory on the disk for the WAL: check a new node with default settings there. A small temporary file is
-    /// written
+    /// Check whether a new node with default settings could store its data in this directory. The command writes a
+    /// small temporary file there
     #[arg(long, value_name = "DIR", default_value = ".", conflicts_with = "config")]
     dir: PathBuf,
-    /// Configuration files: check these nodes, with their data directories, addresses and limits, and total their
-    /// resource needs
+    /// Check the nodes with these configuration files, including their data directories, addresses and limits, and add
+    /// up the resources that they need
     #[arg(long, value_name = "FILE", num_args = 1..)]
     config: Vec<PathBuf>,
     #[command(flatten)]
@@ -124,17 +126,20 @@ impl Diagnosis {
             warning_count = preflight.advice.warnings.len();
             let profile = match preflight.advice.recommended_profile {
                 Some(name) if config.profile.iter().any(|configured| configured == name) => {
-                    format!("{name}, which is set")
+                    format!("{name} is recommended, and already set")
                 }
                 Some(name) => format!("{name} is recommended: profile = [\"{name}\"]"),
                 None => "none is recommended".into(),
             };
-            lines.push(row("profile", format!("{profile}. `tidelog tune` measures values for this disk")));
+            lines.push(row(
+                "profile",
+                format!("{profile}. `tidelog tune` finds the best settings for this disk"),
+            ));
         }
         lines.extend(self.host.iter().flat_map(HostRequirements::lines));
-        lines.extend(self.rejections.iter().map(|rejection| row("refusal", rejection)));
+        lines.extend(self.rejections.iter().map(|rejection| row("error", rejection)));
         lines.push(row(
-            "verdict",
+            "result",
             match (self.rejections.len(), warning_count) {
                 (0, 0) => "the node can start",
                 (0, _) => "the node can start, but read the warnings",

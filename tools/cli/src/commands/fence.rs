@@ -25,7 +25,8 @@ pub(super) fn fence(text: &str) -> Result<FenceArg, String> {
             .then(|| FenceArg { resource: resource.into(), token })
     });
     parsed.ok_or_else(|| {
-        "write RESOURCE:TOKEN, such as printer:4711. The token is a number from 1 on, and so is a resource of your own".into()
+        "expected RESOURCE:TOKEN, such as printer:4711. RESOURCE is a name, a positive number or @writer, and TOKEN \
+         is a positive number".into()
     })
 }
 
@@ -47,7 +48,7 @@ impl FenceArg {
                 };
                 lookup.ok_or_else(|| {
                     Failure::failed(format!(
-                        "the consistent core does not know a resource {resource:?}: get a lease of it first"
+                        "unknown resource {resource:?}: acquire a lease on it first with `tidelog lease grant`"
                     ))
                 })?
             }
@@ -58,10 +59,11 @@ impl FenceArg {
 
 #[derive(clap::Args, Debug)]
 pub(super) struct AuthorityArgs {
-    /// Act under this fence, as with `tidelog append`. An outdated fencing token is rejected
+    /// Send this fencing token with the request, which is rejected if the token is stale. Use the value that `tidelog
+    /// lease grant` prints, or @writer:TOKEN for the partition's exclusive writer
     #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence, help_heading = "Advanced")]
     fence: Option<FenceArg>,
-    /// Act without a fencing token, even if a writer or a consumer holds one
+    /// Override fencing: proceed without a token, even if a writer or a consumer holds one
     #[arg(long, conflicts_with = "fence", help_heading = "Advanced")]
     force: bool,
 }
@@ -86,11 +88,14 @@ pub(super) fn is_held_for_backup(error: &Error) -> bool {
 /// missing or a backup holds the records.
 pub(super) fn failure_with_hint(action: String, error: &Error) -> Failure {
     if *error == RequestError::FenceRequired {
-        Failure::failed(format!("{action}: it is protected by a fence"))
-            .advise("give the current token with --fence, or overrule its holder with --force. A new token becomes current by an append or a take-over")
+        Failure::failed(format!("{action}: it is protected by a fencing token")).advise(
+            "pass the current token with --fence, or override it with --force. A new token becomes current \
+                once it is used to append or to acquire the writer",
+        )
     } else if is_held_for_backup(error) {
         Failure::failed(format!("{action}: {error}")).advise(
-            "repeat the trim when a backup has these records. An admin's --force removes them at once",
+            "retry after a backup has copied these records. An admin can remove them now with --force, but they are \
+             then missing from the backup",
         )
     } else {
         Failure::failed(format!("{action}: {error}"))

@@ -15,20 +15,20 @@ use tidelog_types::LogName;
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog group list --cluster 127.0.0.1:7101
 
-The members are those of the last completed rebalance. The lag is the number of records behind the committed offsets. With TLS, the \
-commands need an admin.";
+The members shown are those of the last completed rebalance. A group's lag is the number of records between its \
+committed offsets and the ends of the partitions. With TLS, these commands require an admin's certificate.";
 const DESCRIBE_EXAMPLES: &str = "Example:
   tidelog group describe billing --cluster 127.0.0.1:7101";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// List the groups, each with its number of members and its lag
+    /// List the consumer groups, with their member counts and lag
     #[command(after_help = EXAMPLES)]
     List(CommonArgs),
-    /// Show the members of a group, and its offset and lag in each partition
+    /// Show a group's members, and its committed offset and lag in each partition
     #[command(after_help = DESCRIBE_EXAMPLES)]
     Describe {
-        /// Name of the group
+        /// Name of the consumer group (Kafka's group.id)
         group: String,
         #[command(flatten)]
         common: CommonArgs,
@@ -85,12 +85,15 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Ok(opened) => opened.map(Some),
     };
     let lines = load_groups(&open_if_exists, name_filter).map_err(|error| match error {
-        Error::Rejected(RequestError::Denied { .. }) => Failure::failed("only an admin may read the groups")
-            .advise("use an admin's certificate, or a Kafka client"),
-        _ => Failure::failed(format!("cannot read the groups: {error}")),
+        Error::Rejected(RequestError::Denied { .. }) => Failure::failed(
+            "permission denied: only an admin may read \
+            consumer groups",
+        )
+        .advise("use an admin's certificate, or a Kafka client"),
+        _ => Failure::failed(format!("cannot read the consumer groups: {error}")),
     })?;
     if let Some(name) = name_filter.filter(|_| lines.is_empty()) {
-        return Err(Failure::failed(format!("there is no group {name:?}"))
+        return Err(Failure::failed(format!("there is no consumer group {name:?}"))
             .advise("`tidelog group list` shows the groups"));
     }
     allow_closed_stdout(
@@ -208,13 +211,13 @@ impl GroupLine {
                     .map(|member| format!("\n  member {} on {}", member.id.escape_debug(), member.host)),
             );
             for PartitionLine { log, partition, offset, end, lag, member } in &self.partitions {
-                let offset = offset.map_or("no offset".into(), |offset| {
+                let offset = offset.map_or("no committed offset".into(), |offset| {
                     format!("offset {offset}, lag {}", or_unknown(*lag))
                 });
                 text += &format!(
                     "\n  {log}/{partition}: {offset}, end {}, {}",
                     or_unknown(*end),
-                    member.as_deref().unwrap_or("no member").escape_debug()
+                    member.as_deref().unwrap_or("unassigned").escape_debug()
                 );
             }
         }

@@ -11,17 +11,24 @@ use tidelog::config::Config;
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog init --config node.toml
 
-Run it once on each node of a new cluster, and then `tidelog serve`. `serve` refuses an empty directory, so that nodes \
-whose volumes are not mounted do not bootstrap a second cluster. \
-With --join, the node waits for `tidelog node add` or `tidelog node replace` instead of bootstrapping.";
+For a new cluster, write each node's configuration with `tidelog config init`, run this command once on each node, \
+and then start the node with `tidelog serve --config FILE`. The cluster forms when all initial members are running; \
+`tidelog health --wait 30s` waits for that.
+
+To add a node to a running cluster, or to replace a node that has lost its disk, pass --join. Start the node, and \
+then admit it with `tidelog node add` or `tidelog node replace`.
+
+This is a separate step because `tidelog serve` rejects an empty data directory. Otherwise, nodes whose volumes are \
+not mounted could bootstrap a second, empty cluster.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Configuration file of the node
+    /// Configuration file of the node, as written by `tidelog config init`
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Create the directory for a node that joins a running cluster: addresses of some of its nodes
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', value_parser = crate::flag::address)]
+    /// Join a running cluster instead of bootstrapping a new one. The value is the addresses (HOST:PORT) of one or more
+    /// of its nodes, separated by commas
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = crate::flag::address)]
     join: Vec<tidelog::reads::Address>,
     #[command(flatten)]
     output: OutputArgs,
@@ -40,8 +47,11 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         config = config.join(args.join.clone());
     }
     if !config.joins && config.local_member().is_none() {
-        let reason =
-            format!("node {} is not among [cluster] nodes, so it can only join: add --join", config.node.id);
+        let reason = format!(
+            "node {} is not listed in cluster.nodes, so it can only join a running cluster: add --join \
+                ADDRESS",
+            config.node.id
+        );
         return Err(Failure::usage(reason));
     }
     if let Some(problem) =

@@ -25,34 +25,42 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog kv get jobs/limit --cluster 127.0.0.1:7101
   tidelog kv list jobs/ --cluster 127.0.0.1:7101 --output json
 
-The key space is for small things that must be the same for all programs: settings, owners, places. A value has at most 24 KiB, and \
-all of them together 64 MiB. Everything else belongs into partitions.";
+The metadata store is a small key-value store, similar to etcd, for data that all your applications must agree on, \
+such as settings, owners and addresses. It is kept by the consistent core, the Raft group that stores the cluster's \
+metadata. Every change gets a version from one increasing sequence, like a revision in etcd.
+
+A value can have up to 24 KiB, and the whole store up to 64 MiB. Append larger data to a log.";
 const GET_EXAMPLES: &str = "Examples:
   tidelog kv put jobs/limit 20 --cluster 127.0.0.1:7101
   tidelog kv get jobs/limit --cluster 127.0.0.1:7101
 
-Prints the value as it is, without a line end. On a terminal, bytes that are not text are escaped. \
-Exits with 1 if there is no such key, or if no node answers: with --output json, a \
-key that is not there has a line with version 0.";
+The value is printed unchanged, without a trailing newline. On a terminal, bytes that are not text are escaped.
+
+Exits with 1 if the key does not exist, or if no node responds. To tell the two apart, use --output json, which \
+prints a missing key with version 0.";
 const PUT_EXAMPLES: &str = "Examples:
   tidelog kv put jobs/limit 20 --cluster 127.0.0.1:7101
   tidelog kv put jobs/owner worker-7 --if-version 0 --cluster 127.0.0.1:7101
   date | tidelog kv put jobs/started - --cluster 127.0.0.1:7101
 
-With --if-version, the key is set only if it has that version: `kv get --output json` and `kv list` show versions, and 0 \
-means that there must be no such key. Exits with 1 if it has another one. With --output json, `outcome` says what was done: \
-\"done\", \"conflict\", \"unknown\" or \"refused\". With --lease, the key is deleted when that lease ends.";
+For a compare-and-swap, read the key's version with `tidelog kv get KEY --output json` or `tidelog kv list`, and \
+pass it with --if-version. If the key has a different version by then, nothing is changed and the command exits with \
+1.
+
+With --output json, `outcome` is \"done\", \"conflict\" (the version did not match), \"refused\" (nothing was \
+changed) or \"unknown\" (the key may or may not have been changed).";
 const DELETE_EXAMPLES: &str = "Examples:
   tidelog kv delete jobs/owner --cluster 127.0.0.1:7101
   tidelog kv delete --prefix jobs/ --cluster 127.0.0.1:7101
 
-With --prefix, the keys are deleted one by one. A key that is created meanwhile may stay.";
+With --prefix, the keys are deleted one by one, not atomically, so a key that is created in the meantime may remain.";
 const WATCH_EXAMPLES: &str = "Examples:
   tidelog kv watch jobs/ --cluster 127.0.0.1:7101 --output json
   tidelog kv watch jobs/ --from 1 --cluster 127.0.0.1:7101
 
-The command goes on until it is interrupted, through fail-over and restarts: it prints every change once. About 16,000 changes are \
-kept. Exits with 1 if those that come next are not.";
+The command runs until it is interrupted. It prints every change exactly once, even across failovers and node \
+restarts. The cluster retains about the last 16,000 changes, and the command exits with 1 if the next change is no \
+longer retained.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog kv list jobs/ --cluster 127.0.0.1:7101";
 
@@ -94,10 +102,10 @@ pub(crate) struct PutArgs {
     /// The value, or `-` to read it from standard input
     #[arg(value_name = "VALUE")]
     value: String,
-    /// Set the key only if it has this version; 0 means that it must not exist
-    #[arg(long, value_name = "V")]
+    /// Set the key only if it has this version. 0 means that the key must not exist
+    #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
-    /// Delete the key when this lease ends
+    /// Delete the key when this lease ends. The value is a lease id from `tidelog lease grant`
     #[arg(long, value_name = "LEASE", conflicts_with = "if_version", value_parser = clap::value_parser!(u64).range(1..))]
     lease: Option<u64>,
 }
@@ -109,7 +117,7 @@ pub(crate) struct DeleteArgs {
     #[command(flatten)]
     at: KeyArgs,
     /// Delete the key only if it has this version
-    #[arg(long, value_name = "V")]
+    #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
     /// Delete all keys that begin with KEY
     #[arg(long, conflicts_with = "if_version")]
@@ -134,8 +142,8 @@ pub(crate) struct WatchArgs {
     // The prefix to watch, and the flags that all subcommands share.
     #[command(flatten)]
     of: ListArgs,
-    /// The version of the first change. Default: the next one
-    #[arg(long, value_name = "V", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Start with the change that has this version. Default: print only new changes
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
 }
 
@@ -251,9 +259,9 @@ fn value_from_stdin() -> Result<Vec<u8>, Failure> {
     let (bytes, suffix) =
         (value.len() as u64 + excess_bytes, if input.limit() == 0 { " or more" } else { "" });
     Err(Failure::failed(format!(
-        "a value has at most {VALUE_BYTES_MAX} bytes, and this one has {bytes}{suffix}"
+        "a value can have at most {VALUE_BYTES_MAX} bytes, but this value has {bytes}{suffix}"
     ))
-    .advise("append it to a log, and keep its offset here"))
+    .advise("append the data to a log, and store its offset in the key"))
 }
 
 /// Deletes the keys that currently have the prefix. The keys are deleted individually, not atomically.
@@ -264,7 +272,9 @@ fn delete_all(
     const IN_FLIGHT_MAX: usize = 64;
     if prefix.is_empty() {
         // Reject this, because a script with an unset variable passes an empty argument.
-        return Err(Failure::usage("an empty prefix would delete all keys").advise("name a prefix"));
+        return Err(
+            Failure::usage("an empty prefix would delete all keys").advise("pass a prefix that is not empty")
+        );
     }
     let confirmation = destructive.begin(cluster)?;
     let core = consistent_core(cluster)?;
@@ -285,8 +295,10 @@ fn delete_all(
             if pending.is_empty() { Poll::Ready(Ok::<_, Error>(())) } else { Poll::Pending }
         });
         result.transpose().map_err(|error| {
-            Failure::failed(format!("some keys with the prefix {prefix:?} may be left: {error}"))
-                .advise("give the command again")
+            Failure::failed(format!(
+                "some keys with the prefix {prefix:?} may not have been deleted: {error}"
+            ))
+            .advise("run the command again")
         })?;
     }
     let json = serde_json::json!({ "outcome": "done", "deleted": keys.len() });
@@ -366,10 +378,13 @@ fn next_change(mut wait: impl FnMut() -> Result<Change, WatchError>) -> Result<C
         match wait() {
             Ok(change) => return Ok(change),
             Err(error @ WatchError::Compacted { .. }) => {
-                return Err(Failure::failed(error).advise("list the keys, and watch from the next change on"));
+                return Err(Failure::failed(error).advise(
+                    "read the keys with `tidelog kv list`, and watch again \
+                    without --from",
+                ));
             }
             Err(WatchError::Failed(error)) if error.is_transient() => {
-                logging::eprint_line(&format!("warning: no changes are heard: {error}. The watch goes on"));
+                logging::eprint_line(&format!("warning: the watch is interrupted: {error}. Retrying"));
             }
             Err(error) => return Err(Failure::failed(error)),
         }
@@ -402,21 +417,23 @@ fn report_change(
     }
     let result = result.map_err(|error| match error.outcome() {
         Outcome::Unknown => Failure::failed(format!(
-            "no answer came from the consistent core: the key {key:?} may or may not have been changed"
+            "no response from the consistent core (the metadata Raft group): the key {key:?} may or may not have \
+             been changed"
         ))
-        .advise(format!("see with `tidelog status` whether a majority of the core's voters runs and has disk space. Until then the change may still be made; afterwards look with tidelog kv get {key}")),
+        .advise(format!("check with `tidelog status` that a quorum of the core is up and has disk space. The change \
+            may still apply until then; afterwards, run `tidelog kv get {key}`")),
         _ => Failure::failed(error),
     });
     let version = match result? {
         Ok(version) => version,
         Err(Conflict { version: 0, .. }) => {
-            return Err(Failure::failed(format!("there is no key {key:?}, and nothing was changed")));
+            return Err(Failure::failed(format!("there is no key {key:?}, so nothing was changed")));
         }
         Err(Conflict { version, .. }) => {
             return Err(Failure::failed(format!(
-                "the key {key:?} has version {version}, and nothing was changed"
+                "version conflict: the key {key:?} has version {version}, so nothing was changed"
             ))
-            .advise("read it again, and give --if-version with the version that you have seen"));
+            .advise("read the key again, and pass its current version with --if-version"));
         }
     };
     if output.output == Output::Text {

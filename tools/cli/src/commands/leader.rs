@@ -21,10 +21,15 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog partition transfer-leader --all --to 2 --cluster 127.0.0.1:7101 --output json
   tidelog partition transfer-leader default --all --cluster 127.0.0.1:7101
 
-Without --to, the leader chooses the voter that is best placed. A leader that cannot transfer its leadership yet is asked again until --timeout:
-it may just have been elected, or the target may be catching up. Writers are told to try again for some milliseconds, at most for an
-election time-out; then the old leader leads on. Repeat the command if it was interrupted: a transfer that is under way goes on.
-Exit code 1 if a leadership is not where it was asked to be; the message says why.";
+Only the leadership moves; no data is copied. Without --to, the current leader chooses the most suitable voting \
+replica. During a transfer, writers have to retry, usually for a few milliseconds. If the transfer does not finish \
+within an election timeout, the old leader continues to lead.
+
+A transfer that is not possible yet is retried until --timeout, for example while the target is catching up or just \
+after an election. Interrupting the command does not cancel a transfer in progress, and it is safe to run the \
+command again. It exits with 1 if any transfer fails, and prints the reason.
+
+The output shows the new leader and its generation (Raft's term).";
 
 /// The maximum number of concurrent leadership transfers.
 const CONCURRENT_TRANSFERS_MAX: usize = 64;
@@ -39,17 +44,18 @@ pub(crate) struct Args {
     cluster: ClusterArgs,
     #[command(flatten)]
     scope: ScopeArgs,
-    /// All partitions of the cluster, or of the log; with --to, those that have a replica on that node
+    /// Transfer all partitions of the cluster, or of the log. With --to, only those that have a voting replica on that
+    /// node
     #[arg(long)]
     all: bool,
-    /// The node that should become the leader
+    /// The id of the node that should become the leader
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     /// Show the leaders and the planned transfers, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// How long to try for each partition
-    #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
+    /// How long to keep trying for each partition
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
@@ -192,9 +198,9 @@ fn submit(
     timeout: Duration,
 ) -> Result<(), Failure> {
     let request = ClientRequest::transfer_leadership(PartitionId(partition), to.map(NodeId)).within(timeout);
-    queue
-        .request(partition, request)
-        .map_err(|_| Failure::failed("more partitions are to move than a client asks for at a time"))
+    queue.request(partition, request).map_err(|_| {
+        Failure::failed("cannot submit the leadership transfer: the client's request queue is full")
+    })
 }
 
 /// Returns the selected partitions, each with its leader in the newest generation that any node reports.
@@ -214,11 +220,11 @@ fn current_leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<
         }
     }
     if leaders.is_empty() {
-        let voter = args.to.map(|to| format!(" in which node {to} votes")).unwrap_or_default();
+        let voter = args.to.map(|to| format!(" in which node {to} is a voter")).unwrap_or_default();
         return Err(Failure::failed(format!(
-            "no node that answers has a replica of such a partition{voter}"
+            "no reachable node has a replica of a matching partition{voter}"
         ))
-        .advise("see with `tidelog status --partitions` which nodes run, and which partitions they have"));
+        .advise("`tidelog status --partitions` shows which nodes are up, and which partitions they have"));
     }
     Ok(leaders.into_iter().map(|(partition, (_, leader))| (partition, leader)).collect())
 }
@@ -227,11 +233,11 @@ fn current_leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<
 fn print_plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for (&partition, &leader) in leaders {
-        let to = args.to.map_or("the voter that is best placed".to_owned(), |to| format!("node {to}"));
+        let to = args.to.map_or("the most suitable voter".to_owned(), |to| format!("node {to}"));
         let text = match leader {
-            Some(leader) if args.to == Some(leader) => format!("node {leader} leads already"),
+            Some(leader) if args.to == Some(leader) => format!("node {leader} is already the leader"),
             Some(leader) => format!("node {leader} leads, and would transfer the leadership to {to}"),
-            None => "no leader is known: nothing can be transferred".to_owned(),
+            None => "no leader is known, so there is nothing to transfer".to_owned(),
         };
         match args.output.output {
             Output::Json => out.object(&TransferLine {
@@ -272,7 +278,8 @@ impl TransferLine {
                 ..line
             },
             Ok(_) => {
-                let reason = "the node's answer is not that of a transfer: is it of this version?";
+                let reason =
+                    "unexpected response to the transfer request: check that the node runs the same version";
                 TransferLine { error: Some(reason.into()), ..line }
             }
             Err(error) => TransferLine { error: Some(error.to_string()), ..line },

@@ -26,38 +26,50 @@ pub(crate) const LEASE_EXAMPLES: &str = "Examples:
   tidelog lease grant printer --ttl 30s --cluster 127.0.0.1:7101 --output json
   tidelog lease list --cluster 127.0.0.1:7101
 
-A lease ends when it was not kept for its time. Its token is higher than that of every lease before. Append with --fence \
-RESOURCE:TOKEN what relies on the lease: the partition refuses it once a later holder has appended.";
+A lease is a distributed lock on a named resource. It expires unless it is renewed within its time to live (TTL). \
+`tidelog lease run` acquires, renews and releases a lease for you.
+
+A lease's id is also its fencing token, which is higher than the token of every earlier lease. A paused holder may \
+not notice that its lease has expired, so pass the token with each write, as in `tidelog append --fence \
+RESOURCE:TOKEN`. A partition rejects the token once a later holder has appended to it.";
 const GRANT_EXAMPLES: &str = "Examples:
   tidelog lease grant printer --ttl 30s --cluster 127.0.0.1:7101
   tidelog lease grant scanner --ttl 30s --wait --cluster 127.0.0.1:7101 --output json
 
-Exits with 1 if another program holds the resource. With --output json, `outcome` is \"granted\", \"held\", \"unknown\" or \
-\"refused\". Nobody keeps the lease: run `tidelog lease renew` in time.";
+The command prints the lease's id, which is also its fencing token, and exits. The lease is not renewed \
+automatically: run `tidelog lease renew` before the TTL ends, or use `tidelog lease run` instead.
+
+Exits with 1 if another client holds the resource. With --output json, `outcome` is \"granted\", \"held\" (by \
+another client), \"refused\" (the request failed) or \"unknown\" (the lease may or may not have been granted).";
 const RENEW_EXAMPLES: &str = "Examples:
   LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
   tidelog lease renew $LEASE --cluster 127.0.0.1:7101
   tidelog lease renew $LEASE --follow --cluster 127.0.0.1:7101
 
-Exits with 1 if one of the leases has ended. With --follow, it also does so if no renewal was answered for the time of a lease. \
-An interruption revokes nothing.";
+Exits with 1 if one of the leases has ended. With --follow, it also exits with 1 if no renewal has succeeded for the \
+shortest TTL of the leases. Interrupting the command does not revoke the leases; they expire after their TTL.";
 const REVOKE_EXAMPLES: &str = "Examples:
   LEASE=$(tidelog lease grant copier --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
   tidelog lease revoke $LEASE --cluster 127.0.0.1:7101
 
-The keys that were set with --lease are deleted.";
+The resource becomes free, and the keys that were attached to the lease with `tidelog kv put --lease` are deleted.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog lease list --cluster 127.0.0.1:7101 --output json";
 pub(crate) const TASK_EXAMPLES: &str = "Example:
   tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 --output json
 
-The tasks of a group are spread over the programs that have joined it. With one task, its holder is the group's leader.";
+A task group has a fixed number of tasks, which the cluster distributes over the applications that have joined the \
+group. Each task has one holder at a time, and is reassigned if its holder fails. For leader election, use a group \
+with one task: its holder is the leader.";
 const JOIN_EXAMPLES: &str = "Example:
   tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 --output json
 
-Prints each task that this program gets, with the fence for its appends (`tidelog append --fence`), and each one that it loses. \
-A task that another program is to have is given back at once. The command goes on until it is interrupted, and then leaves the \
-group. Exits with 1 if its lease has ended.";
+The command prints \"got\" for each task that is assigned to this member, with the value for `tidelog append \
+--fence`. When the cluster wants to move a task to another member, the command prints \"gave_back\" and releases the \
+task immediately.
+
+It runs until it is interrupted, and then leaves the group. It exits with 1 if the member's lease ends, because \
+other members may then hold its tasks.";
 const TASKS_EXAMPLES: &str = "Examples:
   tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 &
   sleep 1 && tidelog task list index --cluster 127.0.0.1:7101 --output json";
@@ -76,7 +88,7 @@ pub(crate) enum LeaseCommand {
     /// Renew leases for their full TTL
     #[command(alias = "keep", after_help = RENEW_EXAMPLES)]
     Renew(RenewArgs),
-    /// End a lease
+    /// End a lease now, and free its resource
     #[command(after_help = REVOKE_EXAMPLES)]
     Revoke(RevokeArgs),
     /// List all leases
@@ -86,7 +98,7 @@ pub(crate) enum LeaseCommand {
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum TaskCommand {
-    /// Join a group, and hold a share of its tasks
+    /// Join a task group, and hold a share of its tasks
     #[command(after_help = JOIN_EXAMPLES)]
     Join(JoinArgs),
     /// List the tasks of a group, with the leases that hold them
@@ -96,16 +108,17 @@ pub(crate) enum TaskCommand {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct GrantArgs {
-    /// The name of the resource
+    /// Name of the resource to lock. Choose any name that is not a number and does not contain #
     #[arg(value_name = "RESOURCE", value_parser = name)]
     resource: String,
-    /// Time after which the lease expires unless it is renewed: 1 second to 1 hour
-    #[arg(long, value_name = "D", value_parser = ttl)]
+    /// Time to live, from 1s to 1h. The lease expires unless it is renewed within this time
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Duration,
-    /// A name unique to this client; another request under the same name gets the same lease. Default: a random name
+    /// A name that is unique to this client. A repeated request with the same name returns the same lease, so retries
+    /// are safe. Default: a random name
     #[arg(long, value_name = "NAME", value_parser = name)]
     holder: Option<String>,
-    /// Wait until the resource is free
+    /// Wait until the resource is free, instead of failing
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -116,7 +129,7 @@ pub(crate) struct GrantArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct RenewArgs {
-    /// The leases: at most 1,024
+    /// The ids of the leases, as printed by `tidelog lease grant` (at most 1,024)
     #[arg(value_name = "LEASE", required = true, num_args = 1..=1024)]
     leases: Vec<u64>,
     /// Keep renewing, until the command is interrupted or one of the leases ends
@@ -130,7 +143,7 @@ pub(crate) struct RenewArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct RevokeArgs {
-    /// The lease
+    /// The id of the lease, as shown by `tidelog lease list`
     #[arg(value_name = "LEASE")]
     lease: u64,
     #[command(flatten)]
@@ -149,14 +162,15 @@ pub(crate) struct ListArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct JoinArgs {
-    /// The name of the group
+    /// Name of the task group
     #[arg(value_name = "GROUP", value_parser = name)]
     group: String,
-    /// Number of tasks in the group; required for the first member that joins
+    /// Number of tasks in the group, from 1 to 1,024. Required for the first member that joins
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1024))]
     tasks: Option<u32>,
-    /// Time without a renewal after which this member's tasks are reassigned
-    #[arg(long, value_name = "D", default_value = "10s", value_parser = ttl)]
+    /// Time to live of this member's lease, from 1s to 1h. If the command cannot renew the lease for this long, its
+    /// tasks are reassigned
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = ttl)]
     ttl: Duration,
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -166,7 +180,7 @@ pub(crate) struct JoinArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct TasksArgs {
-    /// The name of the group
+    /// Name of the task group
     #[arg(value_name = "GROUP")]
     group: String,
     #[command(flatten)]
@@ -266,7 +280,7 @@ pub(crate) fn run_task(command: TaskCommand) -> Result<Exit, Failure> {
 fn ttl(text: &str) -> Result<Duration, String> {
     let duration = flag::duration(text)?;
     let is_valid = u32::try_from(duration.as_millis()).is_ok_and(|ms| LEASE_TTL_MS.contains(&ms));
-    if is_valid { Ok(duration) } else { Err("a lease has a time from 1 second to 1 hour".into()) }
+    if is_valid { Ok(duration) } else { Err("the TTL must be from 1s to 1h".into()) }
 }
 
 /// Parses the name of a resource, a group or a holder.
@@ -279,9 +293,10 @@ fn name(text: &str) -> Result<String, String> {
 fn to_failure(error: Error) -> Failure {
     match error.outcome() {
         Outcome::Unknown => Failure::failed(
-            "no answer came from the consistent core: the command may or may not have been carried out",
+            "no response from the consistent core (the metadata Raft group): the command may or may not have taken \
+             effect",
         )
-        .advise("look with tidelog lease list, or run the same command again"),
+        .advise("check with `tidelog lease list`, or run the same command again"),
         _ => Failure::failed(error),
     }
 }
@@ -307,8 +322,10 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
             print_rejection(&grant_result)?;
         }
         let grant_failure = |error: Error| match error.outcome() {
-            Outcome::Unknown => to_failure(error)
-                .advise(format!("run the command again with --holder {holder}: it gets the same lease")),
+            Outcome::Unknown => to_failure(error).advise(format!(
+                "run the command again with --holder {holder}, which returns the same lease if it \
+                    was granted"
+            )),
             _ => to_failure(error),
         };
         match grant_result.map_err(grant_failure)? {
@@ -323,10 +340,10 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
     let remaining_ttl = args.ttl.saturating_sub(clock::now().since(sent_at));
     if remaining_ttl.is_zero() {
         return Err(Failure::failed(format!(
-            "the lease was over when the answer came, after {:?}",
+            "the lease may already have expired: the response took longer than its TTL of {:?}",
             args.ttl
         ))
-        .advise("ask again, with a longer --ttl"));
+        .advise("retry with a longer --ttl"));
     }
     let print_result = print_grant(args, fence, remaining_ttl);
     if print_result.is_err() {
@@ -372,7 +389,7 @@ fn renew(args: &RenewArgs) -> Result<Exit, Failure> {
     let print_renewal = |lease: u64, renewed: bool| {
         args.output.print(
             &RenewalLine { lease, renewed },
-            format!("lease {lease} {}", if renewed { "was kept" } else { "has ended" }),
+            format!("lease {lease} {}", if renewed { "was renewed" } else { "has ended" }),
         )
     };
     let mut lost_leases = core.renew(args.leases.clone()).wait().map_err(to_failure)?;
@@ -409,9 +426,9 @@ fn renew_until_lost(
             Err(_) if clock::now() < renewed_at.after(ttl) => {}
             Err(error) => {
                 return Err(Failure::failed(format!(
-                    "no renewal was answered for {ttl:?}, so a lease may have ended: {error}"
+                    "no renewal has succeeded for {ttl:?}, so a lease may have ended: {error}"
                 ))
-                .advise("`tidelog lease list` shows the leases that are left"));
+                .advise("`tidelog lease list` shows the remaining leases"));
             }
         }
     }
@@ -433,7 +450,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
                 out.object(&LeaseLine { lease: lease.lease, resource, group, holder, ttl_ms, keys })?
             }
             Output::Text => out.line(format!(
-                "{}: {kind} {}, held by {}, {} s, {keys} keys",
+                "{}: {kind} {}, held by {}, TTL {} s, {keys} keys",
                 lease.lease,
                 escaped(name.as_bytes()),
                 escaped(holder.as_bytes()),
@@ -447,7 +464,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
 
 fn list_tasks(args: &TasksArgs) -> Result<Exit, Failure> {
     let group = consistent_core(&args.cluster)?.group(args.group.as_str()).wait().map_err(to_failure)?;
-    let group = group.ok_or_else(|| Failure::failed(format!("there is no group {:?}", args.group)))?;
+    let group = group.ok_or_else(|| Failure::failed(format!("there is no task group {:?}", args.group)))?;
     let mut out = Printer::new();
     for (number, task) in (0u32..).zip(&group.tasks) {
         let lease = (task.lease != 0).then_some(task.lease);
@@ -464,7 +481,7 @@ fn list_tasks(args: &TasksArgs) -> Result<Exit, Failure> {
             (Output::Text, Some(lease)) => {
                 out.line(format!("task {number}: lease {lease}, fence {fence}"))?
             }
-            (Output::Text, None) => out.line(format!("task {number}: nobody holds it"))?,
+            (Output::Text, None) => out.line(format!("task {number}: unassigned"))?,
         }
     }
     out.flush()?;
@@ -483,7 +500,7 @@ fn join(args: &JoinArgs) -> Result<Exit, Failure> {
             Ok(_) => Exit::Success,
             Err(error) => {
                 let reason = format!(
-                    "error: the group was not left: {error}. Others get the tasks when the lease ends"
+                    "error: cannot leave the group: {error}. The tasks are reassigned when the lease expires"
                 );
                 logging::eprint_line(&reason);
                 Exit::Failed
@@ -521,7 +538,8 @@ fn join(args: &JoinArgs) -> Result<Exit, Failure> {
                 print_event("ended", None)?;
                 drop(exit_guard);
                 return Err(Failure::failed(format!(
-                    "the lease is over: no node of the cluster has heard this program for {:?}, the lease was revoked, or the consistent core was recovered. Others may have its tasks now",
+                    "the lease has ended, so other members may hold its tasks now: it could not be renewed for {:?}, \
+                     was revoked, or was lost in a disaster recovery",
                     args.ttl
                 )));
             }

@@ -23,54 +23,72 @@ use tidelog_types::{CursorName, LogName, LogSettings, Offset, OffsetAndEpoch, Su
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
-  tidelog log describe orders --cluster 127.0.0.1:7101";
+  tidelog log describe orders --cluster 127.0.0.1:7101
+
+A log is like a Kafka topic: it has one or more partitions, and each partition is a replicated sequence of records \
+with its own offsets. A new cluster has one log, named \"default\", which commands use unless you pass --log.
+
+Write to a log with `tidelog append --log NAME`, and read it with `tidelog read --log NAME` or `tidelog tail --log \
+NAME`.";
 const CREATE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log create clicks --partitions 8 --retention-age 7d --cluster 127.0.0.1:7101
 
-Without a retention, records stay until they are trimmed. The command can be repeated with the same flags. Sizes count for each partition, \
-and only its records, as they are stored.";
+By default, a log retains its records until you remove them with `tidelog log trim`. Size limits apply to each \
+partition separately, and count the data as it is stored. It is safe to repeat the command with the same flags.
+
+Next, write records with `tidelog append --log NAME`, and read them with `tidelog read --log NAME`.";
 const ALTER_EXAMPLES: &str = "Examples:
   tidelog log create visits --cluster 127.0.0.1:7101
   tidelog log alter visits --retention-age 1d --quota 100GB --cluster 127.0.0.1:7101
   tidelog log alter visits --retention-age none --quota none --cluster 127.0.0.1:7101
 
-The command ends when every partition has committed the settings. Replicas are added or removed in the background. More partitions move \
-some keys to the new ones; the earlier records of these keys stay where they are. New partitions get the cursors that all others have.";
+Settings that you do not pass keep their values, and `none` removes a limit. The command returns when every \
+partition has committed the new settings. Replicas are added or removed in the background.
+
+Adding partitions maps some routing keys to the new partitions, but the existing records of those keys are not \
+moved. A new partition gets the cursors (named offsets) that exist in all other partitions.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog log list --cluster 127.0.0.1:7101 --output json";
 const DESCRIBE_EXAMPLES: &str = "Example:
   tidelog log describe default --cluster 127.0.0.1:7101 --output json
 
-A partition has the records from `start` up to, but without, `end`. Exits with 1 if a partition does not answer.";
+A partition's offsets are shown as START..END, where START is the offset of its first record and END is the offset \
+that the next record will get. Exits with 1 if a partition does not respond.";
 const TRIM_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   seq 2000 | tidelog append region-7 --cluster 127.0.0.1:7101
   tidelog log trim region-7 --before 1000 --cluster 127.0.0.1:7101
 
-The records below the offset are removed on all replicas, for ever. A trim above the end of the log or above a cursor is refused. \
-A partition that requires fences or was taken over needs --fence or --force. An admin's --force also removes records that are kept for a backup.";
+The records before the offset are permanently removed from all replicas. The trim is rejected if the offset is past \
+the end of the partition, or past a cursor (a named offset that protects the records at and after it; see `tidelog \
+cursor list`).
+
+If the log requires fencing tokens, or a client has acquired the partition's exclusive writer, pass --fence or \
+--force. When an admin passes --force, the trim also removes records that are being retained for a backup.";
 const SEAL_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log seal region-7 --cluster 127.0.0.1:7101
 
-A partition that requires fences or was taken over needs --fence or --force.
+Sealing cannot be undone. A sealed log rejects all appends, but it can still be read, trimmed and deleted. If the \
+log requires fencing tokens, or a client has acquired the partition's exclusive writer, pass --fence or --force.
 
-Each partition is sealed by itself, and then takes no record, for ever. It can still be read, trimmed and deleted. Exits with 1 if a \
-partition does not answer: the others are sealed, and the command can be repeated. The command first bars new partitions, \
-which needs the consistent core.";
+The command first prevents new partitions from being added, which requires a quorum of the consistent core (the Raft \
+group that stores the cluster's metadata). It then seals each partition separately. If a partition does not respond, \
+the others are still sealed and the command exits with 1; run it again to finish.";
 const DELETE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log delete region-7 --cluster 127.0.0.1:7101
 
-All records of the log are removed, for ever. If a partition has no leader, the command names it, and the deletion goes on when it has one.";
+All records of the log are permanently removed. If a partition has no leader, the command reports that partition, \
+and the deletion continues by itself once a leader is elected.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
     /// Create a log
     #[command(after_help = CREATE_EXAMPLES)]
     Create(SettingsArgs),
-    /// Change the settings, the partitions or the replicas of a log
+    /// Change a log's settings, or its number of partitions or replicas
     #[command(after_help = ALTER_EXAMPLES)]
     Alter(AlterArgs),
     /// List the logs and their settings
@@ -79,7 +97,7 @@ pub(crate) enum Command {
     /// Show a log's settings, and the offsets, size, leader and cursors of each partition
     #[command(after_help = DESCRIBE_EXAMPLES)]
     Describe(NameArgs),
-    /// Remove the records below an offset
+    /// Remove the records before an offset from a partition
     #[command(after_help = TRIM_EXAMPLES)]
     Trim(TrimArgs),
     /// Seal a log, so that it accepts no more records
@@ -114,31 +132,34 @@ impl NameArgs {
 pub(crate) struct SettingsArgs {
     #[command(flatten)]
     log: NameArgs,
-    /// Number of partitions, which can only increase. A new log has 1
+    /// Number of partitions. It can be increased later, but never decreased. Default for a new log: 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX as i64))]
     partitions: Option<u32>,
-    /// Replicas of each partition. A new log has at least 3, or one on each node of a smaller cluster
-    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..=VOTERS_MAX as i64))]
+    /// Number of replicas of each partition (the replication factor). Default for a new log: 3, or the cluster's
+    /// initial replication factor if that is higher, but at most one for each host
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=VOTERS_MAX as i64))]
     replicas: Option<u32>,
-    /// Remove records that are older than this
-    #[arg(long, value_name = "D|none", value_parser = flag::duration_limit)]
+    /// Remove records that are older than this, such as 12h or 7d. Default for a new log: none
+    #[arg(long, value_name = "DURATION|none", value_parser = flag::duration_limit)]
     retention_age: Option<Limit<Duration>>,
-    /// Remove the oldest records of a partition that is larger than this
-    #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit)]
+    /// Remove the oldest records of a partition when it exceeds this size, such as 10GiB. Default for a new log: none
+    #[arg(long, value_name = "SIZE|none", value_parser = flag::bytes_limit)]
     retention_bytes: Option<Limit<u64>>,
-    /// Remove records once a snapshot of the application's state machine covers them
+    /// Remove records once a snapshot of the application's state machine covers them. This cannot be combined with
+    /// --retention-age
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     until_snapshotted: Option<bool>,
-    /// Reject appends to a partition that has reached this size
-    #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit, help_heading = "Advanced")]
+    /// Reject appends to a partition that has reached this size, such as 100GiB. Default for a new log: none
+    #[arg(long, value_name = "SIZE|none", value_parser = flag::bytes_limit, help_heading = "Advanced")]
     quota: Option<Limit<u64>>,
-    /// Reject records that are larger than this, at most 2MiB
-    #[arg(long, value_name = "B", value_parser = record_bytes, help_heading = "Advanced")]
+    /// Reject records that are larger than this. The maximum, and the default for a new log, is 2MiB
+    #[arg(long, value_name = "SIZE", value_parser = record_bytes, help_heading = "Advanced")]
     record_bytes_max: Option<u32>,
-    /// Reject appends, trims and seals without a fence
+    /// Reject appends, trims and seals that have no fencing token (--fence)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Advanced")]
     require_fence: Option<bool>,
-    /// Let trims and retention wait until a backup has the records. This sets the cursor tidelog-next-backup in each partition
+    /// Do not trim or expire records until a backup has copied them. This sets the cursor tidelog-next-backup in each
+    /// partition, and each backup advances it
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait_for_backup: Option<bool>,
 }
@@ -157,7 +178,7 @@ pub(crate) struct AlterArgs {
 fn record_bytes(text: &str) -> Result<u32, String> {
     let bytes =
         u32::try_from(flag::bytes(text)?).ok().filter(|bytes| (1..=PAYLOAD_BYTES_MAX as u32).contains(bytes));
-    bytes.ok_or_else(|| "the largest record must be from 1 byte to 2MiB".into())
+    bytes.ok_or_else(|| "the maximum record size must be from 1 byte to 2MiB".into())
 }
 
 /// Calls a builder's setter if the corresponding flag was given.
@@ -230,9 +251,9 @@ impl SettingsArgs {
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     log: NameArgs,
-    /// Do not wait for the partitions, because one has lost its quorum permanently. Offline nodes must not restart
-    /// without the others: a replica serves the deleted log until its node learns of the deletion, and records that it
-    /// acknowledges in the meantime are lost
+    /// Delete the log without waiting for its partitions. Use this only if a partition has permanently lost its quorum.
+    /// Afterwards, do not restart an offline node unless it can reach the others: it serves the deleted log until it
+    /// learns of the deletion, and records that it acknowledges in the meantime are lost
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -242,7 +263,7 @@ pub(crate) struct DeleteArgs {
 // The flags of the commands that remove records.
 #[derive(clap::Args, Debug)]
 struct RemovalArgs {
-    /// Allow this for a log that Tidelog itself uses, such as __consumer_offsets
+    /// Allow the command on an internal log, such as __consumer_offsets
     #[arg(long)]
     internal: bool,
     #[command(flatten)]
@@ -266,11 +287,13 @@ impl RemovalArgs {
 pub(crate) struct TrimArgs {
     #[command(flatten)]
     log: NameArgs,
-    /// Number of the partition. Optional for a log with one partition
-    #[arg(long, value_name = "P")]
+    /// Number of the partition to trim, counted from 0. Required if the log has several partitions
+    #[arg(long, value_name = "PARTITION")]
     partition: Option<u64>,
-    /// The offset of the first record to retain
-    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch)]
+    /// Remove the records before this offset, and retain the record at it. Add @EPOCH, the recovery epoch in which you
+    /// read the offset (`era` in JSON output), to have the request rejected if a disaster recovery has since replaced
+    /// records before it
+    #[arg(long, value_name = "OFFSET[@EPOCH]", value_parser = flag::offset_and_epoch)]
     before: OffsetAndEpoch,
     #[command(flatten)]
     authority: AuthorityArgs,
@@ -356,7 +379,7 @@ impl LogLine<'_> {
             count(self.settings.replicas.into(), "replica"),
         );
         let compact = if self.is_compact {
-            ", cleanup.policy=compact (it grows, and tombstones erase nothing)"
+            ", cleanup.policy=compact (not compacted: all records are retained, even after a tombstone)"
         } else {
             ""
         };
@@ -390,7 +413,7 @@ pub(crate) fn describe_settings(settings: &LogSettings) -> String {
         settings.quota_bytes.map(|quota| format!("quota {}", size(quota))),
         ((record_bytes_max as usize) < PAYLOAD_BYTES_MAX)
             .then(|| format!("records up to {}", human_size(record_bytes_max.into()))),
-        settings.require_fence.then(|| "fence required".into()),
+        settings.require_fence.then(|| "fencing token required".into()),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
@@ -413,7 +436,7 @@ impl PartitionLine {
             human_size(state.bytes)
         );
         text.extend(state.sealed.then_some(", sealed"));
-        text.extend(state.writer_token.map(|token| format!(", writer's token {token}")));
+        text.extend(state.writer_token.map(|token| format!(", writer's fencing token {token}")));
         text.extend(state.cursors.iter().map(|cursor| format!("\n  {}", cursor.describe())));
         text
     }
@@ -493,7 +516,8 @@ fn seal(SealArgs { log: args, authority }: &SealArgs) -> Result<Exit, Failure> {
         let more = if others.is_empty() { String::new() } else { format!(", and {} more", others.len()) };
         let failure =
             failure_with_hint(format!("cannot seal partition {number} of the log {name}{more}"), error);
-        return Err(failure.advise("give the command again"));
+        let can_retry = error.retry() != tidelog::Retry::No;
+        return Err(if can_retry { failure.advise("run the command again") } else { failure });
     } else if sealed_count > 1 {
         args.common
             .output
@@ -520,7 +544,7 @@ fn execute(command: Command) -> Result<Exit, Failure> {
             let change = if resume_retention { args.change().resume_retention() } else { args.change() };
             let NameArgs { name, common } = &args.log;
             if change == LogChange::new() && args.wait_for_backup.is_none() {
-                return Err(Failure::usage("nothing to change: name a setting, such as --retention-age 24h"));
+                return Err(Failure::usage("nothing to change: pass a setting, such as --retention-age 24h"));
             }
             let log = common.connect()?.alter_log(name.as_str(), change).wait();
             let log = log.map_err(args.log.failure_to("alter"))?;
@@ -559,7 +583,7 @@ fn execute(command: Command) -> Result<Exit, Failure> {
                     "the log {name} has {} partitions, each with its own offsets",
                     log.partition_count()
                 );
-                return Err(Failure::usage(reason).advise("name one with --partition"));
+                return Err(Failure::usage(reason).advise("select one with --partition"));
             }
             let common = &args.log.common;
             let target = look_up_partition(
@@ -581,7 +605,7 @@ fn execute(command: Command) -> Result<Exit, Failure> {
                 Err(error) if authority == Authority::Force && is_held_for_backup(&error) => {
                     trim(Authority::Admin).inspect(|_| {
                         crate::logging::eprint_line(
-                            "warning: the trim has removed records that were kept for a backup",
+                            "warning: the trim removed records that were being retained for a backup",
                         )
                     })
                 }

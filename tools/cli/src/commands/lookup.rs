@@ -42,11 +42,11 @@ impl LogArgs {
 pub(crate) struct PartitionArgs {
     #[command(flatten)]
     log: LogArgs,
-    /// Number of the partition in the log. Default: 0
-    #[arg(long, value_name = "P", value_parser = flag::partition)]
+    /// Partition number within the log, counted from 0. Default: 0
+    #[arg(long, value_name = "PARTITION", value_parser = flag::partition)]
     pub(crate) partition: Option<u64>,
-    /// Use the partition that this routing key maps to
-    #[arg(long, value_name = "K", conflicts_with = "partition")]
+    /// Select the partition by routing key instead of by number. Records with the same key go to the same partition
+    #[arg(long, value_name = "KEY", conflicts_with = "partition")]
     pub(crate) key: Option<String>,
 }
 

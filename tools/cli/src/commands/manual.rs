@@ -13,18 +13,18 @@ The Debian package installs the completions for bash, zsh and fish.";
 pub(crate) const MAN_EXAMPLES: &str = "Example:
   tidelog man pages/man1
 
-`man -M pages tidelog-append` then shows a page. The Debian package installs all of them.";
+To read a page, run `man -M pages tidelog-append`. The Debian package installs all pages.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate the completion script for
     #[arg(value_name = "SHELL")]
     shell: clap_complete::Shell,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ManArgs {
-    /// The directory for the pages. It is created if it is missing
+    /// Directory to write the man pages to. It is created if it does not exist
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     #[command(flatten)]

@@ -34,7 +34,12 @@ use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{Index, LogId, Monotonic, NodeId, Offset, PartitionId, Position};
 
 const MEMBERS_EXAMPLES: &str = "Example:
-  tidelog partition members --cluster 127.0.0.1:7101 --output json";
+  tidelog partition members --cluster 127.0.0.1:7101 --output json
+
+Each partition is a Raft group. Voters elect the leader and form the quorum; learners receive the log but do not \
+vote. `configuration` is the id of the current membership, which `tidelog partition reconfigure` takes as --expect.
+
+Exits with code 1 if a partition has no reachable leader.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ListArgs {
@@ -51,11 +56,11 @@ pub(crate) struct ListArgs {
 struct MoveOptionArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Show the planned changes, and change nothing
+    /// Show the planned changes without making them
     #[arg(long)]
     dry_run: bool,
     /// How long to wait for the change to finish
-    #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10min", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
@@ -172,7 +177,7 @@ fn describe_leaderless(requested_ids: &BTreeSet<u64>, views: &[MembersView]) -> 
                 leaderless_ids[..LISTED_PARTITIONS_MAX].join(", ")
             )
         }
-        ids => format!("the partitions {}", ids.join(", ")),
+        ids => format!("partitions {}", ids.join(", ")),
     }
 }
 
@@ -239,8 +244,8 @@ impl MembersClient<'_> {
     pub(crate) fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
         let nodes = reachable_statuses(&self.client, &self.args.cluster)?;
         if nodes.is_empty() {
-            return Err(Failure::failed("no node of the cluster answers")
-                .advise("see with `tidelog status` which nodes run"));
+            return Err(Failure::failed("no node of the cluster is reachable")
+                .advise("run `tidelog status` to see which nodes are up"));
         }
         Ok(nodes)
     }
@@ -260,8 +265,11 @@ impl MembersClient<'_> {
                 Some(view) => break view,
                 None if clock::now() < deadline => std::thread::park_timeout(POLL_INTERVAL),
                 None => {
-                    return Err(Failure::failed("no node that answers leads the consistent core")
-                        .advise("see `tidelog status`"));
+                    return Err(Failure::failed(
+                        "the consistent core (the cluster's metadata store) has no reachable \
+                     leader",
+                    )
+                    .advise("run `tidelog status` to see which nodes are down"));
                 }
             }
         };
@@ -346,7 +354,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     out.flush()?;
     let leaderless_text = describe_leaderless(&requested_ids, &views);
     if !leaderless_text.is_empty() {
-        return Err(Failure::failed(format!("no node that answers leads {leaderless_text}")));
+        return Err(Failure::failed(format!("no reachable leader for {leaderless_text}")));
     }
     Ok(Exit::Success)
 }
@@ -374,7 +382,7 @@ fn check_exists(client: &Client, partition: u64) -> Result<(), Failure> {
         Err(Error::Rejected(error @ RequestError::NoSuchPartition(_))) => Err(Failure::failed(error)),
         // The id may come from a cached catalog, so this does not mean that the log named by the operator was deleted.
         Err(Error::Rejected(RequestError::LogDeleted)) => {
-            Err(Failure::failed(format!("partition {partition} does not exist any more"))
+            Err(Failure::failed(format!("partition {partition} no longer exists"))
                 .advise("`tidelog status --partitions` lists the current partitions"))
         }
         _ => Ok(()),
@@ -393,7 +401,7 @@ fn reconfigure_to(
 ) -> Result<Exit, Failure> {
     let deadline = clock::now().after(options.cluster.remaining(options.timeout));
     for &partition in partitions {
-        let mut wait_reason = "no node that answers leads it".to_owned();
+        let mut wait_reason = "no reachable leader".to_owned();
         let mut indicator = None;
         // The member sets that this command has found or requested. Any other set means a concurrent change.
         let mut known_members: Vec<Members> = Vec::new();
@@ -411,14 +419,16 @@ fn reconfigure_to(
                     let conflict = if known_members.is_empty() {
                         let is_mismatch = view.configuration != expected_configuration
                             && (current_members != desired_members(view) || !view.outgoing.is_empty());
-                        is_mismatch.then(|| format!("the configuration is not {expected_configuration}."))
+                        is_mismatch.then(|| {
+                            format!("the membership does not match --expect {expected_configuration}:")
+                        })
                     } else {
                         (!known_members.contains(&current_members))
-                            .then(|| "somebody else has changed the members meanwhile:".to_owned())
+                            .then(|| "the membership was changed concurrently:".to_owned())
                     };
                     if let Some(conflict) = conflict {
                         return Err(Failure::failed(format!("{conflict} {}", view.text())).advise(format!(
-                            "if that is what is to be changed: --expect {}",
+                            "check this membership, and retry with --expect {} if you still want to change it",
                             view.configuration
                         )));
                     }
@@ -456,12 +466,14 @@ fn reconfigure_to(
                         }
                     }
                 }
-                (Some(view), _) => wait_reason = format!("a change is under way: {}", view.text()),
+                (Some(view), _) => {
+                    wait_reason = format!("a membership change is in progress: {}", view.text())
+                }
                 (None, _) => {}
             }
             if clock::now() >= deadline {
                 return Err(Failure::failed(format!("partition {partition}: {wait_reason}"))
-                    .advise("give the command again: it goes on from there"));
+                    .advise("run the command again to continue"));
             }
             indicator
                 .get_or_insert_with(WaitIndicator::new)
@@ -480,7 +492,9 @@ pub(crate) enum StepRejection {
 
 impl StepRejection {
     pub(crate) fn unexpected_reply() -> StepRejection {
-        StepRejection::Permanent("the node's answer is of another kind: is it of this version?".into())
+        StepRejection::Permanent(
+            "unexpected response from the node: check that it runs the same version".into(),
+        )
     }
 }
 

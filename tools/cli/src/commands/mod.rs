@@ -62,7 +62,7 @@ pub(crate) struct CommonArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Timeout for each request, including retries
-    #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
@@ -89,7 +89,7 @@ impl CommonArgs {
 pub(crate) struct RecordArgs {
     #[command(flatten)]
     pub(crate) partition: lookup::PartitionArgs,
-    /// Format of the records in the input, or on stdout with --output text
+    /// How records are delimited in the input, or on stdout with --output text
     #[arg(long, value_enum, default_value_t = Framing::Lines)]
     pub(crate) framing: Framing,
 }

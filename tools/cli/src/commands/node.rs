@@ -32,63 +32,84 @@ use tidelog_types::{ClusterId, NodeId};
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog node list --cluster 127.0.0.1:7101
   tidelog node drain 2 --cluster 127.0.0.1:7101
-  tidelog node undrain 2 --cluster 127.0.0.1:7101";
+  tidelog node undrain 2 --cluster 127.0.0.1:7101
+
+To grow the cluster, use `tidelog node add`. If a node has lost its disk or data directory, use \
+`tidelog node replace`. To retire a node, use `tidelog node remove`. Before a long planned downtime, use \
+`tidelog node maintain`.";
 const ADD_EXAMPLES: &str = "Examples:
   tidelog config init n4.toml --id 4 --name dev --set node.listen=127.0.0.1:7104
   tidelog serve --config n4.toml --join 127.0.0.1:7101 &
   tidelog node add 4 --address 127.0.0.1:7104 --cluster 127.0.0.1:7101
 
-The node is started with `tidelog serve --join` first, and --address says where it waits. It joins the cluster, and gets its \
-share of the partitions by itself: `tidelog partition list` shows that.
+First write a configuration for the new node, with an unused id and the cluster's name, and start it with \
+`tidelog serve --join`. Then run this command with the node's address. The cluster moves a share of the replicas to \
+the node in the background, which you can follow with `tidelog partition list`.
 
-`tidelog node add --host db4` adds all nodes that wait on that host, at the ports that `tidelog config init` has given them.";
+If a host runs one node per drive, `tidelog node add --host db4` adds all its waiting nodes, at the ports that \
+`tidelog config init` has assigned to them.";
 const REMOVE_EXAMPLES: &str = "Examples:
   tidelog node remove 4 --dry-run --cluster 127.0.0.1:7101
   tidelog node remove 4 --cluster 127.0.0.1:7101
 
-This needs a fourth node, as in `tidelog dev -n 4`.
+Moves the node's replicas to other nodes, and then removes it from the cluster. The node may be down; otherwise, stop \
+it only after the command has finished. The example needs a fourth node, as in `tidelog dev -n 4`.
 
-The partitions of the node move to other nodes, and then it leaves the cluster. It may be down. The cluster goes on with this \
-if the command is interrupted; `tidelog node undrain` lets the node stay.";
+The removal continues in the background if the command is interrupted. To cancel it, run `tidelog node undrain`.";
 const REPLACE_EXAMPLES: &str = "Examples:
   tidelog node replace 3 --dry-run --cluster 127.0.0.1:7101
   tidelog node replace 3 --address 127.0.0.1:7103 --cluster 127.0.0.1:7101
 
-For a node whose data directory is lost. Start it first, on an empty directory, with `tidelog serve --join`. \
-In each partition that has the node as a member, the lost directory loses its vote, the new one takes its \
-place and gets the log, and the node votes again. The cluster goes on with this if the command is interrupted. \
-Every node refuses the lost directory, should it come back.";
+Use this command when a node has lost its data directory, for example after a disk failure. First make sure that the \
+old process is stopped. Start the node with its old id on an empty directory, for example with \
+`tidelog serve --config n3.toml --join 127.0.0.1:7101`, and then run this command.
+
+The node copies each of its partitions from the other replicas, and votes again when it has caught up. This continues \
+in the background if the command is interrupted. The old directory is rejected if it ever comes back.
+
+Replace one node at a time, because the others must form a quorum meanwhile. If a majority of the nodes is lost, see \
+`tidelog recover --help`.";
 
 const ADOPT_EXAMPLES: &str = "Examples:
   tidelog node adopt data/n1 --dry-run
   tidelog node adopt data/n1
   tidelog node adopt data/n1 --output json
 
-A node refuses to start on a data directory that was copied, because two nodes with one identity could lose acknowledged \
-records. This command declares that the directory was moved: the original is gone for good, and the copy was made after the \
-node had stopped. The node must be stopped now, too.\n\n\
-Do not adopt an older copy: it lacks records that the node has confirmed since, and acknowledged records may be lost. \
-The partitions of the node begin a new era at its next start: all leases end, and watches must read their keys again. \
-Take a new backup afterwards. After --lift-exclusion, retention waits for `tidelog log alter NAME --resume-retention`.\n\n\
-Exit code 1 if the directory does not belong to a node, or is in use.";
+A node does not start on a copied data directory, because two nodes with the same identity could lose acknowledged \
+records. Use this command after moving a directory, for example to a new disk. It declares that the copy was made \
+after the node had stopped, and that the original will never be used again. The node must be stopped.
+
+Do not adopt an older copy: it is missing records that the node has acknowledged since, and these may be lost.
+
+At the node's next start, its partitions begin a new recovery epoch: all leases end, and watchers must read their \
+keys again. Take a new backup afterwards. After --lift-exclusion, retention is suspended until you run \
+`tidelog log alter NAME --resume-retention`.
+
+Exits with code 1 if the directory is not a node's data directory, or is in use.";
 
 const DRAIN_EXAMPLES: &str = "Examples:
   tidelog node drain 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   tidelog node drain 2 --dry-run --cluster 127.0.0.1:7101
   tidelog node drain 2 --keep-replicas --cluster 127.0.0.1:7101
 
-The node transfers the leadership of every partition that another voter can lead, and its replicas move to other nodes as far as there are enough.
-So does its vote in the consistent core. `tidelog node undrain` ends this. With --keep-replicas, for a short maintenance, the node only stops leading; a restart ends that,
-too. Exit code 1 if the node still leads something after --timeout, or holds something that another node could take. It stays \
-drained then, and goes on. The last node that is not drained cannot be drained.";
+The node transfers the leadership of every partition that another voter can lead. Its replicas then move to other \
+nodes, if there are enough, and so does its vote in the consistent core (the Raft group that stores the cluster's \
+metadata). The node stays a member of the cluster, and `tidelog node undrain` ends the drain. The last undrained node \
+cannot be drained.
+
+For a short maintenance, use --keep-replicas: the node then only stops leading, until it is undrained or restarted.
+
+Exits with code 1 if, after --timeout, the node still leads a partition or has a replica that another node could \
+take. The drain then continues in the background.";
 const UNDRAIN_EXAMPLES: &str = "Example:
   tidelog node undrain 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-This also ends a removal, and makes the cluster trust a failed node again. The node gets leaderships back when no partition has changed its leader for `replication.balance_after`.";
+This also cancels a removal that is in progress, and lets a node that was marked as failed get replicas again. \
+Leaderships return to the node once no partition has changed its leader for the time in `replication.balance_after`.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// List the nodes with their state, their replicas and their disks
+    /// List the nodes with their state, replicas and disk usage
     #[command(after_help = list::EXAMPLES)]
     List(list::Args),
     /// Add a node, or the nodes of a host, to the cluster
@@ -97,19 +118,19 @@ pub(crate) enum Command {
     /// Remove a node, or the nodes of a host, from the cluster
     #[command(after_help = REMOVE_EXAMPLES)]
     Remove(requests::RemoveArgs),
-    /// Replace a node's lost data directory with a new one
+    /// Replace a node that has lost its data directory
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace(requests::ReplaceArgs),
-    /// Move everything off a node: leaderships at once, replicas as far as other nodes can take them
+    /// Move all leaderships and replicas off a node
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain(DrainArgs),
     /// Let a drained node lead and hold partitions again
     #[command(after_help = UNDRAIN_EXAMPLES)]
     Undrain(UndrainArgs),
-    /// Announce that a node or a host will be offline, so that its replicas are not moved
+    /// Announce planned downtime, so that replicas are not moved
     #[command(after_help = maintain::EXAMPLES)]
     Maintain(maintain::Args),
-    /// Declare that a data directory was moved here, so that the node starts on it
+    /// Let a node start on a data directory that was moved
     #[command(after_help = ADOPT_EXAMPLES)]
     Adopt(AdoptArgs),
 }
@@ -118,7 +139,7 @@ pub(crate) enum Command {
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     node: UndrainArgs,
-    /// Keep the replicas: the node only stops leading, until it is restarted
+    /// Transfer only the leaderships, and keep the replicas. A restart of the node ends this state
     #[arg(long, conflicts_with = "dry_run")]
     keep_replicas: bool,
 }
@@ -129,8 +150,8 @@ pub(crate) struct UndrainArgs {
     target: NodeOrHost,
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// How long to wait for the node: for its response, and when draining, until it leads nothing
-    #[arg(long, value_name = "D", default_value = "30s", value_parser = flag::duration)]
+    /// How long to wait for the node to respond, and for a drain to finish
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
     dry_run_args: DryRunArgs,
@@ -157,14 +178,14 @@ struct DrainLine {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct AdoptArgs {
-    /// The data directory, as given by `data_dir` in section [node] of the configuration
+    /// Data directory of the stopped node (node.data_dir in its configuration)
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Also let an excluded node vote and acknowledge records again. Use this only if the directory has every record
-    /// that the node ever acknowledged
+    /// Also let an excluded node (one that was found to be missing acknowledged data) vote and acknowledge records
+    /// again. Records can be lost unless the directory has every record that the node ever acknowledged
     #[arg(long, alias = "lift-bar", help_heading = "Advanced")]
     lift_exclusion: bool,
-    /// Show what would be done, and change nothing
+    /// Show what would be done, without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -208,7 +229,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     // Check this first, because taking the lock would create the directory.
     if !dir.join("identity").exists() {
         return Err(Failure::failed(format!(
-            "{} has no file `identity`, so it is not the data directory of a node. Use the path in [node] data_dir",
+            "{} has no file `identity`, so it is not the data directory of a node. Use the path in node.data_dir",
             dir.display()
         )));
     }
@@ -324,7 +345,7 @@ fn adoption_line(directory: String, adoption: &Adoption) -> AdoptionLine {
 fn describe(line: &AdoptionLine, cluster_id: Option<ClusterId>) -> String {
     let AdoptionLine { directory, node, cluster_name, found_at, .. } = line;
     let subject = format!("{directory} of node {node}, {}", ClusterName::new(cluster_name, cluster_id));
-    let written_at = line.written_at.as_deref().unwrap_or("a place that it does not name");
+    let written_at = line.written_at.as_deref().unwrap_or("an unrecorded location");
     let summary = match (line.in_place, line.adopted) {
         (true, _) if line.exclusion_lifted => format!("{subject}: the directory was not moved"),
         (true, _) => {
@@ -332,7 +353,7 @@ fn describe(line: &AdoptionLine, cluster_id: Option<ClusterId>) -> String {
         }
         (false, true) => {
             format!(
-                "{subject}: adopted. Its identity was written at {written_at}, and now belongs to this place"
+                "{subject}: adopted. Its identity was written at {written_at}, and now belongs to this location"
             )
         }
         (false, false) => {
@@ -343,9 +364,13 @@ fn describe(line: &AdoptionLine, cluster_id: Option<ClusterId>) -> String {
     };
     match &line.excluded {
         _ if line.exclusion_lifted => format!(
-            "{summary}. The node starts with the WAL that is there, and votes and confirms records again: what this WAL lacks may be lost"
+            "{summary}. The exclusion is lifted, so the node votes and acknowledges records again with its current \
+             WAL. Records that are missing from this WAL may be lost"
         ),
-        Some(excluded) => format!("{summary}. The node still does not vote or confirm records: {excluded}"),
+        Some(excluded) => format!(
+            "{summary}. The node is still excluded, so it does not vote or acknowledge records: \
+         {excluded}"
+        ),
         None => summary,
     }
 }

@@ -17,16 +17,30 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog pki issue node 1 2 3 --dir pki
   tidelog pki issue client admin --dir pki
 
-Give each node ca.pem and its own two files, as security.ca, security.certificate and security.key. The client admin has \
-all rights (security.admins). Whoever has ca.key can make any certificate, so keep it off the nodes.";
+With mutual TLS (mTLS), every node and every client has a certificate from the cluster's certificate authority (CA). \
+The examples create the CA, and issue certificates for three nodes and for the client `admin`.
+
+Next, copy ca.pem and each node's own two files to that node, and configure them. For node 1, pass these flags to \
+`tidelog config init`: --set security.mode=tls --set security.ca=pki/ca.pem --set security.certificate=pki/node-1.pem \
+--set security.key=pki/node-1.key
+
+Client commands then need --tls-ca pki/ca.pem --tls-cert pki/client-admin.pem --tls-key pki/client-admin.key, or the \
+variables TIDELOG_TLS_CA, TIDELOG_TLS_CERT and TIDELOG_TLS_KEY. By default, the client `admin` has all permissions \
+(security.admins). Other clients get theirs with `tidelog acl grant`.
+
+Keep ca.key off the nodes, because anyone who has it can issue any certificate.";
 const INIT_EXAMPLES: &str = "Example:
-  tidelog pki init --dir orders-pki --cluster-name orders";
+  tidelog pki init --dir orders-pki --cluster-name orders
+
+Writes the CA's certificate ca.pem and its private key ca.key. Keep ca.key secret. Next, issue certificates for the \
+nodes and clients with `tidelog pki issue`.";
 const ISSUE_EXAMPLES: &str = "Examples:
   tidelog pki init --dir ca && tidelog pki issue node 1 --dir ca --host db1.example.org
   tidelog pki issue client shop --dir ca --valid 90d
 
-The files are node-ID.pem and node-ID.key, or client-NAME.pem and client-NAME.key. They replace earlier ones. \
-An earlier certificate stays valid until it expires.";
+Writes node-ID.pem and node-ID.key, or client-NAME.pem and client-NAME.key, into the CA's directory. Existing files \
+are overwritten, but an earlier certificate stays valid until it expires. `tidelog pki --help` shows how to configure \
+nodes and clients with these files.";
 
 /// The default cluster name in certificates.
 pub(crate) const DEFAULT_CLUSTER_NAME: &str = "tidelog";
@@ -37,13 +51,13 @@ const BACKDATE: Duration = Duration::from_secs(3600);
 /// The TLS settings of a command that connects to a cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct TlsArgs {
-    /// Use TLS, and trust the certificate authorities in this PEM file
+    /// Connect with mutual TLS, and trust the CA certificates in this PEM file. Requires --tls-cert and --tls-key
     #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_CA", help_heading = "TLS")]
     pub(super) tls_ca: Option<PathBuf>,
-    /// The certificate of this client
+    /// PEM file with this client's certificate, from `tidelog pki issue client`
     #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_CERT", help_heading = "TLS")]
     pub(super) tls_cert: Option<PathBuf>,
-    /// The private key of this client
+    /// PEM file with this client's private key
     #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_KEY", help_heading = "TLS")]
     pub(super) tls_key: Option<PathBuf>,
 }
@@ -59,7 +73,7 @@ impl TlsArgs {
             (.., None) => "--tls-key",
         };
         Err(Failure::usage(format!("{missing_flag} is missing"))
-            .advise("TLS needs --tls-ca, --tls-cert and --tls-key"))
+            .advise("TLS needs --tls-ca, --tls-cert and --tls-key together"))
     }
 }
 
@@ -78,20 +92,20 @@ pub(crate) fn validity_from_now(lifetime: Duration) -> Range<Duration> {
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Create a certificate authority
+    /// Create a certificate authority (CA) for a cluster
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArgs),
-    /// Write a new key and a certificate for nodes or for clients
+    /// Issue certificates and private keys for nodes or clients
     #[command(after_help = ISSUE_EXAMPLES)]
     Issue(IssueArgs),
 }
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct InitArgs {
-    /// Directory for the authority and its certificates
+    /// Directory for the CA's files, and for the certificates that it issues
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Name of the cluster in the certificates. It must match on both ends of a connection
+    /// Cluster name to put into the certificates. A connection is rejected unless both certificates have the same name
     #[arg(long, value_name = "NAME", default_value = DEFAULT_CLUSTER_NAME, value_parser = flag::principal)]
     cluster_name: String,
     #[command(flatten)]
@@ -100,26 +114,28 @@ pub(crate) struct InitArgs {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Holder {
+    /// A node of the cluster, identified by its id
     Node,
+    /// An application or an operator, identified by its name
     Client,
 }
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct IssueArgs {
-    /// The kind of holder
+    /// Whether the certificates are for nodes or for clients
     holder: Holder,
-    /// Ids of nodes, or names of clients
+    /// Node ids or client names. Each gets its own certificate
     #[arg(value_name = "NAME", required = true, value_parser = flag::principal)]
     names: Vec<String>,
-    /// Directory of the authority
+    /// Directory of the CA, as created by `tidelog pki init`
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// A host name or an IP address of the node, for tools such as Prometheus. Tidelog itself needs none. The flag can
-    /// be repeated
+    /// Host name or IP address to add to a node's certificate, for tools that verify host names, such as Prometheus.
+    /// Tidelog itself does not verify them. Can be repeated
     #[arg(long, value_name = "HOST")]
     host: Vec<String>,
-    /// Time until the certificate expires
-    #[arg(long, value_name = "D", default_value = "365d", value_parser = flag::positive_duration)]
+    /// How long the certificates are valid
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = flag::positive_duration)]
     valid: Duration,
     #[command(flatten)]
     output: OutputArgs,
@@ -131,7 +147,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             Authority::create(&dir, &cluster_name).map_err(Failure::failed)?;
             let [ca, key] = ["ca.pem", "ca.key"].map(|name| dir.join(name).display().to_string());
             let text = format!(
-                "wrote {ca} and {key} for the cluster {cluster_name:?}. `tidelog pki issue` makes certificates"
+                "wrote {ca} and {key} for the cluster {cluster_name:?}. Next, issue certificates with \
+                 `tidelog pki issue`"
             );
             output.print(&json!({ "cluster": cluster_name, "ca": ca, "key": key }), text)?;
         }
@@ -144,14 +161,20 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
     let principal = |name: &String| match (args.holder, name.parse().map(NodeId)) {
         (Holder::Client, _) => Ok(Principal::Client(name.clone())),
         (Holder::Node, Ok(node)) if (NodeId(1)..=NodeId::MAX).contains(&node) => Ok(Principal::Node(node)),
-        (Holder::Node, _) => Err(Failure::usage(format!("{name} is not the id of a node"))),
+        (Holder::Node, _) => {
+            Err(Failure::usage(format!("{name} is not a valid node id: expected 1, 2, 3, ...")))
+        }
     };
     let principals: Vec<_> = args.names.iter().map(principal).collect::<Result<_, _>>()?;
     if args.valid > 100 * YEAR {
-        return Err(Failure::usage("--valid is over 100 years"));
+        return Err(Failure::usage("--valid must be at most 100 years"));
     }
-    let authority = Authority::open(&args.dir)
-        .map_err(|error| Failure::failed(error).advise("name the directory of `tidelog pki init`"))?;
+    let authority = Authority::open(&args.dir).map_err(|error| {
+        Failure::failed(error).advise(
+            "set --dir to a directory that `tidelog pki init` has \
+         created",
+        )
+    })?;
     let validity = validity_from_now(args.valid);
     let expires = iso_time(validity.end.as_secs() * 1000);
     for principal in principals {

@@ -29,8 +29,12 @@ pub(crate) const READ_EXAMPLES: &str = "Examples:
 The command prints all partitions of LOG, one after the other, unless --partition or --key chooses one. Offsets count within a \
 partition, so they need that choice. Without the argument LOG, the command reads only partition 0.
 
-Without --from or --last the command begins at the first record that is kept. On a terminal, bytes that are not text are \
-escaped. A file or a pipe gets them as they are.";
+Prints the committed records of one partition, and exits. Select the partition with --log, and --partition or --key. \
+To read a whole log, run the command once for each partition; `tidelog log describe` lists them. Without --from or \
+--last, it starts at the oldest retained record. To wait for new records, use `tidelog tail`.
+
+On a terminal, bytes that are not printable text are escaped; a file or a pipe gets the raw bytes. With --output \
+json, payloads are encoded in base64.";
 
 /// The maximum number of bytes requested per page.
 const PAGE_BYTES_MAX: u32 = 2 << 20;
@@ -42,24 +46,27 @@ const CONCURRENT_PARTITIONS_MAX: usize = 32;
 pub(crate) enum ConsistencyArg {
     /// Includes every record that was acknowledged before the read began
     Linearizable,
-    /// Like linearizable, but served by the leader alone while it has a lease (see replication.lease_reads)
+    /// Like linearizable, but the leader skips the quorum round trip while it holds its leader lease (see
+    /// replication.lease_reads)
     Lease,
-    /// Includes the record of --token, and everything before it
+    /// Read your own writes: includes the record identified by --token, and all records before it
     Session,
-    /// Includes what the node knows to be committed; may lag behind the leader by at most --max-staleness
+    /// Includes the records that the node knows to be committed, which may lag the leader by up to --max-staleness
     Stale,
-    /// Like stale, but without a bound
+    /// Like stale, but with no limit on the lag
     Local,
 }
 
 /// Selects the first record of a read or a tail.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Where to begin: an offset (`17`, or `17@2` with its recovery epoch), `first`, `now`, a time
-    /// (`2026-03-01T12:00:00Z`), a date in UTC, a time ago (`10min`), or milliseconds since 1970 (`@1760000000000`)
+    /// Where to start: an offset (`17`), `first` (the oldest retained record), `now` (the end), a time
+    /// (`2026-03-01T12:00:00Z`), a date in UTC, a time ago (`10min`), or Unix time in milliseconds (`@1760000000000`).
+    /// `17@2` is offset 17 in recovery epoch 2 (`era` in the JSON output), a number that increases when a disaster
+    /// recovery may have replaced records
     #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start)]
     from: Option<Start>,
-    /// Begin with the last N records of each partition
+    /// Start N records before the end of each partition
     #[arg(short = 'n', long, value_name = "N", conflicts_with = "from")]
     last: Option<u64>,
 }
@@ -107,7 +114,7 @@ impl StartArgs {
 /// Controls how records are printed.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PrintArgs {
-    /// Begin each line of text with the record's time, its partition if all are read, and its offset
+    /// Prefix each line with the record's timestamp, its partition if all are read, and its offset
     #[arg(long, conflicts_with = "framing")]
     timestamps: bool,
     #[command(flatten)]
@@ -151,10 +158,10 @@ pub(crate) struct Args {
     pub(crate) records: RecordArgs,
     #[command(flatten)]
     pub(crate) start: StartArgs,
-    /// Offset after the last record. Default: the end of the committed records
+    /// Stop before this offset. Default: read all committed records
     #[arg(long, value_name = "OFFSET")]
     pub(crate) to: Option<u64>,
-    /// Consistency level of the read. Every node serves every level. Default: linearizable, or stale with --node
+    /// Consistency level of the read. Followers can serve every level too. Default: linearizable, or stale with --node
     #[arg(
         value_enum,
         long = "consistency",
@@ -163,17 +170,18 @@ pub(crate) struct Args {
         help_heading = "Advanced"
     )]
     pub(crate) level: Option<ConsistencyArg>,
-    /// The read includes every record that was acknowledged longer ago than this. For --consistency stale
-    #[arg(long, value_name = "D", value_parser = flag::duration, conflicts_with = "token", help_heading = "Advanced")]
+    /// Allow a stale read that misses only records acknowledged within this time. Implies --consistency stale
+    #[arg(long, value_name = "DURATION", value_parser = flag::duration, conflicts_with = "token", help_heading = "Advanced")]
     pub(crate) max_staleness: Option<Duration>,
-    /// Token of an acknowledged record, as `tidelog append --output json` prints it. For --consistency session
-    #[arg(long, value_name = "T", help_heading = "Advanced")]
+    /// Read position of an acknowledged record: the `token` that `tidelog append --output json` prints. Implies
+    /// --consistency session
+    #[arg(long, value_name = "TOKEN", help_heading = "Advanced")]
     pub(crate) token: Option<ReadToken>,
-    /// Read from the node with this id
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Advanced")]
+    /// Read from the node with this id instead of the leader
+    #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Advanced")]
     pub(crate) node: Option<u64>,
     /// Timeout for each request, including retries. A request reads up to 2 MiB of records
-    #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
     print: PrintArgs,
@@ -291,14 +299,15 @@ fn finish_read(
             Ok(Reply::Records(records)) => Page::try_from(&*records).map_err(Failure::failed)?,
             Ok(_) => {
                 return Err(Failure::failed(
-                    "the node sent an answer that does not belong to a read: check that it runs the same version",
+                    "unexpected response to a read from the node: check that it runs the same version",
                 ));
             }
             Err(Error::Rejected(error @ RequestError::NotLeader { .. }))
                 if let Target::Node(node) = parameters.target =>
             {
-                return Err(Failure::failed(format!("node {node} cannot answer for {name}: {error}")).advise(
-                    "it may have no replica: `tidelog partition members` names the nodes that have one. Without --node the leader answers",
+                return Err(Failure::failed(format!("node {node} cannot serve {name}: {error}")).advise(
+                    "the node may have no replica: choose one from `tidelog partition members`, or omit --node to read \
+                     from the leader",
                 ));
             }
             Err(error) => {
@@ -321,7 +330,8 @@ fn finish_read(
         }
         if no_progress {
             return Err(Failure::failed(format!(
-                "the node returned no record from offset {} on, although records up to {end} are committed. Try again, or read from another node (--node)",
+                "the node returned no records at offset {}, although records up to {end} are committed. Try again, or \
+                 read from another node (--node)",
                 next.offset
             )));
         }
@@ -344,9 +354,11 @@ pub(crate) fn consistency_of(args: &Args) -> Result<ConsistencyLevel, Failure> {
         (Some(ConsistencyArg::Session), None, _) => Err(Failure::usage(
             "--consistency session needs --token: the token that `tidelog append --output json` printed for a record",
         )),
-        (Some(_), Some(_), _) => Err(Failure::usage("--token is for --consistency session")),
+        (Some(_), Some(_), _) => Err(Failure::usage("--token can only be used with --consistency session")),
         (None | Some(ConsistencyArg::Stale), None, Some(max_staleness)) => Ok(stale(Some(max_staleness))),
-        (Some(_), None, Some(_)) => Err(Failure::usage("--max-staleness is for --consistency stale")),
+        (Some(_), None, Some(_)) => {
+            Err(Failure::usage("--max-staleness can only be used with --consistency stale"))
+        }
         (Some(ConsistencyArg::Stale | ConsistencyArg::Local), None, None) => Ok(ConsistencyLevel::Local),
         (Some(ConsistencyArg::Linearizable), None, None) => Ok(ConsistencyLevel::Linearizable),
         (Some(ConsistencyArg::Lease), None, None) => Ok(ConsistencyLevel::Lease),

@@ -39,7 +39,7 @@ pub(crate) struct ScopeArgs {
     #[arg(long, value_name = "NAME", help_heading = "Advanced")]
     log: Option<LogName>,
     /// Number of the partition in the log, or its id if no log is named
-    #[arg(long, value_name = "P", value_parser = flag::partition, help_heading = "Advanced")]
+    #[arg(long, value_name = "PARTITION", value_parser = flag::partition, help_heading = "Advanced")]
     partition: Option<u64>,
 }
 

@@ -20,32 +20,39 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog config init n4.toml --id 4 --name dev --set node.listen=127.0.0.1:7104
   tidelog serve --config n4.toml --join 127.0.0.1:7101,127.0.0.1:7102
 
-The data directory must exist: `tidelog init` creates it. With --dev or [node] create = true, the node creates it. So it does with \
---join, unless node.host is set: a drive may not be mounted.
+To start a new cluster, do this on each node: write its configuration with `tidelog config init`, create its data \
+directory with `tidelog init`, and run this command. The cluster bootstraps once all its nodes are connected; check \
+that with `tidelog health`. For TLS, see `tidelog pki --help` first. SIGTERM or Ctrl-C stops the node cleanly.
 
-With --join, a new or an emptied node joins a running cluster. It waits until `tidelog node add` or `tidelog node replace` \
-admits it. Later starts need no --join. With it, a node finds a cluster whose addresses have all changed: one node that answers is enough.
+To join a running cluster, start a new or emptied node with --join. It waits until you admit it with \
+`tidelog node add` or `tidelog node replace`. Later starts need --join only if the addresses of all nodes have \
+changed; one reachable node is enough.
 
-Prints one JSON line on stdout when the node serves its log. While it waits, because the cluster is not bootstrapped or the \
-other nodes refuse it, it prints a line for each reason: {\"event\":\"waiting\",\"why\":...}. Logs go to stderr.";
+The data directory must already exist, except with --dev, node.create = true or --join. If node.host is set, --join \
+does not create it, because the drive might not be mounted; run `tidelog init --join` first.
+
+The node prints a JSON line with \"event\":\"ready\" on stdout when it starts serving. While it waits, for example \
+because the cluster is not bootstrapped yet or the other nodes reject it, it prints the reason: \
+{\"event\":\"waiting\",\"why\":...}. Logs go to stderr.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Configuration file of the node
+    /// Configuration file of the node, as written by `tidelog config init`
     #[arg(long, value_name = "FILE", required_unless_present = "dev", conflicts_with_all = ["dev", "dir"])]
     pub(crate) config: Option<PathBuf>,
     /// Run a single node with one partition, without a configuration file, for development
     #[arg(long, requires = "dir")]
     pub(crate) dev: bool,
-    /// Data directory, with --dev
+    /// Data directory of the --dev node
     #[arg(long, value_name = "DIR", requires = "dev")]
     pub(crate) dir: Option<PathBuf>,
-    /// Address to listen on. Default: `node.listen` of the configuration file; with
-    /// --dev, a free port of 127.0.0.1
-    #[arg(long, value_name = "ADDR", value_parser = flag::address)]
+    /// Address (HOST:PORT) to listen on. Default: node.listen from the configuration file, or with --dev, a free port
+    /// on 127.0.0.1
+    #[arg(long, value_name = "ADDRESS", value_parser = flag::address)]
     pub(crate) listen: Option<Address>,
-    /// Join a running cluster with a new data directory: addresses of some of its nodes
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', requires = "config", value_parser = flag::address)]
+    /// Join a running cluster with an empty data directory. Takes the addresses of one or more of its nodes, separated
+    /// by commas
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', requires = "config", value_parser = flag::address)]
     pub(crate) join: Vec<Address>,
     /// Also stop cleanly when standard input is closed, for a process that must not outlive its parent
     #[arg(long, hide = true)]
@@ -80,7 +87,7 @@ struct WaitingLine<'a> {
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if args.as_later_version && !tidelog::internal::Options::HAS_TEST_HOOKS {
         return Err(Failure::failed("--as-later-version is only for tests")
-            .advise("build the program with `--features testing`"));
+            .advise("build tidelog with `--features testing`"));
     }
     let mut config = match (args.config, args.dir) {
         (Some(path), _) => match args.listen {

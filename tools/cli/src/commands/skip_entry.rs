@@ -13,13 +13,16 @@ use tidelog_types::{Index, PartitionId};
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog recover skip-entry 812 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-`tidelog status` names the entry. The core leaves it out, together with the commands that followed it. Their clients were told \
-that the outcome is unknown. Start every node that can run first: the command refuses if one of them has applied the entry, \
-because the others then fetch that node's state by themselves.";
+Use this command only if `tidelog status` reports an entry that the consistent core (the Raft group that stores the \
+cluster's metadata) cannot apply. The core then discards that entry and the commands that followed it, whose clients \
+were told that the outcome is unknown.
+
+First start every node that can run. The command fails if any node has applied the entry, because the other nodes \
+then recover by fetching that node's state.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
-    /// The index of the entry in the log of the consistent core
+    /// Index of the entry in the consistent core's log, as shown by `tidelog status`
     #[arg(value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     entry: u64,
     #[command(flatten)]
@@ -45,10 +48,10 @@ pub(crate) fn run(Args { entry, cluster, destructive, output }: &Args) -> Result
     };
     if let Some(node) = reachable_statuses(&client, &cluster.cluster)?.iter().find(has_applied_entry) {
         return Err(Failure::failed(format!(
-            "node {} is past entry {entry} of the consistent core",
+            "node {} has already applied entry {entry} of the consistent core",
             node.node
         ))
-        .advise("nodes that have failed there fetch its state by themselves: see `tidelog status`"));
+        .advise("the other nodes fetch its state automatically: follow that with `tidelog status`"));
     }
     let action =
         format!("discard entry {entry} of the consistent core, and the metadata changes that followed it");
@@ -56,7 +59,7 @@ pub(crate) fn run(Args { entry, cluster, destructive, output }: &Args) -> Result
         return Ok(Exit::Success);
     }
     client.consistent_core().skip_entry(Index(*entry)).wait().map_err(Failure::failed)?;
-    let text = format!("the consistent core goes on without entry {entry}");
+    let text = format!("the consistent core continues without entry {entry}");
     output.print(&SkipOutput { outcome: "skipped", entry: *entry }, text)?;
     Ok(Exit::Success)
 }

@@ -16,19 +16,24 @@ use tidelog_net::{ClientRequest, Error};
 use tidelog_types::{Address, Monotonic, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
-  tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
+  tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+
+A snapshot saves the state of a state machine, so that a restart need not replay the whole log. It is not a backup: \
+for that, see `tidelog backup --help`.";
 const TAKE_EXAMPLES: &str = "Examples:
   tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   tidelog snapshot take --partition core --cluster 127.0.0.1:7101 --output json
 
-Each node given with --cluster takes its own snapshot, and reports the last entry that it covers. Only programs that embed \
-the engine have state machines: under `tidelog serve`, only the consistent core has one. Exit code 1 if a \
-node has taken no snapshot.";
+Each node in --cluster takes its own snapshot, and reports the last log entry that the snapshot covers. Only \
+applications that embed Tidelog have their own state machines. Under `tidelog serve`, the only state machine is the \
+consistent core (--partition core), the Raft group that stores the cluster's metadata.
+
+Exits with code 1 if any node fails to take a snapshot.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
     /// Take a snapshot of a partition's state machine, on each given node
-    #[command(after_help = TAKE_EXAMPLES, mut_arg("cluster", |cluster| cluster.help("Addresses of the nodes that are to take a snapshot, separated by commas")))]
+    #[command(after_help = TAKE_EXAMPLES, mut_arg("cluster", |cluster| cluster.help("Addresses of the nodes that should take a snapshot, separated by commas")))]
     Take(Args),
 }
 
@@ -38,8 +43,8 @@ pub(crate) struct Args {
     cluster: ClusterArgs,
     #[command(flatten)]
     scope: ScopeArgs,
-    /// Time to wait for the snapshots. Progress is reported on stderr
-    #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
+    /// How long to wait for the snapshots. Progress is reported on stderr
+    #[arg(long, value_name = "DURATION", default_value = "10min", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
@@ -120,7 +125,7 @@ fn request_statuses(queue: &mut RequestQueue<Reply>, nodes: &[SnapshotNode]) -> 
 fn submit(queue: &mut RequestQueue<Reply>, tag: u64, request: ClientRequest) -> Result<(), Failure> {
     queue
         .request(tag, request)
-        .map_err(|_| Failure::failed("--cluster has more nodes than a client can ask at the same time"))
+        .map_err(|_| Failure::failed("--cluster lists more nodes than a client can send requests to at once"))
 }
 
 /// A node from which a snapshot was requested.
@@ -145,14 +150,14 @@ impl SnapshotNode {
     fn pending_reason(&self) -> String {
         let address = &self.address;
         match &self.last_status {
-            None => format!("{address} has not answered yet"),
+            None => format!("{address} has not responded yet"),
             Some(Ok(Reply::Status(status))) if !status.waiting.is_empty() => {
-                format!("{address} does not serve its log: {}", status.waiting)
+                format!("{address} is not serving: {}", status.waiting)
             }
             Some(Ok(Reply::Status(status))) if !status.disk_trouble.is_empty() => {
-                format!("{address} runs, its disk is {}", status.disk_trouble)
+                format!("{address} is up, but its disk is {}", status.disk_trouble)
             }
-            Some(Ok(_)) => format!("{address} runs, and has not finished it"),
+            Some(Ok(_)) => format!("{address} is up, and has not finished the snapshot yet"),
             Some(Err(_)) => format!("{address} cannot be reached"),
         }
     }
@@ -229,13 +234,15 @@ impl SnapshotLine {
                 ..line
             },
             Ok(_) => {
-                let reason = "the node sent an answer that does not belong to a snapshot: check that it runs the same version";
+                let reason = "unexpected response to a snapshot request from the node: check that it runs the same \
+                 version";
                 SnapshotLine { error: Some(reason.into()), ..line }
             }
             Err(error @ (Error::Unavailable { .. } | Error::Busy { .. })) => {
                 let timeout_s = timeout.as_secs_f64();
                 let reason = format!(
-                    "no answer within {timeout_s} s (--timeout); a node that has begun one goes on with it: {error}"
+                    "no response within {timeout_s} s (--timeout); a snapshot that has started continues in the \
+                     background: {error}"
                 );
                 SnapshotLine { error: Some(reason), ..line }
             }
@@ -255,7 +262,7 @@ impl SnapshotLine {
             }
             _ => {
                 let reason = self.error.as_deref().unwrap_or("no reason was given");
-                format!("{address}: none was taken: {reason}")
+                format!("{address}: no snapshot was taken: {reason}")
             }
         }
     }

@@ -20,9 +20,18 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog status --cluster 127.0.0.1:7101 --partitions
   tidelog status --cluster 127.0.0.1:7101 --output json
 
-One address is enough: the other nodes of the cluster are found through it. Exit code 1 if a member does not answer, does not \
-serve or has a full disk, or if a partition is not served. An address that belongs to no member, such as that of a removed node, \
-is only noted. `tidelog health` also fails if something is slow or at risk.";
+One address is enough, because the other nodes are discovered through it. A WAIT line reports something that is \
+blocked, and suggests a command.
+
+With --partitions, `offsets` is the range of record offsets, and `generation` is Raft's term. The other positions are \
+indexes of Raft entries, each of which can hold many records: `readable` is the first entry that can be read, entries \
+before `low-water` may be deleted (`held by` says what keeps the rest), `snapshot` and `applied` show the state \
+machine's progress, `durable` is the last fsynced entry, `high-water` the last committed one, and `last` the last one \
+in the log. `lag` is the number of committed entries by which the replica trails the most advanced one.
+
+Exits with code 1 if a member is unreachable, is not serving or has a full disk, or if a partition is unavailable. An \
+address that belongs to no member, such as that of a removed node, is reported but is not a failure. For a stricter \
+check that also fails if something is slow or at risk, use `tidelog health`.";
 
 /// The maximum number of findings (problems that the health check has found) that the text shows.
 const FINDINGS_SHOWN: usize = 8;
@@ -34,10 +43,10 @@ const WAITS_SHOWN: [usize; 2] = [1, 10];
 pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
-    /// Show each node in detail, with every replica. The JSON output always has everything
+    /// Show each node in detail, with all its replicas. The JSON output always includes these details
     #[arg(long)]
     partitions: bool,
-    /// Show how full each queue of a node is
+    /// Show the usage and the limit of each node's internal queues
     #[arg(long = "queues", alias = "bounds", help_heading = "Advanced")]
     bounds: bool,
     #[command(flatten)]
@@ -109,7 +118,7 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
         return out.line(format!(
             "{node}{}: not reachable: {}",
             status.address,
-            report.error.as_deref().unwrap_or("no answer")
+            report.error.as_deref().unwrap_or("no response")
         ));
     }
     out.line(format!(
@@ -124,10 +133,12 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
         out.line(format!("  waiting: {}", status.waiting))?;
     }
     if let (Some(skew), Some(error)) = (report.clock_skew_ms, report.clock_skew_error_ms) {
-        out.line(format!("  clock: {skew:+} ms against this machine's, give or take {error} ms"))?;
+        out.line(format!("  clock: {skew:+} ms relative to this machine (±{error} ms)"))?;
     }
     if status.drained {
-        out.line("  drained: leads only what no other node can lead, until `tidelog node undrain`")?;
+        out.line(
+            "  drained: leads only partitions that no other node can lead, until `tidelog node undrain`",
+        )?;
     }
     if status.stalled_ms > 0 {
         out.line(format!(
@@ -136,19 +147,23 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
         ))?;
     } else if status.deprioritized_ms > 0 {
         out.line(format!(
-            "  disk: takes writes again; {} stalls so far; ranks behind other nodes in elections for {:.1} s more",
+            "  disk: accepts writes again; {} stalls so far; has a lower priority in elections for another {:.1} s",
             status.stalls,
             status.deprioritized_ms as f64 / 1000.0
         ))?;
     }
     if status.waiting_bytes > 0 {
-        out.line(format!("  {} bytes received from other nodes wait for the disk", status.waiting_bytes))?;
+        out.line(format!(
+            "  {} bytes received from other nodes are waiting to be written to \
+         disk",
+            status.waiting_bytes
+        ))?;
     }
     if let Some(free) = status.disk_free_bytes {
         let problem =
             if status.disk_trouble.is_empty() { String::new() } else { format!("; {}", status.disk_trouble) };
         out.line(format!(
-            "  disk: {} free, the WAL has {}, the configuration needs {}{problem}",
+            "  disk: {} free, the WAL uses {}, the configuration needs {}{problem}",
             format_rounded_size(free),
             format_rounded_size(status.disk_log_bytes),
             format_rounded_size(status.disk_needed_bytes)
@@ -160,7 +175,8 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
     for (shard, scrub) in status.scrub.iter().enumerate() {
         let shard_label = if status.scrub.len() > 1 { format!(" shard {shard}") } else { String::new() };
         out.line(format!(
-            "  scrubbing{shard_label}: passes {}, {} bytes in this one, {} entries repaired, {} damaged ranges without consequence, {} written again{}{}",
+            "  scrubbing{shard_label}: passes {}, {} bytes in the current pass, {} entries repaired, {} corrupt ranges \
+             no longer needed, {} summaries or headers rewritten{}{}",
             scrub.passes,
             scrub.bytes,
             scrub.repaired,
@@ -230,7 +246,7 @@ fn print_waits(
         if *counts_by_kind.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= max_per_kind {
             let seconds = waited_ms / 1000;
             out.line(format!(
-                "WAIT on node {node}: {subject} has waited {seconds} s for {waits_for}. Way out: `{command}`"
+                "WAIT on node {node}: {subject} has waited {seconds} s for {waits_for}. Next step: `{command}`"
             ))?;
         }
     }
@@ -247,7 +263,9 @@ fn describe_lag(follower: &FollowerStatus) -> String {
     let FollowerStatus { node, confirmed, entries_behind, bytes_behind, behind_ms, .. } = follower;
     let time = behind_ms.map_or(String::new(), |ms| format!(", {:.1} s", ms as f64 / 1000.0));
     match bytes_behind {
-        _ if *confirmed == Index::ZERO => format!("node {node} has confirmed nothing to this leader yet"),
+        _ if *confirmed == Index::ZERO => {
+            format!("node {node} has not acknowledged any entry to this leader yet")
+        }
         Some(bytes) => {
             format!("node {node} is {entries_behind} entries ({}{time}) behind", format_rounded_size(*bytes))
         }
@@ -277,16 +295,18 @@ fn notes(replica: &PartitionStatus) -> Vec<String> {
     }
     if !replica.removal_reported_by.is_empty() {
         notes.push(format!(
-            "nodes {:?} say that this replica was removed from the partition. If `tidelog partition members` does not show this node there: `tidelog partition forget {} NODE`, with this node's id",
+            "nodes {:?} report that this replica was removed from the partition. If `tidelog partition members` \
+             confirms that, run `tidelog partition forget {} NODE` with this node's id",
             ids(&replica.removal_reported_by), replica.partition
         ));
     }
     if replica.corrupt_entries > 0 {
-        notes.push(format!("{} entries are damaged here", replica.corrupt_entries));
+        notes.push(format!("{} entries are corrupt on this node", replica.corrupt_entries));
     }
     if !replica.needs_snapshot.is_empty() {
         notes.push(format!(
-            "nodes {:?} need a snapshot, because the entries that they lack have been removed: they fetch it from a node that has one",
+            "nodes {:?} need a snapshot, because the entries that they are missing have been removed: they fetch it \
+             from a node that has one",
             ids(&replica.needs_snapshot)
         ));
     }
@@ -303,26 +323,32 @@ fn notes(replica: &PartitionStatus) -> Vec<String> {
             if *bytes == 0 { String::new() } else { format!(" of {}", format_rounded_size(*bytes)) };
         let received = format_rounded_size(*received_bytes);
         notes.push(format!(
-            "a snapshot comes from node {from}: {received}{of_total} in {seconds:.0} s{remaining_text}"
+            "receiving a snapshot from node {from}: {received}{of_total} in {seconds:.0} s{remaining_text}"
         ));
     }
     if !replica.lost.is_empty() {
         notes.push(format!(
-            "nodes {:?} lack entries that they had confirmed, and no longer count for majorities: see docs/operations.md",
+            "nodes {:?} lost entries that they had acknowledged, and no longer count towards a quorum: see \
+             `tidelog node replace --help`",
             ids(&replica.lost)
         ));
     }
     if replica.contradicted {
         notes.push(
-            "the leader sent other entries where this node has committed ones: keep the directory of this node, and see docs/operations.md"
+            "the leader's log conflicts with entries committed on this node: keep this node's data directory, stop the \
+             cluster, and compare the logs with `tidelog wal diff`"
                 .into(),
         );
     }
     if replica.awaits_recovery {
-        notes.push("this replica waits for a recovery: see `tidelog recover plan`".into());
+        notes.push("this replica is waiting for a recovery: see `tidelog recover plan`".into());
     }
     if replica.rejected_messages > 0 {
-        notes.push(format!("{} messages that no correct peer sends were refused", replica.rejected_messages));
+        notes.push(format!(
+            "{} messages from peers were rejected because they violate the \
+         protocol",
+            replica.rejected_messages
+        ));
     }
     notes
 }
@@ -365,12 +391,12 @@ mod tests {
         let text = notes(&unhealthy_replica).join("\n");
         for part in [
             "partition forget 0",
-            "3 entries are damaged",
+            "3 entries are corrupt",
             "in 2 s, and about 8 s more",
             "[2] need a snapshot",
             "from node 4: 1 MiB of 5 MiB",
-            "[3] lack",
-            "has committed ones",
+            "[3] lost entries",
+            "conflicts with entries committed",
             "7 messages",
         ] {
             assert!(text.contains(part), "{part}: {text}");
@@ -399,7 +425,7 @@ mod tests {
             [
                 "node 3 is 10 entries (3 MiB, 1.5 s) behind",
                 "node 4 is 85 entries behind, some of which the leader has removed",
-                "node 5 has confirmed nothing to this leader yet"
+                "node 5 has not acknowledged any entry to this leader yet"
             ]
         );
         leader.role = ReplicaRole::Follower;

@@ -28,9 +28,14 @@ pub(crate) const EXAMPLES: &str = "Examples:
 The command follows all partitions of LOG, including those that are added later, unless --partition or --key chooses one. Records \
 keep their order only within a partition. Without the argument LOG, the command follows only partition 0.
 
-The command goes on until it is interrupted or the log is sealed: through fail-over and restarts, without a gap and without printing a record \
-twice. With --output json it also says when it has printed all that was acknowledged before it began, and when it was so slow that records were removed before \
-it had read them. Without --from or --last it prints only new records. It fails if --from lies beyond the end of the log.";
+Without --from or --last, the command prints only new records. It fails if --from is past the end of the partition.
+
+It runs until it is interrupted or the log is sealed (permanently closed for appends). It continues across failovers \
+and node restarts, without skipping or repeating a record.
+
+With --output json, it also prints events: `caught_up` when it has printed every record that was acknowledged before \
+it started, `lagged` if records were deleted before it could read them, `replaced` if a disaster recovery has \
+replaced records, and `sealed` at the end of a sealed log.";
 
 /// The memory that the buffered pages of all partitions share.
 const BUFFER_BYTES: u32 = 64 << 20;
@@ -46,11 +51,11 @@ pub(crate) struct Args {
     pub(crate) records: RecordArgs,
     #[command(flatten)]
     pub(crate) start: StartArgs,
-    /// Read from the node with this id
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Advanced")]
+    /// Read from the node with this id instead of the leader
+    #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Advanced")]
     pub(crate) node: Option<u64>,
-    /// Fail if no node responds for this long. While the tail waits for new records, it may take up to 20 s longer
-    #[arg(long, value_name = "D", default_value = "60s", value_parser = flag::duration)]
+    /// Fail if no node responds for this long. While waiting for new records, detecting that can take up to 20 s longer
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
     print: PrintArgs,
@@ -163,7 +168,7 @@ fn print_item(
         Ok(_) => {}
         Err(TailError::Lagged { first }) if is_json => out.object(&event(Event::Lagged { first }))?,
         Err(TailError::Lagged { first }) => logging::eprint_line(&format!(
-            "warning: {named} begins at offset {first} now: records before it were removed before this command had read them"
+            "warning: records were deleted before this command could read them: {named} now starts at offset {first}"
         )),
         Err(TailError::Diverged { next }) if is_json => out.object(&event(Event::Replaced { next }))?,
         Err(error @ TailError::Diverged { .. }) => {

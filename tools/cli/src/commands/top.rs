@@ -20,15 +20,19 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog top --cluster 127.0.0.1:7101
   tidelog top --count 1 --output json --cluster 127.0.0.1:7101
 
-Keys: s shows or hides the shards, the arrows scroll, q ends. Without a terminal, or with --count, each sample is printed. \
-Latencies are upper bounds, at most half too high. `lag` is the entries that a node has not confirmed to its leaders.";
+Press s to show or hide the shards (a node's worker threads), the arrow keys to scroll, and q to quit. Without a \
+terminal, or with --count, the samples are printed one after another.
+
+`leads` is the number of partitions that a node leads. `p50` and `p99` are append latencies, and `sync p99` is the \
+latency of durable disk writes; all three are upper bounds that may be up to 50% too high. `busy` is the utilization \
+of the busiest shard, and `lag` is the number of entries that the node has not yet acknowledged to its leaders.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// The time between two samples, 2s or more
-    #[arg(long, value_name = "D", default_value = "2s", value_parser = interval)]
+    /// Time between samples, at least 2s
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = interval)]
     interval: Duration,
     /// Print this many samples, and exit
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]

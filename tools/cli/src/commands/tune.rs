@@ -14,42 +14,45 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog tune --dir . --goal throughput --out tuned.toml
   tidelog tune --dir . --goal latency --rate 20000 --profile nvme --out tuned.toml
 
-The command runs one node in this process and tries numbers of shards and values of the write path's keys. None of them changes durability. \
-The profile sets values only if new rounds confirm a gain, and show no figure of the goal worse. Use it with \
-profile = [\"tuned.toml\"] in a node's configuration, after the profiles that the search started from.
+Benchmarks a temporary node with different shard counts and write settings, and saves the best settings as a profile, \
+a TOML file that a node's configuration can include. None of these settings affects durability. A setting is saved \
+only if further rounds confirm the gain, and no metric of the goal gets worse.
 
-The load saturates the disk: run the command while no node uses it.";
+To use the result, add it to the node's configuration, as in profile = [\"tuned.toml\"], after any profiles that the \
+search started from.
+
+The benchmark saturates the disk, so run it while no node is using that disk.";
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum GoalArg {
-    /// A lower median latency at --rate, and no worse 99th percentile
+    /// Lower the median latency at --rate, without raising the 99th percentile
     Latency,
-    /// More records per second from --writers
+    /// Raise the records per second with --writers concurrent writers
     Throughput,
-    /// Either of them, at no cost to the other or to the CPU time at --rate
+    /// Improve latency or throughput, without worsening the other or the CPU time at --rate
     Balanced,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A directory on the disk to tune for. The data goes into a new directory below it, which is removed
+    /// Directory on the disk to tune for. The benchmark writes to a temporary subdirectory, and removes it afterwards
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The metrics to improve
+    /// What to optimize for
     #[arg(long, value_enum, default_value = "balanced")]
     goal: GoalArg,
-    /// The profile to write. Its name ends with .toml
+    /// Profile file to write. Its name must end with .toml
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
     /// Time for the whole search. More time allows longer rounds and evaluates more candidates. On a very slow disk,
     /// confirming the result can take longer
-    #[arg(long, value_name = "S", default_value_t = 180, value_parser = clap::value_parser!(u32).range(1..=3600))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 180, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
     /// Size of each record's payload
-    #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = flag::bytes)]
+    #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = flag::bytes)]
     payload: u64,
     /// Records per second at which latency is measured
-    #[arg(long, value_name = "R", default_value_t = 5000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
+    #[arg(long, value_name = "RATE", default_value_t = 5000, value_parser = clap::value_parser!(u32).range(100..=10_000_000))]
     rate: u32,
     /// Number of writers with which throughput is measured. Each has one record in flight. Default: 256 for each partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
@@ -67,7 +70,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     if args.out.extension().is_none_or(|extension| extension != "toml") {
         return Err(Failure::usage(format!("{} does not end with .toml", args.out.display()))
-            .advise("give --out a name such as tuned.toml"));
+            .advise("set --out to a name such as tuned.toml"));
     }
     super::bench::prepare_to_write(&args.out, &format!("# {PROFILE_HEADER}"))?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -117,8 +120,11 @@ fn check_not_base_profile(out: &Path, profiles: &[String], config: Option<&Path>
     let dirs = [Some(Path::new("")), config.and_then(Path::parent)];
     let mut paths = dirs.into_iter().flatten().flat_map(|dir| profiles.iter().map(|name| dir.join(name)));
     if paths.any(|path| path.canonicalize().is_ok_and(|path| path == file)) {
-        let message = format!("the search starts from {}, whose values would be lost", out.display());
-        return Err(Failure::usage(message).advise("give --out another name, or start without that profile"));
+        let message =
+            format!("--out would overwrite {}, a profile that the search starts from", out.display());
+        return Err(
+            Failure::usage(message).advise("choose another name for --out, or start without that profile")
+        );
     }
     Ok(())
 }

@@ -30,60 +30,75 @@ use tidelog_wal::inspect::InspectOptions;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog wal verify data/n1
-  tidelog wal dump data/n1 --partition 0 --output json";
+  tidelog wal dump data/n1 --partition 0 --output json
+
+These commands read the write-ahead log (WAL) files in a node's data directory directly, so they work whether the \
+node is running or stopped. Only `tidelog wal repair --apply` changes anything, and it needs the node to be stopped.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Print each batch and record, in the order of the WAL
+    /// Print the batches and records in a WAL, in write order
     #[command(after_help = "Examples:
   tidelog wal dump data/n1
   tidelog wal dump data/n1 --partition 0 --from 100 --to 120 --payload hex
   tidelog wal dump data/n1 --kind promise --kind cut --output json
 
-The node may run. Records are shown as they were written, including entries that a later `cut` record removed. With a \
-filter, only the segments and batches with a matching record are shown. --from and --to select entries in this range of \
-indexes, and the control records that concern it. `at` is a byte position in the file, and `offsets` are those of the \
-records in an entry. Partitions are named by their ids, which `tidelog log describe` shows.")]
+The node may be running. Records are shown as they were written, including entries that a later `cut` record (a Raft \
+log truncation) removed. A `promise` record stores a replica's generation (Raft's term) and vote.
+
+With a filter, only the segments and batches that contain a matching record are shown. --from and --to select the \
+entries in a range of Raft indexes, and the control records that affect that range. Partitions are identified by \
+their ids, which `tidelog log describe` shows. In the output, `at` is a byte position in the file, and `offsets` are \
+the offsets of the records in an entry.")]
     Dump(DumpArgs),
-    /// Check every byte of the WAL, the snapshots and the other files that a node reads at startup, and report
-    /// corruption
+    /// Check a data directory for corruption
     #[command(after_help = "Examples:
   tidelog wal verify data/n1
   tidelog wal verify data/n1 data/n2 data/n3 --output json
 
-Exit code 1 if a start would reject the directory, or on corruption: bytes that may belong to an acknowledged record, or to a \
-snapshot that replaces such records, are not intact. Two findings are reported and are no \
-failure. A torn or suspect tail is left by a crash; the next start deals with it. Superseded damage concerns records that are \
-no longer needed.\n\nThe command does not check the write permissions that a start needs. The node may run. The batch that it is writing then looks like a torn tail.")]
+Checks every byte of the WAL, the snapshots and the other files that a node reads at startup, but not their write \
+permissions. Exits with code 1 if the node would not start on the directory, or if there is corruption in bytes that \
+may belong to an acknowledged record, or to a snapshot that replaces such records. In that case, run \
+`tidelog wal repair` to see what can be repaired.
+
+Two findings are reported but are not failures. A torn or suspect tail is a write that a crash interrupted or may \
+have interrupted, and the next start handles it. Superseded corruption affects only records that are no longer \
+needed.
+
+The node may be running, but the batch that it is writing then looks like a torn tail.")]
     Verify(VerifyArgs),
-    /// List the corruption that can be repaired without another node; repair it with --apply
+    /// List or repair corruption that needs no other replica
     #[command(after_help = "Examples:
   tidelog wal repair data/n1
   tidelog wal repair data/n1 --apply
   tidelog wal repair data/n1 --apply --save-originals /var/tmp
   tidelog wal repair app/log --apply --into app/salvaged
 
-Without --apply nothing is changed. With --apply the node must be stopped, and each file is copied before it is changed. \
-The command restores damaged segment headers from their second copies, and removes files that are not part of the WAL. A \
-torn or suspect tail is left to the next start, where each partition decides by its own voters.\n\n\
-It never removes an entry that may be committed. Damaged entries are fetched from the other replicas when the node runs. \
-Exit code 1 if damage is left.\n\n\
-For a closed LocalLog, the command lists what each group would lose. --apply --into copies the rest into a new log.")]
+Without --apply, the command only lists what it would do. With --apply, the node must be stopped, and each file is \
+copied before it is changed. Exits with code 1 if corruption remains.
+
+The command restores corrupt segment headers from their second copies, and removes files that are not part of the \
+WAL. It never removes an entry that may be committed: a running node fetches corrupt entries from the other replicas. \
+A torn or suspect tail (a write that a crash may have interrupted) is left for the next start, where each partition \
+resolves it with its own voters.
+
+For a closed LocalLog (the embedded log without replication), the command lists what each group would lose, and \
+--apply --into copies the remaining records into a new log.")]
     Repair(RepairArgs),
-    /// Compare the logs of two nodes, and report where a partition differs and whether that is an error
+    /// Compare the logs of two nodes, and report where they diverge
     #[command(after_help = "Examples:
   tidelog wal diff data/n1 data/n2
   tidelog wal diff data/n1 data/n2 --partition 0 --output json
 
-Exit code 0 if the logs agree, or differ only in entries that are not committed: the next leader removes those. Exit code 1 \
-if committed entries differ, if two entries have the same index and generation but another content, or if a log is damaged. \
-The command needs 16 bytes of memory for each entry.")]
+Exits with code 0 if the logs agree, or differ only in uncommitted entries, which the next leader removes. Exits with \
+code 1 if committed entries differ, if two entries have the same index and generation (Raft's term) but different \
+contents, or if a log is corrupt. The command needs 16 bytes of memory for each entry.")]
     Diff(DiffArgs),
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DumpArgs {
-    /// Data directories of nodes
+    /// Data directories of one or more nodes
     #[arg(required = true, value_name = "DIR")]
     dirs: Vec<PathBuf>,
     #[command(flatten)]
@@ -97,7 +112,7 @@ pub(crate) struct DumpArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct VerifyArgs {
-    /// Data directories of nodes
+    /// Data directories of one or more nodes
     #[arg(required = true, value_name = "DIR")]
     dirs: Vec<PathBuf>,
     #[command(flatten)]
@@ -109,10 +124,10 @@ pub(crate) struct RepairArgs {
     /// Data directory of the node, or directory of a local log
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Repair, instead of only listing what would be done; the node must be stopped
+    /// Perform the repairs instead of only listing them. The node must be stopped
     #[arg(long)]
     apply: bool,
-    /// Directory for copies of the changed files. Default: the data directory itself
+    /// Directory in which files are saved before they are changed. Default: the data directory
     #[arg(long = "save-originals", alias = "backup", value_name = "DIR", requires = "apply")]
     backup: Option<PathBuf>,
     /// New directory for the salvaged records of a local log
@@ -130,8 +145,8 @@ pub(crate) struct DiffArgs {
     /// Data directory of another node
     #[arg(value_name = "DIR")]
     b: PathBuf,
-    /// Compare only this partition; may be given several times
-    #[arg(long = "partition", value_name = "P", value_parser = crate::flag::partition)]
+    /// Compare only the partition with this id. Can be repeated
+    #[arg(long = "partition", value_name = "PARTITION", value_parser = crate::flag::partition)]
     partitions: Vec<u64>,
     #[command(flatten)]
     output: OutputArgs,
@@ -180,12 +195,14 @@ fn find_wal_dirs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Fail
         let dir = dir.display();
         return Err(match identity_file {
             None => Failure::usage(format!("{dir} has no WAL"))
-                .advise("use the data directory of a node: the path in [node] data_dir of its configuration"),
-            Some(Err(reason)) => Failure::failed(format!("{dir} has no WAL, and its identity file is damaged: {reason}")),
+                .advise("use the data directory of a node: the path in node.data_dir of its configuration"),
+            Some(Err(reason)) => Failure::failed(format!("{dir} has no WAL, and its identity file is corrupt: \
+             {reason}")),
             Some(Ok(identity_file)) if identity_file.identity.wal_epoch > 0 => Failure::failed(format!(
-                "the WAL is gone from {dir}, although its identity file says that there was one. A node without its WAL must not vote"
+                "the WAL is missing from {dir}, although its identity file records that it had one. A node without its \
+                 WAL must not vote"
             ))
-            .advise("restore the directory, or replace the node"),
+            .advise("restore the directory, or replace the node (see `tidelog node replace --help`)"),
             Some(Ok(_)) => {
                 Failure::failed(format!("{dir} has no WAL yet: the WAL is created when the cluster is bootstrapped"))
             }
@@ -208,7 +225,7 @@ fn load_wal_identity(
     };
     let missing_file_error = || {
         Err(format!(
-            "the identity file of shard {shard} is missing, so a node refuses to start. Restore the file"
+            "the identity file of shard {shard} is missing, so the node will not start. Restore the file"
         ))
     };
     Ok(Some(load_shard_identity(io, data_dir, shard)?.unwrap_or_else(missing_file_error).map(|shard_file| {
@@ -256,13 +273,15 @@ fn inspect_options(identity_file: Option<&IdentityFile>) -> InspectOptions {
 /// Returns the failure for a WAL whose files cannot be read, and whose state is therefore unknown.
 fn cannot_read(error: impl Display) -> Failure {
     Failure::failed(format!("the WAL cannot be read, so its state is unknown: {error}"))
-        .advise("run this command as the user of the node, or as root")
+        .advise("run this command as the user that runs the node, or as root")
 }
 
 fn list_dir(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Failure> {
     match Foreground::new(io).run(Op::List { path: dir.to_owned() }) {
         Ok(Output::Names(names)) => Ok(names),
-        Ok(other) => Err(Failure::failed(format!("list {}: answered with {other:?}", dir.display()))),
+        Ok(other) => {
+            Err(Failure::failed(format!("cannot list {}: unexpected result {other:?}", dir.display())))
+        }
         Err(error) => {
             Err(Failure::usage(error).advise("use the data directory of a node, as a user who may read it"))
         }
@@ -292,7 +311,8 @@ fn load_shard_identity(
 }
 
 /// The message for a data directory without an identity file.
-const NO_IDENTITY: &str = "there is no identity file in the data directory: a node refuses to start, since nobody can know whose WAL this is. Restore the file";
+const NO_IDENTITY: &str = "there is no identity file in the data directory, so the WAL's owner is unknown and the node \
+ will not start. Restore the file";
 
 /// Whether the WAL was found inside a data directory, which must have an identity file, rather than named directly on
 /// the command line.

@@ -65,7 +65,7 @@ fn config_check_accepts_valid_config_with_warnings() {
     assert_eq!((code, stderr.as_str()), (0, ""));
     // Two nodes imply two replicas, and an even number of replicas is valid but causes a warning.
     assert!(stdout.contains("warning: ") && stdout.contains("cluster.replication = 2: is even"), "{stdout}");
-    assert!(stdout.contains("is sound: node 1 of cluster \"demo\""), "{stdout}");
+    assert!(stdout.contains("is valid: node 1 of cluster \"demo\""), "{stdout}");
 
     let (code, stdout, _) = tidelog(&["config", "check", file.path_str(), "--output", "json"]);
     let response: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
@@ -188,7 +188,7 @@ fn usage_errors_exit_2_with_hint() {
         ("serve --dev", "--dir"),
         ("serve --config a --dev --dir b", "cannot be used with"),
         ("node add 0 --cluster 127.0.0.1:1", "0 is not in 1.."),
-        ("partition reconfigure 0 --expect 0 --voters 1,1,2 --cluster 127.0.0.1:1", "node 1 is named twice"),
+        ("partition reconfigure 0 --expect 0 --voters 1,1,2 --cluster 127.0.0.1:1", "node 1 is listed twice"),
         ("bench append", "--cluster"),
         ("demo --nodes 0", "--nodes"),
         ("wal verify", "<DIR>"),

@@ -172,7 +172,8 @@ fn verify_and_start_reject_wal_of_another_node() {
         fs::rename(other_wal, own_wal).unwrap();
         let [verify_output, serve_output] = ["wal verify data1", "serve --config data1.toml"]
             .map(|line| run(&mut release.command(line), Vec::new()));
-        let reason = verify_output.stdout.lines().find_map(|line| line.strip_prefix("  not to be opened: "));
+        let reason =
+            verify_output.stdout.lines().find_map(|line| line.strip_prefix("  the node cannot start: "));
         assert_eq!((verify_output.code, serve_output.code), (1, 1), "{verify_output:?}");
         assert!(
             reason.is_some_and(|it| serve_output.stderr.contains(it)),

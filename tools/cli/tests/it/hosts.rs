@@ -37,12 +37,12 @@ fn invalid_layout_is_rejected_before_anything_is_written() {
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink(".", dir.path().join("link")).unwrap();
     for (flags, reason) in [
-        ("--data-dir DIR/a,DIR/b", "need --host"),
-        ("--host db1 --data-dir DIR/a,DIR/b", "on one drive"),
+        ("--data-dir DIR/a,DIR/b", "require --host"),
+        ("--host db1 --data-dir DIR/a,DIR/b", "on the same drive"),
         ("--host db1 --data-dir DIR/a,DIR/link/a --shared-drive", "overlap"),
         ("--host db1 --data-dir DIR/a,DIR/b/../a --shared-drive", "overlap"),
-        ("--host none --data-dir DIR/a", "needs a name"),
-        ("--host 7 --data-dir DIR/a", "needs a name"),
+        ("--host none --data-dir DIR/a", "must not be a number"),
+        ("--host 7 --data-dir DIR/a", "must not be a number"),
         (
             "--host db1 --data-dir DIR/a,DIR/b --shared-drive --set node.data_dir=DIR/c",
             "cannot change node.data_dir",

@@ -129,7 +129,7 @@ fn log_lifecycle_from_create_to_delete() {
     // a device or a role.
     run_ok(&cluster, "cursor set a --log fenced --offset 0 --fence 7:3");
     for line in ["cursor delete a --log fenced", "log trim fenced --before 0", "log seal fenced"] {
-        try_run(&cluster, line).assert_failure(1, &["protected by a fence", "--force"]);
+        try_run(&cluster, line).assert_failure(1, &["protected by a fencing token", "--force"]);
         run_ok(&cluster, &format!("{line} --force"));
     }
     run_ok(&cluster, "log delete fenced");
@@ -180,7 +180,7 @@ fn log_lifecycle_from_create_to_delete() {
     for part in [
         "offsets 2..4",
         "sets the cursor billing to offset 3",
-        "begin at offset 3",
+        "moves the log start to offset 3",
         "quota 1MiB",
         "seal at",
         "forget at",
@@ -228,7 +228,7 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
     for (line, code, expected_text) in [
         ("append --log a --batch 0", 2, "0 is not in 1..=65536"),
         ("log create b --partitions 65537", 2, "65537 is not in 1..=65536"),
-        ("log create b --quota 0", 2, "`none` means no limit"),
+        ("log create b --quota 0", 2, "`none` for no limit"),
         ("log alter a", 2, "nothing to change"),
         ("log create b --partitions 65536", 1, "too many partitions: 65536 requested"),
         ("read --log a --from 2 --to 1", 2, "--from 2 is after --to 1"),

@@ -84,7 +84,7 @@ fn records_round_trip_through_three_nodes() {
         let output =
             tidelog_with_stdin(&["append", "--cluster", &address, "--timeout", "40s"], b"plain\n".to_vec());
         assert_eq!((output.code, output.stderr.as_str()), (0, ""));
-        assert_eq!(output.stdout, "1 record to partition 0: 1 acknowledged, 0 unknown, 0 refused\n");
+        assert_eq!(output.stdout, "1 record to partition 0: 1 acknowledged, 0 unknown, 0 rejected\n");
     }
 
     for node in cluster.nodes() {
@@ -271,7 +271,7 @@ fn demo_replicates_input_file_across_leader_kill() {
     }
     let empty = path_of("empty");
     std::fs::write(&empty, "").expect("a file");
-    tidelog(&["demo", "--input", &empty, "--dir", &path_of("more")]).assert_failure(2, &[&empty, "no lines"]);
+    tidelog(&["demo", "--input", &empty, "--dir", &path_of("more")]).assert_failure(2, &[&empty, "is empty"]);
 }
 
 /// The demo must wait until a node knows that the last lines are committed before it reads that node back.

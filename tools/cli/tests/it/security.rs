@@ -78,7 +78,7 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
 
     assert_output(&run_as("shop", "read"), 1, "missing permission read --log ");
     // `append` is a permission on logs, so it cannot be granted for metadata keys.
-    assert_output(&run_as("admin", "acl grant shop append --keys k"), 2, "do not fit");
+    assert_output(&run_as("admin", "acl grant shop append --keys k"), 2, "permissions do not match");
     // `--log` grants access to exactly one name, so `def` does not cover the cluster's initial log (named `default`).
     // `--logs` below takes a prefix.
     assert_output(&run_as("admin", "acl grant shop read --log def --wait 60s"), 0, "has read --log \"def\"");

@@ -229,7 +229,7 @@ fn intact_wal_dumps_and_verifies() {
         "generation 1, vote for node 1",
         "3 bytes \"one\"",
         "\\xff",
-        "keeps up to index 2",
+        "truncates the log after index 2",
         "offsets 1..2",
     ] {
         assert!(text.contains(part), "{part}: {text}");
@@ -449,7 +449,7 @@ fn diff_treats_prefix_as_same_log() {
         tidelog(&["wal", "diff", path_str(a_dir.path()), path_str(b_dir.path()), "--partition", "0"]);
     assert_eq!(code, 0);
     assert!(text.contains("offsets 0..3") && text.contains("offsets 0..2"), "{text}");
-    assert!(text.contains("1 beyond the other's end") && !text.contains("partition 1"), "{text}");
+    assert!(text.contains("1 past the end of the other log") && !text.contains("partition 1"), "{text}");
     drop((a_writer, b_writer));
 }
 
@@ -498,7 +498,7 @@ fn diff_reports_conflicting_payloads_and_corruption() {
     b_writer.flush_batch();
     let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 1, "contradiction");
     let reason = report["partitions"][0]["why"].as_str().expect("a reason");
-    assert!(reason.contains("two contents"), "{reason}");
+    assert!(reason.contains("have different contents"), "{reason}");
 
     let [(a_dir, a_writer), (b_dir, mut b_writer)] = two_equal_wals();
     b_writer.append_entry(0, b"more");
@@ -630,7 +630,7 @@ fn verify_and_repair_report_entry_marked_suspect_earlier() {
     // `left` lists the problems that the repair leaves unresolved.
     for message in [&report["notes"][0], &plan["left"][0]["what"]] {
         assert!(
-            message.as_str().is_some_and(|message| message.contains("partition 0 from entry 3 on")),
+            message.as_str().is_some_and(|message| message.contains("partition 0, starting at entry 3")),
             "{report} {plan}"
         );
     }
@@ -638,7 +638,7 @@ fn verify_and_repair_report_entry_marked_suspect_earlier() {
 
 #[test]
 fn repair_never_drops_possibly_committed_entries() {
-    for (voters, expected_hint) in [(1, "the only copy"), (3, "it fetches the damaged entries from them")] {
+    for (voters, expected_hint) in [(1, "the only copy"), (3, "it fetches the corrupt entries from them")] {
         let dir = crashed_wal();
         write_identity(dir.path(), voters);
         let (file, offset, _) = batches(&dump(dir.path(), &[]))[0].clone();

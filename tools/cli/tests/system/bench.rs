@@ -175,7 +175,7 @@ fn bench_output_overwrites_only_earlier_results() {
         tidelog(&["bench", "suite", "--dir", dir_arg, "--save", &results_file, "--out", &unrelated_file]),
         tidelog(&["tune", "--dir", dir_arg, "--out", &unrelated_file]),
     ] {
-        rejected.assert_failure(2, &["did not write it"]);
+        rejected.assert_failure(2, &["was not written by this command"]);
     }
     assert_eq!(std::fs::read_to_string(&unrelated_file).expect("the file"), "[node]\n");
 }

@@ -112,7 +112,7 @@ fn demo_page_shows_timeline_and_kill() {
     let (timeline, percentiles) = (&findings["plots"][0], &findings["plots"][1]);
     // The timeline labels the leader's kill, and shows the raw disk's fsync latency for comparison.
     assert!(
-        contains_text(timeline, ") killed; fail-over: ") && contains_text(timeline, "raw 4 KiB fsync"),
+        contains_text(timeline, ") killed; failover: ") && contains_text(timeline, "raw 4 KiB fsync"),
         "{timeline}"
     );
     assert!(
@@ -168,7 +168,7 @@ fn rejected_report_leaves_no_file() {
     report(&[]).assert_failure(2, &["--out"]);
     // The page must not overwrite a file that is not an earlier page.
     for input_file in [&valid, &truncated] {
-        report(&["--out", input_file]).assert_failure(2, &["did not write it"]);
+        report(&["--out", input_file]).assert_failure(2, &["was not written by this command"]);
     }
     // An unknown plot name is rejected, with a list of the valid ones.
     report(&["--out", &page, "--svg", &path_of("svg"), "--only", "pie"])

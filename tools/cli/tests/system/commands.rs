@@ -99,7 +99,7 @@ fn bench_fails_if_rate_is_not_reached() {
         )
     };
     let output = bench(&["--rate", "10000000"]);
-    output.assert_failure(1, &["the rate was not reached", "offer less with --rate"]);
+    output.assert_failure(1, &["the rate was not reached", "lower --rate"]);
     assert_eq!(output.json().len(), 1, "the report must be printed despite the failure");
     // A closed-loop run, whose writer waits for each acknowledgement, has no target rate that it could miss.
     let output = bench(&["--closed", "1"]);

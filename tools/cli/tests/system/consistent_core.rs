@@ -90,7 +90,7 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     assert_eq!(settled_replica_counts(&cluster), [(1, 8), (3, 8), (4, 8)].into());
     let repeated_removal = tidelog(&["node", "remove", "2", "--cluster", &cluster.cluster_addresses()]);
     assert!(
-        repeated_removal.code == 0 && repeated_removal.stdout.contains("nothing is to be done"),
+        repeated_removal.code == 0 && repeated_removal.stdout.contains("nothing to do"),
         "node 2 has already been removed: {repeated_removal:?}"
     );
     cluster.command(&["node", "drain", "99"]).assert_failure(1, &["node 99 is not a member of the cluster"]);
@@ -158,7 +158,7 @@ fn operators_control_zones_balancing_and_moves() {
     wait_for("the last moves to end", || {
         let output = tidelog(&["partition", "cancel", "0", "--cluster", &cluster.cluster_addresses()])
             .assert_success();
-        output.stdout.contains("partition 0 does not move").then_some(())
+        output.stdout.contains("partition 0 is not moving").then_some(())
     });
     // An operator moves a replica by hand while automatic balancing is off.
     let voters_and_settled = |partition: &str| {
@@ -196,14 +196,14 @@ fn operators_control_zones_balancing_and_moves() {
         &cluster.cluster_addresses(),
     ];
     let repeated_move = tidelog(&move_args);
-    assert!(repeated_move.code == 0 && repeated_move.stdout.contains("nothing moves"), "{repeated_move:?}");
+    assert!(repeated_move.code == 0 && repeated_move.stdout.contains("nothing to move"), "{repeated_move:?}");
     cluster
         .command(&["partition", "move", "1", "--from", &to.to_string(), "--to", "9"])
         .assert_failure(1, &["node 9 is not a member of the cluster"]);
     cluster.take(from).kill();
     cluster
         .command(&["partition", "move", "1", "--from", &to.to_string(), "--to", &from.to_string()])
-        .assert_failure(1, &["does not answer", "start it first"]);
+        .assert_failure(1, &["is unreachable", "start the node first"]);
     cluster.command(&["partition", "explain", "9"]).assert_failure(1, &["no partition 9"]);
     cluster.stop();
 }

@@ -263,7 +263,7 @@ fn assert_tools_report_missing_wal(cluster: &Cluster) {
     for command in ["verify", "repair"] {
         let output = tidelog(&["wal", command, cluster.paths(1).data_str()]);
         let text = format!("{}{}", output.stdout, output.stderr);
-        assert_eq!((output.code, text.contains("the WAL is gone")), (1, true), "{output:?}");
+        assert_eq!((output.code, text.contains("the WAL is missing")), (1, true), "{output:?}");
     }
 }
 

@@ -120,7 +120,7 @@ $ tidelog dev 2>&1 || echo $?
 error: cannot listen on 127.0.0.1:7102…
 1
 $ kill $DEV; wait $DEV; tidelog dev -n 5 --dir kept 2>&1 || tidelog dev --dir . 2>&1 || echo $?
-error: … has a cluster of 3 nodes…did not write it…
+error: … already contains a cluster of 3 nodes…did not write it…
 2
 $ up --dir kept; tidelog read
 hello
@@ -145,8 +145,8 @@ $ script -qec 'tidelog read; tidelog kv get key' /dev/null | tr -d '\r'; tidelog
 $ tidelog read --from $(tidelog read -n 1 --timestamps | cut -d' ' -f1) --timestamps
 2…T…Z 0 \x1b[2J\xff
 $ tidelog log seal default >&2; seq 5661 | tidelog append | tail -n +2
-  the same for 5660 more, up to record 5661
-5661 records to partition 0: 0 acknowledged, 0 unknown, 5661 refused
+  same error for 5660 more, up to record 5661
+5661 records to partition 0: 0 acknowledged, 0 unknown, 5661 rejected
 $ tidelog recover plan
 2 partitions: 2 working, …
 $ for order in 'node remove 1' 'node drain 1' 'node replace 2 --address a:1' 'partition transfer-leader --partition 0 --to 2'; do tidelog $order --dry-run || echo $?; done | xargs

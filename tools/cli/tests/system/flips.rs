@@ -238,7 +238,7 @@ impl FlipTest {
         let expected_text = match kind {
             Kind::IdentityFirstCopy | Kind::IdentitySecondCopy => "identity: ",
             // Corrupt footers are only counted, because the batch itself is intact.
-            Kind::FooterOwn | Kind::FooterEcho => "a damaged footer",
+            Kind::FooterOwn | Kind::FooterEcho => "a corrupt footer",
             _ => target.file.to_str().expect("UTF-8"),
         };
         assert!(

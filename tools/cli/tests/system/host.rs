@@ -205,7 +205,7 @@ fn unreadable_wal_is_not_reported_as_corrupt() {
     let output = verify();
     output.assert_failure(
         1,
-        &["cannot be read, so its state is unknown", "Permission denied", "as the user of the node"],
+        &["cannot be read, so its state is unknown", "Permission denied", "as the user that runs the node"],
     );
     assert!(!output.stdout.contains("damaged") && !output.stderr.contains("damaged"), "{output:?}");
     files().for_each(|file| chmod(&file, 0o644));

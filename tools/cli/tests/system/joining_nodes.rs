@@ -53,7 +53,7 @@ fn wiped_node_rejoins_under_its_old_id() {
     wait_for("the replacement", || {
         let output = cluster.command(&["node", "replace", "3", "--timeout", "0s"]);
         if output.code != 0 {
-            output.assert_failure(1, &["give the command again"]);
+            output.assert_failure(1, &["run the command again"]);
         }
         (output.code == 0).then_some(())
     });
@@ -139,7 +139,7 @@ fn failed_join_reports_its_reason() {
 
     // There is no node at the address, or a different node.
     add(&cluster, 4, &free_address().to_string())
-        .assert_failure(1, &["cannot connect to that address", "give the command again"]);
+        .assert_failure(1, &["cannot connect to that address", "run the command again"]);
     let address = cluster.address(follower).to_string();
     add(&cluster, 4, &address)
         .assert_failure(1, &[&format!("found node {follower} at that address, not node 4")]);

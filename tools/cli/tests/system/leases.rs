@@ -82,13 +82,12 @@ fn leases_are_granted_renewed_listed_and_revoked() {
     assert_eq!(tidelog(&revoke).code, 0);
     assert!(cluster.run_ok(&["lease", "list"]).is_empty());
 
-    append_with_fence(&cluster, &json!("scanner:1"))
-        .assert_failure(1, &["does not know a resource \"scanner\""]);
+    append_with_fence(&cluster, &json!("scanner:1")).assert_failure(1, &["unknown resource \"scanner\""]);
     // `recover skip-entry` rejects an entry of the core that has not failed: here an applied one, and a future one.
-    cluster.command(&["recover", "skip-entry", "2"]).assert_failure(1, &["is past entry 2"]);
+    cluster.command(&["recover", "skip-entry", "2"]).assert_failure(1, &["has already applied entry 2"]);
     cluster.command(&["recover", "skip-entry", "99999"]).assert_failure(1, &["is not stuck at entry 99999"]);
     cluster.command(&["lease", "grant", "17", "--ttl", "5s"]).assert_failure(2, &["must not be a number"]);
-    cluster.command(&["lease", "grant", "x", "--ttl", "5ms"]).assert_failure(2, &["from 1 second to 1 hour"]);
+    cluster.command(&["lease", "grant", "x", "--ttl", "5ms"]).assert_failure(2, &["from 1s to 1h"]);
     cluster.stop();
 }
 

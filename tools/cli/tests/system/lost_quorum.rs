@@ -215,7 +215,7 @@ fn restore_and_member_add_account_for_recovery_losses() {
     });
     // The partitions of `solo` on nodes 2 and 3 have no surviving replica. The command recovers the others, and fails.
     run(&cluster, &format!("recover apply --lost 2,3 --plan {plan_id}"))
-        .assert_failure(1, &["does not recover partition"]);
+        .assert_failure(1, &["cannot recover partition"]);
 
     let partitions = run(&cluster, "partition list").json();
     let node = (2..=3)

@@ -59,7 +59,7 @@ fn reconfigure_changes_several_voters_in_one_command() {
         command(&contact, &[&args, extra_args].concat())
     };
 
-    reconfigure("7", &[]).assert_failure(1, &["the configuration is not 7", "--expect 0"]);
+    reconfigure("7", &[]).assert_failure(1, &["does not match --expect 7", "--expect 0"]);
     reconfigure("0", &["--dry-run"]).assert_success();
     assert_eq!(configuration_id(&membership(&cluster)), "0", "a dry run changes nothing");
     command(&contact, &["node", "add", "9"]).assert_failure(1, &["node 9"]);
@@ -68,7 +68,7 @@ fn reconfigure_changes_several_voters_in_one_command() {
     let interrupted = reconfigure("0", &["--timeout", "0s"]);
     let interim_membership = membership(&cluster);
     if interrupted.code != 0 {
-        interrupted.assert_failure(1, &["give the command again"]);
+        interrupted.assert_failure(1, &["run the command again"]);
         assert_eq!(reconfigure(&configuration_id(&interim_membership), &[]).code, 0);
     }
     let final_membership = membership(&cluster);
@@ -108,7 +108,7 @@ fn only_one_concurrent_reconfiguration_succeeds() {
     assert_eq!(voters(&membership(&cluster)), target_voters);
     let reason = &failed[0].1.stderr;
     assert!(
-        reason.contains("somebody else has changed") || reason.contains("the configuration is not 0"),
+        reason.contains("was changed concurrently") || reason.contains("does not match --expect 0"),
         "{reason}"
     );
 

@@ -32,7 +32,7 @@ fn read_accepts_every_consistency_level() {
         (&["--token", "t1-0"], "invalid read token"),
         (
             &["--consistency", "linearizable", "--max-staleness", "1s"],
-            "--max-staleness is for --consistency stale",
+            "--max-staleness can only be used with --consistency stale",
         ),
         (&["--consistency", "newest"], "newest"),
     ];

@@ -58,7 +58,7 @@ fn large_append_without_quorum_fails_in_bounded_time() {
         assert_eq!((&line["sequence"], &line["outcome"]), (&sequence.into(), &"refused".into()), "{line}");
     }
     let last_error = lines.last().expect("a line")["error"].to_string();
-    assert!(last_error.contains("the record was not sent"), "{last_error}");
+    assert!(last_error.contains("not sent, because the cluster has not responded"), "{last_error}");
 }
 
 /// Regression: the command waited for ten minutes without any output.
@@ -73,7 +73,7 @@ fn snapshot_take_reports_unreachable_node_and_times_out() {
     for part in ["waiting for a snapshot of partition 0", &format!("{address} cannot be reached")] {
         assert!(output.stderr.contains(part), "{part:?} is not in {output:?}");
     }
-    for part in [&address, "none was taken: no answer within 7 s (--timeout)"] {
+    for part in [&address, "no snapshot was taken: no response within 7 s (--timeout)"] {
         assert!(output.stdout.contains(part), "{part:?} is not in {output:?}");
     }
 }

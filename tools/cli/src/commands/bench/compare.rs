@@ -20,25 +20,26 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog bench compare program:old/tidelog default -- append --dir . --closed 16
   tidelog bench compare monday.json friday.json
 
-With a workload after `--`, A and B take turns in rounds of 0.3 s; the workload's --seconds and --warmup change that. \
-This is the sharp way. A and B are `default`, or lists with commas of: a profile's name or file, KEY=VALUE, config:FILE \
-and program:PATH.
+With a workload after `--`, A and B are two setups that are measured in alternating rounds of 0.3 s (change that \
+with the workload's --seconds and --warmup). This is the more precise method, because changes in the machine's speed \
+affect both sides alike. A setup is `default`, or a comma-separated list of profile names, profile files, KEY=VALUE \
+settings, config:FILE (a node's configuration file) and program:PATH (another tidelog binary).
 
-Without a workload, A and B are files of `--save`. The machine may have changed between two runs, so only large \
-differences show.
+Without a workload, A and B are result files written with --save. The machine's speed may have changed between the \
+two runs, so only large differences are detected.
 
-The exit code is 0 with any verdict. Scripts read `verdict` from --output json.";
+The exit code is 0 whichever side is faster. Scripts should read the field `verdict` from --output json.";
 
 /// The workloads that can measure a single round.
 const WORKLOADS: [&str; 6] = ["append", "read", "tail", "mixed", "failover", "recovery"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The reference: a result file, or a subject if a workload follows
+    /// The baseline: a result file, or a setup if a workload follows
     a: String,
-    /// The result file or subject that is compared with A
+    /// The result file or setup to compare with A
     b: String,
-    /// With a workload: number of rounds for each side. Four times as many detect half the difference
+    /// With a workload: number of rounds for each side. Four times as many rounds detect a difference half as large
     #[arg(long, value_name = "N", default_value_t = 40, requires = "workload", value_parser = clap::value_parser!(u32).range(i64::from(PAIRS_MIN)..=i64::from(PAIRS_MAX)))]
     pairs: u32,
     /// With result files: by how much the machine's speed may differ between the two runs
@@ -61,7 +62,10 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 fn compare_files(args: &Args) -> Result<Comparison, Failure> {
     let load = |path: &str| {
         Results::load(Path::new(path)).map_err(|error| {
-            Failure::from(error).advise("give two files of `--save`, or two subjects and `-- WORKLOAD`")
+            Failure::from(error).advise(
+                "give two result files written with --save, or two setups followed by `-- \
+                WORKLOAD`",
+            )
         })
     };
     Ok(Comparison::from_runs(&load(&args.a)?.reports, &load(&args.b)?.reports, f64::from(args.drift))?)
@@ -69,15 +73,18 @@ fn compare_files(args: &Args) -> Result<Comparison, Failure> {
 
 fn compare_interleaved(args: &Args) -> Result<Comparison, Failure> {
     if !WORKLOADS.contains(&args.workload[0].as_str()) {
-        return Err(Failure::usage(format!("{:?} is no workload that can take turns", args.workload[0]))
-            .advise(format!("after `--`, write one of {}, and its flags", WORKLOADS.join(", "))));
+        return Err(Failure::usage(format!(
+            "{:?} is not a workload that can be compared in alternating rounds",
+            args.workload[0]
+        ))
+        .advise(format!("after `--`, name one of {}, followed by its flags", WORKLOADS.join(", "))));
     }
     // `Side::measure_round` controls the rounds and the output itself.
     let is_reserved =
         |flag: &&String| matches!(flag.split('=').next(), Some("--save" | "--rounds" | "--output" | "-o"));
     if let Some(flag) = args.workload.iter().find(is_reserved) {
-        return Err(Failure::usage(format!("{flag} is no flag for a workload that takes turns"))
-            .advise("leave it out; --pairs and --output go before `--`"));
+        return Err(Failure::usage(format!("{flag} cannot be used in the workload of a comparison"))
+            .advise("remove it; use --pairs and --output before `--` instead"));
     }
     let sides = [Side::parse(&args.a)?, Side::parse(&args.b)?];
     let rounds = run_interleaved(args.pairs, &Bar::new(), |side| sides[side].measure_round(&args.workload))?;
@@ -104,8 +111,10 @@ impl Side {
                 Some(("config", path)) => side.flags.push(format!("--config={path}")),
                 _ if part.contains('=') => side.flags.push(format!("--set={part}")),
                 _ if part.ends_with(".json") => {
-                    return Err(Failure::usage(format!("{part} is a result file, which cannot take turns"))
-                        .advise("leave out `--` and the workload"));
+                    return Err(Failure::usage(format!(
+                        "{part} is a result file, so it cannot run a workload"
+                    ))
+                    .advise("to compare result files, remove `--` and the workload"));
                 }
                 _ => profiles.push(part),
             }
@@ -139,7 +148,7 @@ impl Side {
             .spawn()
             .map_err(|error| {
                 Failure::usage(format!("cannot run {}: {error}", program.display()))
-                    .advise("after program:, write the path of a tidelog executable")
+                    .advise("program: must be followed by the path of a tidelog executable")
             })?;
         *pid_guard = Some(Pid::from_raw(child.id().cast_signed()));
         drop(pid_guard);
@@ -152,7 +161,7 @@ impl Side {
                 let stderr = String::from_utf8_lossy(&output.stderr);
                 let stderr = stderr.trim().trim_start_matches("error: ");
                 let message = match stderr {
-                    "" => format!("a round of {} gave no report ({})", self.name, output.status),
+                    "" => format!("a round of {} produced no report ({})", self.name, output.status),
                     _ => format!("a round of {} failed: {stderr}", self.name),
                 };
                 let is_usage_error = output.status.code() == Some(Exit::Usage.number().into());

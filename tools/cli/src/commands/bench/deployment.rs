@@ -20,8 +20,8 @@ use tidelog_types::{Address, NodeId};
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Nodes")]
 pub(super) struct DeploymentArgs {
-    /// Start nodes with their data in a new directory below this one. With --cluster: a directory on the disk of the
-    /// nodes, to measure the raw disk as well
+    /// Start nodes with their data in a new subdirectory of this directory. With --cluster: a directory on the nodes'
+    /// disk, in which the raw disk is measured for comparison
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Start this many node processes, and reach them over loopback. Default: one node inside this process, or as many
@@ -30,13 +30,13 @@ pub(super) struct DeploymentArgs {
     nodes: Option<u32>,
     /// Measure a running cluster at these addresses, in a new log that is deleted afterwards. Default without --dir:
     /// TIDELOG_CLUSTER
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', value_parser = flag::address)]
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = flag::address)]
     cluster: Vec<Address>,
-    /// Measure the running cluster of this saved context. A benchmark never uses the current context by itself
+    /// Measure the running cluster of this saved context. A benchmark never uses the current context implicitly
     #[arg(long, value_name = "NAME", conflicts_with_all = ["cluster", "dir"])]
     context: Option<String>,
-    /// Process ids of the cluster's nodes on this host. Their CPU time is reported
-    #[arg(long, value_name = "PID,PID", value_delimiter = ',', requires = "cluster")]
+    /// Process IDs of the cluster's nodes on this host, so that their CPU time is reported
+    #[arg(long, value_name = "PID,...", value_delimiter = ',', requires = "cluster")]
     servers: Vec<u32>,
     #[command(flatten)]
     node: NodeArgs,
@@ -71,8 +71,11 @@ impl DeploymentArgs {
                 (Box::new(self.node.config(dir, /* partitions */ 1)?), self.nodes.or(processes));
             use_cluster_defaults(&mut config, processes.unwrap_or(1))?;
             if processes.is_some() && !config.node.cores.is_empty() {
-                return Err(Failure::usage("node.cores is for a node inside this process")
-                    .advise("add --set node.cores=any"));
+                return Err(Failure::usage(
+                    "node.cores cannot be used when the benchmark starts separate node \
+                    processes",
+                )
+                .advise("add --set node.cores=any"));
             }
             return Ok(Deployment {
                 args: self,
@@ -81,8 +84,10 @@ impl DeploymentArgs {
             });
         }
         if processes.is_some() {
-            return Err(Failure::usage("this workload kills nodes, so it runs only nodes of its own")
-                .advise("give --dir, without --cluster"));
+            return Err(Failure::usage(
+                "this workload kills nodes, so it cannot run against an existing cluster",
+            )
+            .advise("use --dir without --cluster, so that the benchmark starts its own nodes"));
         }
         let options = match &self.context {
             Some(name) => crate::commands::ClusterArgs::options_of_context(name)?,
@@ -90,7 +95,9 @@ impl DeploymentArgs {
         };
         if !self.node.is_empty() {
             return Err(Failure::usage("--config, --profile and --set do not change a running cluster")
-                .advise("configure its nodes, or give --dir and --nodes instead of --cluster"));
+                .advise(
+                    "change the nodes' configuration files, or use --dir and --nodes instead of --cluster",
+                ));
         }
         let log = BenchLog::connect(options)?;
         let shared_log = log.clone();
@@ -109,8 +116,9 @@ impl DeploymentArgs {
             return Ok(self.cluster.clone());
         }
         let Some(list) = std::env::var("TIDELOG_CLUSTER").ok().filter(|list| !list.is_empty()) else {
-            return Err(Failure::usage("there is nothing to measure")
-                .advise("give --dir for nodes of the run's own, or --cluster for a running cluster"));
+            return Err(Failure::usage("nothing to measure: neither --dir nor --cluster was given").advise(
+                "use --dir DIR to start temporary nodes, or --cluster ADDRESS to measure a running cluster",
+            ));
         };
         let addresses: Result<_, _> = list.split(',').map(flag::address).collect();
         addresses.map_err(|reason| Failure::usage(format!("TIDELOG_CLUSTER: {reason}")))
@@ -121,7 +129,7 @@ impl DeploymentArgs {
 fn manual_delete_advice(log: &BenchLog) -> String {
     let addresses: Vec<String> = log.addresses().iter().map(Address::to_string).collect();
     format!(
-        "when the cluster works, run `tidelog log delete {} --cluster {}`",
+        "when the cluster is available again, run `tidelog log delete {} --cluster {}`",
         log.name(),
         addresses.join(",")
     )

@@ -11,15 +11,16 @@ use tidelog_runner::merge::merge;
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog bench merge load1.json load2.json load3.json --save all.json
 
-Each file comes from `tidelog bench append --cluster … --start-at TIME --save FILE`, with the same flags on each host. The \
-command adds the histograms of the seconds that all runs have.
+Use this command when one host cannot generate enough load. On each host, run `tidelog bench append --cluster … \
+--start-at TIME --save FILE` with the same flags, and then merge the files. The command adds up the latency \
+histograms for the seconds that all runs cover.
 
-Exit code 1 if a run is there twice, has other settings, began more than 100 ms late, or had a clock more than 100 ms off the \
-cluster's, and if the rate was not reached.";
+The exit code is 1 if a run is listed twice, used different settings, started more than 100 ms late, or had a clock \
+more than 100 ms off the cluster's, or if the target rate was not reached.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The result file of each generator
+    /// The result file of each load generator
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Write the merged result to this file, for `tidelog bench report`
@@ -36,8 +37,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             save.canonicalize().is_ok_and(|save| path.canonicalize().is_ok_and(|path| path == save))
         };
         if args.save.as_ref().is_some_and(is_same_file) {
-            return Err(Failure::usage(format!("--save would replace the run in {}", path.display()))
-                .advise("give another name"));
+            return Err(Failure::usage(format!("--save would overwrite the input file {}", path.display()))
+                .advise("choose another file name"));
         }
         runs.extend(
             Results::load(path)?.reports.into_iter().map(|report| (path.display().to_string(), report)),

@@ -14,16 +14,16 @@ pub(crate) struct NodeArgs {
     /// not used
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// Profiles by name or file. They override the keys of --config
-    #[arg(long, value_name = "A,B", value_delimiter = ',')]
+    /// Apply these profiles (named sets of settings), each given by name or as a file. They override --config
+    #[arg(long, value_name = "PROFILE,...", value_delimiter = ',')]
     pub(crate) profile: Vec<String>,
-    /// Set one key, such as wal.sync=fdatasync. It overrides the profiles, and can be repeated
+    /// Override one setting, such as wal.sync=fdatasync. It takes precedence over --profile, and can be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_assignment)]
     pub(crate) set: Vec<(String, String)>,
 }
 
 fn parse_assignment(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("write a key and a value, such as wal.sync=fdatasync")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as wal.sync=fdatasync")?;
     Ok((key.trim().to_owned(), value.trim().trim_matches('"').to_owned()))
 }
 
@@ -61,8 +61,10 @@ impl NodeArgs {
         }
         for (name, value) in &self.set {
             if config::keys().iter().any(|key| key.name == name && is_set_by_benchmark(key)) {
-                return Err(Failure::usage(format!("--set cannot change {name}: the run sets it by itself"))
-                    .advise("see --dir, --nodes, --partitions and --keep"));
+                return Err(Failure::usage(format!(
+                    "--set cannot change {name}: the benchmark controls this setting"
+                ))
+                .advise("use --dir, --nodes, --partitions or --keep instead"));
             }
             merged.set(name, value)?;
         }

@@ -16,8 +16,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog bench report before.json after.json --out both.html
   tidelog bench report report/report.json --svg plots --only timeline
 
-A result file comes from --save, from `bench suite` or from `demo`. Runs with the same workload and load stand side by \
-side. If two files have the same subject under the same load, each subject is named after its file.";
+Result files are written by a benchmark's --save flag, by `tidelog bench suite` and by `tidelog demo`. Runs with the \
+same workload and load are shown side by side. If two files have runs with the same name and load, the file name is \
+added to tell them apart.";
 
 /// The maximum number of reports on one page.
 const REPORTS_MAX: usize = 2000;
@@ -28,10 +29,10 @@ pub(crate) struct Args {
     /// Result files
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Write the page to this file. It needs no network and no other file
+    /// Write a self-contained HTML page to this file
     #[arg(long, value_name = "FILE.html", group = "target")]
     out: Option<PathBuf>,
-    /// Write each plot as an SVG file into this directory. The files suit light and dark pages
+    /// Write each plot as an SVG file into this directory. The plots work on light and dark backgrounds
     #[arg(long, value_name = "DIR", group = "target")]
     svg: Option<PathBuf>,
     /// Write only the SVG files whose names contain this text
@@ -50,7 +51,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if reports.len() > REPORTS_MAX {
         let message =
             format!("the files have {} reports, and a page has at most {REPORTS_MAX}", reports.len());
-        return Err(Failure::usage(message).advise("name fewer files"));
+        return Err(Failure::usage(message).advise("pass fewer files"));
     }
     args.out.as_deref().map(|out| prepare_to_write(out, Page::PREFIX)).transpose()?;
 
@@ -62,7 +63,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         if plots.is_empty() {
             let names: Vec<&str> = page.plots().iter().map(|plot| plot.name.as_str()).collect();
             return Err(match names[..] {
-                [] => Failure::usage("the reports have nothing to plot").advise("use --out for their tables"),
+                [] => Failure::usage("the reports have nothing to plot")
+                    .advise("use --out to write their tables as an HTML page"),
                 _ => Failure::usage(format!("no plot has {only:?} in its name"))
                     .advise(format!("choose from {}", names.join(", "))),
             });

@@ -17,21 +17,21 @@ pub(super) const EXAMPLES: &str = "Examples:
   tidelog bench suite --dir .
   tidelog bench suite --dir . --profile nvme --minutes 3 --save nvme.json
 
-Each step is a command of `tidelog bench`, which is printed so that you can repeat it. Exit code 1 if a step failed; the \
-files then have the other steps.";
+Each step is a `tidelog bench` command, which is printed so that you can repeat it on its own. If a step fails, the \
+exit code is 1, and the result file and the page contain the other steps.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Directory on the disk that is measured. The data of the nodes is removed afterwards
+    /// Directory on the disk to measure. The nodes' data is deleted afterwards
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Approximate time of the whole suite. It takes at least one or two minutes
-    #[arg(long, value_name = "M", default_value_t = 10.0)]
+    /// Approximate duration of the whole suite, in minutes. It takes at least one or two minutes
+    #[arg(long, value_name = "MINUTES", default_value_t = 10.0)]
     minutes: f64,
-    /// The result file
+    /// Write the results to this JSON file
     #[arg(long, value_name = "FILE", default_value = "tidelog-bench.json")]
     save: PathBuf,
-    /// The HTML page. Default: the result file's name with .html
+    /// Write the HTML page to this file. Default: the name of the result file, with the extension .html
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
@@ -124,9 +124,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     }
     let page_path = args.out.clone().unwrap_or_else(|| args.save.with_extension("html"));
     if page_path == args.save {
-        return Err(
-            Failure::usage("the result file and the page have the same name").advise("give another --out")
-        );
+        return Err(Failure::usage("the result file and the page have the same name")
+            .advise("choose another name with --out"));
     }
     prepare_to_write(&args.save, Results::PREFIX)?;
     prepare_to_write(&page_path, Page::PREFIX)?;
@@ -176,7 +175,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     match failed_steps {
         0 => Ok(Exit::Success),
         _ => Err(Failure::failed(format!(
-            "{failed_steps} of {} steps failed: their errors are above",
+            "{failed_steps} of {} steps failed; see the errors above",
             STEPS.len()
         ))),
     }

@@ -24,7 +24,7 @@ use tidelog_types::{NodeId, ReplicatedMs};
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Workload {
-    /// Measure appends, and the raw disk in the same run for comparison
+    /// Measure append throughput and latency, and compare them with the raw disk
     #[command(
         args_override_self = true,
         after_help = "Examples:
@@ -34,10 +34,14 @@ pub(crate) enum Workload {
   tidelog bench append --cluster 127.0.0.1:7101,127.0.0.1:7102 --pipelined 1024 --output json
   tidelog bench append --cluster db1:7101 --partitions 192 --workers 16 --rate 500000 --start-at 2027-01-05T12:00:00Z --save a.json
 
-The load is an open loop: each record is sent at a fixed time, whether or not earlier ones are answered, and its latency \
-counts from that time. With --closed and --pipelined, new records wait for the answers to earlier ones.\n\n\
-Without --seconds and --rounds, rounds are added until the run has filled a WAL segment, for up to a minute.\n\n\
-Exit code 1 if the rate was not reached: more than 1 % of the records were not acknowledged in the measured time."
+By default the load is an open loop: each record is sent at a scheduled time, whether or not earlier records have \
+been acknowledged, and its latency is measured from that time. With --closed or --pipelined, new records wait for \
+the responses to earlier ones.
+
+Without --seconds and --rounds, rounds are added until the run has filled a WAL segment, for up to a minute.
+
+The exit code is 1 if the target rate was not reached, which means that more than 1% of the records were not \
+acknowledged within the measured time."
     )]
     Append(AppendArgs),
     /// Measure single-record reads at a consistency level, or scans from the disk
@@ -48,7 +52,7 @@ Exit code 1 if the rate was not reached: more than 1 % of the records were not a
   tidelog bench read --dir . --scan 1GiB
   tidelog bench read --cluster 127.0.0.1:7101 --node 2 --consistency stale --max-staleness 1s --closed 256 --output json
 
-Each reader waits for the answer to its read before it sends the next. A latency is that of one read."
+Each reader waits for the response to its read before it sends the next one. Latencies are per read."
     )]
     Read(ReadArgs),
     /// Measure the time until a new record has reached many tailing readers
@@ -57,8 +61,8 @@ Each reader waits for the answer to its read before it sends the next. A latency
         after_help = "Examples:
   tidelog bench tail --dir . --nodes 3 --tails 1000 --rate 100
 
-All tails share the connections of one client. The latency of a record counts from its intended start until the last \
-tail has it."
+All readers share the connections of one client. A record's latency is measured from the time at which it was \
+scheduled to be sent until the last reader has received it."
     )]
     Tail(TailArgs),
     /// Measure appends while readers scan old records from the same disk
@@ -67,28 +71,29 @@ tail has it."
         after_help = "Examples:
   tidelog bench mixed --dir . --rate 10000 --readers 2
 
-Rate and latencies are those of the appends. Compare them with `tidelog bench append` at the same rate."
+The reported rate and latencies are those of the appends. To see the effect of the readers, compare them with \
+`tidelog bench append` at the same rate."
     )]
     Mixed(MixedArgs),
-    /// Measure the pause of a writer when the leader is killed
+    /// Measure how long appends pause when the leader is killed
     #[command(
         args_override_self = true,
         after_help = "Examples:
   tidelog bench failover --dir .
   tidelog bench failover --dir . --freeze --set replication.election_timeout=300ms
 
-The run starts three nodes. Each round kills the leader with SIGKILL, and restarts it afterwards. gap_ms is the longest \
-time without an acknowledgement."
+The benchmark starts three nodes. Each round kills the leader with SIGKILL, and restarts it afterwards. The result \
+gap_ms is the longest time without an acknowledgement."
     )]
     Failover(FailoverArgs),
-    /// Measure the restart of a node that was killed
+    /// Measure how long a node takes to restart after a crash
     #[command(
         args_override_self = true,
         after_help = "Examples:
   tidelog bench recovery --dir . --size 4GiB
 
-Each round appends, kills all nodes with SIGKILL, and starts them again. open_ms is the time until they are ready, and \
-first_ack_ms the time until an append is acknowledged."
+Each round appends records, kills all nodes with SIGKILL, and restarts them. The result open_ms is the time until \
+the nodes are ready, and first_ack_ms is the time until an append is acknowledged."
     )]
     Recovery(RecoveryArgs),
     /// Raise the offered append rate until the latency rises sharply
@@ -98,18 +103,20 @@ first_ack_ms the time until an append is acknowledged."
   tidelog bench sweep --dir . --save sweep.json
   tidelog bench report sweep.json --out sweep.html
 
-The rate doubles from run to run; --seconds and --rounds are those of each. The knee is the highest rate at which 95 % of \
-the records are acknowledged in time, and the median latency is at most five times its lowest value."
+The rate doubles from one run to the next, and --seconds and --rounds apply to each run. The result is the knee: the \
+highest rate at which 95% of the records are acknowledged in time, and the median latency is at most five times its \
+lowest value."
     )]
     Sweep(SweepArgs),
-    /// Measure how the rate of appends grows with the number of shards on one drive
+    /// Measure how append throughput scales with the number of shards on one drive
     #[command(
         args_override_self = true,
         after_help = "Examples:
   tidelog bench shards --dir /mnt/a --save shards.json
 
-The number of shards doubles from run to run; --seconds and --rounds are those of each. Each shard gets four partitions, a \
-worker of the load generator, and --pipelined records in flight."
+A shard is one of a node's event-loop threads, with its own WAL. The number of shards doubles from one run to the \
+next, and --seconds and --rounds apply to each run. Each shard gets four partitions, one load generator thread, and \
+--pipelined records in flight."
     )]
     Shards(ShardsArgs),
 }
@@ -118,18 +125,18 @@ worker of the load generator, and --pipelined records in flight."
 #[derive(Debug, clap::Args)]
 pub(crate) struct WorkloadArgs {
     /// Size of each record's payload
-    #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = flag::bytes)]
+    #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = flag::bytes)]
     payload: u64,
-    /// Measured time of all rounds together, in seconds. Default: 2 for each round; 3 for failover; 1 for recovery,
-    /// sweep and shards
-    #[arg(long, value_name = "S", help_heading = "Run")]
+    /// Total measured time of all rounds, in seconds. Default: 2 per round (3 for failover; 1 for recovery, sweep and
+    /// shards)
+    #[arg(long, value_name = "SECONDS", help_heading = "Run")]
     seconds: Option<f64>,
-    /// Time before the measurement in each round, in seconds. Default: 0.5
-    #[arg(long, value_name = "S", help_heading = "Run")]
+    /// Warm-up time before each round is measured, in seconds. Default: 0.5
+    #[arg(long, value_name = "SECONDS", help_heading = "Run")]
     warmup: Option<f64>,
     /// For append and sweep on nodes that the benchmark starts: before the first round, run the load until the WAL
     /// reuses segments, but for at most this many seconds. Default: 30 for append without --warmup, otherwise 0
-    #[arg(long, value_name = "S", help_heading = "Run")]
+    #[arg(long, value_name = "SECONDS", help_heading = "Run")]
     settle: Option<f64>,
     /// Before each round, print `ready` and wait for a line of input, so that a script can interleave several runs
     #[arg(long, help_heading = "Run")]
@@ -149,7 +156,7 @@ pub(crate) struct WorkloadArgs {
     /// Write the latencies to this file, as an HdrHistogram log
     #[arg(long, value_name = "FILE", help_heading = "Advanced")]
     latency_log: Option<PathBuf>,
-    /// Show no progress
+    /// Do not show progress
     #[arg(long)]
     quiet: bool,
     #[command(flatten)]
@@ -162,7 +169,7 @@ pub(crate) struct WorkloadArgs {
 /// The baselines: other ways to write the same batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 enum BaselineName {
-    /// io_uring without any log: the lower bound for every engine
+    /// Plain io_uring writes without a log, which is the best that any engine can do
     Raw,
     /// Blocking system calls
     Blocking,
@@ -187,13 +194,13 @@ struct AppendPathArgs {
     /// Run the node on the thread of the load generator, to measure the engine without the hand-off between threads
     #[arg(long, group = "way", conflicts_with_all = ["cluster", "nodes"], help_heading = "Advanced")]
     inline: bool,
-    /// Do not measure Tidelog, but another way to write the same batches
+    /// Instead of Tidelog, measure a baseline that writes the same batches
     #[arg(long, group = "way", value_name = "NAME", value_enum, conflicts_with_all = ["cluster", "nodes"], help_heading = "Advanced")]
     baseline: Option<BaselineName>,
     /// With --baseline raw: number of batches in flight
     #[arg(long, value_name = "N", default_value_t = 1, requires = "baseline", help_heading = "Advanced")]
     depth: usize,
-    /// Each worker's connections to each node. Default: one for each writer with --closed, otherwise 4
+    /// Number of connections from each worker to each node. Default: one per writer with --closed, otherwise 4
     #[arg(long, value_name = "N", conflicts_with = "way", value_parser = clap::value_parser!(u32).range(1..=4096), help_heading = "Advanced")]
     connections: Option<u32>,
     /// Number of partitions over which the records are spread. Give each shard at least one
@@ -202,8 +209,8 @@ struct AppendPathArgs {
     /// Number of threads that generate the load. Each has its share of the partitions, and its own client thread
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256), help_heading = "Advanced")]
     workers: u32,
-    /// Size of the log. Older records are removed, so that the WAL reuses its segments
-    #[arg(long, value_name = "BYTES", default_value = "128MiB", value_parser = flag::bytes, help_heading = "Advanced")]
+    /// Retention size of the log. Older records are deleted, so that the WAL reuses its segments
+    #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = flag::bytes, help_heading = "Advanced")]
     keep: u64,
 }
 
@@ -238,7 +245,7 @@ impl AppendPathArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct AppendArgs {
     /// Open loop: records sent per second
-    #[arg(long, value_name = "R", default_value_t = 10_000)]
+    #[arg(long, value_name = "RATE", default_value_t = 10_000)]
     rate: u32,
     /// Closed loop: number of writers. Each waits for the response to its record before it sends the next, and has its
     /// own connection
@@ -261,10 +268,10 @@ pub(crate) struct AppendArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct SweepArgs {
     /// The first rate, in records per second
-    #[arg(long, value_name = "R", default_value_t = 1000)]
+    #[arg(long, value_name = "RATE", default_value_t = 1000)]
     from: u32,
-    /// The highest rate
-    #[arg(long, value_name = "R", default_value_t = 10_000_000)]
+    /// The highest rate to try, in records per second
+    #[arg(long, value_name = "RATE", default_value_t = 10_000_000)]
     to: u32,
     // How the records are appended.
     #[command(flatten)]
@@ -288,13 +295,13 @@ pub(crate) struct ShardsArgs {
 /// The consistency level of the reads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 enum ReadLevel {
-    /// Everything that was acknowledged before the read
+    /// The read sees every record that was acknowledged before it began
     Linearizable,
     /// Like linearizable, but relying on the leader's lease (needs replication.lease_reads)
     Lease,
-    /// Everything that was acknowledged longer ago than --max-staleness
+    /// The read sees every record that was acknowledged more than --max-staleness ago
     Stale,
-    /// The record itself, by its session token
+    /// Read-your-writes: the read sees the record whose read position it passes
     Session,
 }
 
@@ -303,14 +310,14 @@ pub(crate) struct ReadArgs {
     /// Consistency level of the reads
     #[arg(value_enum, default_value = "linearizable", long = "consistency", alias = "level")]
     level: ReadLevel,
-    /// With --consistency stale: the staleness that is allowed
-    #[arg(long, value_name = "D", default_value = "1s", value_parser = flag::duration)]
+    /// With --consistency stale: the maximum staleness of a read
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = flag::duration)]
     max_staleness: Duration,
     /// Repeatedly scan this many bytes of old records from the disk, in reads of 1 MiB. Default: read one record from
     /// memory
-    #[arg(long, value_name = "BYTES", value_parser = flag::bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = flag::bytes)]
     scan: Option<u64>,
-    /// Number of readers. Default: 16, or 1 with --scan
+    /// Number of concurrent readers. Default: 16, or 1 with --scan
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     closed: Option<u32>,
     /// Read from the node with this id. Default: the leader
@@ -326,7 +333,7 @@ pub(crate) struct TailArgs {
     #[arg(long, value_name = "N", default_value_t = 1000)]
     tails: u32,
     /// Records appended per second
-    #[arg(long, value_name = "R", default_value_t = 100)]
+    #[arg(long, value_name = "RATE", default_value_t = 100)]
     rate: u32,
     /// Follow the node with this id. Default: the leader
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
@@ -338,13 +345,13 @@ pub(crate) struct TailArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct MixedArgs {
     /// Records appended per second
-    #[arg(long, value_name = "R", default_value_t = 10_000)]
+    #[arg(long, value_name = "RATE", default_value_t = 10_000)]
     rate: u32,
     /// Number of readers
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     readers: u32,
     /// Bytes of old records that each reader scans repeatedly
-    #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = flag::bytes)]
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = flag::bytes)]
     scan: u64,
     #[command(flatten)]
     common: WorkloadArgs,
@@ -357,7 +364,7 @@ pub(crate) struct FailoverArgs {
     #[arg(long)]
     freeze: bool,
     /// Records appended per second
-    #[arg(long, value_name = "R", default_value_t = 5000)]
+    #[arg(long, value_name = "RATE", default_value_t = 5000)]
     rate: u32,
     #[command(flatten)]
     common: WorkloadArgs,
@@ -366,10 +373,10 @@ pub(crate) struct FailoverArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct RecoveryArgs {
     /// Bytes of records in the log before the first round
-    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = flag::bytes)]
+    #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = flag::bytes)]
     size: u64,
     /// Records appended per second before each kill
-    #[arg(long, value_name = "R", default_value_t = 10_000)]
+    #[arg(long, value_name = "RATE", default_value_t = 10_000)]
     rate: u32,
     #[command(flatten)]
     common: WorkloadArgs,
@@ -511,7 +518,11 @@ impl Workload {
                 Recovery { per_second: args.rate.into(), payload_bytes, log_bytes: args.size }.run(run)
             }
             Workload::Sweep(_) | Workload::Shards(_) if run.latency_log.is_some() => {
-                Err(BenchError::Options("--latency-log is for one run, and this command has many".into()))
+                Err(BenchError::Options(
+                    "--latency-log records a single run, so it cannot be used with sweep or \
+                    shards"
+                        .into(),
+                ))
             }
             Workload::Shards(args) => {
                 return Shards { shards_max: args.to, in_flight: args.pipelined, payload_bytes }.run(run);
@@ -547,7 +558,7 @@ impl Workload {
     fn check_reports(&self, reports: &[Report]) -> Result<(), Failure> {
         if let Workload::Sweep(_) = self {
             let no_sustained_rate =
-                || Failure::failed("no rate was sustained").advise("begin lower with --from");
+                || Failure::failed("no rate was sustained").advise("start at a lower rate with --from");
             return sweep::knee(&Vec::from_iter(reports)).map(drop).ok_or_else(no_sustained_rate);
         }
         reports.iter().try_for_each(check_report)
@@ -559,10 +570,10 @@ pub(super) fn check_report(report: &Report) -> Result<(), Failure> {
     // A busy node rejects records temporarily. That is backpressure, so it is a failure only if no record got through.
     match (report.shortfall_warning(), report.errors - report.error_kinds.busy) {
         (Some(reason), _) => Err(Failure::failed(reason)
-            .advise("offer less with --rate, or see what is possible with `tidelog bench sweep`")),
+            .advise("lower --rate, or find the highest sustainable rate with `tidelog bench sweep`")),
         (None, 0) if report.records > 0 || report.errors == 0 => Ok(()),
         (None, _) => Err(Failure::failed(format!("{} requests failed", report.errors))
-            .advise("the report counts them by kind; the nodes' logs say why")),
+            .advise("the report counts the errors by kind; see the nodes' logs for the cause")),
     }
 }
 

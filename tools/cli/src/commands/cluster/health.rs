@@ -19,8 +19,12 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog health --cluster 127.0.0.1:7101
   tidelog health --can-stop 2 --wait 5min --cluster 127.0.0.1:7101
 
-Exit code 0 if every partition is served with all its replicas, and nothing is slow or stuck. The consistent core counts as a \
-partition. With --can-stop: exit code 0 if every partition in which the node, or a node of the host, votes has a working majority without it.";
+The exit code is 0 if every partition is available with all its replicas, and nothing is slow or stuck. Otherwise it \
+is 1, and the output lists the problems. The check includes the consistent core, the Raft group that stores the \
+cluster's metadata. For details on each node, run `tidelog status`.
+
+In a rolling restart, use --can-stop before you stop each node. The exit code is then 0 if every partition keeps a \
+working quorum without that node, or without all nodes of that host.";
 
 /// The maximum number of lines of findings. With the summary and the result of `--can-stop`, the output has ten lines.
 const FINDING_LINES_MAX: usize = 8;
@@ -31,12 +35,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Show whether this node, or all nodes of this host, can be stopped now, as in a rolling restart
+    /// Check whether the node with this ID, or all nodes on this host, can be stopped without losing a quorum
     #[arg(long, value_name = "NODE|HOST", value_parser = parse_node_or_host)]
     can_stop: Option<NodeOrHost>,
-    /// Wait up to this long for the nodes to start and for the check to pass. Default: 1s, which outlasts an election,
-    /// but no waiting for nodes that refuse connections
-    #[arg(long, value_name = "D", value_parser = flag::duration)]
+    /// Wait up to this long for the nodes to start and for the check to pass. By default the check is retried for 1s,
+    /// which is enough for an election, but fails at once if the nodes refuse connections
+    #[arg(long, value_name = "DURATION", value_parser = flag::duration)]
     wait: Option<Duration>,
     #[command(flatten)]
     output: OutputArgs,
@@ -44,7 +48,7 @@ pub(crate) struct Args {
 
 fn parse_node_or_host(text: &str) -> Result<NodeOrHost, String> {
     match text.parse() {
-        Ok(0) => Err("no node has the id 0".into()),
+        Ok(0) => Err("node IDs start at 1".into()),
         Ok(node) => Ok(NodeOrHost { node: Some(node), host: None }),
         Err(_) => Ok(NodeOrHost { node: None, host: Some(text.into()) }),
     }

@@ -14,15 +14,17 @@ pub(super) const EXAMPLES: &str = "Examples:
   tidelog cluster set --cluster 127.0.0.1:7101
   tidelog cluster set --rereplicate-after 15min --disk-high 85 --cluster 127.0.0.1:7101
 
-Without a setting, the command shows the present ones. The second example has the defaults.";
+The command changes the settings that you give, and then prints the current values. The second example shows the \
+defaults. These settings apply to the whole cluster and take effect without a restart. The settings of a single node \
+are in its configuration file (see `tidelog config`).";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     /// How long a node may be offline before its replicas are re-replicated to other nodes: 15s to 7d, or 0s for never
-    #[arg(long = "rereplicate-after", alias = "heal-after", value_name = "D", value_parser = flag::duration)]
+    #[arg(long = "rereplicate-after", alias = "heal-after", value_name = "DURATION", value_parser = flag::duration)]
     heal_after: Option<Duration>,
-    /// Disk usage in percent above which replicas are moved off a disk. Re-replication stops 5 points below it, and
-    /// balancing 15
+    /// Disk usage above which replicas are moved off a disk: 30 to 100 percent. Re-replication fills a disk to 5
+    /// percentage points below this value, and balancing to 15 points below
     #[arg(long, value_name = "PERCENT")]
     disk_high: Option<u8>,
     #[command(flatten)]
@@ -49,9 +51,11 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     }
     let settings = core.settings().wait().map_err(Failure::failed)?;
     let rereplication = match Duration::from_millis(settings.heal_after_ms) {
-        Duration::ZERO => "0s: the replicas of an absent node stay until an operator drains it".to_owned(),
+        Duration::ZERO => {
+            "0s: the replicas of an offline node are not re-replicated until you drain it".to_owned()
+        }
         time => format!(
-            "{}: the replicas of a node that is away for so long move to other nodes",
+            "{}: the replicas of a node that is offline for this long are re-replicated to other nodes",
             format_duration(time)
         ),
     };
@@ -60,8 +64,9 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         [DiskWatermark::High, DiskWatermark::Repair, DiskWatermark::Relieved, DiskWatermark::Balance]
             .map(|watermark| watermark.percent(settings.disk_high_percent));
     let disks = format!(
-        "{high_percent}: replicas leave a fuller disk down to {relieved_percent} %. Balancing fills a disk to {balance_percent} %, healing and drains to {repair_percent} %"
+        "{high_percent}: above this usage, replicas move off a disk until it is at {relieved_percent}%. Balancing \
+         fills a disk to {balance_percent}%, re-replication and drains to {repair_percent}%"
     );
-    args.output.print(&settings, format!("heal-after {rereplication}\ndisk-high {disks}"))?;
+    args.output.print(&settings, format!("rereplicate-after {rereplication}\ndisk-high {disks}"))?;
     Ok(Exit::Success)
 }

@@ -15,15 +15,18 @@ pub(super) const EXAMPLES: &str = "Examples:
   tidelog cluster accept-time --cluster 127.0.0.1:7101 --dry-run
   tidelog cluster accept-time --cluster 127.0.0.1:7101
 
-A node ignores a wall clock that has stepped by more than replication.time_step, for example after a long downtime. This command \
-says that the clocks are right. Check them first: records and sessions that are too old by these clocks expire, and that cannot be \
-undone. Exit code 1 if a node did not answer.";
+A node ignores its wall clock if the clock has jumped by more than replication.time_step, for example after a long \
+downtime, because a wrong clock would expire records too early. This command tells the nodes that their clocks are \
+correct.
+
+Check the clocks first, and preview the jump with --dry-run: records and sessions that are too old by the new time \
+expire, and that cannot be undone. The exit code is 1 if a node did not respond.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// Show the step that each node would make, and change nothing
+    /// Show how far each node's time would jump, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -58,15 +61,14 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             unresponsive_addresses.push(report.status.address);
             continue;
         };
-        let (seconds, verb) =
-            (step_ms as f64 / 1000.0, if args.dry_run { "would step" } else { "has stepped" });
+        let (seconds, verb) = (step_ms as f64 / 1000.0, if args.dry_run { "would jump" } else { "jumped" });
         match args.output.output {
             Output::Json => out.object(&ClockStep { node, step_ms, accepted: !args.dry_run })?,
             Output::Text if step_ms == 0 => {
-                out.line(format!("node {node} uses the time of its wall clock"))?
+                out.line(format!("node {node} already follows its wall clock"))?
             }
             Output::Text => out.line(format!(
-                "the time of node {node} {verb} by {seconds:+.3} s ({:+.1} days) to its wall clock",
+                "the time of node {node} {verb} by {seconds:+.3} s ({:+.1} days) to match its wall clock",
                 seconds / 86_400.0
             ))?,
         }
@@ -75,6 +77,6 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     if unresponsive_addresses.is_empty() {
         return Ok(Exit::Success);
     }
-    Err(Failure::failed(format!("no answer from {}", unresponsive_addresses.join(", ")))
-        .advise("start these nodes, and give the command again if `tidelog status` asks for it"))
+    Err(Failure::failed(format!("no response from {}", unresponsive_addresses.join(", ")))
+        .advise("start these nodes, and repeat this command if `tidelog status` still reports a clock jump"))
 }

@@ -19,14 +19,25 @@ pub(super) const EXAMPLES: &str = "Examples:
   tidelog config init single.toml
   tidelog config init db2.toml --id 2 --name orders --nodes db1:7101,db2:7101,db3:7101 --data-dir /var/lib/tidelog
   tidelog config init . --host db1 --id 11 --nodes 11=db1:7101,21=db2:7101,31=db3:7101 --data-dir /mnt/a/tidelog
+  tidelog config init db1.toml --id 1 --nodes db1:7101,db2:7101,db3:7101 --set security.ca=pki/ca.pem --set security.certificate=pki/node-1.pem --set security.key=pki/node-1.key
 
-Give each node of a new cluster the same --name and --nodes. An existing file is replaced only with --force.
+To set up a cluster of three nodes with TLS:
+1. Create certificates with `tidelog pki init` and `tidelog pki issue`, and copy ca.pem and each node's two files to \
+its host.
+2. Run this command on each host, with the same --name and --nodes and a different --id. Pass the certificates with \
+--set, as in the last example. Without them, a node only starts on a loopback address, unless you choose plaintext \
+with --set security.mode=open.
+3. On each host, run `tidelog init --config FILE` once, and then `tidelog serve --config FILE`.
 
-A host runs one node for each drive. With --host, --data-dir lists a directory on each drive, and the command writes the files \
-ID.toml, ID+1.toml and so on. Their ports are 100 apart. --nodes names one node of each host; the others join.
+A node runs one or more shards, which are event-loop threads with their own WAL and port. With --host, or with an \
+address other than loopback, the file gives the node one shard for each physical CPU core. The number is fixed once \
+the data directory exists, so choose another one now with --set node.shards=N. The node then uses its own port and \
+one more for each further shard, and serves metrics 79 ports higher (7180 for 7101).
 
-With --host, or at an address beyond loopback, the nodes get an admin port and equal shares of the physical cores, with a shard \
-on each.";
+A host with several drives runs one node for each drive. Pass --host, and list one directory on each drive in \
+--data-dir. The command then writes one file for each node (ID.toml, ID+1.toml and so on), divides the cores equally \
+among them, and gives them ports that are 100 apart. List only the first node of each host in --nodes; the others \
+join the cluster afterwards.";
 
 /// The sections that every operator should read, so they are always written. The other sections are for tuning.
 const ESSENTIAL_SECTIONS: [&str; 4] = ["node", "cluster", "admin", "security"];
@@ -41,37 +52,43 @@ const ADMIN_PORT_OFFSET: u16 = 79;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The file to write. Default: node.toml. With --host, the directory for the files. Default: /etc/tidelog
+    /// The file to write (default: node.toml). With --host, the directory to write the files to (default: /etc/tidelog)
     #[arg(value_name = "PATH")]
     path: Option<PathBuf>,
-    /// The id of this node, or of the host's first node
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    /// The id of this node, which must be unique in the cluster. With --host, the id of the host's first node
+    #[arg(long, value_name = "ID", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
-    /// Name of the cluster
+    /// Name of the cluster. It must be the same on all nodes
     #[arg(long, value_name = "NAME", default_value = "tidelog")]
     name: String,
-    /// The initial members, as ADDRESS or ID=ADDRESS. Without ID, a member's id is its position
-    #[arg(long, value_name = "A,B,C", value_delimiter = ',', default_value = "127.0.0.1:7101", value_parser = parse_member)]
+    /// The initial members of the cluster, separated by commas, each as HOST:PORT or ID=HOST:PORT. Without ids, the
+    /// members are numbered 1, 2, 3 and so on. The list must be the same on all nodes
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', default_value = "127.0.0.1:7101", value_parser = parse_member)]
     nodes: Vec<(Option<u64>, Address)>,
-    /// Data directory, or with --host one for each drive. Default: data/nN
+    /// The node's data directory. With --host, one directory for each drive, separated by commas. Default: data/n1 for
+    /// node 1, and so on
     #[arg(long, value_name = "DIR", value_delimiter = ',')]
     data_dir: Vec<PathBuf>,
-    /// The name of this machine. No two replicas of a partition are on one host
+    /// Name of this machine, for a host that runs several nodes. Two replicas of a partition are never placed on the
+    /// same host
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
-    /// The address of the first node. Default: its entry in --nodes, or else the name of --host with port 7101
-    #[arg(long, value_name = "ADDR", value_parser = flag::address, help_heading = "Advanced")]
+    /// The address at which others reach this node, or the host's first node. Default: its entry in --nodes, or else
+    /// the name in --host with port 7101
+    #[arg(long, value_name = "ADDRESS", value_parser = flag::address, help_heading = "Advanced")]
     address: Option<Address>,
-    /// Accept several data directories on one drive, for a trial
+    /// Allow several data directories on the same drive, for testing
     #[arg(long, requires = "host", help_heading = "Advanced")]
     shared_drive: bool,
-    /// Profiles by name or file. If one sets node.shards, as `tidelog tune` may, a node gets at most that many cores
-    #[arg(long, value_name = "A,B", value_delimiter = ',')]
+    /// Profiles (sets of tuning settings) to apply, separated by commas: names from `tidelog config reference`, or
+    /// files from `tidelog tune`. If a profile sets node.shards, a node gets at most that many cores
+    #[arg(long, value_name = "PROFILE,...", value_delimiter = ',')]
     profile: Vec<String>,
-    /// Set another key, such as node.shards=4. {id} stands for the node's id. The flag can be repeated
+    /// Set any configuration key, such as node.shards=4. {id} in the value is replaced with the node's id. The flag can
+    /// be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Replace existing files
+    /// Overwrite existing files
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -80,7 +97,7 @@ pub(crate) struct Args {
 
 fn parse_member(text: &str) -> Result<(Option<u64>, Address), String> {
     let Some((id, address)) = text.split_once('=') else { return Ok((None, flag::address(text)?)) };
-    Ok((Some(id.parse().map_err(|_| format!("{id} is not the id of a node"))?), flag::address(address)?))
+    Ok((Some(id.parse().map_err(|_| format!("node id {id:?} is not a number"))?), flag::address(address)?))
 }
 
 /// Returns the absolute path with `..` resolved, and with symlinks resolved as far as the path exists.
@@ -121,7 +138,10 @@ impl Args {
         let listed_address = self.members().find(|(id, _)| *id == self.id).map(|(_, address)| address);
         match (self.address.as_ref().or(listed_address), &self.host) {
             (None, Some(host)) => flag::address(&format!("{host}:{FIRST_PORT}")).map(Some).map_err(|_| {
-                Failure::usage(format!("--host {host} is no name that can be dialled: add --address"))
+                Failure::usage(format!(
+                    "--host {host} is not a valid host name: pass the node's address with \
+                    --address"
+                ))
             }),
             (address, _) => Ok(address.cloned()),
         }
@@ -137,8 +157,12 @@ impl Args {
         let port = |offset: u16| {
             let port =
                 usize::from(first_address.port()) + index * usize::from(PORT_STRIDE) + usize::from(offset);
-            u16::try_from(port)
-                .map_err(|_| Failure::usage(format!("{first_address} leaves too few ports for the nodes")))
+            u16::try_from(port).map_err(|_| {
+                Failure::usage(format!(
+                    "the ports derived from {first_address} would exceed 65535: use \
+                    a lower port"
+                ))
+            })
         };
         // A host name may resolve to a different address on the host itself, so a node that is addressed by name
         // listens on all interfaces, and advertises the name.
@@ -191,12 +215,13 @@ impl Args {
         let dirs = if self.data_dir.is_empty() { &default_dirs[..] } else { &self.data_dir };
         if dirs.len() > 1 && self.host.is_none() {
             return Err(Failure::usage(
-                "several data directories need --host, so that no two replicas are on this machine",
+                "several data directories require --host NAME, which keeps two replicas of a partition from being \
+                 placed on this machine",
             ));
         }
         if let Some(host) = self.host.as_ref().filter(|host| *host == "none" || host.parse::<u64>().is_ok()) {
             return Err(Failure::usage(format!(
-                "--host {host}: a host needs a name that is neither a number nor \"none\""
+                "invalid --host {host}: a host name must not be a number or \"none\""
             )));
         }
         if let Some(key) = ["node.id", "node.host", "node.data_dir"]
@@ -226,10 +251,10 @@ impl Args {
                 )));
             } else if drive_name(i) == drive_name(j) && !self.shared_drive {
                 let reason = format!(
-                    "{first} and {second} are on one drive ({}): mount the drives first",
+                    "{first} and {second} are on the same drive ({}): mount the drives first",
                     drive_name(i)
                 );
-                return Err(Failure::usage(reason + ". For a trial, add --shared-drive"));
+                return Err(Failure::usage(reason + ". For a test, add --shared-drive"));
             }
         }
         let numa_nodes = devices.iter().map(|device| device.as_ref()?.leaves().first()?.numa_node);
@@ -254,9 +279,9 @@ impl Args {
                 builder = builder.set(key, value);
             }
             for assignment in &self.set {
-                let (key, value) = assignment
-                    .split_once('=')
-                    .ok_or_else(|| Failure::usage(format!("--set {assignment}: write KEY=VALUE")))?;
+                let (key, value) = assignment.split_once('=').ok_or_else(|| {
+                    Failure::usage(format!("invalid --set {assignment}: expected KEY=VALUE"))
+                })?;
                 builder = builder.set(key, value.replace("{id}", &id.to_string()));
             }
             configs.push(builder.build().map_err(attribute_to_command_line)?);
@@ -276,7 +301,8 @@ impl Args {
                 self.members().find(is_mismatch).filter(|_| self.host.is_some())
             {
                 return Err(Failure::usage(format!(
-                    "--nodes has node {id} at {listed_address}, and this host would get node {node_id} at {}. Write each member as ID=ADDRESS, and give each host its own --id, such as 11, 21 and 31",
+                    "--nodes has node {id} at {listed_address}, but this host would get node {node_id} at {}. Write \
+                     each member as ID=ADDRESS, and give each host its own --id, such as 11, 21 and 31",
                     address.map_or(String::new(), |address| address.to_string())
                 )));
             }
@@ -291,7 +317,9 @@ impl Args {
                         && earlier_config.admin.listen == config.admin.listen
             };
             if configs[..index].iter().any(shares_address) {
-                return Err(Failure::usage("--set gives several nodes one address: use --address"));
+                return Err(Failure::usage(
+                    "--set gives several nodes the same address: use --address instead",
+                ));
             }
         }
         Ok(())
@@ -309,8 +337,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     if let Some(path) =
         configs.iter().map(path_for).find(|path| !args.force && path.symlink_metadata().is_ok())
     {
-        return Err(Failure::failed(format!("{} exists", path.display()))
-            .advise("name another file, or replace it with --force"));
+        return Err(Failure::failed(format!("{} already exists", path.display()))
+            .advise("choose another path, or overwrite the file with --force"));
     }
     for config in &configs {
         let (path, id) = (path_for(config), config.node.id);
@@ -338,7 +366,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         });
         let shards_suffix =
             if shards > 1 { format!(", with {}", count(shards.into(), "shard")) } else { String::new() };
-        let next_step = format!("`tidelog init --config {name}{join_flag}` creates its data directory");
+        let next_step =
+            format!("Next, create its data directory with `tidelog init --config {name}{join_flag}`");
         args.output.print(
             &json,
             format!("wrote {name} for node {id} of cluster {:?}{shards_suffix}. {next_step}", args.name),
@@ -351,7 +380,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
 /// it.
 fn render_config(config: &Config) -> String {
     let mut text = wrap_comment(
-        "A node of Tidelog. `tidelog config check FILE` checks this file, and `tidelog config reference` lists all keys. `tidelog doctor` recommends the profile for a disk.",
+        "The configuration of a Tidelog node. `tidelog config check FILE` checks this file, `tidelog config \
+         reference` lists all keys, and `tidelog doctor` recommends a profile for your disk.",
     );
     text += "#profile = [\"nvme\", \"balanced\"]\n";
     let mut section = "";

@@ -75,7 +75,7 @@ impl DemoLog {
             }
             if clock::now().since(started_at) > SETTLE_TIMEOUT {
                 return Err(Failure::failed(format!(
-                    "after {SETTLE_TIMEOUT:?}, node {node} still lacks {description}"
+                    "timed out after {SETTLE_TIMEOUT:?}: node {node} is still missing {description}"
                 )));
             }
             pause(Duration::from_millis(50));
@@ -150,7 +150,7 @@ impl DemoLog {
             }
             if report.is_corrupt() {
                 return Err(Failure::failed(format!(
-                    "the files of node {node} are damaged: see `tidelog wal verify {}`",
+                    "the files of node {node} are corrupt: for details, run `tidelog wal verify {}`",
                     dir.display()
                 )));
             }

@@ -89,7 +89,10 @@ impl InputFile {
         let read_error = |e: &dyn std::fmt::Display| Failure::usage(format!("{}: {e}", path.display()));
         let (lines, ends_with_newline) = count_lines(path).map_err(|e| read_error(&e))?;
         if lines == 0 {
-            return Err(Failure::usage(format!("{} has no lines to replicate", path.display())));
+            return Err(Failure::usage(format!(
+                "{} is empty: --input needs at least one line",
+                path.display()
+            )));
         }
         let mut hashes = FileHashes::new(lines, ends_with_newline);
         let mut input = open(path).map_err(|e| read_error(&e))?;
@@ -176,7 +179,7 @@ pub(super) fn run(
         if second > last_reported_second {
             last_reported_second = second;
             progress.println(format!(
-                "{second:>4} s  {acked} of {lines} lines acknowledged, {unknown} unknown, {rejected} refused"
+                "{second:>4} s  {acked} of {lines} lines acknowledged, {unknown} unknown, {rejected} rejected"
             ));
         }
     }
@@ -196,7 +199,7 @@ pub(super) fn run(
         }
     }
 
-    progress.println("\nreading every node back");
+    progress.println("\nreading the records back from every node");
     let mut copies = Vec::new();
     for node in cluster.nodes() {
         demo_log.wait_for(cluster, (node, &[0]), "acknowledged records", |_, replica| {
@@ -221,7 +224,7 @@ pub(super) fn run(
         // The WAL files are compared record by record. If all records match, the copy has the input's hash.
         let matches_input =
             hex(&hashes.finalize()) == *records_hash && log.iter().map(|(offset, _)| *offset).eq(0..lines);
-        let sha256 = if matches_input { file_hash.clone() } else { "of other records".into() };
+        let sha256 = if matches_input { file_hash.clone() } else { "(the records differ)".into() };
         copies.push(ReplicaCopy {
             node,
             source: "files",

@@ -86,8 +86,8 @@ pub(super) fn run(
         load.run_until((killed_at + DOWNTIME).min(duration), progress);
         let restarted_at = clock::now();
         cluster.spawn(node).map_err(Failure::failed)?;
-        load.current_second.note = Some(format!("node {node} started again"));
-        load.mark(format!("node {node} started again"));
+        load.current_second.note = Some(format!("node {node} restarted"));
+        load.mark(format!("node {node} restarted"));
         let mut restart_ms = None;
         // Continue the load in short steps, to notice when the restarted node becomes ready. If the load ends first,
         // keep waiting for the node, for up to two minutes after its restart.
@@ -134,7 +134,7 @@ pub(super) fn run(
     }
     let (sent, acked) = load.ledger.count_outside(failover_start, failover_end);
 
-    progress.println("\nreading every node back");
+    progress.println("\nreading the records back from every node");
     let ledger = &load.ledger;
     let (mut copies, all_partitions) = (Vec::new(), Vec::from_iter(0..partition_count));
     for node in cluster.nodes() {
@@ -322,7 +322,8 @@ impl Load {
                 .map_or(0.0, |us| *us as f64 / 1000.0)
         };
         progress.println(format!(
-            "{second:>4} s  acknowledged {:>6}  unknown {:>5}  refused {:>5}  in flight {in_flight:>5}  p50 {:>8.2} ms  p99 {:>8.2} ms{}",
+            "{second:>4} s  acknowledged {:>6}  unknown {:>5}  rejected {:>5}  in flight {in_flight:>5}  \
+             p50 {:>8.2} ms  p99 {:>8.2} ms{}",
             counts.acked,
             counts.unknown,
             counts.rejected,

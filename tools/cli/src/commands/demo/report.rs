@@ -82,7 +82,7 @@ impl Outcome {
         let kill_mark = self.kill.iter().map(|kill| TimelineMark {
             at_s: kill.at_ms as f64 / 1000.0,
             label: format!(
-                "leader (node {}) killed; fail-over: {}",
+                "leader (node {}) killed; failover: {}",
                 kill.node,
                 format_millis(kill.fail_over_ms)
             ),
@@ -113,11 +113,12 @@ impl Outcome {
                 format_millis(kill.fail_over_ms),
                 format_millis(kill.restart_ms)
             );
-            ("fail-over", text)
+            ("failover", text)
         }));
         let Measurements { acked, errors, usage, .. } = &self.measurements;
         let clients = format!(
-            "{} offered: {acked} acknowledged, {} unknown, {} refused; {:.1} % acknowledged outside the fail-over; {:.0} records/s",
+            "{} offered: {acked} acknowledged, {} unknown, {} rejected; {:.1}% acknowledged outside the failover; \
+             {:.0} records/s",
             acked + errors.total(),
             errors.unknown,
             errors.rejected,
@@ -130,8 +131,7 @@ impl Outcome {
 
     /// Returns a table with one row for each replica's copy. The first row is the header.
     fn copies_table(&self) -> Vec<Vec<String>> {
-        let header =
-            "node,read from,records,missing,changed,doubled,out of order,refused but there,unknown and there";
+        let header = "node,read from,records,missing,changed,duplicated,out of order,rejected but present,unknown but present";
         let mut rows = vec![Vec::from_iter(header.split(',').map(str::to_owned))];
         rows[0].extend(self.input_sha256.iter().map(|_| "sha256".to_owned()));
         for ReplicaCopy { node, source, findings, sha256 } in &self.copies {
@@ -147,8 +147,8 @@ impl Outcome {
             let mut row = vec![node.to_string(), (*source).to_owned()];
             row.extend(counts.map(|count| count.to_string()));
             row.extend(sha256.iter().map(|hash| match *sha256 == self.input_sha256 {
-                true => "the file's".to_owned(),
-                false => format!("NOT the file's: {hash}"),
+                true => "matches the input".to_owned(),
+                false => format!("DIFFERS from the input: {hash}"),
             }));
             rows.push(row);
         }
@@ -160,10 +160,11 @@ impl Outcome {
             "OK: everything acknowledged is on every replica, once, unchanged and in order".to_owned()
         } else if self.are_copies_ok() {
             format!(
-                "FAILED: nothing acknowledged is lost, but {ACKED_PERCENT_MIN} % of the load outside the fail-over must be acknowledged, and every partition and node must come back"
+                "FAILED: no acknowledged record is lost, but less than {ACKED_PERCENT_MIN}% of the records outside \
+                 the failover were acknowledged, or a partition or node did not recover"
             )
         } else {
-            "FAILED: a copy differs from what was acknowledged; the data directories are kept".to_owned()
+            "FAILED: a replica differs from what was acknowledged; the data directories are kept".to_owned()
         }
     }
 }
@@ -202,7 +203,7 @@ pub(super) fn check_replaceable(dir: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::usage(format!("{} exists, and `tidelog demo` did not write it", existing.display()))
-        .advise("name another directory with --report"))
+        .advise("choose another directory with --report"))
 }
 
 /// Writes the [`FILES`]. Returns the JSON text.
@@ -223,13 +224,13 @@ pub(super) fn write(
         results: &results,
     };
     let json = serde_json::to_string(&document).map_err(Failure::failed)?;
-    let summary = Vec::from_iter([("verdict", outcome.result_text())].into_iter().chain(outcome.summary()));
+    let summary = Vec::from_iter([("result", outcome.result_text())].into_iter().chain(outcome.summary()));
     let page = Page::new("Tidelog demo", &results.reports).with_summary(&summary).with_table(
-        "The copies, compared with the clients' own list of acknowledgements",
+        "Replicas, compared with the acknowledgements that the clients received",
         &outcome.copies_table(),
     );
     let mut latency_log = Vec::new();
-    let title = "tidelog demo: acknowledged appends, from the intended start";
+    let title = "tidelog demo: acknowledged appends, from their scheduled send time";
     outcome.measurements.latencies.write_log(&mut latency_log, title)?;
 
     let contents = [format!("{json}\n").into(), page.html().into(), config.to_toml().into(), latency_log];
@@ -253,7 +254,7 @@ pub(super) fn print_summary(
     progress.println("");
     outcome.summary().iter().for_each(|(name, text)| progress.println(format!("{name:<10} {text}")));
     let latency = outcome.measurements.latencies.summary();
-    progress.println("latency    from the intended start, of acknowledged records (ms)");
+    progress.println("latency    of acknowledged records, from their scheduled send time (ms)");
     progress.println("             p50       p90       p99       p99.9     max");
     let format_ms = |us: f64| format!("{:<9.2}", us / 1000.0);
     progress.println(format!(
@@ -264,7 +265,7 @@ pub(super) fn print_summary(
         format_ms(latency.p999),
         format_ms(latency.max)
     ));
-    progress.println("copies     compared with the clients' own log of acknowledgements");
+    progress.println("replicas   compared with the acknowledgements that the clients received");
     let rows = outcome.copies_table();
     let width =
         |column: usize| rows.iter().filter_map(|row| row.get(column)).map(String::len).max().unwrap_or(0);
@@ -273,10 +274,11 @@ pub(super) fn print_summary(
             row.iter().enumerate().map(|(column, cell)| format!("{cell:<0$}", width(column))).collect();
         progress.println(format!("             {}", cells.join("  ").trim_end()));
     }
-    progress.println(format!("verdict    {}", outcome.result_text()));
+    progress.println(format!("result     {}", outcome.result_text()));
     progress.println(format!("report     {} (open it in a browser)", dir.join("report.html").display()));
-    progress
-        .println("             beside it: report.json, latency.hlog (HdrHistogram), config.toml (effective)");
+    progress.println(
+        "             other files: report.json, latency.hlog (HdrHistogram), config.toml (effective)",
+    );
     Ok(())
 }
 

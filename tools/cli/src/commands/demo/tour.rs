@@ -103,7 +103,7 @@ impl Tour<'_> {
             }
             if self.load.elapsed() >= deadline {
                 return Err(Failure::failed(format!(
-                    "partitions still move after {} s",
+                    "timed out after {} s while waiting for partition moves to finish",
                     SETTLE_TIMEOUT.as_secs()
                 )));
             }
@@ -153,7 +153,7 @@ pub(super) fn run(
     })?;
     let Tour { load, .. } = tour;
 
-    progress.println("\nreading every replica back");
+    progress.println("\nreading the records back from every replica");
     let mut copies = vec![ReplicaCopy { node: 0, source: "tail", findings: tail_findings, sha256: None }];
     for node in cluster.nodes() {
         let replicas = placements
@@ -190,7 +190,9 @@ fn run_steps(
     let pause = |tour: &mut Tour<'_>| tour.load.run_for(tour.pause, tour.progress);
     pause(tour);
 
-    tour.announce(&format!("1. Node {leader}, the leader of partition 0, is killed. The others go on."));
+    tour.announce(&format!(
+        "1. Node {leader}, the leader of partition 0, is killed. The other nodes continue."
+    ));
     tour.load.mark(format!("leader (node {leader}) killed"));
     tour.run_under_load(|| cluster.take(leader).kill());
     pause(tour);
@@ -217,7 +219,7 @@ fn run_steps(
     // Choose one of the three initial nodes other than `leader`.
     let lost_node = leader % 3 + 1;
     tour.announce(&format!(
-        "3. Node {lost_node} loses its disk. A new directory takes the place of the lost one."
+        "3. Node {lost_node} loses its disk. It restarts with an empty directory, and is replaced."
     ));
     tour.load.mark(format!("node {lost_node} loses its disk"));
     tour.run_under_load(|| cluster.take(lost_node).kill());
@@ -229,7 +231,7 @@ fn run_steps(
     pause(tour);
 
     let drained_node = leader.to_string();
-    tour.announce(&format!("4. Node {leader} is drained: everything moves to the others."));
+    tour.announce(&format!("4. Node {leader} is drained: its replicas move to the other nodes."));
     tour.load.mark(format!("node {leader} is drained"));
     tour.run_command(&["node", "drain", &drained_node])?;
     tour.wait_until_settled(|placements| !has_replica(leader, placements))?;

@@ -35,9 +35,9 @@ impl Writers {
             Ok(PartitionWriter { writer: partition.writer_with(options).wait()?, in_flight: VecDeque::new() })
         });
         let writers = writers.collect::<Result<_, Error>>();
-        writers
-            .map(Writers)
-            .map_err(|error| Failure::failed(format!("cannot take the log {} over: {error}", log.name())))
+        writers.map(Writers).map_err(|error| {
+            Failure::failed(format!("cannot acquire the writer of the log {}: {error}", log.name()))
+        })
     }
 
     pub(super) fn partition_count(&self) -> u64 {

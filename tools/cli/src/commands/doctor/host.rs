@@ -37,7 +37,10 @@ impl HostRequirements {
         if (1..requirements.memory_bytes).contains(&machine.memory_bytes) {
             let (needed, available) =
                 (human_size(requirements.memory_bytes), human_size(machine.memory_bytes));
-            requirements.warnings.push(format!("the nodes may take {needed} of memory, and the host has {available}: lower wal.cache or node.shards"));
+            requirements.warnings.push(format!(
+                "the nodes may use {needed} of memory, but the host has only \
+                {available}: lower wal.cache or node.shards"
+            ));
         }
         let drives = Vec::from_iter(
             configs.iter().map(|config| Storage::of(&config.node.data_dir).device.map(|device| device.name)),
@@ -48,12 +51,12 @@ impl HostRequirements {
             let checks = [
                 (
                     first.host.is_empty() || first.host != second.host,
-                    "do not have the same node.host, so both may get a replica of one partition",
+                    "do not have the same node.host, so two replicas of a partition may be placed on this machine",
                 ),
-                (first.cores.iter().any(|core| second.cores.contains(core)), "share a core of node.cores"),
+                (first.cores.iter().any(|core| second.cores.contains(core)), "share a core in node.cores"),
                 (
                     drives[i].is_some() && drives[i] == drives[j],
-                    "are on one drive: is the other one mounted?",
+                    "are on the same drive: check that all drives are mounted",
                 ),
             ];
             let conflicts = checks.into_iter().filter(|(applies, _)| *applies);
@@ -67,7 +70,7 @@ impl HostRequirements {
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
         let (nodes, shards) = (count(self.nodes as u64, "node"), count(self.shards, "shard"));
         let summary = format!(
-            "{nodes} with {shards}: up to {} of buffers, {} descriptors",
+            "{nodes} with {shards}: up to {} of buffers, {} file descriptors",
             human_size(self.memory_bytes),
             self.descriptors
         );

@@ -18,25 +18,29 @@ pub(super) const EXAMPLES: &str = "Examples:
   tidelog lease run nightly --wait --cluster 127.0.0.1:7101 -- date
   tidelog lease run nightly --cluster 127.0.0.1:7101 -- sh -c 'date | tidelog append --fence $TIDELOG_FENCE'
 
-The command finds the fencing token in TIDELOG_TOKEN, RESOURCE:TOKEN in TIDELOG_FENCE, and the addresses in TIDELOG_CLUSTER. \
-It runs in a process group of its own, and cannot read from the terminal. When it ends, the rest of the group is killed, \
-and the lease is released.
+This acquires the lease, and renews it while COMMAND runs. COMMAND gets the fencing token in TIDELOG_TOKEN, the \
+value for --fence (RESOURCE:TOKEN) in TIDELOG_FENCE, and the cluster's addresses in TIDELOG_CLUSTER. It runs in its \
+own process group, and cannot read from the terminal. When it exits, the rest of the group is killed, and the lease \
+is released.
 
-If renewals fail, the group gets SIGTERM when 30 % of --ttl are left, and SIGKILL at 10 %. It is also killed in time if \
-this process is killed or suspended. A revocation is noticed at the next renewal. Only the fence protects against that delay, \
-against a host that stands still, and against processes that leave the group or run as another user.
+If renewals fail, the process group gets SIGTERM when 30% of --ttl is left, and SIGKILL when 10% is left. It is also \
+killed in time if tidelog itself is killed or suspended.
 
-The exit code is that of the command, or 1 if the resource is held or the lease was lost.";
+COMMAND can still outlive the lease: a revocation is only noticed at the next renewal, the whole host can be paused, \
+and a process can leave the group or run as another user. Only the fencing token protects against these cases, so \
+pass it with every write.
+
+The exit code is that of COMMAND, or 1 if another client holds the resource or the lease was lost.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
-    /// The name of the resource
+    /// Name of the resource to lock. Choose any name that is not a number and does not contain #
     #[arg(value_name = "RESOURCE", value_parser = name)]
     resource: String,
-    /// Time without a renewal after which others can get the resource: 1 second to 1 hour
-    #[arg(long, value_name = "D", default_value = "15s", value_parser = ttl)]
+    /// Time to live, from 1s to 1h. If the lease is not renewed for this long, another client can acquire the resource
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = ttl)]
     ttl: Duration,
-    /// Wait until the resource is free
+    /// Wait until the resource is free, instead of failing
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -64,22 +68,26 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         }
     };
     let (result, token, remaining_ttl) = (supervise(args, &lease), lease.token(), lease.remaining());
-    let lease_state =
-        if lease.release().wait_timeout(remaining_ttl).is_ok() { "is released" } else { "ends by itself" };
+    let lease_state = if lease.release().wait_timeout(remaining_ttl).is_ok() {
+        "is released"
+    } else {
+        "will expire after its TTL"
+    };
     let Some(status) = result? else {
         print_json(serde_json::json!({ "outcome": "lost", "lease": token }))?;
         let reason = format!(
             "lease {token} of {resource:?} was revoked or not renewed in time, so the command was stopped"
         );
-        return Err(
-            Failure::failed(reason).advise("see `tidelog status`. A longer --ttl outlasts a longer outage")
-        );
+        return Err(Failure::failed(reason).advise(
+            "check the cluster with `tidelog status`. A longer --ttl tolerates longer \
+                outages",
+        ));
     };
     // Like a shell, report death by a signal as 128 plus the signal number.
     let code = status.code().unwrap_or(128 + status.signal().unwrap_or(0)) as u8;
     print_json(serde_json::json!({ "outcome": "ended", "lease": token, "exit_code": code }))?;
     logging::eprint_line(&format!(
-        "the command has ended with code {code}, and lease {token} of {resource:?} {lease_state}"
+        "the command exited with code {code}, and lease {token} of {resource:?} {lease_state}"
     ));
     Ok(Exit::ChildCode(code))
 }
@@ -96,9 +104,9 @@ fn supervise(args: &Args, lease: &Lease) -> Result<Option<ExitStatus>, Failure> 
         .map_err(Failure::failed)?;
     if lease.remaining() <= kill_margin + grace_period {
         return Err(Failure::failed(
-            "the lease was nearly over when it was granted, so the command was not run",
+            "the lease had almost expired when the response arrived, so the command was not run",
         )
-        .advise("give a longer --ttl"));
+        .advise("retry with a longer --ttl"));
     }
     let run_error = |error| Failure::failed(format!("cannot run {}: {error}", args.command[0].display()));
     let mut child =

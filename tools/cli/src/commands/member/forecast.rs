@@ -12,7 +12,7 @@ use tidelog_types::NodeId;
 /// The `--dry-run` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct DryRunArgs {
-    /// Show which partitions would move, and change nothing
+    /// Show which partitions would move, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
 }

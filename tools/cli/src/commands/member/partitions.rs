@@ -37,57 +37,69 @@ const MEMBERS_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
-  tidelog partition explain default/0 --cluster 127.0.0.1:7101";
+  tidelog partition explain default/0 --cluster 127.0.0.1:7101
+
+A log consists of partitions, and each partition is a Raft group with replicas on several nodes. The cluster places \
+and balances the replicas by itself, so you need these commands only to inspect or override its choices.";
 const LIST_EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
   tidelog partition list default --moving --cluster 127.0.0.1:7101 --output json
 
-The consistent core knows where each partition is, and moves partitions when nodes join, leave or are drained.";
+The placement comes from the consistent core, the Raft group that stores the cluster's metadata. The core moves \
+replicas automatically when nodes join, leave or are drained. To see the leaders, use `tidelog partition members`.";
 const EXPLAIN_EXAMPLES: &str = "Examples:
   tidelog partition explain default/0 --cluster 127.0.0.1:7101
   tidelog partition explain default --key customer-7 --cluster 127.0.0.1:7101
 
-Says why the partition is on its nodes and not on others: hosts, zones, loads, disks, drained nodes, and the order in which the partition
-prefers the nodes.";
+Shows why the partition is on its current nodes and not on others. For each node, it lists the host, the zone, the \
+number of replicas, the disk usage, whether the node is drained, and its rank in the partition's order of preference \
+(1 is the first choice).";
 const MOVE_EXAMPLES: &str = "Example:
   tidelog partition move default/0 --from 1 --to 4 --wait --cluster 127.0.0.1:7101
 
-This needs a fourth node, as in `tidelog dev -n 4`.
+In the example, node 4 first copies the partition as a learner (a non-voting replica), and then replaces node 1 as a \
+voter. It needs a fourth node, as in `tidelog dev -n 4`. Without --wait, follow the progress with \
+`tidelog partition list --moving`.
 
-Node 4 gets the log first, and then votes in the place of node 1. Without --wait, `tidelog partition list --moving` shows when that is done. The \
-cluster may move the partition again to level the loads, unless `tidelog partition balance off` forbids that.";
+The cluster may later move the partition again to balance the load. To prevent that, run \
+`tidelog partition balance off` first.";
 const CANCEL_EXAMPLES: &str = "Example:
   tidelog partition cancel default/0 --cluster 127.0.0.1:7101
 
-The partition keeps the nodes that it had before the move. If the reason for the move still holds, it begins again: see
-`tidelog partition balance` and `tidelog node undrain`.";
+The partition stays on the nodes that it had before the move. If the reason for the move still applies, the cluster \
+starts it again; prevent that with `tidelog partition balance off` or `tidelog node undrain`.";
 const BALANCE_EXAMPLES: &str = "Examples:
   tidelog partition balance off --cluster 127.0.0.1:7101
   tidelog partition balance on --cluster 127.0.0.1:7101
 
-While balancing is off, partitions only leave nodes that are drained or removed, and follow `node replace`. They neither move to new nodes nor get replicas \
-that they lack: operators do that with `tidelog partition reconfigure`.";
+While balancing is off, replicas move automatically only when a node is drained, removed or replaced. New nodes get \
+no replicas, and missing replicas are not re-created, so you must add them yourself with \
+`tidelog partition reconfigure`.";
 const FORGET_EXAMPLES: &str = "Example:
   tidelog partition forget 0 3 --cluster 127.0.0.1:7101
 
-A node that was away while it was removed gives up its replica when two nodes tell it so. If only one member is left to do
-that, `tidelog status` says so, and this command confirms it. The node refuses if no other node says that the replica was
-removed.";
+If a node was offline while its replica was removed from a partition, it deletes the replica once two other nodes \
+confirm the removal. If only one member is left to confirm it, `tidelog status` reports that, and this command gives \
+the second confirmation. The node rejects the command if no other node reports the removal.";
 const FORGET_STATE_EXAMPLES: &str = "Example:
   tidelog partition forget-state default/0 --cluster 127.0.0.1:7101
 
-Once a partition has fed a state machine, moves, trims and backups protect its state, also while no node runs that state
-machine. This command ends the protection, so the state may then be lost for good. It has no lasting effect while a replica
-runs the state machine.";
+Use this command after you have removed an application's state machine from all nodes. Once a partition has had a \
+state machine, moves, trims and backups protect its state, even while no node runs it. This command ends that \
+protection, so the state may then be lost permanently. It has no lasting effect while a replica still runs the state \
+machine.";
 
 const RECONFIGURE_EXAMPLES: &str = "Examples:
   ID=$(tidelog partition members 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --dry-run --cluster 127.0.0.1:7101
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --cluster 127.0.0.1:7101
 
-For emergencies: it works without the consistent core, and does not look at zones. `tidelog partition move` is the usual way.
-`tidelog partition members` shows the id of the configuration that --expect names. New voters are learners until they have nearly
-all of the log; then the voters change. An interrupted command is given again with the id that it finds then.";
+Normally, use `tidelog partition move`. This command is for emergencies: it ignores zones, and works without the \
+consistent core (the Raft group that stores the cluster's metadata).
+
+First read the partition's configuration id with `tidelog partition members`, and pass it as --expect. New voters \
+join as learners, and are promoted when they have nearly caught up. If the command is interrupted, read the id again \
+and repeat the command.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -103,10 +115,10 @@ pub(crate) enum Command {
     /// Explain the placement of a partition
     #[command(after_help = EXPLAIN_EXAMPLES)]
     Explain(ExplainArgs),
-    /// Move a replica from one node to another one
+    /// Move a replica from one node to another
     #[command(after_help = MOVE_EXAMPLES)]
     Move(MoveArgs),
-    /// Cancel the move of a partition
+    /// Cancel a move that is in progress
     #[command(after_help = CANCEL_EXAMPLES)]
     Cancel(PartitionArgs),
     /// Turn the automatic balancing of partitions on or off
@@ -115,10 +127,10 @@ pub(crate) enum Command {
     /// Set the voters and learners directly, in an emergency
     #[command(after_help = RECONFIGURE_EXAMPLES)]
     Reconfigure(ReconfigureArgs),
-    /// Delete a node's replica that was removed from its partition
+    /// Delete a leftover replica that was removed from its partition
     #[command(after_help = FORGET_EXAMPLES)]
     Forget(ForgetArgs),
-    /// Declare that a partition no longer feeds a state machine
+    /// Declare that a partition no longer has a state machine
     #[command(after_help = FORGET_STATE_EXAMPLES)]
     ForgetState(ForgetStateArgs),
 }
@@ -140,7 +152,7 @@ pub(crate) struct ListArgs {
 pub(crate) struct ExplainArgs {
     #[command(flatten)]
     scope: ScopeArgs,
-    /// The partition of this key, in LOG or in the log `default`
+    /// Select the partition that this routing key maps to, in LOG or in the log `default`
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
     #[command(flatten)]
@@ -154,10 +166,10 @@ pub(crate) struct ExplainArgs {
 pub(crate) struct MoveArgs {
     #[command(flatten)]
     scope: ScopeArgs,
-    /// The node that has the replica, by its id
+    /// Id of the node that has the replica
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     from: u64,
-    /// The node that receives the replica
+    /// Id of the node to move the replica to
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     to: u64,
     /// Wait until the replica has moved, and show the progress
@@ -167,8 +179,8 @@ pub(crate) struct MoveArgs {
     dry_run_args: DryRunArgs,
     #[command(flatten)]
     cluster: ClusterArgs,
-    /// How long --wait waits
-    #[arg(long, value_name = "D", default_value = "10min", requires = "wait", value_parser = crate::flag::duration)]
+    /// How long to wait for the move, with --wait. The move continues after a timeout
+    #[arg(long, value_name = "DURATION", default_value = "10min", requires = "wait", value_parser = crate::flag::duration)]
     timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
@@ -189,14 +201,15 @@ pub(crate) struct PartitionArgs {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub(crate) enum Switch {
-    /// Partitions move to balance the load
+    /// Move replicas automatically to balance the load
     On,
-    /// Partitions move only off drained nodes
+    /// Move replicas only off nodes that are drained, removed or replaced
     Off,
 }
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct BalanceArgs {
+    /// Whether to balance automatically
     #[arg(value_enum)]
     switch: Switch,
     #[command(flatten)]
@@ -211,16 +224,17 @@ pub(crate) struct BalanceArgs {
 pub(crate) struct ReconfigureArgs {
     #[command(flatten)]
     scope: ScopeArgs,
-    /// The id of the configuration that is to be changed
+    /// Current configuration id, from `tidelog partition members`. The command fails if the membership has changed
+    /// since
     #[arg(long, value_name = "ID")]
     expect: u64,
-    /// The new voters, by node id
-    #[arg(long, value_name = "N,N", value_delimiter = ',', required = true, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Node ids of all voters after the change, separated by commas
+    #[arg(long, value_name = "NODES", value_delimiter = ',', required = true, value_parser = clap::value_parser!(u64).range(1..))]
     voters: Vec<u64>,
-    /// The new learners, by node id
-    #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
+    /// Node ids of all learners (non-voting replicas) after the change, separated by commas
+    #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     learners: Vec<u64>,
-    /// Allow fewer voters than the log has replicas
+    /// Allow fewer voters than the log's replication factor
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -232,7 +246,7 @@ pub(crate) struct ReconfigureArgs {
 pub(crate) struct ForgetArgs {
     #[command(flatten)]
     scope: ScopeArgs,
-    /// The node that has the replica, by its id
+    /// Id of the node that has the replica
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     node: u64,
     #[command(flatten)]
@@ -336,7 +350,7 @@ impl PlacementLine {
         let moves = self.moves.as_ref().map_or(String::new(), |moves| {
             let wait_text = match moves.waits_for_space.is_empty() {
                 true => String::new(),
-                false => format!("; waits for space on node {}", format_nodes(&moves.waits_for_space)),
+                false => format!("; waiting for disk space on node {}", format_nodes(&moves.waits_for_space)),
             };
             let eta_text = moves
                 .remaining_ms
@@ -345,17 +359,17 @@ impl PlacementLine {
                 .remaining_bytes
                 .map_or(String::new(), |remaining| format!("; {} to copy{eta_text}", human_size(remaining)));
             format!(
-                "; moves to {}, because {}{wait_text}{remaining}",
+                "; moving to {}, because {}{wait_text}{remaining}",
                 format_nodes(&moves.voters),
                 moves.reason
             )
         });
         let state = match (self.state_machine, self.log_only_nodes.is_empty()) {
             (false, _) => String::new(),
-            (true, true) => "; feeds a state machine".into(),
+            (true, true) => "; has a state machine".into(),
             (true, false) => {
                 format!(
-                    "; feeds a state machine, which does not run on node {}",
+                    "; has a state machine, which does not run on node {}",
                     format_nodes(&self.log_only_nodes)
                 )
             }
@@ -401,7 +415,10 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         // Every node has a copy of the partition map, so fall back to a possibly stale read.
         Err(error) => {
             let stale_views = core.partitions_stale().wait().map_err(|_| Failure::failed(&error))?;
-            logging::eprint_line(&format!("warning: this is what one node knows, and may be old: {error}"));
+            logging::eprint_line(&format!(
+                "warning: showing one node's copy of the placement, which may be stale: \
+             {error}"
+            ));
             (stale_views, LogNames::new())
         }
     };
@@ -469,10 +486,10 @@ fn already_moved_message(view: &PartitionView, from: u64, to: u64) -> Option<Str
     };
     match &view.move_request {
         Some(request) if reflects_move(&request.to) => {
-            Some(format!("partition {partition} moves from node {from} to node {to} already"))
+            Some(format!("partition {partition} is already moving from node {from} to node {to}"))
         }
         None if reflects_move(&view.members) => Some(format!(
-            "partition {partition} has a replica on node {to} already, and none on node {from}: nothing moves"
+            "partition {partition} already has a replica on node {to}, and none on node {from}: nothing to move"
         )),
         _ => None,
     }
@@ -491,8 +508,8 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
     }
     cluster.check_member(to)?;
     if !reachable_statuses(&cluster.client, &cluster.args.cluster)?.iter().any(|node| node.node.get() == to) {
-        return Err(Failure::failed(format!("node {to} does not answer, and could not take the replica"))
-            .advise("start it first"));
+        return Err(Failure::failed(format!("node {to} is unreachable, so it cannot receive the replica"))
+            .advise("start the node first"));
     }
     if args.dry_run_args.dry_run {
         let command =
@@ -515,7 +532,7 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
     print_done(
         &args.output,
         map_version,
-        &format!("partition {partition} moves from node {from} to node {to}"),
+        &format!("partition {partition} is moving from node {from} to node {to}"),
     )
 }
 
@@ -534,7 +551,7 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
         let mut waits = status(*node)?.waits.into_iter();
         let wait =
             waits.find(|wait| wait.kind == "move" && wait.partition == Some(PartitionId(partition)))?;
-        Some(format!("partition {partition} waits for {}", wait.waits_for))
+        Some(format!("partition {partition} is waiting for {}", wait.waits_for))
     };
     let high_water = |node: NodeId| {
         Some(
@@ -566,10 +583,10 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
             .find_map(blocker_reported_by);
         let reason = match missing_entries {
             _ if let Some(blocker) = blocker => blocker,
-            None => format!("node {to}, or every voter of partition {partition}, does not answer"),
+            None => format!("cannot reach node {to}, or cannot reach any voter of partition {partition}"),
             Some(0) => format!("node {to} is becoming a voter of partition {partition}"),
             Some(missing_entries) => {
-                format!("node {to} lacks {missing_entries} of the entries of partition {partition}")
+                format!("node {to} is {missing_entries} entries behind in partition {partition}")
             }
         };
         indicator.report(&reason, missing_entries);
@@ -581,9 +598,9 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
     // The move is neither complete nor in progress, so it has been cancelled.
     let is_log_only =
         fetch_view(cluster, partition)?.is_some_and(|view| view.state_machines.is_log_only(NodeId(to)));
-    let reason = if is_log_only { ", because that node runs no state machine for it" } else { "" };
-    Err(Failure::failed(format!("the move of partition {partition} to node {to} was taken back{reason}"))
-        .advise(format!("`tidelog partition explain {partition}` says where the partition is, and why")))
+    let reason = if is_log_only { ", because that node does not run its state machine" } else { "" };
+    Err(Failure::failed(format!("the move of partition {partition} to node {to} was cancelled{reason}"))
+        .advise(format!("`tidelog partition explain {partition}` shows where the partition is, and why")))
 }
 
 fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
@@ -600,21 +617,21 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cancel_request = cluster.client.consistent_core().cancel_move(PartitionId(partition));
     let map_version = cancel_request.wait().map_err(Failure::failed)?;
     let text = match (pending_move, fetch_view(&cluster, partition)?) {
-        (None, _) => format!("partition {partition} does not move: nothing is taken back"),
+        (None, _) => format!("partition {partition} is not moving: nothing to cancel"),
         (Some(pending_move), Some(view)) if view.members.voters != pending_move.from.voters => {
             return Err(Failure::failed(format!(
-                "the move of partition {partition} was carried out before it could be taken back"
+                "the move of partition {partition} completed before it could be cancelled"
             ))
-            .advise("`tidelog partition move` moves the replica back"));
+            .advise("move the replica back with `tidelog partition move`"));
         }
         // A confirmed move is one whose new voters have caught up, so the leader may already be promoting them.
         (_, Some(PartitionView { move_request: Some(request), .. })) if request.confirmed => {
             return Err(Failure::failed(format!(
-                "the move of partition {partition} was at its last step, and may still be carried out"
+                "the move of partition {partition} was already in its last step, and may still complete"
             ))
             .advise("`tidelog partition list` shows where the partition ends up"));
         }
-        _ => format!("the move of partition {partition} is taken back"),
+        _ => format!("the move of partition {partition} was cancelled"),
     };
     print_done(&args.output, map_version, &text)
 }
@@ -634,7 +651,7 @@ fn forget_state(ForgetStateArgs { partition: args, yes }: &ForgetStateArgs) -> R
     print_done(
         &args.output,
         map_version,
-        &format!("partition {partition} counts as a log without a state machine"),
+        &format!("partition {partition} is now treated as having no state machine"),
     )
 }
 
@@ -647,8 +664,8 @@ fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
     let switch_request = cluster.client.consistent_core().set_balancing(is_on);
     let map_version = switch_request.wait().map_err(Failure::failed)?;
     let text = match is_on {
-        true => "partitions move to level the loads of the nodes",
-        false => "partitions move only off drained nodes",
+        true => "balancing is on: partitions move to balance the load",
+        false => "balancing is off: partitions move only off drained nodes",
     };
     print_done(&args.output, map_version, text)
 }
@@ -773,16 +790,20 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
             let full_targets = line.moves.as_ref().map(|moves| format_nodes(&moves.waits_for_space));
             if let Some(full_targets) = full_targets.filter(|nodes| !nodes.is_empty()) {
                 out.line(format!(
-                    "  the move waits for space on node {full_targets}: free some there, or take the move back with `tidelog partition cancel {partition}`"
+                    "  the move is waiting for disk space on node {full_targets}: free some space, or cancel the move \
+                     with `tidelog partition cancel {partition}`"
                 ))?;
             }
             if missing > 0 {
                 out.line(format!(
-                    "  it lacks {}: another node with space gets one as soon as one can take it, but not while a learner may become a voter",
+                    "  missing {}: the cluster adds replicas as soon as a node with free space can take them, unless a \
+                     learner may still become a voter",
                     count(missing as u64, "replica")
                 ))?;
             } else if line.moves.is_none() {
-                out.line("  nothing moves: a partition leaves drained and failed nodes and disks above disk-high, goes to different zones where there are enough, and moves when that levels the loads of shards. Its voters are on different hosts, and a node needs room for it")?;
+                out.line("  no move is in progress. Replicas move off drained or failed nodes and disks above \
+                 disk-high, to spread over zones, and to balance the shards. The target needs free space, and voters \
+                 must be on different hosts")?;
             }
         }
     }
@@ -794,7 +815,7 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
     let mut seen_nodes = Nodes::new();
     if let Some(duplicate) = args.voters.iter().chain(&args.learners).find(|node| !seen_nodes.insert(**node))
     {
-        return Err(Failure::usage(format!("node {duplicate} is named twice in --voters and --learners")));
+        return Err(Failure::usage(format!("node {duplicate} is listed twice in --voters and --learners")));
     }
     let desired_members = Members {
         voters: args.voters.iter().copied().collect(),
@@ -817,7 +838,7 @@ fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
     }
     let request = ClientRequest::forget_replica(PartitionId(partition), NodeId(node)).within(REQUEST_TIMEOUT);
     cluster.client.request(request).wait().map_err(Failure::failed)?;
-    let text = format!("node {node} gives up its replica of partition {partition}");
+    let text = format!("node {node} is discarding its replica of partition {partition}");
     args.output.print(&ForgetOutput { partition, node }, text)?;
     Ok(Exit::Success)
 }
@@ -863,12 +884,12 @@ mod tests {
             (1, "voter", 1, "none")
         );
         let move_text =
-            "partition 1: voters 1,2,3; moves to 1,2,4, because other shards hold fewer partitions";
+            "partition 1: voters 1,2,3; moving to 1,2,4, because other shards hold fewer partitions";
         assert_eq!(PlacementLine::new(&views[1], &LogNames::new(), &[1].into()).text(), move_text);
         // The target of the move has no disk space.
         assert_eq!(
             PlacementLine::new(&views[1], &LogNames::new(), &[4].into()).text(),
-            format!("{move_text}; waits for space on node 4")
+            format!("{move_text}; waiting for disk space on node 4")
         );
     }
 
@@ -883,7 +904,7 @@ mod tests {
         };
         let message = already_moved_message(&settled_view, 3, 4).expect("the replica is already on node 4");
         assert!(
-            message.contains("has a replica on node 4 already") && message.contains("nothing moves"),
+            message.contains("already has a replica on node 4") && message.contains("nothing to move"),
             "{message}"
         );
         assert_eq!(
@@ -900,7 +921,7 @@ mod tests {
         let moving_view = PartitionView { move_request: Some(request), ..settled_view };
         assert!(
             already_moved_message(&moving_view, 4, 3)
-                .is_some_and(|message| message.contains("moves from node 4 to node 3 already"))
+                .is_some_and(|message| message.contains("already moving from node 4 to node 3"))
         );
         assert_eq!(
             already_moved_message(&moving_view, 3, 4),

@@ -35,49 +35,69 @@ const ROUTINE_SHOWN_MAX: u64 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const EXAMPLES: &str = "Example:
-  tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
+  tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+
+These commands are a last resort for partitions that cannot recover by themselves, and they can lose acknowledged \
+records. Start with `tidelog recover plan`, which changes nothing. If a partition still has a majority of its voters \
+and only a node's data is lost, use `tidelog node replace` instead.";
 const PLAN_EXAMPLES: &str = "Example:
   tidelog recover plan --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-Start every node that can still run first, and give the addresses of all nodes. \
-A partition needs this only if a majority of its voters is lost for good, or if nobody has the bytes of an entry that may have \
-been committed, as after a power cut of all nodes. One plan covers all such partitions, and lists the entries that each gives up. \
-Nothing changes until `tidelog recover apply`. The last line is the command for this plan. \
-The plan also lists orphans: partitions whose creation a recovery of the consistent core has lost. They keep their records, and `tidelog recover name` makes them a log again. Exit code 1 if a partition does not work, has two logs, or has an unfinished recovery.";
+A partition needs a recovery only if a majority of its voters is permanently lost, or if no replica has an intact \
+copy of an entry that may have been committed, for example after all nodes lost power.
+
+First start every node that can still run, and pass the addresses of all nodes in --cluster. This command changes \
+nothing. One plan covers all affected partitions, and lists the entries that each would discard. Its last line is the \
+`tidelog recover apply` command that executes it.
+
+The plan also lists orphans: partitions that belong to no log, because a recovery of the consistent core (the Raft \
+group that stores the cluster's metadata) lost the record of their creation. They keep their records, and \
+`tidelog recover name` makes them a log again.
+
+Exits with code 1 if a partition is unavailable, has diverged (split brain), or has an unfinished recovery.";
 const APPLY_EXAMPLES: &str = "Example:
   tidelog recover apply --plan ID --lost 2,3 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-Give the addresses of all nodes: one that was away may not know the others. \
-Every node must answer or be named with --lost, also one that seems to have no replica of the partition. \
-The command waits until every replica that is left has had no leader for ten election time-outs. It refuses any other \
-plan than the one that you have read and name with --plan. \
-The replica with the newest log goes on without the lost nodes, and the other replicas follow it. \
-Give the command again if it was interrupted. If the missing nodes have come back instead, the command ends the wait of \
-replicas that were prepared; it needs no --lost if all nodes answer. Records that only the lost nodes had are lost, also \
-acknowledged ones. Never start the lost nodes on their old data directories again: a majority of them would go on serving \
-clients by itself. New directories take their places (`tidelog node replace`, `tidelog node add`).
+Run `tidelog recover plan` first, read the plan, and then run the command in its last line. In each partition, the \
+surviving replica with the newest log continues without the lost nodes, and the other replicas follow it.
 
-If both the consistent core and a partition are recovered, the retention of that log is suspended, because a change of it may \
-be lost. Check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`.";
+Records that only the lost nodes had are lost, even if they were acknowledged. Never start the lost nodes on their \
+old data directories again, because a majority of them would serve clients independently (split brain). Instead, \
+start them on empty directories with `tidelog serve --join`. Then run `tidelog node replace` for each node that \
+`tidelog partition members` still shows, and `tidelog node add` for the others.
+
+Pass the addresses of all nodes, because a node that was offline may not know the others. Every node must be \
+reachable or listed in --lost, even if it seems to have no replica of the partition. The command fails if the current \
+plan differs from --plan, and it waits until every surviving replica has had no leader for ten election timeouts.
+
+If the command is interrupted, run it again. If the missing nodes have come back in the meantime, that releases the \
+replicas that were prepared for the recovery; omit --lost if all nodes are reachable.
+
+If both a partition and the consistent core (the cluster's metadata store) are recovered, that log's retention is \
+suspended, because a change to its retention settings may have been lost. Check `tidelog log list`, and then run \
+`tidelog log alter NAME --resume-retention`.";
 const NAME_EXAMPLES: &str = "Example:
   tidelog recover name OLD --as NEW --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-`tidelog recover plan` lists the orphans with their old names. They keep their records, settings and numbers. Partitions \
-that had been added to a log return to it. Existing replicas show the old name in the status, and give it to the factory \
-of state machines.";
+A recovery of the consistent core (the Raft group that stores the cluster's metadata) can lose the record of a log's \
+creation. The log's partitions then become orphans, which `tidelog recover plan` lists with their old log name.
+
+This command makes them a log again, with their records, settings and partition numbers. Orphans that had been added \
+to an existing log return to that log. After --as, existing replicas still show the old name in the status, and pass \
+it to the application's state machine factory.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Show which partitions need a recovery, what would be kept, and what may be lost
+    /// Show which partitions need a recovery, and what may be lost
     #[command(after_help = PLAN_EXAMPLES)]
     Plan(PlanArgs),
-    /// Recover partitions that have lost their quorum, or that wait for an entry which no replica has
+    /// Execute a recovery plan; acknowledged records may be lost
     #[command(after_help = APPLY_EXAMPLES)]
     Apply(ApplyArgs),
-    /// Give a log its name back, after a recovery of the consistent core has lost its creation
+    /// Make orphaned partitions a log again
     #[command(after_help = NAME_EXAMPLES)]
     Name(NameArgs),
-    /// Make the consistent core skip an entry that no node can apply
+    /// Skip a metadata entry that no node can apply
     #[command(after_help = crate::commands::skip_entry::EXAMPLES)]
     SkipEntry(crate::commands::skip_entry::Args),
 }
@@ -88,7 +108,7 @@ pub(crate) struct PlanArgs {
     cluster: ClusterArgs,
     #[command(flatten)]
     scope: ScopeArgs,
-    /// Describe every partition, including healthy ones and repetitions of the same case
+    /// Describe every partition in full, including healthy ones
     #[arg(short, long)]
     verbose: bool,
     #[command(flatten)]
@@ -97,13 +117,13 @@ pub(crate) struct PlanArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ApplyArgs {
-    /// Ids of the nodes that are permanently lost. Omit it if all nodes respond
-    #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
+    /// Ids of the permanently lost nodes, separated by commas. Omit it if all nodes are reachable
+    #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..))]
     lost: Vec<u64>,
-    /// The id of the plan that `tidelog recover plan` has shown; needed if a partition may lose entries
+    /// Plan id from `tidelog recover plan`. Required if a partition may lose entries
     #[arg(long, value_name = "ID")]
     plan: Option<String>,
-    /// Print the plan and check the arguments, and change nothing
+    /// Print the plan and check the arguments, without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -111,20 +131,20 @@ pub(crate) struct ApplyArgs {
     #[command(flatten)]
     plan_args: PlanArgs,
     /// How long to wait until the partitions have recovered
-    #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10min", value_parser = flag::duration)]
     timeout: Duration,
 }
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct NameArgs {
-    /// The name that the log had
+    /// Former name of the log, as shown by `tidelog recover plan`
     #[arg(value_name = "NAME")]
     name: LogName,
-    /// Make a new log of this name, whose partitions are numbered from 0
+    /// Create a new log with this name instead, and renumber its partitions from 0
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<LogName>,
-    /// Only the orphans with these ids
-    #[arg(long, value_name = "ID,ID", value_delimiter = ',')]
+    /// Use only the orphans with these partition ids, separated by commas
+    #[arg(long, value_name = "IDS", value_delimiter = ',')]
     partitions: Vec<u64>,
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -176,7 +196,7 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
             format!(" --partition {}", PartitionId(partition_plan.partition))
         });
         out.line(format!(
-            "to accept this: tidelog recover apply --plan {}{lost_flag}{partition_flag} {}",
+            "to execute this plan: tidelog recover apply --plan {}{lost_flag}{partition_flag} {}",
             plan.id,
             args.cluster.as_flag()
         ))?;
@@ -214,7 +234,7 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     {
         let reason = admin.perform(step).wait().map_err(Failure::failed)?;
         if clock::now() >= deadline {
-            return Err(Failure::failed(reason).advise("give the command again: it goes on from there"));
+            return Err(Failure::failed(reason).advise("run the command again to continue"));
         }
         indicator.report(&reason, None);
         std::thread::park_timeout(POLL_INTERVAL);
@@ -232,19 +252,22 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         } else {
             String::new()
         };
-        let reason = format!("this command does not recover partition {}{more}", PartitionId(*first));
-        return Err(Failure::failed(reason).advise("`tidelog recover plan` says why"));
+        let reason = format!("cannot recover partition {}{more}", PartitionId(*first));
+        return Err(Failure::failed(reason).advise("`tidelog recover plan` shows the reason"));
     }
     if !args.dry_run && changed_ids.contains(&PartitionId::CORE.get()) {
         args.plan_args.output.print_summary("the retention of recovered logs is suspended: check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`")?;
-        args.plan_args.output.print_summary("Kafka consumers of these logs may be ahead of the new ends: reset their offsets before producers go on")?;
+        args.plan_args.output.print_summary(
+            "Kafka consumers of these logs may have offsets past the new end of the \
+         log: reset their offsets before producers resume",
+        )?;
     }
     args.plan_args.output.print_summary(match args.dry_run {
         true => format!(
             "dry run: {} would be recovered. Nothing was changed",
             count(changed_ids.len() as u64, "partition")
         ),
-        false => format!("partitions recovered: {}. No other one needs it", changed_ids.len()),
+        false => format!("partitions recovered: {}. No other partition needs a recovery", changed_ids.len()),
     })?;
     Ok(Exit::Success)
 }
@@ -256,18 +279,21 @@ fn name_orphans(NameArgs { name, new_name, partitions, cluster, output }: NameAr
         orphan.log == name.as_str() && (partitions.is_empty() || partitions.contains(&orphan.partition))
     });
     let failure = |reason: String, advice| {
-        Failure::failed(format!("cannot name the log {name}: {reason}")).advise(advice)
+        Failure::failed(format!("cannot reattach the orphans of the log {name}: {reason}")).advise(advice)
     };
     // A new log is numbered from 0. Otherwise the orphans keep their numbers, which must then be consecutive.
     let Some(first_number) = orphans.first().map(|orphan| if new_name.is_some() { 0 } else { orphan.number })
     else {
-        return Err(failure("no such orphan was found".into(), "`tidelog recover plan` lists the orphans"));
+        return Err(failure(
+            "no matching orphaned partition was found".into(),
+            "`tidelog recover plan` lists the orphans",
+        ));
     };
-    let retry_advice = "start the nodes that are down, or make a new log with --as";
+    let retry_advice = "start the nodes that are down, or create a new log with --as";
     if !orphans.is_sorted_by(|a, b| a.number < b.number) {
         return Err(failure(
             "several logs had this name".into(),
-            "choose the orphans of one with --partitions",
+            "select the orphans of one log with --partitions",
         ));
     } else if let Some((_, missing_number)) = orphans
         .iter()
@@ -307,8 +333,8 @@ fn build_plan(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, PartitionNames), 
         .survey(reports.iter().filter(|report| report.reachable).map(|report| report.status.node.get()))
         .wait();
     let mut survey = survey.map_err(|error| {
-        Failure::failed(format!("a node does not tell its partition map: {error}"))
-            .advise("give the command again")
+        Failure::failed(format!("cannot fetch the partition map from a node: {error}"))
+            .advise("run the command again")
     })?;
     for report in reports.into_iter().filter(|report| !report.reachable) {
         // Node id 0 means that it is not known which node has this address.
@@ -369,7 +395,7 @@ fn print_plan<'a>(
     if routine_count > ROUTINE_SHOWN_MAX {
         let more = count(routine_count - ROUTINE_SHOWN_MAX, "more partition");
         args.output.print_summary(format!(
-            "{more} can go on in the same way, and may lose acknowledged records: --verbose describes each"
+            "{more} can be recovered in the same way, and may lose acknowledged records (see --verbose)"
         ))?;
     }
     if let Some(total) = discarded_summary(&plan.partitions) {
@@ -390,14 +416,14 @@ fn discarded_summary(partitions: &[PartitionPlan]) -> Option<String> {
         }
     };
     let partitions = count(discarded_ranges.len() as u64, "partition");
-    (entry_count > 0).then(|| format!("entries given up: {entry_count}, in {partitions}. {committed_text}"))
+    (entry_count > 0).then(|| format!("entries to discard: {entry_count}, in {partitions}. {committed_text}"))
 }
 
 fn discarded_text(DiscardedEntries { first, last, known_committed, .. }: DiscardedEntries) -> String {
     let entries = if first == last { format!("entry {first}") } else { format!("entries {first} to {last}") };
     let committed =
         if known_committed { "some are KNOWN TO BE COMMITTED" } else { "not known to be committed" };
-    format!("gives up {entries} ({committed})")
+    format!("discards {entries} ({committed})")
 }
 
 /// Returns a single line for a partition whose only problem is a torn tail (an incompletely written end of the log),
@@ -410,7 +436,7 @@ fn torn_tail_text(partition_plan: &PartitionPlan) -> Option<String> {
     let missing = match partition_plan.missing.is_empty() {
         true => String::new(),
         false => {
-            format!(", and later entries that only the nodes {} have", format_nodes(&partition_plan.missing))
+            format!(", and later entries that only nodes {} have", format_nodes(&partition_plan.missing))
         }
     };
     Some(format!(
@@ -430,7 +456,8 @@ fn plan_summary(partitions: &[PartitionPlan]) -> String {
             || partition_plan.skips_corrupt_entries
     });
     format!(
-        "{}: {healthy_count} working, {recoverable_count} to recover ({data_loss_count} with entries that are surely lost), {} with other problems",
+        "{}: {healthy_count} working, {recoverable_count} to recover ({data_loss_count} with certain data loss), {} \
+         with other problems",
         count(partitions.len() as u64, "partition"),
         partitions.len() - healthy_count - recoverable_count
     )
@@ -457,7 +484,8 @@ fn print_partition(
             ))?;
             if orphan {
                 out.line(format!(
-                    "  it is an orphan: the consistent core has lost its creation, so no log and no backup has it. Its records are kept: `tidelog recover name {log}` makes it a log again"
+                    "  it is an orphan: the consistent core lost the record of its creation, so no log or backup \
+                     includes it. Its records are kept, and `tidelog recover name {log}` makes it a log again"
                 ))?;
             }
         }
@@ -468,25 +496,30 @@ fn print_partition(
 fn partition_text(partition_plan: &PartitionPlan) -> String {
     let mut text = outcome_text(partition_plan);
     if partition_plan.loses_state {
-        text += "\n  no replica that answers has the state of its state machine, and the log cannot rebuild it. Bring a node with the state back, or restore a backup";
+        text += "\n  no reachable replica has the state machine's state, and it cannot be rebuilt from the log. Start \
+         a node that has the state, or restore a backup";
     }
     if let Some(other_leader) =
         partition_plan.also_led_by.filter(|_| partition_plan.outcome != RecoveryOutlook::Works)
     {
         text += &format!(
-            "\n  node {other_leader} leads the voters {}, which were given up as lost, and serves clients with another log. Stop those nodes first",
+            "\n  split brain: node {other_leader} leads voters {}, which were declared lost, and serves clients from a \
+             diverged log. Stop those nodes first",
             format_nodes(&partition_plan.left_behind)
         );
     }
     if !partition_plan.stranded.is_empty() {
         text += &format!(
-            "\n  the nodes {} wait for a recovery that no node which answers has carried out. Start the node that was to go on. Their stderr names it (`chosen`). If it answers, or is lost for good, `tidelog recover apply` ends the wait: name all nodes that do not answer with --lost",
+            "\n  nodes {} are waiting for a recovery that no reachable node has executed. Start the node that was \
+             chosen to continue (`chosen` in their stderr). If it is reachable or permanently lost, run \
+             `tidelog recover apply`, and list all unreachable nodes in --lost",
             format_nodes(&partition_plan.stranded)
         );
     }
     if !partition_plan.contradicted.is_empty() {
         text += &format!(
-            "\n  the nodes {} have other committed entries than their leader: there have been two logs. Stop the nodes that were given up as lost, and replace these",
+            "\n  nodes {} have committed entries that conflict with their leader's, so the log has diverged. Stop the \
+             nodes that were declared lost, and replace the conflicting nodes",
             format_nodes(&partition_plan.contradicted)
         );
     }
@@ -500,77 +533,97 @@ fn outcome_text(partition_plan: &PartitionPlan) -> String {
     let corruption_text = partition_plan.corrupt_entry.as_ref().map_or(
         String::new(),
         |CorruptEntry { node, index, generation, .. }| {
-            format!(": entry {index} of generation {generation} is damaged on node {node}")
+            format!(": entry {index} of generation {generation} is corrupt on node {node}")
         },
     );
     match partition_plan.outcome {
         RecoveryOutlook::Works => {
-            let mut text = format!("it works, and node {node} leads it");
+            let mut text = format!("available, led by node {node}");
             let left_behind_nodes = format_nodes(&partition_plan.left_behind);
             if let Some(other_leader) = partition_plan
                 .also_led_by
                 .filter(|other_leader| !partition_plan.left_behind.contains(other_leader))
             {
                 text += &format!(
-                    "\n  node {other_leader} leads it as well: one of the two went on without the other, and two logs serve clients. Stop the nodes that were given up as lost in the last recovery, and remove their data directories"
+                    "\n  split brain: node {other_leader} also leads it. One leader continued without the other, so \
+                     two diverged logs serve clients. Stop the nodes that were declared lost in the last recovery, and \
+                     remove their data directories"
                 );
             } else if let Some(other_leader) = partition_plan.also_led_by {
                 text += &format!(
-                    "\n  node {other_leader} leads it as well, for the voters {left_behind_nodes}, which were given up as lost: two logs serve clients. Stop those of them that were given up as lost, and give `tidelog recover apply` again for the others; records that only they have are no part of the partition"
+                    "\n  split brain: node {other_leader} also leads it, for voters {left_behind_nodes}, which a \
+                     recovery left out, so two diverged logs serve clients. Stop the nodes that were declared lost, \
+                     and run `tidelog recover apply` again for the others. Records that only these voters have are not \
+                     part of the partition"
                 );
             } else if !partition_plan.left_behind.is_empty() {
                 text += &format!(
-                    "\n  the nodes {left_behind_nodes} have replicas of before it went on without them: stop those that were given up as lost, and give `tidelog recover apply` again for the others"
+                    "\n  nodes {left_behind_nodes} still have replicas from before the recovery: stop the nodes that \
+                     were declared lost, and run `tidelog recover apply` again for the others"
                 );
             } else if !partition_plan.unpromoted.is_empty() {
                 let learners = format_nodes(&partition_plan.unpromoted);
                 text += &format!(
-                    "\n  it is the only voter: give `tidelog recover apply` again, to make the nodes {learners} voters"
+                    "\n  the leader is the only voter: run `tidelog recover apply` again to promote nodes {learners} \
+                     to voters"
                 );
             }
             text
         }
         RecoveryOutlook::Waits => format!(
-            "it has no leader, and a majority of the voters {voters} answers. It can elect one by itself. If it has none after ten election time-outs, see `tidelog status`, and ask for the plan again"
+            "no leader, but a majority of voters {voters} is reachable and can elect one. If there is still no leader \
+             after ten election timeouts, check `tidelog status`, and run `tidelog recover plan` again"
         ),
         RecoveryOutlook::Gone => String::from(
-            "no node that answers has a replica. Nothing can be recovered unless one comes back. With the consistent core running, `tidelog partition list` names its log, and `tidelog log delete --force` gives that up",
+            "no reachable node has a replica, so nothing can be recovered unless a replica comes back. To abandon the \
+             whole log, find its name with `tidelog partition list`, and run `tidelog log delete --force`; both need \
+             the consistent core",
         ),
         RecoveryOutlook::Corrupt if partition_plan.skips_corrupt_entries => {
             let mut text = format!(
-                "committed entries are corrupt on every replica that answers{corruption_text}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you delete it. Backups of this log fail until it is trimmed past the corrupt entries"
+                "committed entries are corrupt on every reachable replica{corruption_text}. Node {node} can continue \
+                 by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt \
+                 entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have \
+                 used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you \
+                 delete it. Backups of this log fail until it is trimmed past the corrupt entries"
             );
             if !partition_plan.missing.is_empty() {
                 text += &format!(
-                    "\n  the nodes {missing} may have intact copies and later records: start them instead, if you can"
+                    "\n  nodes {missing} may have intact copies and later records: start them instead, if you can"
                 );
             }
             if !partition_plan.unreachable.is_empty() {
                 text += &format!(
-                    "\n  first the nodes {} must answer or be named with --lost",
+                    "\n  before the recovery, nodes {} must be reachable or listed in --lost",
                     format_nodes(&partition_plan.unreachable)
                 );
             }
             text
         }
         RecoveryOutlook::Corrupt => format!(
-            "every log that is left has lost committed entries{corruption_text}. They cannot be skipped, because a state machine needs them or the logs differ. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
+            "every surviving replica has lost committed entries{corruption_text}. They cannot be skipped, because a \
+             state machine needs them or the logs differ. Start a node that has them, or restore a backup \
+             (`tidelog restore`)"
         ),
         RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => {
             let surely_kept_to = *kept_to.min(committed_to);
             let reason = match partition_plan.outcome {
                 RecoveryOutlook::Recoverable => {
-                    format!("the voters {missing} of {voters} are missing{corruption_text}")
+                    format!("no quorum: voters {missing} of {voters} are missing{corruption_text}")
                 }
                 _ => {
-                    format!("nobody can be elected{corruption_text}, and no node that answers has its bytes")
+                    format!(
+                        "no leader can be elected{corruption_text}, and no reachable node has an intact copy"
+                    )
                 }
             };
-            let mut text =
-                format!("{reason}. Node {node} can go on\n  surely kept: entries up to {surely_kept_to}");
+            let mut text = format!(
+                "{reason}. Node {node} can continue\n  certainly kept: entries up to {surely_kept_to}"
+            );
             if !partition_plan.missing.is_empty() {
                 text += &format!(
-                    "\n  perhaps lost: records after that which only the nodes {missing} had, also if they were acknowledged; likewise trims, seals, cursors, settings and deletions"
+                    "\n  possibly lost: later records that only nodes {missing} had, even if they were acknowledged, \
+                     and likewise trims, seals, cursors, settings and deletions"
                 );
             }
             if let Some(entries) = partition_plan.given_up {
@@ -582,19 +635,20 @@ fn outcome_text(partition_plan: &PartitionPlan) -> String {
             if committed_to > kept_to {
                 let first = kept_to + 1;
                 text += &format!(
-                    "\n  surely lost: entries {first} to {committed_to}, unless a missing node comes back, or a damaged log that has them is repaired"
+                    "\n  certainly lost: entries {first} to {committed_to}, unless a missing node comes back, or a \
+                     corrupt replica that has them is repaired"
                 );
             }
             if *kept_to > surely_kept_to {
                 text += &format!(
-                    "\n  kept as well: entries {} to {kept_to} of its log, which may never have been acknowledged",
+                    "\n  also kept: entries {} to {kept_to} of its log, which may never have been acknowledged",
                     surely_kept_to + 1
                 );
             }
             if !partition_plan.unreachable.is_empty() {
                 let unreachable = format_nodes(&partition_plan.unreachable);
                 text += &format!(
-                    "\n  before it goes on, the nodes {unreachable} must answer or be named with --lost"
+                    "\n  before the recovery, nodes {unreachable} must be reachable or listed in --lost"
                 );
             }
             text
@@ -619,7 +673,7 @@ mod tests {
         });
         assert_eq!(
             torn_tail_text(&torn_plan).unwrap(),
-            "torn write: gives up entries 91 to 93 (not known to be committed). Node 3 keeps the entries up to 90"
+            "torn write: discards entries 91 to 93 (not known to be committed). Node 3 keeps the entries up to 90"
         );
         let given_up = Some(filled!(DiscardedEntries { known_committed: true, ..given_up }));
         let committed_loss_plan = filled!(PartitionPlan { committed_to: 91, given_up, ..torn_plan.clone() });
@@ -629,7 +683,7 @@ mod tests {
         );
         assert_eq!(
             discarded_summary(&[torn_plan, committed_loss_plan]).unwrap(),
-            "entries given up: 6, in 2 partitions. In 1 partition, some are KNOWN TO BE COMMITTED"
+            "entries to discard: 6, in 2 partitions. In 1 partition, some are KNOWN TO BE COMMITTED"
         );
     }
 
@@ -646,25 +700,25 @@ mod tests {
         assert!(!is_routine(&lossy_plan), "a known data loss is never omitted");
         assert_eq!(
             plan_summary(&[lossy_plan.clone(), working_plan.clone()]),
-            "2 partitions: 0 working, 1 to recover (1 with entries that are surely lost), 1 with other problems"
+            "2 partitions: 0 working, 1 to recover (1 with certain data loss), 1 with other problems"
         );
         let left_behind = Nodes::from([1, 5]);
         for (plan, part) in [
-            (lossy_plan.clone(), "surely lost: entries 81 to 95"),
-            (lossy_plan.clone(), "the nodes 1,6 must answer"),
-            (working_plan.clone(), "went on without the other"),
+            (lossy_plan.clone(), "certainly lost: entries 81 to 95"),
+            (lossy_plan.clone(), "nodes 1,6 must be reachable"),
+            (working_plan.clone(), "continued without the other"),
             (
                 filled!(PartitionPlan { left_behind: left_behind.clone(), ..working_plan.clone() }),
-                "two logs serve clients",
+                "two diverged logs serve clients",
             ),
             (
                 filled!(PartitionPlan { left_behind, also_led_by: Some(5), ..lossy_plan }),
-                "node 5 leads the voters 1,5, which were given up",
+                "node 5 leads voters 1,5, which were declared lost",
             ),
-            (filled!(PartitionPlan { stranded: [5].into() }), "the nodes 5 wait for a recovery"),
+            (filled!(PartitionPlan { stranded: [5].into() }), "nodes 5 are waiting for a recovery"),
             (
                 filled!(PartitionPlan { contradicted: [2].into(), ..working_plan }),
-                "the nodes 2 have other committed entries",
+                "nodes 2 have committed entries that conflict",
             ),
         ] {
             assert!(partition_text(&plan).contains(part), "{part}: {}", partition_text(&plan));

@@ -32,9 +32,9 @@ const DRIVES_MAX: u16 = 32;
 pub(crate) struct AddArgs {
     #[command(flatten)]
     target: NodeOrHost,
-    /// The address at which the node waits to join. With --host, that of its first node. Default: the host's name with
-    /// port 7101
-    #[arg(long, value_name = "ADDR", value_parser = flag::address)]
+    /// Address (HOST:PORT) of the new node, which must be running with --join. With --host, the address of that host's
+    /// first node, which defaults to the host name with port 7101
+    #[arg(long, value_name = "ADDRESS", value_parser = flag::address)]
     address: Option<Address>,
     #[command(flatten)]
     options: MoveOptionArgs,
@@ -42,15 +42,15 @@ pub(crate) struct AddArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ReplaceArgs {
-    /// The node, by its id
+    /// Id of the node whose data directory is lost
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     node: u64,
-    /// The address at which the node waits with its empty data directory
-    #[arg(long, value_name = "ADDR", value_parser = flag::address)]
+    /// Address (HOST:PORT) of the restarted node. Needed only if its address has changed
+    #[arg(long, value_name = "ADDRESS", value_parser = flag::address)]
     address: Option<Address>,
     #[command(flatten)]
     options: MoveOptionArgs,
-    /// Abandon the old directory even if it has the only replica of a partition
+    /// Replace the node even if its old directory has the only replica of a partition, whose records are then lost
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -120,7 +120,9 @@ impl<'a> AdminSession<'a> {
         let log = self.cluster.log_names().remove(&partition.log).unwrap_or_default();
         let partition = partition_label(partition.partition.get(), &log, partition.number);
         let advice = format!(
-            "start the node on that directory, if it still exists. Otherwise give the log up with `tidelog log delete --force`. After `tidelog node replace {node} --force`, all nodes refuse that directory for good"
+            "start the node on that directory if it still exists; otherwise abandon the log with \
+             `tidelog log delete --force`. After `tidelog node replace {node} --force`, that directory can never be \
+             used again"
         );
         Err(Failure::failed(format!(
             "the old directory of node {node} has the only full replica of {partition}"
@@ -135,7 +137,9 @@ impl<'a> AdminSession<'a> {
             if !nodes.is_empty() {
                 return Ok(nodes);
             } else if clock::now() >= self.deadline {
-                return Err(to_failure(Error::Unknown { reason: "no node of the cluster answers".into() }));
+                return Err(to_failure(Error::Unknown {
+                    reason: "no node of the cluster is reachable".into(),
+                }));
             }
             std::thread::park_timeout(POLL_INTERVAL);
         }
@@ -145,8 +149,9 @@ impl<'a> AdminSession<'a> {
 /// Converts an [`Admin`] error into a command failure.
 pub(crate) fn to_failure(error: Error) -> Failure {
     match error {
-        Error::Unknown { reason } => Failure::failed(format!("--timeout is over: {reason}")).advise(
-            "the cluster goes on with an order that it has accepted, and `tidelog status` says what that waits for. To go on watching, give the command again",
+        Error::Unknown { reason } => Failure::failed(format!("timed out (--timeout): {reason}")).advise(
+            "an accepted request continues in the background: run the command again to keep waiting, or \
+             `tidelog status` to see what blocks it",
         ),
         Error::Rejected(RequestError::Invalid { message: reason, .. }) => Failure::failed(reason),
         error => Failure::failed(error),
@@ -164,7 +169,10 @@ fn address_of(
     let joining_node = nodes.iter().find(|status| status.node == node && status.cluster.is_empty());
     let address = explicit_address.cloned().or_else(|| joining_node?.address.parse().ok());
     address.or_else(|| cluster.client.nodes().get(&node).cloned()).ok_or_else(|| {
-        Failure::failed(format!("node {node} is not known here")).advise("say with --address where it waits")
+        Failure::failed(format!("the address of node {node} is unknown")).advise(
+            "start the node with \
+         `tidelog serve --join`, and pass its address with --address",
+        )
     })
 }
 
@@ -196,17 +204,22 @@ fn discover_host_nodes(
 ) -> Result<Vec<(NodeId, Address)>, Failure> {
     let first_address =
         first_address.cloned().map_or_else(|| flag::address(&format!("{host}:{FIRST_PORT}")), Ok);
-    let first_address = first_address
-        .map_err(|_| Failure::usage(format!("{host} is no name that can be dialled: add --address")))?;
+    let first_address = first_address.map_err(|_| {
+        Failure::usage(format!(
+            "{host} is not a valid host name: pass the address of its first node with \
+         --address"
+        ))
+    })?;
     let ports = (0..DRIVES_MAX).map_while(|index| first_address.port().checked_add(index * PORT_STRIDE));
     let mut statuses = statuses_at(cluster, ports.map(|port| first_address.with_port(port)));
     statuses.retain(|(_, status)| status.host == host);
     if statuses.is_empty() {
         let reason = format!(
-            "no node with node.host = \"{host}\" answers at {first_address}, or at a multiple of {PORT_STRIDE} above it"
+            "no node with node.host = \"{host}\" is reachable at {first_address}, or at higher ports in steps of \
+             {PORT_STRIDE}"
         );
         return Err(Failure::failed(reason)
-            .advise("start the nodes first, or say with --address where the first one waits"));
+            .advise("start the nodes first, or pass the first node's address with --address"));
     }
     Ok(statuses.into_iter().map(|(address, status)| (status.node, address)).collect())
 }
@@ -275,7 +288,7 @@ pub(crate) fn add(args: &AddArgs) -> Result<Exit, Failure> {
     for (node, address) in nodes {
         let progress = session.admin(|_| {}).add(node, address).wait().map_err(to_failure)?;
         let state =
-            if members.contains(&node.get()) { "is a member already" } else { "has joined the cluster" };
+            if members.contains(&node.get()) { "is already a member" } else { "has joined the cluster" };
         print_done(
             output,
             progress.version,
@@ -314,7 +327,7 @@ pub(crate) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
     let progress = session.admin(|_| {}).replace(node, address).wait().map_err(to_failure)?;
     let text = match progress.partitions {
         0 => format!("node {node} is a member again, and gets its share of the partitions"),
-        replicas => format!("node {node} has its {} again", count(replicas, "replica")),
+        replicas => format!("node {node} was replaced, and has its {} again", count(replicas, "replica")),
     };
     print_done(&args.options.output, progress.version, &text)
 }
@@ -341,13 +354,13 @@ pub(crate) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
             print_done(
                 output,
                 version,
-                &format!("node {node} is no member of the cluster: nothing is to be done"),
+                &format!("node {node} is not a member of the cluster: nothing to do"),
             )?;
         } else if let Some(reason) = removal.obstacle(node, args.force) {
             return Err(Failure::failed(reason).advise(match removal {
                 RemovalCheck::LastNode => "add a node, or undrain one",
                 _ => {
-                    "add a node first, or undrain one. With --force, the partitions go on with fewer replicas"
+                    "add a node first, or undrain one. With --force, the partitions continue with fewer replicas"
                 }
             }));
         } else {

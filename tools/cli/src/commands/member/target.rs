@@ -8,10 +8,10 @@ use tidelog_types::NodeId;
 /// A node, or a host.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct NodeOrHost {
-    /// The node, by its id
+    /// Id of the node, as shown by `tidelog node list`
     #[arg(value_name = "NODE", required_unless_present = "host", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) node: Option<u64>,
-    /// All nodes that have this node.host
+    /// Select all nodes on this host (their node.host setting) instead of one node
     #[arg(long, value_name = "NAME", conflicts_with = "node")]
     pub(crate) host: Option<String>,
 }
@@ -37,11 +37,11 @@ fn nodes_on(client: &Client, host: &str) -> Result<Vec<NodeId>, Failure> {
         let hosts = Vec::from_iter(BTreeSet::from_iter(nodes.iter().map(|view| view.topology.host.as_str())))
             .join(", ");
         let advice = if hosts.is_empty() {
-            "no node has set node.host".into()
+            "no node has set node.host, so select the node by its id".into()
         } else {
-            format!("the hosts are {hosts}")
+            format!("use one of the known hosts: {hosts}")
         };
-        return Err(Failure::failed(format!("no node of the cluster is on the host {host}")).advise(advice));
+        return Err(Failure::failed(format!("the cluster has no node on host {host}")).advise(advice));
     }
     Ok(nodes_on_host)
 }

@@ -11,7 +11,11 @@ use tidelog::status::ReplicaRole;
 pub(super) const EXAMPLES: &str = "Example:
   tidelog node list --cluster 127.0.0.1:7101
 
-A node is up, drained, leaving, in maintenance, failed (it was away for long, and gets no replicas yet), waiting (it does not serve) or down. Exit code 1 only if no node answers.";
+A node's state is one of: up; down (unreachable); waiting (running but not serving, for example until it is added); \
+drained; leaving (being removed); maintenance; or failed (it was offline for too long, and gets no replicas yet).
+
+The column `up` is the uptime, `leads` is the number of partitions that the node leads, `WAL` is the size of its \
+write-ahead log, and `free` and `used` describe its disk. Exits with code 1 only if no node is reachable.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {

@@ -13,16 +13,19 @@ pub(super) const EXAMPLES: &str = "Examples:
   tidelog node maintain 2 --for 2h --cluster 127.0.0.1:7101
   tidelog node maintain 2 --for 0s --cluster 127.0.0.1:7101
 
-The replicas of the node, or of all nodes of --host, stay while it is away. If it is still away after that time, they move a third \
-of heal-after later (`tidelog cluster set`). --for 0s ends a maintenance. The node goes on serving: `tidelog health \
---can-stop` says whether it may be stopped.";
+The cluster normally re-replicates the partitions of a node that stays offline (see \
+`tidelog cluster set --rereplicate-after`). During a maintenance, it leaves them in place. If the node is still \
+offline when the maintenance ends, re-replication starts after a third of the usual delay.
+
+This command does not stop the node. Before you stop it, check with `tidelog health --can-stop NODE` that this is \
+safe.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     #[command(flatten)]
     target: NodeOrHost,
-    /// The duration of the maintenance
-    #[arg(long = "for", value_name = "D", value_parser = flag::duration)]
+    /// How long the maintenance lasts, such as 30min or 2h. 0s ends a maintenance
+    #[arg(long = "for", value_name = "DURATION", value_parser = flag::duration)]
     time: Duration,
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -38,7 +41,10 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let nodes_text = crate::health::format_nodes(&nodes.iter().copied().collect());
     let text = match args.time {
         Duration::ZERO => format!("the maintenance of {nodes_text} has ended"),
-        time => format!("{nodes_text} may be away for {}: no replica moves for that", format_duration(time)),
+        time => format!(
+            "{nodes_text} may be offline for {} without triggering re-replication",
+            format_duration(time)
+        ),
     };
     let json =
         serde_json::json!({ "nodes": nodes, "for_ms": args.time.as_millis(), "map_version": map_version });

@@ -92,7 +92,7 @@ impl Screen {
         let visible_rows = nodes.len().min(available_rows.into());
         self.first_row = self.first_row.min(nodes.len() - visible_rows);
         let key_help = format!(
-            "q ends   s shards   ↑↓ rows {} to {} of {}",
+            "q quit   s shards   ↑↓ rows {} to {} of {}",
             self.first_row + 1,
             self.first_row + visible_rows,
             nodes.len()

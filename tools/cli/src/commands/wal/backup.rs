@@ -32,7 +32,7 @@ impl Backup {
     /// Copies a file of a shard, and makes the copy and its directory entry durable.
     pub(super) fn copy_file(&self, io: &mut dyn Io, shard_dir: &Path, file: &Path) -> Result<(), IoError> {
         let (Some(shard), Some(name)) = (shard_dir.file_name(), file.file_name()) else {
-            return Err(io_error("back up", file, "it has no name"));
+            return Err(io_error("back up", file, "the path has no file name"));
         };
         let pool = io.buffers();
         let mut foreground = Foreground::new(io);
@@ -63,10 +63,10 @@ fn copy_bytes(
         let Output::Read { mut buffer, bytes: bytes_read } =
             foreground.run(Op::Read { file: source, offset, buffer: pool.take_zeroed(COPY_CHUNK_BYTES) })?
         else {
-            return Err(io_error("read", source_path, "the back-end answered with something else"));
+            return Err(io_error("read", source_path, "unexpected reply from the I/O backend"));
         };
         if bytes_read == 0 {
-            return Err(io_error("read", source_path, "it became shorter while it was copied"));
+            return Err(io_error("read", source_path, "the file shrank while it was being copied"));
         }
         let padded_len = bytes_read.next_multiple_of(PAGE_BYTES);
         if let Some(padding) = buffer.get_mut(bytes_read..padded_len) {
@@ -83,7 +83,7 @@ fn copy_bytes(
 pub(super) fn list(foreground: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, IoError> {
     match foreground.run(Op::List { path: dir.to_owned() })? {
         Output::Names(names) => Ok(names),
-        _ => Err(io_error("list", dir, "the back-end answered with something else")),
+        _ => Err(io_error("list", dir, "unexpected reply from the I/O backend")),
     }
 }
 
@@ -91,7 +91,7 @@ pub(super) fn list(foreground: &mut Foreground<'_>, dir: &Path) -> Result<Vec<St
 fn open(foreground: &mut Foreground<'_>, path: &Path, mode: OpenMode) -> Result<(FileId, u64), IoError> {
     match foreground.run(Op::Open { path: path.to_owned(), mode })? {
         Output::Opened { file, bytes } => Ok((file, bytes)),
-        _ => Err(io_error("open", path, "the back-end answered with something else")),
+        _ => Err(io_error("open", path, "unexpected reply from the I/O backend")),
     }
 }
 

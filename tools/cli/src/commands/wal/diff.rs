@@ -86,13 +86,13 @@ fn check_same_cluster(io: &mut dyn Io, a: &Path, b: &Path) -> Result<(), Failure
     };
     if a_bootstrap.cluster != b_bootstrap.cluster {
         return Err(Failure::usage(format!(
-            "{} is of {}, {} of {}",
+            "the directories are from different clusters: {} belongs to {}, but {} belongs to {}",
             a.display(),
             ClusterName::new(&a_identity.cluster_name, Some(a_bootstrap.cluster)),
             b.display(),
             ClusterName::new(&b_identity.cluster_name, Some(b_bootstrap.cluster))
         ))
-        .advise("name the data directories of two nodes of one cluster"));
+        .advise("pass the data directories of two nodes of the same cluster"));
     }
     Ok(())
 }
@@ -141,10 +141,7 @@ fn read_shard(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
             return (logs, reason.or(finding.map(ToString::to_string)));
         }
     }
-    (
-        logs,
-        Some("the WAL changed while it was read, several times in a row: stop the node and try again".into()),
-    )
+    (logs, Some("the WAL kept changing while it was being read; stop the node and try again".into()))
 }
 
 #[derive(Serialize)]
@@ -262,13 +259,11 @@ impl PartitionDiff {
         }
         content_conflict |= !a.contradictions.is_empty() || !b.contradictions.is_empty();
         let reason = if content_conflict {
-            Some("one (index, generation) has two contents")
+            Some("two entries with the same index and generation have different contents")
         } else if committed_conflict {
-            Some("entries differ that both know to be committed")
+            Some("the nodes have committed different entries at the same index")
         } else if reconverged {
-            Some(
-                "the logs differ and then agree again, which must not happen: equal entries have equal predecessors",
-            )
+            Some("the logs diverge and then match again at a later index")
         } else {
             None
         };
@@ -296,19 +291,22 @@ impl DiffOutput {
         let mut lines = vec![format!("{}: a = {}, b = {}", self.outcome, self.a, self.b)];
         for (name, corruption) in [("a", &self.a_corruption), ("b", &self.b_corruption)] {
             if let Some(reason) = corruption {
-                lines.push(format!("  {name} is damaged, what is damaged was not compared: {reason}"));
+                lines.push(format!(
+                    "  the WAL of {name} is corrupt, so the comparison is incomplete: {reason}"
+                ));
             }
         }
         for diff in &self.partitions {
             let mut line = format!(
-                "  partition {}: {}, {} entries the same",
+                "  partition {}: {}, {} identical entries",
                 PartitionId(diff.partition),
                 diff.outcome,
                 diff.same_entries
             );
             if let Some(difference) = &diff.first_differing {
                 line += &format!(
-                    "; they part at index {}, offset {}: generation {} in a, {} in b, known to be committed in {}",
+                    "; the logs diverge at index {}, offset {}: generation {} in a, {} in b, known to be committed \
+                     in {}",
                     difference.index,
                     difference.offset,
                     difference.a_generation,
@@ -317,7 +315,7 @@ impl DiffOutput {
                 );
             }
             if let Some(reason) = diff.reason {
-                line += &format!("; {reason}: this must not happen");
+                line += &format!("; {reason}, which violates Raft's safety guarantees");
             }
             lines.push(line);
             for (name, extent) in [("a", &diff.a), ("b", &diff.b)] {
@@ -325,7 +323,7 @@ impl DiffOutput {
                     "no entries".to_owned()
                 } else {
                     format!(
-                        "entries {}..={} (last of generation {})",
+                        "entries {}..={} (the last from generation {})",
                         extent.first, extent.last, extent.last_generation
                     )
                 };
@@ -333,14 +331,14 @@ impl DiffOutput {
                 let offsets =
                     offsets.map_or(String::new(), |(first, end)| format!(", offsets {first}..{end}"));
                 let beyond = if extent.beyond > 0 {
-                    format!(", {} beyond the other's end", extent.beyond)
+                    format!(", {} past the end of the other log", extent.beyond)
                 } else {
                     String::new()
                 };
                 let missing =
                     if extent.missing > 0 { format!(", {} missing", extent.missing) } else { String::new() };
                 lines.push(format!(
-                    "    {name}: {entries}{offsets}, high-water hint {}{beyond}{missing}",
+                    "    {name}: {entries}{offsets}, high-water mark at least {}{beyond}{missing}",
                     extent.high_water
                 ));
             }

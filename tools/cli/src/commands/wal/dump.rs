@@ -32,7 +32,7 @@ pub(super) enum Encoding {
     Base64,
     /// The whole payload, in hexadecimal
     Hex,
-    /// No payloads
+    /// Omit payloads
     None,
 }
 
@@ -61,7 +61,8 @@ pub(super) fn run(args: &DumpArgs) -> Result<Exit, Failure> {
         dump.printer.flush()?;
         let report = report.map_err(Failure::failed)?;
         if let Some(reason) = report.open_error {
-            return Err(Failure::failed(reason).advise("`tidelog wal verify` says what is damaged"));
+            return Err(Failure::failed(reason)
+                .advise("run `tidelog wal verify` on this directory to locate the corruption"));
         }
     }
     Ok(Exit::Success)
@@ -295,10 +296,12 @@ impl std::fmt::Display for StateChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             StateChange::Import { import } => f.write_str(import),
-            StateChange::SessionEnd { ended_session } => write!(f, "ends the session {ended_session}"),
-            StateChange::AcquireWriter { writer_token } => write!(f, "writer's token {writer_token}"),
+            StateChange::SessionEnd { ended_session } => write!(f, "ends session {ended_session}"),
+            StateChange::AcquireWriter { writer_token } => {
+                write!(f, "acquires the writer with fencing token {writer_token}")
+            }
             StateChange::LogStart { start_index, start_offset } => {
-                write!(f, "readers begin at offset {start_offset}, in entry {start_index} or a later one")
+                write!(f, "moves the log start to offset {start_offset}, in entry {start_index} or later")
             }
             StateChange::Settings { settings_version, settings } => {
                 write!(f, "version {settings_version}: {}", crate::commands::log::describe_settings(settings))
@@ -309,9 +312,9 @@ impl std::fmt::Display for StateChange {
             StateChange::Cursor { cursor, cursor_offset: Some(offset), expiry_ms, cursor_token } => {
                 write!(f, "sets the cursor {cursor} to offset {offset}")?;
                 if *cursor_token > 0 {
-                    write!(f, " under token {cursor_token}")?;
+                    write!(f, " with fencing token {cursor_token}")?;
                 }
-                if *expiry_ms > 0 { write!(f, " for {expiry_ms} ms") } else { Ok(()) }
+                if *expiry_ms > 0 { write!(f, ", expires after {expiry_ms} ms") } else { Ok(()) }
             }
         }
     }
@@ -327,7 +330,7 @@ impl std::fmt::Display for Control {
             Control::SnapshotPoint { begins_after_index, begins_after_generation } => {
                 write!(
                     f,
-                    "the log begins behind index {begins_after_index} of generation {begins_after_generation}"
+                    "the log starts after index {begins_after_index} of generation {begins_after_generation}"
                 )
             }
             Control::HardState { promised_generation, vote_for: None } => {
@@ -337,18 +340,18 @@ impl std::fmt::Display for Control {
                 write!(f, "generation {promised_generation}, {}", super::describe_vote(*node))
             }
             Control::Truncate { keeps_index, keeps_generation } => {
-                write!(f, "keeps up to index {keeps_index} of generation {keeps_generation}")
+                write!(f, "truncates the log after index {keeps_index} of generation {keeps_generation}")
             }
-            Control::HighWater { high_water } => write!(f, "committed up to index {high_water} at least"),
-            Control::LowWater { first_kept } => write!(f, "index {first_kept} is the first that is kept"),
+            Control::HighWater { high_water } => write!(f, "committed at least up to index {high_water}"),
+            Control::LowWater { first_kept } => write!(f, "the first retained index is {first_kept}"),
             Control::SnapshotMark { covers_index, covers_generation } => {
                 write!(f, "a snapshot covers up to index {covers_index} of generation {covers_generation}")
             }
             Control::CatalogMark { catalog_version } => {
-                write!(f, "the catalog is followed up to version {catalog_version}")
+                write!(f, "the catalog (the list of logs) is applied up to version {catalog_version}")
             }
             Control::Moved { moved_records } => {
-                write!(f, "the next {moved_records} records are copies, from a repair or from scrubbing")
+                write!(f, "the next {moved_records} records are copies written by a repair or a scrub")
             }
         }
     }
@@ -516,17 +519,17 @@ impl std::fmt::Display for DumpLine {
             DumpLine::SortedSegment { file, stored_bytes, live_bytes, .. } => {
                 write!(
                     f,
-                    "sorted file {file}: {} of entries, {} live",
+                    "sorted segment {file}: {} of entries, {} live",
                     format_size(*stored_bytes),
                     format_size(*live_bytes)
                 )
             }
             DumpLine::Summary { file, base_lsn } => {
-                write!(f, "summary {file}: of the segment at lsn {base_lsn}")
+                write!(f, "summary {file}: indexes the segment at lsn {base_lsn}")
             }
             DumpLine::Batch { offset, lsn, batch_seq, flags, bytes, records, footer, .. } => {
                 let flags: String = flags.iter().map(|flag| format!(", {flag}")).collect();
-                let footer = if *footer { "" } else { ", footer not valid" };
+                let footer = if *footer { "" } else { ", invalid footer" };
                 let size = format_size(u64::from(*bytes));
                 write!(
                     f,

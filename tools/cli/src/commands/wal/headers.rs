@@ -31,7 +31,7 @@ impl std::fmt::Display for CorruptHeaderCopy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{}: the copy of the segment header at byte {} is damaged: {}; the other one is good",
+            "{}: the copy of the segment header at byte {} is corrupt: {}; the other copy is intact",
             self.file.display(),
             self.offset,
             self.reason
@@ -77,7 +77,7 @@ fn check_segment(
                     decoded => decoded.map_err(|error| error.to_string()),
                 }
             }
-            Ok(_) => Err("the back-end answered with something else".to_owned()),
+            Ok(_) => Err("unexpected reply from the I/O backend".to_owned()),
             Err(error) => Err(error.to_string()),
         });
     }
@@ -95,7 +95,7 @@ fn check_segment(
         [Ok(intact), Ok(other)] if intact != other => Some(CorruptHeaderCopy {
             file,
             offset: PAGE_BYTES as u64,
-            reason: "it says something else than the first".into(),
+            reason: "it differs from the first copy".into(),
             intact: Box::new(*intact),
         }),
         _ => None,

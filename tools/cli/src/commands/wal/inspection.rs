@@ -64,11 +64,13 @@ impl Inspection {
     /// They need a separate description, because no corrupt batch reveals them any more.
     pub(super) fn earlier_losses(&self) -> Option<String> {
         let Report { lost, first_lost, findings, .. } = &self.report;
-        let first_lost_texts: Vec<_> =
-            first_lost.iter().map(|(id, index)| format!("partition {id} from entry {index} on")).collect();
+        let first_lost_texts: Vec<_> = first_lost
+            .iter()
+            .map(|(id, index)| format!("partition {id}, starting at entry {index}"))
+            .collect();
         (*lost > 0 && !findings.iter().any(is_corruption)).then(|| {
             format!(
-                "entries without their bytes since an earlier start: {lost} ({})",
+                "corrupt or suspect entries that an earlier startup found and that are not repaired yet: {lost} ({})",
                 first_lost_texts.join(", ")
             )
         })

@@ -37,7 +37,10 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
         return salvage::run(args);
     }
     if args.into.is_some() {
-        return Err(Failure::usage("--into is only for a local log").advise("a node is repaired in place"));
+        return Err(Failure::usage(
+            "--into applies only to the directory of a local log (the embedded LocalLog)",
+        )
+        .advise("omit --into, because a node's data directory is repaired in place"));
     }
     let dirs = find_wal_dirs(io, std::slice::from_ref(&args.dir))?;
     // The user may have named a shard's directory. The identity file and the lock are always in its parent.
@@ -83,13 +86,13 @@ fn lock_data_dir(data_dir: &Path) -> Result<tidelog_io::DirectoryLock, Failure> 
     crate::owner::switch_to_owner_of(data_dir)?;
     tidelog_io::lock_directory(data_dir).map_err(|error| {
         Failure::failed(error)
-            .advise("stop the node first. Without --apply the command also works while the node runs")
+            .advise("stop the node first, or omit --apply to only list the repairs while the node is running")
     })
 }
 
 fn backup_failure(error: IoError) -> Failure {
-    Failure::failed(format!("no backup could be made: {error}"))
-        .advise("nothing was changed; --save-originals DIR puts the copies on another disk")
+    Failure::failed(format!("cannot save copies of the original files: {error}"))
+        .advise("this WAL was not changed; use --save-originals DIR to put the copies on another disk")
 }
 
 /// The repair plan for one shard's WAL.
@@ -132,12 +135,20 @@ struct UnrepairedProblem {
     advice: &'static str,
 }
 
-const CORRUPT_ENTRIES_ADVICE: &str = "start this node while the other replicas run: it fetches the damaged entries from them. Until then it neither confirms nor serves these entries. If nobody has them and the partition has no leader, `tidelog recover plan` says how it can go on. If a partition has no other replica, this is the only copy, and the entries may have been acknowledged, so nothing is removed. Copy the directory to another disk before you start the node. The kernel's log says whether the disk failed; if so, try to read it again. A backup can be restored, but lacks later records";
-const UNKNOWN_LOSS_ADVICE: &str = "the lost bytes may have contained a vote, so this node must not vote again from this directory. Keep the directory: it is the only copy of partitions without other replicas. The other nodes go on without this one";
-const IDENTITY_ADVICE: &str = "restore the identity file from a backup of this directory. Without it the node does not start, and nothing can be repaired";
+const CORRUPT_ENTRIES_ADVICE: &str = "start this node while the other replicas are running, so that it fetches the \
+    corrupt entries from them. Until then it neither acknowledges nor serves these entries. If no replica has them \
+    and the partition has no leader, run `tidelog recover plan`. If a partition has no other replica, this is the \
+    only copy of entries that may have been acknowledged, so nothing is removed. In that case, copy the directory to \
+    another disk before you start the node, and retry the read if the kernel log shows a disk error. Restoring a \
+    backup instead loses the records written after it";
+const UNKNOWN_LOSS_ADVICE: &str = "the lost bytes may have contained a Raft vote, so this node must not vote again \
+    from this directory. Keep the directory, because it has the only copy of any partition without other replicas. \
+    The other nodes continue without this node";
+const IDENTITY_ADVICE: &str = "restore the identity file from a copy of this directory. Without that file, the node \
+    cannot start and the WAL cannot be repaired";
 const REJECTED_ADVICE: &str =
-    "keep the directory. The node does not start on it, and this command cannot change that";
-const IDENTITY_COPY_ADVICE: &str = "start the node: it uses the good copy, and writes both again";
+    "keep the directory. The node cannot start from it, and this command cannot fix the cause";
+const IDENTITY_COPY_ADVICE: &str = "start the node, which uses the intact copy and rewrites both copies";
 
 impl RepairPlan {
     fn build(
@@ -168,7 +179,7 @@ impl RepairPlan {
             Some(Err(reason)) => plan.add_unrepaired("identity", reason.clone(), IDENTITY_ADVICE),
             None => plan.add_unrepaired(
                 "identity",
-                "there is no identity file beside this WAL".into(),
+                "the data directory of this WAL has no identity file".into(),
                 IDENTITY_ADVICE,
             ),
         }
@@ -220,7 +231,7 @@ impl RepairPlan {
         inspection: &Inspection,
     ) -> Result<(), Failure> {
         for file in &inspection.report.left_over {
-            let reason = "a segment left by an interrupted start, or behind the end of the WAL";
+            let reason = "a segment that was left by an interrupted startup or lies after the end of the WAL";
             self.steps.push(RepairStep::RemoveFile { file: file.display().to_string(), reason });
         }
         let names = list(&mut Foreground::new(io), dir).map_err(Failure::failed)?;
@@ -269,7 +280,11 @@ impl RepairPlan {
         // Scan the WAL again, to report if it cannot be opened after the repair.
         let inspection = inspect_wal(io, dir, InspectOptions::default());
         for error in inspection.error.iter().chain(&inspection.report.open_error) {
-            self.add_unrepaired("unknown", error.to_string(), "keep the directory and the backup");
+            self.add_unrepaired(
+                "unknown",
+                error.to_string(),
+                "keep the directory and the saved original files",
+            );
         }
         if self.outcome == "planned" && self.unrepaired.is_empty() {
             self.outcome = "applied";
@@ -281,9 +296,12 @@ impl RepairPlan {
 
     fn lines(&self) -> Vec<String> {
         let mut lines = vec![match self.outcome {
-            "sound" => format!("{}: no damage, nothing to do", self.dir),
+            "sound" => format!("{}: no corruption found, nothing to do", self.dir),
             "planned" => {
-                format!("{}: can be repaired: run again with --apply. Nothing was changed yet", self.dir)
+                format!(
+                    "{}: can be repaired. Nothing was changed yet; stop the node and run again with --apply",
+                    self.dir
+                )
             }
             outcome => format!("{}: {outcome}", self.dir),
         }];
@@ -292,7 +310,7 @@ impl RepairPlan {
             lines.push(format!("  done; the original files are in {backup}"));
         }
         for problem in &self.unrepaired {
-            lines.push(format!("  left as it is: {}: {}", problem.classification, problem.description));
+            lines.push(format!("  not repaired: {}: {}", problem.classification, problem.description));
             lines.push(format!("    next: {}", problem.advice));
         }
         lines
@@ -305,7 +323,7 @@ impl std::fmt::Display for RepairStep {
             RepairStep::RewriteHeader { copy } => {
                 write!(
                     f,
-                    "write the header at byte {} of {} again: {}",
+                    "rewrite the segment header at byte {} of {}: {}",
                     copy.offset,
                     copy.file.display(),
                     copy.reason

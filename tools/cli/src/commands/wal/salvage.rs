@@ -9,9 +9,9 @@ use serde::Serialize;
 use std::ops::Range;
 use tidelog_local::salvage::{self, GroupReport, Report};
 
-const OUTDATED_WARNING: &str = "  writes of unknown content may be lost: ANY group may have older keys (a vote), have removed entries again, lack entries, or be missing";
-const REJOIN_WARNING: &str =
-    "  a Raft member that has lost anything must join its group again as a new member";
+const OUTDATED_WARNING: &str = "  writes with unknown contents may be lost: ANY group may have outdated keys (such as \
+    its vote), regain removed entries, lose entries, or be missing entirely";
+const REJOIN_WARNING: &str = "  a Raft member that has lost any data must rejoin its group as a new member";
 
 /// Whether these are the files of a local log. A local log that has lost its identity file is recognized by the `LOCK`
 /// file next to its segments.
@@ -23,7 +23,11 @@ pub(super) fn is_local_log(names: &[String]) -> bool {
 
 pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     if args.apply && args.into.is_none() {
-        return Err(Failure::usage("a local log is salvaged into a new directory").advise("add --into DIR"));
+        return Err(Failure::usage(
+            "--apply needs --into, because a local log is salvaged into a new directory instead \
+            of being repaired in place",
+        )
+        .advise("add --into DIR"));
     }
     crate::owner::switch_to_owner_of(&args.dir)?;
     let report = match &args.into {
@@ -89,16 +93,18 @@ impl SalvageOutput {
 
     fn lines(&self) -> Vec<String> {
         if self.outcome == "sound" {
-            return vec![format!("{}: the log opens, and a salvage would lose nothing", self.dir)];
+            return vec![format!("{}: the log can be opened, and salvaging it would lose nothing", self.dir)];
         }
         let mut lines = vec![format!("{}: {}", self.dir, self.outcome)];
-        lines.extend(self.rejection.iter().map(|reason| format!("  it does not open: {reason}")));
+        lines.extend(self.rejection.iter().map(|reason| format!("  the log cannot be opened: {reason}")));
         lines.extend(self.groups.iter().map(SalvagedGroup::line));
         lines.extend(self.may_be_outdated.then(|| OUTDATED_WARNING.to_owned()));
         lines.push(if self.lossless { "  nothing is lost" } else { REJOIN_WARNING }.to_owned());
         lines.push(match &self.into {
-            Some(into) => format!("  next: let the program use {into}. The old log is unchanged"),
-            None => "  next: --apply --into DIR copies what is kept into a new log".to_owned(),
+            Some(into) => format!("  next: point your application at {into}. The old log is unchanged"),
+            None => {
+                "  next: run again with --apply --into DIR to copy the intact data into a new log".to_owned()
+            }
         });
         lines
     }
@@ -118,8 +124,11 @@ impl SalvagedGroup {
         let mut parts =
             vec![format!("keeps {}", describe_entries(&self.kept).as_deref().unwrap_or("no entries"))];
         parts.extend(describe_entries(&self.lost).map(|lost| format!("loses {lost}")));
-        parts.extend(self.outdated_keys.iter().map(|key| format!("loses a change of the key \"{key}\"")));
-        parts.extend(self.undoes_removal.then(|| "loses a truncation, a purge or a drop".to_owned()));
+        parts.extend(self.outdated_keys.iter().map(|key| format!("loses a change to the key \"{key}\"")));
+        parts.extend(
+            self.undoes_removal
+                .then(|| "loses a truncation, a purge or a drop, so removed data reappears".to_owned()),
+        );
         format!("  group {}: {}", self.group, parts.join("; "))
     }
 }

@@ -5,17 +5,18 @@ use tidelog_types::{PartitionId, RecordHeader, RecordKind};
 /// The filters of `wal dump`. A record must match all given filters, and any one value of a repeated filter.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Selection {
-    /// Show only records of this partition; may be given several times
-    #[arg(long = "partition", value_name = "P", value_parser = crate::flag::partition)]
+    /// Show only the records of this partition: its ID from `tidelog log describe`, or `core` for the cluster's
+    /// metadata. Can be repeated
+    #[arg(long = "partition", value_name = "PARTITION", value_parser = crate::flag::partition)]
     partitions: Vec<u64>,
-    /// Show only records that concern this index or a later one
-    #[arg(long, value_name = "I")]
+    /// Show only the records for this Raft log index and later ones. An index is not a record offset
+    #[arg(long, value_name = "INDEX")]
     from: Option<u64>,
-    /// Show only records that concern this index or an earlier one
-    #[arg(long, value_name = "I")]
+    /// Show only the records for this Raft log index and earlier ones
+    #[arg(long, value_name = "INDEX")]
     to: Option<u64>,
-    /// Show only records of this kind; may be given several times
-    #[arg(long = "kind", value_name = "K")]
+    /// Show only the records of this kind. Can be repeated
+    #[arg(long = "kind", value_name = "KIND")]
     kinds: Vec<Kind>,
 }
 
@@ -23,65 +24,65 @@ pub(super) struct Selection {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Kind {
-    /// All kinds that occupy an index in a partition
+    /// Any entry of a partition's Raft log: the kinds from `noop` to `import`
     Entry,
-    /// Empty entry that a new leader appends first
+    /// Empty entry that a new leader appends first, or that closes a session
     Noop,
-    /// Batch of records
+    /// Batch of records that a client appended
     Data,
-    /// Opening of a session
+    /// Start of a client session, which deduplicates retried appends
     SessionOpen,
-    /// Change of the members of a partition
+    /// Raft membership change of a partition
     Configuration,
-    /// New start of a partition, after a trim or by its retention
+    /// New first offset of a partition, set by a trim or by retention
     LogStart,
-    /// Acquisition of a partition's writer
+    /// A client becomes the only writer of a partition, which fences the previous writer
     TakeOver,
-    /// End of a partition's records
+    /// Sealing of a partition, after which it accepts no more records
     Seal,
     /// Deletion of a partition
     Delete,
-    /// Settings of the log
+    /// Change of a log's settings, such as its retention or quota
     Settings,
-    /// Change of a cursor
+    /// Change or deletion of a cursor, a named offset that protects records from trimming
     Cursor,
-    /// Part of a backup that is not a record: a gap, a token or a snapshot
+    /// Restored part of a backup other than records: a gap in the offsets, a fencing token or a snapshot
     Import,
-    /// Hard state: a vote, or the newest generation that the node has seen
+    /// Raft hard state: the replica's current generation (Raft's term) and its vote
     #[value(name = "promise")]
     HardState,
-    /// Truncation of the entries after an index, because the leader has others
+    /// Truncation of the entries after an index, because they conflict with the leader's log
     #[value(name = "cut")]
     Truncate,
-    /// Commit index as of that moment
+    /// High-water mark (Raft's commit index) at the time of writing
     HighWater,
-    /// First entry that the node retains
+    /// Low-water mark: the first entry that the replica retains
     LowWater,
-    /// Snapshot that is complete, and the last entry that it covers
+    /// Completion of a snapshot, with the last entry that it covers
     SnapshotMark,
-    /// Part of a checkpoint
+    /// Chunk of a checkpoint, the saved state from which WAL recovery starts
     CheckpointChunk,
     /// End of a checkpoint
     CheckpointEnd,
-    /// Copy of an entry from an older segment, or from another replica
+    /// Marker before entries that were copied from an older segment or from another replica
     Moved,
     /// Index of a segment's entries
     Summary,
-    /// Beginning of a replica that was added to its partition
+    /// Start of a replica that was added to an existing partition
     Joined,
-    /// End of a replica that was removed from its partition. Its entries stay for a while
+    /// Removal of a replica from its partition. Its entries stay until a `left` or `joined` record follows
     Removed,
     /// Deletion of the entries of a removed replica
     Left,
     /// Snapshot point: the log restarts after entries that the leader had removed
     Base,
-    /// Later snapshot point, after entries that were corrupt
+    /// Snapshot point that replaces corrupt entries. The entries after it are retained
     KnownBase,
-    /// Beginning of an initial replica of a created partition
+    /// Start of one of the initial replicas of a new partition
     Created,
     /// Removal of all data of a deleted partition
     Forget,
-    /// Version of the catalog that the shard has applied
+    /// Version of the catalog (the cluster's list of logs) that the shard has applied
     CatalogMark,
 }
 

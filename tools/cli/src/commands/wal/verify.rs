@@ -41,7 +41,9 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
         let startup = if can_start { dry_run(io.as_mut(), dir)? } else { DryRun::default() };
         let identity_problem = match identity {
             Some(Ok(file)) => describe_corrupt_copy(&file).map(|reason| {
-                format!("{reason}. The node uses the good copy, and writes both again when it starts")
+                format!(
+                    "{reason}. At its next startup, the node uses the intact copy and rewrites both copies"
+                )
             }),
             Some(Err(reason)) => Some(reason),
             None => is_in_data_dir(&args.dirs, dir).then(|| NO_IDENTITY.to_owned()),
@@ -206,11 +208,12 @@ impl VerifyOutput {
             (has_corrupt_required_file, CORRUPT_SNAPSHOT_ADVICE),
             (
                 has_corrupt_optional_file,
-                "a corrupt file that is not needed loses nothing, because the node writes it again",
+                "a corrupt file marked \"not needed\" causes no data loss, because the node recreates it",
             ),
             (
                 startup.is_copy,
-                "this directory is a copy. A node starts on it only after `tidelog node adopt`, or with node.place = \"unchecked\"",
+                "this directory is a copy of a data directory. A node starts from it only after `tidelog node \
+                 adopt`, or with node.place = \"unchecked\"",
             ),
         ];
         let startup_notes =
@@ -283,32 +286,32 @@ impl VerifyOutput {
             } else {
                 let end = partition.end_offset.map_or(String::new(), |end| format!(", next offset {end}"));
                 format!(
-                    "entries {}..={} (last of generation {}){end}",
+                    "entries {}..={} (the last from generation {}){end}",
                     partition.first, partition.last, partition.generation
                 )
             };
             let vote =
                 partition.vote.map_or(String::new(), |node| format!(", {}", super::describe_vote(node)));
             lines.push(format!(
-                "  partition {}: {entries}, promised generation {}{vote}, high-water hint {}",
+                "  partition {}: {entries}, current generation {}{vote}, high-water mark at least {}",
                 tidelog_types::PartitionId(partition.partition),
                 partition.promised,
                 partition.high_water
             ));
         }
         for path in &self.left_over {
-            lines.push(format!("  left over: {path}: not part of the WAL"));
+            lines.push(format!("  leftover file: {path} is not part of the WAL"));
         }
         lines.extend(self.findings.iter().map(|finding| format!("  {finding}")));
         lines.extend(self.headers_bad.iter().map(|copy| format!("  {copy}")));
         if self.footers_bad > 0 {
-            lines.push(format!("  {} good batches have a damaged footer", self.footers_bad));
+            lines.push(format!("  intact batches with a corrupt footer: {}", self.footers_bad));
         }
         for CorruptFileLine { file, reason, needed } in &self.corrupt_files {
             lines.push(format!("  {file}: {reason}{}", if *needed { "" } else { " (not needed)" }));
         }
         if let Some(reason) = &self.startup_error {
-            lines.push(format!("  not to be opened: {reason}"));
+            lines.push(format!("  the node cannot start: {reason}"));
         }
         if let Some(reason) = &self.identity {
             lines.push(format!("  identity: {reason}"));
@@ -331,23 +334,27 @@ fn explain_findings(findings: &[Finding], corrupt: bool, has_redundant_corruptio
     };
     add_note(
         has_finding(Classification::Torn),
-        "torn: this write was interrupted by a crash, or is in progress. It was not acknowledged, and the next start removes it",
+        "torn: this write was interrupted by a crash, or is still in progress. It was not acknowledged, and the next \
+         startup removes it",
     );
     add_note(
         has_finding(Classification::Suspect),
-        "suspect: this write was interrupted by a crash, or was complete and is damaged; one disk cannot tell. The next start copies it to `quarantine/`. A partition without other replicas then removes its entries, and the others fetch them. If nobody has them, `tidelog recover plan` names the entry",
+        "suspect: this write was either interrupted by a crash, or completed and was corrupted later. The next \
+         startup copies it to `quarantine/` and fetches its entries from other replicas; a partition without other \
+         replicas drops them. If no replica has them, run `tidelog recover plan`",
     );
     add_note(
         has_finding(Classification::Superseded),
-        "superseded: damaged, but no longer needed, because later records replace it",
+        "superseded: this data is corrupt but no longer needed, because later records replace it",
     );
     add_note(
         has_redundant_corruption,
-        "a damaged footer or header copy loses nothing, because the other copy is good",
+        "a corrupt footer or header copy causes no data loss, because the other copy is intact",
     );
     add_note(
         corrupt,
-        "damaged: keep this directory as it is; `tidelog wal repair DIR` says what can be done",
+        "damaged: do not change or delete this directory; run `tidelog wal repair DIR` to see how to repair the \
+         corruption",
     );
     notes
 }
