@@ -27,8 +27,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog::internal::identity::IdentityFile;
 use tidelog_io::{Foreground, Io, IoError, Op};
-use tidelog_wal::Classification;
 use tidelog_wal::inspect::InspectOptions;
+use tidelog_wal::{Classification, OpenError};
 
 pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
@@ -144,6 +144,8 @@ const CORRUPT_ENTRIES_ADVICE: &str = "start this node while the other replicas a
 const UNKNOWN_LOSS_ADVICE: &str = "the lost bytes may have contained a Raft vote, so this node must not vote again \
     from this directory. Keep the directory, because it has the only copy of any partition without other replicas. \
     The other nodes continue without this node";
+const NO_LOSS_ADVICE: &str =
+    "this is not corruption, so there is nothing to repair. Fix the cause, and start the node";
 const IDENTITY_ADVICE: &str = "restore the identity file from a copy of this directory. Without that file, the node \
     cannot start and the WAL cannot be repaired";
 const REJECTED_ADVICE: &str =
@@ -195,7 +197,13 @@ impl RepairPlan {
             plan.add_unrepaired("damaged", description, CORRUPT_ENTRIES_ADVICE);
         }
         for error in inspection.rejections() {
-            plan.add_unrepaired("unknown", error.to_string(), UNKNOWN_LOSS_ADVICE);
+            let advice = match error {
+                OpenError::Options { .. } | OpenError::NoSpace { .. } | OpenError::NewerVersion { .. } => {
+                    NO_LOSS_ADVICE
+                }
+                _ => UNKNOWN_LOSS_ADVICE,
+            };
+            plan.add_unrepaired("unknown", error.to_string(), advice);
         }
         if identity.is_some_and(Result::is_ok) && inspection.can_open() {
             let dry_run_report = dry_run(io, dir)?;
