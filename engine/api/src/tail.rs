@@ -491,7 +491,6 @@ mod tests {
         fn respond(
             &mut self,
             ReadParams { from, consistency, wait_policy }: ReadParams,
-            page_bytes_max: u32,
         ) -> Result<Page, RequestError> {
             let is_long_poll = wait_policy.until == Until::FirstRecord;
             let position = if let Start::At(position) = from { Some(position) } else { None };

@@ -158,8 +158,8 @@ pub mod client {
     pub use tidelog_client::tls;
     #[doc(inline)]
     pub use tidelog_client::{
-        Admin, BackEnd, BackEndError, Client, ClientOptions, ConsistentCore, admin, coordination,
-        permissions, placement, wire,
+        Admin, BackEnd, BackEndError, Client, ClientOptions, ConnectAttempt, ConnectError, ConnectStatus,
+        ConsistentCore, admin, coordination, permissions, placement, wire,
     };
 }
 
