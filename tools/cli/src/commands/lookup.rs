@@ -73,6 +73,11 @@ impl std::fmt::Display for NamedPartition {
 }
 
 impl PartitionArgs {
+    /// Whether the log `default` is selected in the way of version 0.2, which had no positional argument.
+    pub(crate) fn is_default_log_of_0_2(&self) -> bool {
+        self.log.log.is_none() && self.log.name() == LogName::default()
+    }
+
     /// Whether `--partition` or `--key` chooses a partition.
     pub(crate) fn chooses_partition(&self) -> bool {
         self.partition.is_some() || self.key.is_some()
