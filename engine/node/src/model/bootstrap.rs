@@ -621,7 +621,7 @@ mod tests {
         assert_eq!((channels_per_shard(&[8; 96]), size_limit_error(&[64; NODES_MAX])), (95, None));
         assert!(size_limit_error(&[1; NODES_MAX + 1]).unwrap().contains("at most 120 nodes"));
         // 7 and 8 are coprime, so each shard of the node with 7 needs a channel to all 65 * 8 other shards.
-        assert!(size_limit_error(&[&[8; 65][..], &[7]].concat()).unwrap().contains("520 channels"));
+        assert!(size_limit_error(&[&[8; 65][..], &[7]].concat()).unwrap().contains("520 peer connections"));
     }
 
     #[test]
@@ -629,6 +629,6 @@ mod tests {
         let others = vec![Hello { shard_count: 64, ..Hello::default() }; 9];
         // Each of 32 shards needs channels to 2 shards of each other node, but each of 63 shards to all 9 * 64 shards.
         assert_eq!(layout_error(32, others.iter()), None);
-        assert!(layout_error(63, others.iter()).unwrap().contains("576 channels"));
+        assert!(layout_error(63, others.iter()).unwrap().contains("576 peer connections"));
     }
 }

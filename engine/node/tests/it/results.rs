@@ -206,7 +206,7 @@ fn fatal_state_machine_error_stops_node_without_data_loss() {
     let fatal_index = Index(good_append.index.get() + 11);
     match engine.ended().wait() {
         Err(EngineError::StateMachine { partition: PartitionId(0), index, reason }) => {
-            assert_eq!((index, reason.as_str()), (fatal_index, "`apply` has failed: its index file is gone"));
+            assert_eq!((index, reason.as_str()), (fatal_index, "`apply` failed: its index file is gone"));
         }
         other => panic!("{other:?}"),
     }

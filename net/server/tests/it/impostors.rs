@@ -102,7 +102,7 @@ fn protocol_violation_closes_channel_with_reason() {
     let response = rejection(&cluster, 1).expect("the peer receives the reason");
     assert_eq!(response.code, Some(RejectionCode::ProtocolViolation));
     assert!(
-        response.reason.contains("no correct node sends: an append that confirms itself"),
+        response.reason.contains("protocol violation: an append that confirms itself"),
         "{}",
         response.reason
     );

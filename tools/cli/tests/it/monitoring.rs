@@ -64,7 +64,7 @@ fn admin_port_and_monitoring_commands_report_node_state() {
     // Alarms are called `symptom` in metrics and logs.
     wait_for_metric("tidelog_symptom", "\"cursor_behind\"} 1.0");
     let health = cluster.command(&["cluster", "health", "--wait", "60s"]);
-    assert!(health.code == 0 && health.stdout.contains("on node 1, the cursor reader holds"), "{health:?}");
+    assert!(health.code == 0 && health.stdout.contains("on node 1, cursor reader prevents"), "{health:?}");
     assert_eq!(cluster.run_ok(&["node", "list"])[0]["leads"], 102);
     assert_eq!(cluster.run_ok(&["top", "--count", "1"])[0]["logs"].as_array().map(Vec::len), Some(2));
 

@@ -429,5 +429,7 @@ fn lease_renewal_fails_after_permission_is_withdrawn() {
         other => panic!("{other:?}"),
     });
     cluster.change_account("shop", AccountChange::Withdraw(grants(&[WriteResources], "pay/")));
+    // The withdrawal closes the old connection, so the outcome of a command that is sent on it would be unknown.
+    cluster.connect(Some(pki.credentials(&client("shop"))));
     assert_eq!(cluster.command(&Command::Renew(leases.into())), Ok(Outcome::LostLeases(vec![leases[1]])));
 }
