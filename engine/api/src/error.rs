@@ -37,7 +37,7 @@ pub enum Error {
     #[error("too many requests in flight, so this request was not sent. Wait for earlier requests to finish")]
     Full,
     /// No log has this name.
-    #[error("log {name:?} does not exist. Create it with `tidelog log create {name}`")]
+    #[error("log {name:?} does not exist. `tidelog log list` shows the existing logs")]
     NoSuchLog {
         /// The requested name.
         name: String,

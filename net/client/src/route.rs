@@ -186,7 +186,12 @@ impl AddressState {
 
     /// Whether the last connection to this address failed, or its node is suspected.
     pub(super) fn is_unreachable(&self) -> bool {
-        self.failures > 0 || self.is_suspected
+        self.has_failed() || self.is_suspected
+    }
+
+    /// Whether the last connection to this address failed.
+    pub(super) fn has_failed(&self) -> bool {
+        self.failures > 0
     }
 
     pub(super) fn record_failure(

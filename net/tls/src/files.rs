@@ -30,7 +30,7 @@ impl Files {
 
 /// An error that makes a certificate, key or CA file unusable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("cannot use {}: {reason}", .path.display())]
+#[error("cannot use {}: {reason}", std::path::absolute(.path).as_ref().unwrap_or(.path).display())]
 #[non_exhaustive]
 pub struct TlsError {
     /// The file.

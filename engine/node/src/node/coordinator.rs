@@ -434,7 +434,14 @@ impl Coordinator {
             ));
         }
         let rejection_summary = || {
-            let reasons = self.rejections.iter().map(|(node, (_, reason))| format!("node {node}: {reason}"));
+            // A reason says who rejects whom, and then the cause, which is long and usually the same for all peers.
+            let mut previous_cause = None;
+            let reasons = self.rejections.iter().map(|(node, (_, reason))| match reason.split_once(": ") {
+                Some((direction, cause)) if previous_cause.replace(cause) == Some(cause) => {
+                    format!("node {node}: {direction} for the same reason")
+                }
+                _ => format!("node {node}: {reason}"),
+            });
             reasons.collect::<Vec<_>>().join("; ")
         };
         if shard.is_bootstrapped() {

@@ -67,11 +67,16 @@ impl ClientCore {
     /// Returns the unreachable nodes if the remaining nodes are not a majority of the cluster. Returns `None` if no
     /// node is reachable, because the problem is then more likely on the client's side.
     fn missing_quorum(&self) -> Option<Vec<NodeId>> {
-        let is_unreachable =
-            |address| self.address_states.get(address).is_some_and(AddressState::is_unreachable);
-        let unreachable = self.nodes.iter().filter(|(_, address)| is_unreachable(address));
-        let unreachable = Vec::from_iter(unreachable.map(|(node, _)| *node));
-        (1..=self.nodes.len() / 2).contains(&(self.nodes.len() - unreachable.len())).then_some(unreachable)
+        // A surviving node holds a read while it waits for a quorum, so it may be suspected too. In that case, count
+        // only the nodes whose connections have failed.
+        [AddressState::is_unreachable, AddressState::has_failed].into_iter().find_map(|is_down| {
+            let is_unreachable = |address| self.address_states.get(address).is_some_and(is_down);
+            let unreachable = self.nodes.iter().filter(|(_, address)| is_unreachable(address));
+            let unreachable = Vec::from_iter(unreachable.map(|(node, _)| *node));
+            (1..=self.nodes.len() / 2)
+                .contains(&(self.nodes.len() - unreachable.len()))
+                .then_some(unreachable)
+        })
     }
 
     /// Describes the last response or failure of a node.
