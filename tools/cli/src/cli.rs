@@ -2,6 +2,7 @@
 
 mod help;
 mod legacy;
+mod tips;
 
 use crate::commands::{
     access, append, backup, bench, cluster, config, context, cursor, debug, demo, dev, doctor, group, init,
@@ -49,7 +50,9 @@ fn after_help() -> String {
 impl Cli {
     /// Parses this process's arguments. If that prints help or an error, the process exits.
     pub(crate) fn from_process_args() -> Cli {
-        let matches = help::lay_out(Cli::command()).get_matches();
+        let matches = help::lay_out(Cli::command()).try_get_matches().unwrap_or_else(|error| {
+            tips::add_tip(error, &Cli::command(), std::env::args_os().skip(1)).exit()
+        });
         Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 }

@@ -41,7 +41,7 @@ pub(crate) struct Finding {
     pub(crate) text: String,
     /// A lower bound on how long the problem has lasted, or 0 if that is not known.
     pub(crate) for_ms: u64,
-    pub(crate) advice: &'static str,
+    pub(crate) advice: String,
 }
 
 impl Finding {
@@ -52,7 +52,14 @@ impl Finding {
         text: String,
         for_ms: u64,
     ) -> Finding {
-        Finding { severity, kind, nodes: nodes.into_iter().collect(), text, for_ms, advice: advice_for(kind) }
+        Finding {
+            severity,
+            kind,
+            nodes: nodes.into_iter().collect(),
+            text,
+            for_ms,
+            advice: advice_for(kind).into(),
+        }
     }
 }
 
@@ -114,6 +121,21 @@ fn advice_for(kind: &str) -> &'static str {
     }
 }
 
+/// Returns the advice for a new cluster that waits for its initial members. An id of 0 stands for an unknown node.
+fn bootstrap_advice(unreachable: impl Iterator<Item = NodeId>) -> String {
+    let nodes = BTreeSet::from_iter(unreachable.filter(|node| node.get() > 0));
+    match nodes.is_empty() {
+        true => {
+            "The cluster has not bootstrapped yet. The findings below say what the nodes are waiting for."
+                .into()
+        }
+        false => format!(
+            "The cluster has not bootstrapped yet, and needs all its initial members. Start {}.",
+            format_nodes(&nodes)
+        ),
+    }
+}
+
 /// Formats a duration for humans, such as `42 s`, `7 min`, `3 h` or `12 d`.
 pub(crate) fn format_age(ms: u64) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000)];
@@ -170,12 +192,22 @@ impl Health {
             );
             let finding =
                 Finding::new(Severity::Error, "unavailable", nodes, text, max_waited_ms.unwrap_or(0));
-            let advice = if all_reachable && is_blocked_by_corruption {
-                "See the findings above for the cause."
-            } else if all_reachable {
-                "These nodes are reachable, so do not run `tidelog recover`. See the other findings for the cause."
-            } else {
-                finding.advice
+            let unreachable = Vec::from_iter(reports.iter().filter(|report| !report.reachable));
+            // The voters of a partition that no node has reported are unknown, so any unreachable node may be one.
+            let is_node_missing = finding.nodes.iter().any(|node| !view.reachable.contains_key(node))
+                || view.unreported_partitions() > 0 && !unreachable.is_empty();
+            let advice = match () {
+                () if view.awaits_bootstrap() => bootstrap_advice(unreachable.iter().map(|report| report.status.node)),
+                () if is_node_missing => finding.advice.clone(),
+                () if is_blocked_by_corruption => "See the findings above for the cause.".into(),
+                () if view.replicas().any(|(_, replica)| replica.awaits_recovery) => {
+                    "A recovery was begun but not completed. Run `tidelog recover plan`.".into()
+                }
+                () if all_reachable => {
+                    "These nodes are reachable, so do not run `tidelog recover`. See the other findings for the cause.".into()
+                }
+                () => "No node is missing, and leaders are being elected. Run `tidelog health --wait 30s`, and \
+                       `tidelog status` if that fails.".into(),
             };
             findings.push(Finding { advice, ..finding });
         }
@@ -505,6 +537,22 @@ impl<'a> ClusterView<'a> {
             })
     }
 
+    /// Whether no reachable node belongs to a bootstrapped cluster, so that there is nothing to recover or replace.
+    fn awaits_bootstrap(&self) -> bool {
+        self.reachable.values().all(|node| node.cluster.is_empty())
+    }
+
+    /// Whether a node waits to be admitted with the id of a member. The node cannot know that, so its own message
+    /// suggests `node add` first.
+    fn awaits_replacement(&self, status: &NodeStatus) -> bool {
+        let is_member = |core: &PartitionHealth<'_>| {
+            core.voters().any(|voter| voter == status.node) || core.status.learners.contains(&status.node)
+        };
+        status.cluster.is_empty()
+            && status.waiting.contains(&format!("`tidelog node add {}", status.node))
+            && self.partitions.get(&PartitionId::CORE).is_some_and(is_member)
+    }
+
     /// The number of partitions for which no node has reported a replica.
     fn unreported_partitions(&self) -> usize {
         let node_with_newest_map = self.reachable.values().max_by_key(|node| node.map_version);
@@ -605,6 +653,13 @@ impl<'a> ClusterView<'a> {
                 ("node_down", format!("no node of the cluster is reachable at {address}"))
             }
             Some(_) => ("node_down", format!("node {node} at {address} is unreachable")),
+            None if self.awaits_replacement(status) => (
+                "node_waiting",
+                format!(
+                    "node {node} is already a member, but is running on a new data directory: if the old one is lost, \
+                     run `tidelog node replace {node}`"
+                ),
+            ),
             None if !status.waiting.is_empty() => {
                 ("node_waiting", format!("node {node} is not serving requests: {}", status.waiting))
             }
@@ -627,7 +682,11 @@ impl<'a> ClusterView<'a> {
         };
         let unreachable_ms =
             self.alarms().filter(|(_, alarm)| alarm.peer == Some(*node)).map(|(_, alarm)| alarm.for_ms).max();
-        Some(Finding::new(Severity::Error, kind, known_id, text, unreachable_ms.unwrap_or(0)))
+        let mut finding = Finding::new(Severity::Error, kind, known_id, text, unreachable_ms.unwrap_or(0));
+        if error.is_some() && self.awaits_bootstrap() {
+            finding.advice = "Start the node.".into();
+        }
+        Some(finding)
     }
 
     /// Adds a finding for each alarm, unless an earlier finding already reports its cause.
@@ -766,6 +825,7 @@ pub(crate) mod tests {
             let (reports, scrub) = (vec![Default::default()], vec![Default::default()]);
             let status = filled!(NodeStatus {
                 node: NodeId(id),
+                cluster: "c".into(),
                 partitions,
                 map_partitions: 1,
                 shards: 1,
@@ -977,5 +1037,33 @@ pub(crate) mod tests {
     fn host_may_stop_only_if_its_nodes_can_stop_together() {
         let can_stop = |nodes: [u64; 2]| reason_not_to_stop(&cluster(), &nodes.map(NodeId)).is_none();
         assert_eq!([[3, 4], [2, 3]].map(can_stop), [true, false]);
+    }
+
+    #[test]
+    fn election_is_not_mistaken_for_lost_nodes() {
+        let mut reports = cluster();
+        reports[0].status.partitions[0].role = ReplicaRole::Candidate;
+        let advice = |reports: &[NodeReport]| Health::from_reports(reports).findings.remove(0).advice;
+        assert!(advice(&reports).contains("leaders are being elected"));
+        stop_node(&mut reports[3]);
+        assert!(advice(&reports).contains("leaders are being elected"), "node 4 is not a voter");
+        reports[0].status.partitions[0].awaits_recovery = true;
+        assert!(advice(&reports).contains("recover plan"));
+        stop_node(&mut reports[2]);
+        assert!(advice(&reports).contains("Bring the missing nodes back"));
+    }
+
+    #[test]
+    fn new_cluster_names_node_to_start() {
+        let mut reports = Vec::from_iter((1..=3).map(|node| {
+            let status = filled!(NodeStatus { node: NodeId(node), waiting: "not bootstrapped".into() });
+            NodeReport { reachable: true, status, ..NodeReport::default() }
+        }));
+        stop_node(&mut reports[2]);
+        let text = Health::from_reports(&reports).finding_lines(8).concat();
+        assert!(
+            text.contains("Start node 3.") && !text.contains("recover") && !text.contains("replace"),
+            "{text}"
+        );
     }
 }

@@ -43,11 +43,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
   echo first | tidelog append votes --cluster 127.0.0.1:7101 --expect 0 --fence 7:3
   seq 10 | tidelog append votes --cluster 127.0.0.1:7101 --key district-7 --batch 2
 
-Without --partition or --key, all records go to partition 0, where they keep their order.
-
-By default, each line of the input becomes one record in partition 0 of the log named default. Use --log to choose \
-another log (create it first with `tidelog log create`), and --key or --partition to choose the partition. To read \
-the records back, run `tidelog read` with the same flags.
+By default, each line of the input becomes one record. Without --partition or --key, all records go to partition 0, \
+where they keep their order. Create LOG first with `tidelog log create`, and read the records back with \
+`tidelog read LOG`.
 
 Each record has one of three outcomes. It is acknowledged once it is durable on a quorum of replicas. It is rejected \
 (\"refused\" in JSON) if it is certainly not in the log. Its outcome is unknown if no response arrived within \

@@ -545,7 +545,7 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
             "; its retention is suspended until you run `tidelog log alter {name} --resume-retention`"
         );
         format!(
-            "{name}: {records} ({offsets}), {replicas}{}\n",
+            "{name}: {records} (offsets by partition: {offsets}), {replicas}{}\n",
             if log.retention_suspended { &advice } else { "" }
         )
     });

@@ -30,7 +30,7 @@ Each node has one TOML configuration file. To set up a cluster:
 `tidelog pki issue`.
 
 2. Write each node's file with `tidelog config init`, giving each its own --id and the same --nodes. For TLS, use \
---set to set security.mode=tls, security.ca, security.certificate and security.key.
+--set to set security.ca, security.certificate and security.key. A node that has a certificate accepts only TLS.
 
 3. On each node, create the data directory with `tidelog init --config FILE`, and start the node with `tidelog serve \
 --config FILE`.
@@ -132,6 +132,22 @@ struct CheckOutput<'c> {
     space: Option<DiskSpace>,
 }
 
+/// Returns the key and the value of the TLS file that an error message is about, if any.
+fn tls_file_named_in(config: &Config, message: &str) -> Option<(&'static str, String)> {
+    let security = &config.security;
+    [
+        ("security.ca", &security.ca),
+        ("security.certificate", &security.certificate),
+        ("security.key", &security.key),
+    ]
+    .into_iter()
+    .find_map(|(key, path)| {
+        let path = path.as_ref()?;
+        let subject = format!("{}: ", std::path::absolute(path).ok()?.display());
+        message.contains(&subject).then(|| (key, format!("{path:?}")))
+    })
+}
+
 /// Loads the configuration, and checks that a node could start with it and with its data directory. It changes nothing
 /// on disk, so the node may be running.
 fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
@@ -159,8 +175,11 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         tidelog_net::internal::config_errors(&config).into_iter().map(|error| error.to_string());
     let missing_address =
         config.advertised_address().is_none().then(|| "the node has no address: set node.listen".to_owned());
-    let node_diagnostic =
-        |problem| Diagnostic { at: None, key: "node.id".into(), value: config.node.id.to_string(), problem };
+    let node_diagnostic = |problem: String| {
+        let (key, value) =
+            tls_file_named_in(&config, &problem).unwrap_or(("node.id", config.node.id.to_string()));
+        Diagnostic { at: None, key: key.into(), value, problem }
+    };
     let kafka_diagnostic =
         tidelog_kafka::Port::rejection(&config).zip(config.kafka.listen.as_ref()).map(|(reason, address)| {
             Diagnostic {

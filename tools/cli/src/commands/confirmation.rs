@@ -1,8 +1,9 @@
 //! [`Confirmation`] guards the commands that discard data.
 //!
 //! Such a command says on stderr what will be lost and in which cluster, and asks before it continues if it runs on a
-//! terminal. Without a terminal it asks nothing, so that scripts keep working, but it then rejects the default address:
-//! a script whose `TIDELOG_CLUSTER` is unset must not destroy the data of whichever cluster runs on its host.
+//! terminal. Without a terminal it asks nothing, so that scripts keep working, but it then rejects the default address and
+//! the current context: a script whose `TIDELOG_CLUSTER` is unset must not destroy the data of whichever cluster runs on
+//! its host, or was last selected there.
 
 use super::connection::ClusterArgs;
 use crate::failure::Failure;
@@ -13,8 +14,8 @@ use std::io::{IsTerminal, Write};
 // The flag of a destructive command that has its own dry run.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct YesArgs {
-    /// Do not ask for confirmation before discarding data. A script also needs this flag if it relies on the default
-    /// cluster address
+    /// Do not ask for confirmation before discarding data. Scripts are never asked: without a terminal, the command
+    /// proceeds even without this flag, unless it relies on the current context or the default address
     #[arg(short, long)]
     yes: bool,
 }
@@ -32,10 +33,11 @@ pub(crate) struct DestructiveArgs {
 impl YesArgs {
     /// Begins the confirmation of a change to `cluster`. Call this before connecting.
     pub(crate) fn begin(self, cluster: &ClusterArgs, is_dry_run: bool) -> Result<Confirmation<'_>, Failure> {
-        if cluster.is_default() && !(self.yes || is_dry_run || has_terminal()) {
-            let address = cluster.addresses();
+        if let Some(fallback) = cluster.fallback()
+            && !(self.yes || is_dry_run || has_terminal())
+        {
             return Err(Failure::usage(format!(
-                "this command discards data, so without a terminal it does not use the default address {address}"
+                "this command discards data, so without a terminal it does not use {fallback}"
             ))
             .advise("select the cluster with --cluster or --context, or pass --yes"));
         }
@@ -75,6 +77,8 @@ impl Confirmation<'_> {
         if !self.should_ask {
             return Ok(());
         }
+        // The announcement is queued, but the question is written directly.
+        logging::flush();
         let mut answer = String::new();
         let result = write!(std::io::stderr(), "Continue? [y/N] ");
         result.and_then(|()| std::io::stdin().read_line(&mut answer)).map_err(Failure::failed)?;

@@ -44,7 +44,9 @@ struct ClusterFlags {
 enum Origin {
     Flag,
     Environment,
+    /// The context that `--context` names.
     Context(String),
+    CurrentContext(String),
     Default,
 }
 
@@ -53,7 +55,7 @@ impl std::fmt::Display for Origin {
         match self {
             Origin::Flag => f.write_str("from --cluster"),
             Origin::Environment => f.write_str("from TIDELOG_CLUSTER"),
-            Origin::Context(name) => write!(f, "from context {name:?}"),
+            Origin::Context(name) | Origin::CurrentContext(name) => write!(f, "from context {name:?}"),
             Origin::Default => f.write_str("the default address"),
         }
     }
@@ -102,7 +104,10 @@ impl ClusterArgs {
         let applies = |id| flags.context.is_none() || is_flag(id);
         let (cluster, origin) = match context_name {
             _ if is_flag("cluster") => (flags.cluster, Origin::Flag),
-            Some(name) => (context_addresses(&name, &context)?, Origin::Context(name)),
+            Some(name) if flags.context.is_some() => {
+                (context_addresses(&name, &context)?, Origin::Context(name))
+            }
+            Some(name) => (context_addresses(&name, &context)?, Origin::CurrentContext(name)),
             None if !flags.cluster.is_empty() => (flags.cluster, Origin::Environment),
             None => (vec![flag::address(DEFAULT_ADDRESS).map_err(Failure::usage)?], Origin::Default),
         };
@@ -218,7 +223,7 @@ impl ClusterArgs {
             }
             () if has(ConnectStatus::HostUnreachable) => "check the host name and the network",
             () if has(ConnectStatus::Refused) && self.origin == Origin::Default => {
-                "start a local cluster with `tidelog dev`, or select a cluster with --cluster or `tidelog context`"
+                "start `tidelog dev` and wait for it with `tidelog health --wait 30s`, or pass --cluster"
             }
             () if has(ConnectStatus::Refused) => {
                 "check the port and that a node is running; `tidelog health --wait 30s` waits for one to start"
@@ -228,9 +233,13 @@ impl ClusterArgs {
         Failure::failed(format!("{error} ({})", self.origin)).advise(hint)
     }
 
-    /// Whether the user has named no cluster in any way.
-    pub(crate) fn is_default(&self) -> bool {
-        self.origin == Origin::Default
+    /// Describes the fallback that has selected the cluster, if neither a flag nor the environment names one.
+    pub(crate) fn fallback(&self) -> Option<String> {
+        match &self.origin {
+            Origin::Default => Some(format!("the default address {}", self.addresses())),
+            Origin::CurrentContext(name) => Some(format!("the current context {name:?}")),
+            Origin::Flag | Origin::Environment | Origin::Context(_) => None,
+        }
     }
 
     /// Formats the value of `--cluster`.
@@ -241,7 +250,7 @@ impl ClusterArgs {
     /// Formats the flag that selects the same cluster in a suggested command line.
     pub(crate) fn as_flag(&self) -> String {
         match &self.origin {
-            Origin::Context(name) => format!("--context {name}"),
+            Origin::Context(name) | Origin::CurrentContext(name) => format!("--context {name}"),
             _ => format!("--cluster {}", self.addresses()),
         }
     }
@@ -316,5 +325,15 @@ mod tests {
         }
         let matches = <Dev as clap::CommandFactory>::command().get_matches_from(["dev"]);
         assert_eq!(DEFAULT_ADDRESS, format!("127.0.0.1:{}", matches.get_one::<u16>("port").unwrap()));
+    }
+
+    #[test]
+    fn refusal_at_default_address_suggests_waiting() {
+        let command = <ClusterArgs as clap::Args>::augment_args(clap::Command::new("test"));
+        let matches = command.get_matches_from(["test", "--cluster", "127.0.0.1:1"]);
+        let args =
+            ClusterArgs { origin: Origin::Default, ..ClusterArgs::from_arg_matches(&matches).unwrap() };
+        let failure = format!("{:?}", args.connect().err());
+        assert!(failure.contains("`tidelog dev`") && failure.contains("health --wait 30s"), "{failure}");
     }
 }

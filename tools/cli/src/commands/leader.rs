@@ -1,19 +1,21 @@
 //! `tidelog partition transfer-leader`: transfers the leadership of partitions.
 
 use super::ClusterArgs;
+use super::lookup::partition_label;
 use super::scope::ScopeArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
+use crate::node_survey::{NodeReport, query_all};
 use crate::output::{FailureCollapser, Output, OutputArgs, Printer, count};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::RequestError;
 use tidelog::errors::TransferReason;
 use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_net::writes::{Completed, RequestQueue};
-use tidelog_net::{Client, ClientRequest, Error};
+use tidelog_net::{ClientRequest, Error};
 use tidelog_types::{NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -87,9 +89,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut partitions = match args.scope.partition() {
         Some(_) if !args.dry_run => vec![(args.scope.id(&client)?, true)],
         _ => {
-            let leaders = current_leaders(&client, &args)?;
+            let requested_ids = args.scope.ids(&client)?;
+            let reports = query_all(&client, &args.cluster.cluster)?;
+            let leaders = current_leaders(&reports, requested_ids, &args)?;
             if args.dry_run {
-                return print_plan(&args, &leaders);
+                return print_plan(&args, &leaders, &reports);
             }
             leaders.into_iter().map(|(partition, leader)| (partition, leader.is_some())).collect()
         }
@@ -204,9 +208,11 @@ fn submit(
 }
 
 /// Returns the selected partitions, each with its leader in the newest generation that any node reports.
-fn current_leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
-    let requested_ids = args.scope.ids(client)?;
-    let reports = crate::node_survey::query_all(client, &args.cluster.cluster)?;
+fn current_leaders(
+    reports: &[NodeReport],
+    requested_ids: Option<BTreeSet<u64>>,
+    args: &Args,
+) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
     let mut leaders: BTreeMap<u64, (u64, Option<u64>)> = BTreeMap::new();
     for replica in reports.iter().flat_map(|report| report.partitions()) {
         let is_selected = requested_ids
@@ -230,7 +236,15 @@ fn current_leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<
 }
 
 /// Prints the transfers that a dry run would make.
-fn print_plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit, Failure> {
+fn print_plan(
+    args: &Args,
+    leaders: &BTreeMap<u64, Option<u64>>,
+    reports: &[NodeReport],
+) -> Result<Exit, Failure> {
+    let labels = BTreeMap::from_iter(reports.iter().flat_map(NodeReport::partitions).map(|replica| {
+        let id = replica.partition.get();
+        (id, partition_label(id, &replica.log, replica.number))
+    }));
     let mut out = Printer::new();
     for (&partition, &leader) in leaders {
         let to = args.to.map_or("the most suitable voter".to_owned(), |to| format!("node {to}"));
@@ -248,7 +262,7 @@ fn print_plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit,
                 took_ms: None,
                 error: None,
             })?,
-            Output::Text => out.line(format!("partition {}: {text}", PartitionId(partition)))?,
+            Output::Text => out.line(format!("{}: {text}", labels[&partition]))?,
         }
     }
     out.flush()?;

@@ -26,10 +26,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log describe orders --cluster 127.0.0.1:7101
 
 A log is like a Kafka topic: it has one or more partitions, and each partition is a replicated sequence of records \
-with its own offsets. A new cluster has one log, named \"default\", which commands use unless you pass --log.
+with its own offsets. A new cluster has one log, named \"default\", which commands use unless you name another.
 
-Write to a log with `tidelog append --log NAME`, and read it with `tidelog read --log NAME` or `tidelog tail --log \
-NAME`.";
+Write to a log with `tidelog append NAME`, and read it with `tidelog read NAME` or `tidelog tail NAME`.";
 const CREATE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101
   tidelog log create clicks --partitions 8 --retention-age 7d --cluster 127.0.0.1:7101
@@ -37,7 +36,7 @@ const CREATE_EXAMPLES: &str = "Examples:
 By default, a log retains its records until you remove them with `tidelog log trim`. Size limits apply to each \
 partition separately, and count the data as it is stored. It is safe to repeat the command with the same flags.
 
-Next, write records with `tidelog append --log NAME`, and read them with `tidelog read --log NAME`.";
+Next, write records with `tidelog append NAME`, and read them with `tidelog read NAME`.";
 const ALTER_EXAMPLES: &str = "Examples:
   tidelog log create visits --cluster 127.0.0.1:7101
   tidelog log alter visits --retention-age 1d --quota 100GB --cluster 127.0.0.1:7101
@@ -463,8 +462,8 @@ fn describe_partitions(log: &Log) -> Result<Vec<PartitionLine>, Error> {
 }
 
 /// Describes what deleting a log discards. A log without a quorum can be deleted too, so this does not wait long for
-/// the counts.
-fn describe_deletion(cluster: &Cluster, name: &LogName) -> String {
+/// the counts. Fails if the log is known not to exist.
+fn describe_deletion(cluster: &Cluster, name: &LogName) -> Result<String, Error> {
     let log = cluster.clone().within(CORE_TIMEOUT).open_log(name.as_str()).wait();
     let partitions = log.and_then(|log| describe_partitions(&log));
     let states = partitions.as_ref().ok().and_then(|partitions| {
@@ -477,10 +476,14 @@ fn describe_deletion(cluster: &Cluster, name: &LogName) -> String {
             human_size(states.iter().map(|state| state.bytes).sum()),
             count(states.len() as u64, "partition"),
         ),
-        (None, Err(Error::NoSuchLog { .. })) => ", which does not exist or is already being deleted".into(),
+        // A log that is being deleted cannot be opened, but is still listed.
+        (None, Err(error @ Error::NoSuchLog { .. })) => match cluster.list_logs().wait() {
+            Ok(logs) if logs.iter().all(|log| log.name != name.as_str()) => return Err(error.clone()),
+            _ => ", whose deletion has already begun".into(),
+        },
         (None, _) => " with all its records".into(),
     };
-    format!("permanently delete log \"{name}\"{contents}")
+    Ok(format!("permanently delete log \"{name}\"{contents}"))
 }
 
 /// Describes what trimming a partition up to `before` discards.
@@ -619,7 +622,8 @@ fn execute(command: Command) -> Result<Exit, Failure> {
         Command::Delete(DeleteArgs { log: args, force, removal }) => {
             let confirmation = removal.begin(&args)?;
             let cluster = args.common.connect()?;
-            if !confirmation.should_proceed(&describe_deletion(&cluster, &args.name), args.common.output)? {
+            let action = describe_deletion(&cluster, &args.name).map_err(args.failure_to("delete"))?;
+            if !confirmation.should_proceed(&action, args.common.output)? {
                 return Ok(Exit::Success);
             }
             let delete = if force { Cluster::delete_log_by_force } else { Cluster::delete_log };

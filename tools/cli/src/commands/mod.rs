@@ -29,6 +29,7 @@ pub(crate) mod member;
 pub(crate) mod node;
 mod outage_watch;
 pub(crate) mod pki;
+mod quorum_watch;
 pub(crate) mod read;
 mod read_selection;
 mod scope;

@@ -21,7 +21,7 @@ With mutual TLS (mTLS), every node and every client has a certificate from the c
 The examples create the CA, and issue certificates for three nodes and for the client `admin`.
 
 Next, copy ca.pem and each node's own two files to that node, and configure them. For node 1, pass these flags to \
-`tidelog config init`: --set security.mode=tls --set security.ca=pki/ca.pem --set security.certificate=pki/node-1.pem \
+`tidelog config init`: --set security.ca=pki/ca.pem --set security.certificate=pki/node-1.pem \
 --set security.key=pki/node-1.key
 
 Client commands then need --tls-ca pki/ca.pem --tls-cert pki/client-admin.pem --tls-key pki/client-admin.key, or the \

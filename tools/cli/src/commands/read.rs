@@ -29,9 +29,8 @@ pub(crate) const READ_EXAMPLES: &str = "Examples:
 The command prints all partitions of LOG, one after the other, unless --partition or --key chooses one. Offsets count within a \
 partition, so they need that choice. Without the argument LOG, the command reads only partition 0.
 
-Prints the committed records of one partition, and exits. Select the partition with --log, and --partition or --key. \
-To read a whole log, run the command once for each partition; `tidelog log describe` lists them. Without --from or \
---last, it starts at the oldest retained record. To wait for new records, use `tidelog tail`.
+Without --from or --last, it starts at the oldest retained record. It exits after the last committed record. To \
+wait for new records, use `tidelog tail`.
 
 On a terminal, bytes that are not printable text are escaped; a file or a pipe gets the raw bytes. With --output \
 json, payloads are encoded in base64.";
@@ -60,11 +59,16 @@ pub(crate) enum ConsistencyArg {
 /// Selects the first record of a read or a tail.
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Where to start: an offset (`17`), `first` (the oldest retained record), `now` (the end), a time
-    /// (`2026-03-01T12:00:00Z`), a date in UTC, a time ago (`10min`), or Unix time in milliseconds (`@1760000000000`).
-    /// `17@2` is offset 17 in recovery epoch 2 (`era` in the JSON output), a number that increases when a disaster
-    /// recovery may have replaced records
-    #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start)]
+    /// Where to start:
+    /// - first: the oldest retained record
+    /// - now: the end
+    /// - 17: an offset
+    /// - 10min: a time ago
+    /// - 2026-03-01T12:00:00Z or 2026-03-01: a time, or a date in UTC
+    /// - @1760000000000: Unix time in milliseconds
+    /// - 17@2: offset 17 in recovery epoch 2 (`era` in JSON output),
+    ///   which increases when a recovery may have replaced records
+    #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start, verbatim_doc_comment)]
     from: Option<Start>,
     /// Start N records before the end of each partition
     #[arg(short = 'n', long, value_name = "N", conflicts_with = "from")]
@@ -72,6 +76,11 @@ pub(crate) struct StartArgs {
 }
 
 impl StartArgs {
+    /// Whether no flag selects a start.
+    pub(super) fn is_default(&self) -> bool {
+        self.from.is_none() && self.last.is_none()
+    }
+
     /// Describes the flag that has a meaning only within one partition, if there is one.
     pub(super) fn single_partition_flag(&self) -> Option<&'static str> {
         matches!(self.from, Some(Start::At(_))).then_some("an offset in --from")

@@ -1,6 +1,6 @@
 //! The log or the partition that an operator's command applies to, written as `orders`, `orders/2`, `17` or `core`.
 
-use super::lookup::{CACHED_CATALOG_TIMEOUT, look_up_partition, open_log};
+use super::lookup::{CACHED_CATALOG_TIMEOUT, look_up_partition, open_log, partition_label};
 use crate::failure::Failure;
 use crate::flag;
 use std::collections::BTreeSet;
@@ -59,6 +59,12 @@ impl ScopeArgs {
 
     pub(crate) fn partition(&self) -> Option<u64> {
         self.scope.as_ref().and_then(|scope| scope.partition).or(self.partition)
+    }
+
+    /// Labels the selected partition, whose id is `id`, with its log and number if the user has given them.
+    pub(crate) fn label(&self, id: u64) -> String {
+        let number = self.partition().and_then(|number| u32::try_from(number).ok()).unwrap_or(0);
+        partition_label(id, self.log().map_or("", LogName::as_str), number)
     }
 
     /// Returns the usage error for a command that needs one partition and has none.

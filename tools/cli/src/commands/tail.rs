@@ -3,6 +3,7 @@
 use super::lookup::NamedPartition;
 use super::member::POLL_INTERVAL;
 use super::outage_watch::OutageWatch;
+use super::quorum_watch::QuorumWatch;
 use super::read::{InPartition, PrintArgs, StartArgs};
 use super::read_selection::{PARTITION_HELP, ReadSelection};
 use super::{ClusterArgs, RecordArgs};
@@ -12,6 +13,7 @@ use crate::output::Printer;
 use crate::{flag, logging, signals};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::Serialize;
+use std::io::IsTerminal;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tidelog::reads::{Start, Tail, TailError, TailEvent};
@@ -104,6 +106,10 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     signals::on_stdout_closed(|| Exit::Success)?;
     let mut out = Printer::new();
     let mut outage_watch = OutageWatch::new(&client);
+    let mut quorum_watch = QuorumWatch::new(&client, selection.partitions()[0].clone());
+    if args.start.is_default() && std::io::stderr().is_terminal() {
+        logging::eprint_line("waiting for new records; add --from first to print the old ones too");
+    }
     loop {
         let all_have_ended = running.is_empty() && paused.is_empty();
         if all_have_ended {
@@ -131,7 +137,11 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
             Poll::Ready(next) => Some(next),
             Poll::Pending => {
                 out.flush()?;
-                outage_watch.wait_timeout(POLL_INTERVAL, poll)
+                let next = outage_watch.wait_timeout(POLL_INTERVAL, poll);
+                if next.is_none() {
+                    quorum_watch.check();
+                }
+                next
             }
         };
         let Some((mut tail, Some(item))) = next else { continue };

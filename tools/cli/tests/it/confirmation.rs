@@ -58,6 +58,7 @@ fn removal_names_loss_and_asks_only_on_terminal() {
         for part in [loss, &cluster.cluster_addresses(), "[y/N]", "cancelled"] {
             assert!(declined.stdout.contains(part), "{part}: {declined:?}");
         }
+        assert!(declined.stdout.find(loss) < declined.stdout.find("[y/N]"), "{declined:?}");
         assert_eq!(start(), 0);
     }
     on_terminal(&cluster, "log trim orders --before 1", "y\n").assert_success();
@@ -76,4 +77,31 @@ fn removal_names_loss_and_asks_only_on_terminal() {
         "{in_script:?}"
     );
     cluster.command(&words("log describe orders")).assert_failure(1, &["does not exist"]);
+    let repeated = cluster.command(&words("log delete orders"));
+    repeated.assert_failure(1, &["does not exist", "tidelog log list"]);
+    assert!(!repeated.stderr.contains("this will") && !repeated.stderr.contains("create"), "{repeated:?}");
+}
+
+#[test]
+fn scripts_cannot_discard_data_in_current_context() {
+    let home = tempfile::tempdir().unwrap();
+    let run_line = |line| {
+        run(Command::new(TIDELOG_BIN).args(words(line)).env_clear().env("HOME", home.path()), Vec::new())
+    };
+    run_line("context add prod --cluster 127.0.0.1:1").assert_success();
+    run_line("context use prod").assert_success();
+    run_line("log delete orders").assert_failure(2, &["does not use the current context \"prod\"", "--yes"]);
+    for line in ["log delete orders --yes", "log delete orders --context prod"] {
+        run_line(line).assert_failure(1, &["connection refused"]);
+    }
+}
+
+#[test]
+fn tail_says_on_terminal_that_it_skips_old_records() {
+    let cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    // The tail of a sealed log ends by itself.
+    cluster.run_ok(&words("log seal default"));
+    let has_note = |line| on_terminal(&cluster, line, "").assert_success().stdout.contains("--from first");
+    assert_eq!(["tail default", "tail default --last 1"].map(has_note), [true, false]);
+    assert_eq!(cluster.command(&words("tail default")).assert_success().stderr, "");
 }

@@ -164,3 +164,32 @@ fn missing_files_are_reported_with_absolute_paths() {
         "{output:?}"
     );
 }
+
+#[test]
+fn missing_tls_file_is_reported_with_its_key_and_absolute_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().canonicalize().unwrap();
+    run_in(&dir, "pki init --dir .").assert_success();
+    let files = "--set security.ca=ca.pem --set security.certificate=n.pem --set security.key=n.key";
+    run_in(&dir, &format!("config init node.toml --nodes {} {files}", free_address())).assert_success();
+    let path = dir.join("n.pem").display().to_string();
+    run_in(&dir, "config check node.toml").assert_failure(2, &["security.certificate = ", &path]);
+}
+
+#[test]
+fn tail_and_read_of_whole_log_report_lost_quorum() {
+    let mut cluster = Cluster::start(&ClusterSpec::default());
+    let dir = tempfile::tempdir().unwrap();
+    let index = cluster.append_acked("before\n", &[])[0];
+    cluster.wait_high_water(3, 0, index);
+    for node in [1, 2] {
+        cluster.take(node).kill();
+    }
+    let address = cluster.address(3);
+    let tail = node::spawn(command(dir.path(), &format!("tail default --cluster {address}")));
+    run_in(dir.path(), &format!("read default --timeout 2s --cluster {address}"))
+        .assert_failure(1, &["no quorum: nodes 1 and 2 are unreachable"]);
+    tail.wait_logged(&["retrying", "no quorum: nodes 1 and 2 are unreachable"]);
+    cluster.start_node(1);
+    tail.wait_logged(&["is available again"]);
+}

@@ -15,6 +15,7 @@ mod hosts;
 mod docs;
 mod logs;
 mod monitoring;
+mod replacement;
 mod replication;
 mod security;
 mod transcripts;

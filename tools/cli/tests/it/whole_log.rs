@@ -122,3 +122,14 @@ fn cursor_and_partition_commands_take_the_log_as_an_argument() {
     run_text(&cluster, "partition cancel orders").assert_failure(2, &["needs one partition", "orders/0"]);
     run_text(&cluster, "partition members orders --log default").assert_failure(2, &["named twice"]);
 }
+
+#[test]
+fn restore_labels_offsets_of_partitions() {
+    let (cluster, backups) = (start_with_orders(2), tempfile::tempdir().unwrap());
+    append(&cluster, "a\nb\n", "orders --partition 1");
+    let (backups, address) = (backups.path().display(), cluster.address(1));
+    cluster.run_ok(&words(&format!("backup create --to {backups}")));
+    let line = format!("restore --from {backups} --log orders --as copy --cluster {address}");
+    let output = crate::command::tidelog(&words(&line)).assert_success();
+    assert!(output.stdout.contains("2 records (offsets by partition: 0..0, 0..2)"), "{output:?}");
+}

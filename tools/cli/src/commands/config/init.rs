@@ -25,7 +25,7 @@ To set up a cluster of three nodes with TLS:
 1. Create certificates with `tidelog pki init` and `tidelog pki issue`, and copy ca.pem and each node's two files to \
 its host.
 2. Run this command on each host, with the same --name and --nodes and a different --id. Pass the certificates with \
---set, as in the last example. Without them, a node only starts on a loopback address, unless you choose plaintext \
+--set, as in the last example, which turns TLS on. Without them, a node only starts on a loopback address, unless you choose plaintext \
 with --set security.mode=open.
 3. On each host, run `tidelog init --config FILE` once, and then `tidelog serve --config FILE`.
 

@@ -2,9 +2,11 @@
 //! partitions. A *forecast* predicts the moves from a local copy of the core's current state.
 
 use super::{Members, MembersClient};
+use crate::commands::lookup::partition_label;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer, count};
 use serde::Serialize;
+use std::collections::BTreeMap;
 use tidelog_metadata::{Command, Forecast, PlacementNode};
 use tidelog_net::{Client, Error};
 use tidelog_types::NodeId;
@@ -77,6 +79,12 @@ pub(crate) fn print_dry_run(
         replicas_copied: 0,
         replicas_kept,
     };
+    let log_names = cluster.log_names();
+    let views = BTreeMap::from_iter(forecast.partitions.iter().map(|view| (view.partition.get(), view)));
+    let label = |id| match views.get(&id).and_then(|view| Some((log_names.get(&view.log)?, view.number))) {
+        Some((log, number)) => partition_label(id, log, number),
+        None => partition_label(id, "", 0),
+    };
     let mut out = Printer::new();
     for relocation in &relocations {
         let (from, to) = (&relocation.from, &relocation.to);
@@ -90,12 +98,9 @@ pub(crate) fn print_dry_run(
         };
         match output.output {
             Output::Json => out.object(&line)?,
-            Output::Text => out.line(format!(
-                "partition {}: {} -> {}",
-                line.partition,
-                line.now.text(),
-                line.next.text()
-            ))?,
+            Output::Text => {
+                out.line(format!("{}: {} -> {}", label(line.partition), line.now.text(), line.next.text()))?
+            }
         }
     }
     let kept_text = match replicas_kept {

@@ -130,6 +130,14 @@ impl<'a> AdminSession<'a> {
         .advise(advice))
     }
 
+    /// Whether the node is known to be a serving member that has no replicas left to restore.
+    fn is_intact_member(&self, statuses: &[NodeStatus], node: NodeId) -> bool {
+        let core = self.cluster.client.with_timeout(super::request_timeout(self.deadline)).consistent_core();
+        statuses.iter().any(|status| status.node == node && status.waiting.is_empty())
+            && core.progress(node).wait().is_ok_and(|progress| progress.lost_partitions == 0)
+            && self.cluster.check_member(node.get()).is_ok()
+    }
+
     /// Returns the statuses of the nodes that respond, retrying until at least one does.
     pub(crate) fn nodes(&self) -> Result<Vec<NodeStatus>, Failure> {
         loop {
@@ -324,8 +332,21 @@ pub(crate) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
             admission_commands(&cluster, (node, address), true),
         );
     }
+    let is_running = nodes.iter().any(|status| status.node == node)
+        || !statuses_at(&cluster, [address.clone()].into_iter()).is_empty();
+    if !is_running {
+        crate::logging::eprint_line(&format!(
+            "node {node} is not running at {address}: start it on an empty directory with \
+             `tidelog serve --config FILE --join {}`",
+            nodes[0].address
+        ));
+    }
+    let was_intact = session.is_intact_member(&nodes, node);
     let progress = session.admin(|_| {}).replace(node, address).wait().map_err(to_failure)?;
     let text = match progress.partitions {
+        _ if was_intact => {
+            format!("node {node} is running on its current data directory: nothing to replace")
+        }
         0 => format!("node {node} is a member again, and gets its share of the partitions"),
         replicas => format!("node {node} was replaced, and has its {} again", count(replicas, "replica")),
     };

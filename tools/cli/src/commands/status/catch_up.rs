@@ -7,18 +7,25 @@
 use crate::health::served_leaders;
 use crate::node_survey::NodeReport;
 use crate::output::{count, human_size};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidelog::status::{AlarmKind, FollowerStatus, PartitionStatus};
 use tidelog_types::{NodeId, PartitionId};
 
-/// Rewrites the waits for a leader or for a membership change, in partitions that are served.
+const WAIT_COMMAND: &str = "tidelog health --wait 1min";
+
+/// Rewrites the waits for a leader or for a membership change, in partitions that are served or only need an election.
 pub(super) fn explain(reports: &mut [NodeReport], describe_lag: fn(&FollowerStatus) -> String) {
     let leaders = served_leaders(reports);
     let leaders = BTreeMap::from_iter(leaders.into_iter().map(|leader| (leader.partition, leader.clone())));
     let working = working_nodes(reports);
+    let electable = electable_partitions(reports, &working);
     for report in reports {
         let node = report.status.node;
         for wait in &mut report.status.waits {
+            let is_election = |partition| electable.contains(&partition) && !leaders.contains_key(&partition);
+            if wait.kind == "leader" && wait.partition.is_some_and(is_election) {
+                wait.command = WAIT_COMMAND.into();
+            }
             let Some(leader) = wait.partition.and_then(|partition| leaders.get(&partition)) else { continue };
             let lagging = lagging_followers(leader, &working);
             let progress = match &*wait.kind {
@@ -36,7 +43,7 @@ pub(super) fn explain(reports: &mut [NodeReport], describe_lag: fn(&FollowerStat
                     wait.waits_for = "its replica to catch up with the leader".into();
                 }
                 wait.waits_for.extend(progress.iter().map(|lag| format!("; {lag}")));
-                wait.command = "tidelog health --wait 1min".into();
+                wait.command = WAIT_COMMAND.into();
             }
         }
     }
@@ -61,10 +68,26 @@ pub(super) fn progress_lines(reports: &[NodeReport]) -> Vec<String> {
     followers_by_node.into_iter().map(describe).collect()
 }
 
-/// Returns the nodes that can catch up. A node whose disk is stalled or full needs the operator.
+/// Returns the partitions that can elect a leader without help, because all their voters are working and intact.
+fn electable_partitions(reports: &[NodeReport], working: &[NodeId]) -> BTreeSet<PartitionId> {
+    let needs_help = |replica: &&PartitionStatus| {
+        replica.corruption.is_some()
+            || replica.missing_state
+            || replica.awaits_recovery
+            || replica.excluded
+            || replica.voters.iter().chain(&replica.outgoing).any(|voter| !working.contains(voter))
+    };
+    let replicas = || reports.iter().flat_map(NodeReport::partitions);
+    let blocked = BTreeSet::from_iter(replicas().filter(needs_help).map(|replica| replica.partition));
+    replicas().map(|replica| replica.partition).filter(|partition| !blocked.contains(partition)).collect()
+}
+
+/// Returns the nodes that can catch up. A node needs the operator if it is rejected or not admitted yet, or if its disk
+/// is stalled or full.
 fn working_nodes(reports: &[NodeReport]) -> Vec<NodeId> {
     let is_working = |NodeReport { reachable, status, .. }: &&NodeReport| {
         *reachable
+            && status.waiting.is_empty()
             && status.stalled_ms == 0
             && status.alarms.iter().all(|alarm| alarm.kind != AlarmKind::DiskFull)
     };
@@ -118,6 +141,9 @@ mod tests {
             (leader.followers[1].entries_behind, leader.followers[1].in_sync) = (500, false);
         }
         assert_eq!(progress_lines(&reports), ["node 3 is catching up: 1000 entries behind in 2 partitions"]);
+        reports[2].status.waiting = "not admitted".into();
+        assert!(progress_lines(&reports).is_empty());
+        reports[2].status.waiting.clear();
         reports[2].status.stalled_ms = 5000;
         assert!(progress_lines(&reports).is_empty());
         stop_node(&mut reports[2]);
@@ -129,5 +155,22 @@ mod tests {
         let recover = "tidelog recover plan";
         assert_eq!(shown_wait("leader", recover, Some(2)).command, recover);
         assert_eq!(shown_wait("entry", recover, None).command, recover);
+    }
+
+    #[test]
+    fn election_among_intact_voters_needs_no_recovery() {
+        for (missing_state, shown) in [(false, WAIT_COMMAND), (true, "tidelog recover plan")] {
+            let mut reports = cluster();
+            let replica = &mut reports[0].status.partitions[0];
+            (replica.role, replica.missing_state) = (tidelog::status::ReplicaRole::Candidate, missing_state);
+            let (kind, command) = ("leader".into(), "tidelog recover plan".into());
+            reports[2].status.waits.push(filled!(WaitStatus {
+                kind,
+                partition: Some(PartitionId(0)),
+                command
+            }));
+            explain(&mut reports, |_| String::new());
+            assert_eq!(reports[2].status.waits[0].command, shown);
+        }
     }
 }

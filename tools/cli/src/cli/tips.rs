@@ -1,0 +1,50 @@
+//! Tips for the usage errors that habits from other tools cause. They replace clap's guesses from similar spellings.
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Command, Error};
+
+/// Returns the tip for a word that `command` does not accept.
+fn tip_for(command: &Command, word: &str) -> Option<String> {
+    let has_flag = |name| command.get_arguments().any(|arg| arg.get_long() == Some(name));
+    let is_flag = word.starts_with('-');
+    Some(match (command.get_name(), word) {
+        (_, "--bootstrap-server" | "--brokers" | "--endpoints") if has_flag("cluster") => {
+            "pass the addresses of the nodes with --cluster".into()
+        }
+        ("append" | "read" | "tail" | "create" | "describe" | "alter" | "delete", "--topic") => {
+            "the name of the log is an argument, so omit --topic".into()
+        }
+        ("append", _) if !is_flag => {
+            "records come from standard input, as in `echo hello | tidelog append LOG`".into()
+        }
+        ("read" | "tail", _) if is_flag && word.parse::<i64>().is_ok() => {
+            "to start N records before the end, use --last N".into()
+        }
+        ("tidelog", "put" | "get") => format!("for keys in the metadata store, use `tidelog kv {word}`"),
+        ("serve" | "init", _) if !is_flag => format!("pass the configuration file with --config {word}"),
+        ("health", "--timeout") => "to wait until the cluster is healthy, use --wait".into(),
+        _ => return None,
+    })
+}
+
+/// Adds a tip, if there is one, to the error that `program` has returned for `args`, the words after its name.
+pub(super) fn add_tip(
+    mut error: Error,
+    program: &Command,
+    args: impl Iterator<Item = std::ffi::OsString>,
+) -> Error {
+    let context = match error.kind() {
+        ErrorKind::UnknownArgument => ContextKind::InvalidArg,
+        ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
+        _ => return error,
+    };
+    let command = args.fold(program, |command, word| command.find_subcommand(word).unwrap_or(command));
+    if let Some(tip) = error.get(context).and_then(|word| tip_for(command, &word.to_string())) {
+        error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::SuggestedSubcommand);
+        // The usage line would include the flag that clap has guessed.
+        error.remove(ContextKind::Usage);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
