@@ -42,6 +42,7 @@ mod op;
 mod options;
 mod parking;
 mod plan;
+mod prefetch;
 mod preflight;
 mod quiet;
 mod receive;
@@ -75,6 +76,7 @@ pub use op::{
 pub use options::{BackEnd, IoOptions, SyncMode, TaskWork};
 pub use parking::{wait_on_this_thread, with_thread_context};
 pub use plan::IoPlan;
+pub use prefetch::prefetch;
 pub use preflight::{
     FileSystem, Latency, Limit, Preflight, SyncLatency, descriptor_limit, is_probe_leftover, measure_sync,
     probe,

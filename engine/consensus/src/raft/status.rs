@@ -104,7 +104,8 @@ pub struct Peer {
 
 impl<S: DerivedState> Raft<S> {
     /// Returns the replica's status.
-    #[inline]
+    // Most callers read one field. Only inlining spares them the others, whose memory is often not in the CPU's caches.
+    #[inline(always)]
     pub fn status(&self) -> Status {
         let leader = if let RoleState::Leader(leader) = &self.state { Some(leader) } else { None };
         Status {

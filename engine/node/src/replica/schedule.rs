@@ -13,6 +13,9 @@ use std::time::Duration;
 use tidelog_consensus::SharedValues;
 use tidelog_types::{Monotonic, PartitionId, PartitionSlots};
 
+/// The number of replicas that fit into the private caches of a CPU core, at about 3 KiB each.
+const CACHED_REPLICAS_MAX: usize = 256;
+
 /// Replicas by partition.
 #[derive(Default)]
 pub(crate) struct Partitions {
@@ -44,6 +47,17 @@ impl Partitions {
     #[inline]
     pub(crate) fn get_mut(&mut self, id: PartitionId) -> Option<&mut PartitionReplica> {
         self.slots.get_mut(id).map(|partition| &mut **partition)
+    }
+
+    /// Starts to load the replica that the caller will use next into the CPU's caches. With thousands of active
+    /// partitions, a shard otherwise spends a third of its time on cache misses. `next` is not called if there are few.
+    #[inline]
+    pub(crate) fn prefetch(&self, next: impl FnOnce() -> Option<PartitionId>) {
+        if self.ids.len() > CACHED_REPLICAS_MAX
+            && let Some(replica) = next().and_then(|id| self.get(id))
+        {
+            tidelog_io::prefetch(replica);
+        }
     }
 
     /// Iterates over all replicas, in the order of their partition IDs.
@@ -113,7 +127,8 @@ impl<const KIND: usize> ReplicaList<KIND> {
     /// Polls the replicas that still exist, and empties the list.
     #[inline]
     pub(crate) fn drain(&mut self, partitions: &mut Partitions, mut poll: impl FnMut(&mut PartitionReplica)) {
-        for id in &self.0 {
+        for (position, id) in self.0.iter().enumerate() {
+            partitions.prefetch(|| self.0.get(position + 1).copied());
             if let Some(replica) = partitions.get_mut(*id)
                 && core::mem::take(&mut replica.schedule.is_listed[KIND])
             {

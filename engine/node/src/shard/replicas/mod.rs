@@ -339,6 +339,7 @@ impl Replicas {
     fn submit_batches(&mut self, cx: &mut Context<'_>) -> bool {
         self.writes.group_by_partition();
         while let Some(id) = self.writes.next_batch() {
+            self.partitions.prefetch(|| self.writes.second_batch());
             let local_replica = self
                 .partitions
                 .get_mut(id)
@@ -444,7 +445,9 @@ impl Replicas {
     /// without entries (heartbeats, votes) overtake the backlog.
     fn deliver_messages(&mut self, cx: &mut Context<'_>) {
         let mut messages = std::mem::take(&mut self.messages);
-        for (from, message) in &mut messages {
+        let mut remaining = messages.iter_mut();
+        while let Some((from, message)) = remaining.next() {
+            self.partitions.prefetch(|| remaining.as_slice().first().map(|(_, next)| next.partition));
             let must_wait = !message.records.is_empty() && !self.backlog.is_empty();
             if must_wait || !self.deliver_message(cx, *from, message) {
                 self.backlog.push(&cx.storage.io.buffers(), *from, message.clone());
@@ -637,6 +640,10 @@ impl Replicas {
         let mut failure = None;
         events.reverse();
         while let Some(event) = events.pop() {
+            self.partitions.prefetch(|| match events.last() {
+                Some(WalEvent::Durable { partition, .. }) => Some(*partition),
+                _ => None,
+            });
             match event {
                 WalEvent::Durable { partition, ticket } => {
                     if let Some(local_replica) = self.touch(partition) {

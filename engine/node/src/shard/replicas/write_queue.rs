@@ -141,6 +141,12 @@ impl WriteQueue {
         self.queue.front().filter(|_| self.blocked.is_none()).map(|first| first.partition)
     }
 
+    /// The partition of the batch after [`Self::next_batch`].
+    pub(in crate::shard) fn second_batch(&self) -> Option<PartitionId> {
+        let first = self.queue.front()?.partition;
+        self.queue.iter().map(|write| write.partition).find(|partition| *partition != first)
+    }
+
     /// Passes the front of the queue to `submit` until the first batch has been consumed. `submit` returns how many
     /// writes of that batch it has accepted, or an error that blocks the queue.
     #[inline]
