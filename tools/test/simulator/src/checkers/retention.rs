@@ -28,8 +28,8 @@ struct ObservedRetention {
     snapshot: Position,
     log_start: Index,
     high_water: Index,
-    /// Whether the replica runs a state machine that its own snapshot and log can rebuild. That ends when it accepts a
-    /// snapshot point from a peer.
+    /// Whether the replica runs a state machine that its own snapshot and log can rebuild. That ends when an entry is
+    /// corrupt, or when the replica accepts a snapshot point from a peer.
     has_state: bool,
 }
 
@@ -102,8 +102,10 @@ impl RetentionChecker {
             },
         )?;
         // After a restart, the state machine installs its snapshot, and applies all entries after it again.
-        let has_state =
-            replica.environment().has_state_machine && snapshot.index >= replica.log().snapshot_point().index;
+        let has_state = replica.environment().has_state_machine
+            && !replica.environment().missing_state
+            && !replica.log().is_corrupt()
+            && snapshot.index >= replica.log().snapshot_point().index;
         if previous.has_state && low_water.0 > previous.low_water {
             ensure(10, low_water <= snapshot.index.next(), || {
                 format!(

@@ -137,7 +137,13 @@ fn replaced_node_recovers_state_of_removed_records() {
         restart_wiped(s, 3);
         s.admit(3, true).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the new replica votes", || {
-            s.replica(3, id).is_some_and(|replica| replica.configuration().is_voter(NodeId(3)))
+            s.replica(3, id).is_some_and(|replica| {
+                // The empty replica knows only the initial configuration, in which the lost directory votes.
+                let members = replica.configuration();
+                replica.watermarks().high_water > Index::ZERO
+                    && members.contains(replica.member())
+                    && members.is_voter(NodeId(3))
+            })
         });
         s.make_leader(3, id);
         let client = s.client();
