@@ -94,7 +94,7 @@ pub(crate) enum QuotaCommand {
     Set(Box<QuotaArgs>),
     /// List the clients and their limits
     #[command(after_help = QUOTA_EXAMPLES)]
-    List(ListArgs),
+    List(Box<ListArgs>),
 }
 
 #[derive(clap::Args, Debug)]

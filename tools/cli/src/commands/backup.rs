@@ -92,7 +92,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum Command {
     /// Take an incremental backup of a running cluster, to a directory or to S3
     #[command(after_help = CREATE_EXAMPLES)]
-    Create(CreateArgs),
+    Create(Box<CreateArgs>),
     /// List the backups, and the offsets and times that they can restore
     #[command(after_help = LIST_EXAMPLES)]
     List(FromArgs),
