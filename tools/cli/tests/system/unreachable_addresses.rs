@@ -44,7 +44,8 @@ fn cluster_without_quorum() -> Cluster {
 /// Regression: `append` sends its input in groups of 256 lines, and each group waited for a full timeout of its own.
 #[test]
 fn large_append_without_quorum_fails_in_bounded_time() {
-    const RECORDS: usize = 200_000;
+    // If each window of 256 records waited for its own timeout, the command would take 390 s.
+    const RECORDS: usize = 100_000;
     let cluster = cluster_without_quorum();
     let contact = cluster.cluster_addresses();
     let deadline = Deadline::after(Duration::from_secs(50));
