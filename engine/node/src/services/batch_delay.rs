@@ -114,8 +114,12 @@ impl BatchDelay {
     }
 
     /// Runs the deferred wake-ups.
+    #[inline]
     pub(crate) fn wake(&mut self) {
-        self.wakers.drain(..).for_each(Waker::wake);
+        // This runs twice in every tick, and even an empty `drain` costs 40 instructions.
+        if !self.wakers.is_empty() {
+            self.wakers.drain(..).for_each(Waker::wake);
+        }
     }
 }
 

@@ -349,7 +349,7 @@ impl ShardBase {
     }
 
     /// The time at which a part of the base needs the next tick.
-    #[inline]
+    #[inline(always)]
     pub(super) fn deadline(&self) -> Monotonic {
         let mut earliest = self.services.deadline();
         let mut wake_by = |at: Option<Monotonic>| earliest = at.map_or(earliest, |at| earliest.min(at));

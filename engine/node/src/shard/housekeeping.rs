@@ -18,6 +18,7 @@ use tidelog_io::Io;
 
 impl Shard {
     /// Retries writes of the small files, monitors the disk and the state machines, and advances the state of the WAL.
+    #[cold]
     pub(super) fn run_maintenance(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         self.base.services.modify().peer_files.retry(io);
         if let Some(mut running) = self.running() {
@@ -47,6 +48,7 @@ impl Shard {
 
     /// Starts the replicas of created logs, drops those of deleted logs, and releases the inputs that were waiting for
     /// them.
+    #[cold]
     pub(super) fn follow_catalog(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let (WalState::Open(open), base) = (&mut self.state, &mut self.base) else { return Ok(()) };
         let services = base.services.modify();
@@ -69,6 +71,7 @@ impl Shard {
 
     /// Publishes the metrics and schedules the next housekeeping. During a graceful stop, this also closes the WAL once
     /// the in-flight requests have finished or timed out. Returns whether the shard has stopped.
+    #[cold]
     pub(super) fn finish_housekeeping(&mut self, io: &mut dyn Io) -> Result<bool, Error> {
         if let WalState::Open(open) = &mut self.state {
             open.check_state_machines()?;
@@ -85,7 +88,7 @@ impl Shard {
             base.run_monitor(self.state.view());
         }
         let tasks = base.services.tasks(self.state.view(), base.clock.now);
-        base.services.reschedule(base.clock.now, tasks);
+        base.services.reschedule(base.clock.now, tasks.iter().copied());
         close_result.map(|()| should_close)
     }
 

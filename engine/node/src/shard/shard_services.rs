@@ -68,22 +68,22 @@ impl ShardServices {
 
     /// Lists all tasks of the housekeeping. A service that is not listed runs only when the others do, which is at
     /// least once a second.
-    pub(super) fn tasks(&self, wal: WalView<'_>, now: Monotonic) -> impl Iterator<Item = Task> + use<> {
-        let (running_tasks, offline_task) = match wal {
+    pub(super) fn tasks(&self, wal: WalView<'_>, now: Monotonic) -> [Task; 12] {
+        let mut tasks = [Task::polled("nothing", false); 12];
+        tasks[0] = Task { name: "the stop", deadline: self.stop.deadline(), has_work: self.stop.has_begun() };
+        tasks[1] = Task::timer("the files about peers", self.peer_files.deadline());
+        tasks[2] = Task::timer("the query of the free space", self.disk.space.deadline());
+        match wal {
             WalView::Open(open) => {
-                (Some(open.tasks(now).into_iter().chain(self.running_tasks(open, now))), None)
+                tasks[3..8].copy_from_slice(&open.tasks(now));
+                tasks[8..].copy_from_slice(&self.running_tasks(open, now));
             }
-            WalView::Offline(wal) => (
-                None,
-                Some(Task { name: "the opening of the WAL", deadline: wal.deadline(now), has_work: true }),
-            ),
-        };
-        let common_tasks = [
-            Task { name: "the stop", deadline: self.stop.deadline(), has_work: self.stop.has_begun() },
-            Task::timer("the files about peers", self.peer_files.deadline()),
-            Task::timer("the query of the free space", self.disk.space.deadline()),
-        ];
-        running_tasks.into_iter().flatten().chain(offline_task).chain(common_tasks)
+            WalView::Offline(wal) => {
+                tasks[3] =
+                    Task { name: "the opening of the WAL", deadline: wal.deadline(now), has_work: true };
+            }
+        }
+        tasks
     }
 
     /// The tasks of these services that need an open WAL.

@@ -81,6 +81,7 @@ impl RunningShard<'_> {
     }
 
     /// Processes the shard heartbeats, and starts or removes the replicas that peer messages have added or removed.
+    #[cold]
     pub(super) fn process_peer_updates(&mut self, io: &mut dyn Io) {
         self.with_replicas(io, |replicas, cx| {
             replicas.process_heartbeats(cx);
@@ -100,6 +101,7 @@ impl RunningShard<'_> {
     }
 
     /// Advances a graceful stop, the control plane and the snapshots.
+    #[cold]
     pub(super) fn run_services(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let RunningShard { base, open } = self;
         if base.services.stop.has_begun() {
@@ -128,6 +130,7 @@ impl RunningShard<'_> {
     /// Acts on the protocol violations, and on an exclusion of this node, that this tick's messages have revealed. A
     /// node is excluded from the cluster if its data directory was replaced, was rolled back, or has lost an
     /// acknowledged entry.
+    #[cold]
     pub(super) fn handle_violations(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let RunningShard { base, open } = self;
         base.report_feature_level(shard_events);

@@ -63,7 +63,7 @@ impl RunningShard<'_> {
 
     /// Passes this tick's inputs to the replicas, writes everything that they append as one WAL batch, and sends their
     /// messages and responses.
-    #[inline]
+    #[inline(always)]
     pub(super) fn serve(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         self.process_inputs(io, shard_events);
         // The replicas' timers run after the inputs, so that a peer whose message has just arrived does not time out.
@@ -118,6 +118,7 @@ impl RunningShard<'_> {
     // --- time and I/O ------------------------------------------------------------------------------------
 
     /// Handles the time that has elapsed since the last tick, before any completion is processed.
+    #[inline(never)]
     fn handle_elapsed_time(&mut self, io: &mut dyn Io) {
         let now = self.base.clock.now;
         if self.base.services.disk.health.deadline().is_some_and(|at| now >= at) {
@@ -166,13 +167,14 @@ impl RunningShard<'_> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn handle_wal_events(&mut self, io: &mut dyn Io) {
         if !self.base.wal_events.is_empty() {
             self.dispatch_wal_events(io);
         }
     }
 
+    #[inline(never)]
     fn dispatch_wal_events(&mut self, io: &mut dyn Io) {
         let RunningShard { base, open } = self;
         if !base.wal_events.iter().all(|event| matches!(event, WalEvent::Durable { .. })) {
@@ -193,6 +195,7 @@ impl RunningShard<'_> {
     // --- inputs ------------------------------------------------------------------------------------------
 
     /// Processes the messages from peers, and the requests from clients, from this process and from the other shards.
+    #[inline(always)]
     fn process_inputs(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if !self.base.network.events.is_empty() {
             self.handle_transport_events(io, shard_events);
@@ -216,6 +219,7 @@ impl RunningShard<'_> {
         }
     }
 
+    #[inline(never)]
     fn handle_transport_events(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let mut cancelled_clients = Vec::new();
         // Events are large, so each is moved only when its kind is known.
@@ -250,6 +254,7 @@ impl RunningShard<'_> {
         }
     }
 
+    #[inline(never)]
     fn process_inbox(&mut self, io: &mut dyn Io) {
         let mut remaining_count = self.base.begin_inbox();
         while remaining_count > 0 && !self.open.replicas.writes.blocks_inbox() {
@@ -308,11 +313,13 @@ impl RunningShard<'_> {
 
     // --- outputs -----------------------------------------------------------------------------------------
 
+    #[inline(never)]
     fn tick_replicas(&mut self, io: &mut dyn Io) {
         let (replicas, _, mut cx) = self.open.split(io, &mut self.base.network, self.base.clock);
         replicas.tick(&mut cx, self.base.services.node.map.as_deref());
     }
 
+    #[inline(never)]
     fn serve_reads(&mut self, io: &mut dyn Io) {
         self.open.reads.begin_tick();
         if self.open.reads.queued_count() > 0 {
@@ -347,6 +354,7 @@ impl RunningShard<'_> {
     }
 
     /// Polls the replicas that were touched (marked as having work) in this tick, and reports their changes.
+    #[inline(never)]
     fn poll_touched(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let base = &mut *self.base;
         let (replicas, _, mut cx) = self.open.split(io, &mut base.network, base.clock);
@@ -389,7 +397,7 @@ impl RunningShard<'_> {
     }
 
     /// Whether the housekeeping is due, or the replicas have left urgent work for it, which makes it due.
-    #[inline]
+    #[inline(always)]
     fn needs_housekeeping(&mut self) -> bool {
         if self.open.has_urgent_work() {
             self.base.services.expire();
