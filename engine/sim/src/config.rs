@@ -23,8 +23,13 @@ pub struct WorldConfig {
     pub uneven_network: bool,
     /// The throughput of a link, in bytes per microsecond.
     pub network_bytes_per_us: u64,
-    /// The bytes that one direction of a connection can buffer.
+    /// The bytes that one direction of a connection can buffer, unless its path is shaped.
     pub window_bytes: usize,
+    /// The send buffer of a socket on a shaped path. It holds the bytes that are unsent and those in flight.
+    pub send_buffer_bytes: usize,
+    /// The receive buffer of a socket on a shaped path. It bounds the bytes in flight, so a connection carries at most
+    /// this much in each round trip.
+    pub receive_buffer_bytes: usize,
     /// The maximum number of connections that wait to be accepted.
     pub backlog: usize,
     /// The timeout of a connection attempt that gets no response.
@@ -51,6 +56,9 @@ impl Default for WorldConfig {
             uneven_network: true,
             network_bytes_per_us: 1_200,
             window_bytes: 256 << 10,
+            // Linux's defaults: `tcp_wmem` grows to 4 MiB, and `tcp_rmem` to 6 MiB, of which half is for payload.
+            send_buffer_bytes: 4 << 20,
+            receive_buffer_bytes: 3 << 20,
             backlog: 64,
             connect_timeout_ns: 1_000_000_000,
             poll_ns: (500, 4_000),

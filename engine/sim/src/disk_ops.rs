@@ -249,6 +249,10 @@ impl WorldState {
         if node.faults.slow_factor > 1 {
             fault_counts.add(fault::SLOW_DISK, 1);
         }
+        if node.flush_delay_ns > 0 && request.flushes() {
+            latency_ns += node.flush_delay_ns;
+            fault_counts.add(fault::SLOW_FLUSH, 1);
+        }
         if random.chance(node.faults.stall) {
             latency_ns += random.between(node.faults.stall_ns);
             fault_counts.add(fault::STALL, 1);

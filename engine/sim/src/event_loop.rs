@@ -205,6 +205,7 @@ impl WorldState {
                 );
                 self.deliver(at, node_id, packet);
             }
+            NodeEvent::Transmit { conn } => self.resume_transmission(at, node_id, conn),
             NodeEvent::ConnectTimeout { conn } => self.connect_timeout(node_id, conn),
         }
     }

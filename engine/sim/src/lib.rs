@@ -47,6 +47,10 @@
 //! [`World::set_framing`], entire frames can be dropped or duplicated. The network neither changes bytes nor reorders
 //! them within a connection.
 //!
+//! A link or a node's network card can be *shaped* ([`World::shape_link`], [`World::shape_card`]), which gives it a
+//! finite bandwidth, a round-trip time and packet loss. Connections over it have socket buffers as large as Linux's, so
+//! a send completes long before its bytes arrive, and later sends wait behind them.
+//!
 //! # What clocks may do
 //! A node's monotonic clock starts at an arbitrary value and drifts. It never goes backwards until the next power loss,
 //! even across process restarts. Wall clocks can jump. A pause stops a process, but not its disk, kernel or clocks.
@@ -61,7 +65,7 @@
 //! | `nemesis`, `lifecycle` | random faults of entire nodes; the start and the end of processes |
 //! | `network`, `disk_ops` | the execution of operations on sockets and on disks |
 //! | `state`, `node` | the state of the world and of each node |
-//! | `disk`, `file`, `page`, `socket`, `clock` | the parts of a node |
+//! | `disk`, `file`, `page`, `socket`, `clock`, `shaping` | the parts of a node; the bottlenecks of the network |
 //! | `event`, `completion`, `fault`, `config`, `random`, `trace` | the types that all layers share |
 
 mod clock;
@@ -80,6 +84,7 @@ mod network;
 mod node;
 mod page;
 mod random;
+mod shaping;
 mod sim_io;
 mod socket;
 mod state;
@@ -93,6 +98,7 @@ pub use file::FileAccess;
 pub use node::{CrashPoint, WriteShape};
 pub use page::{SECTOR_BYTES, UNCERTAIN};
 pub use random::{Random, Rate};
+pub use shaping::{Bandwidth, LinkShape};
 pub use sim_io::SimIo;
 pub use state::FrameLength;
 pub use world::{DiskImage, DurableRange, World};

@@ -54,6 +54,10 @@ pub(crate) enum NodeEvent {
         slot: u64,
     },
     Packet(Packet),
+    /// A connection may send its next packet over a shaped path.
+    Transmit {
+        conn: ConnId,
+    },
     ConnectTimeout {
         conn: ConnId,
     },
@@ -126,6 +130,14 @@ impl DiskRequest {
             | DiskRequest::Space { .. } => false,
             _ => true,
         }
+    }
+
+    /// Whether the operation flushes the device's cache.
+    pub(crate) const fn flushes(&self) -> bool {
+        matches!(
+            self,
+            DiskRequest::Write { durable: true, .. } | DiskRequest::Sync { .. } | DiskRequest::SyncDir { .. }
+        )
     }
 
     /// Returns the number of bytes transferred.
@@ -228,6 +240,8 @@ pub(crate) struct Node {
     pub(crate) paused_until: u64,
     /// The disk hangs until this time, so that no operation completes or fails.
     pub(crate) hung_until: u64,
+    /// The extra time that each flush of the disk takes.
+    pub(crate) flush_delay_ns: u64,
     /// The true time at which the node wants its next tick (iteration of its event loop).
     pub(crate) deadline: Option<u64>,
     /// Whether the driver was told to tick the node, and the node has not polled yet.
@@ -263,6 +277,7 @@ impl Node {
             busy_until: now,
             paused_until: 0,
             hung_until: 0,
+            flush_delay_ns: 0,
             deadline: None,
             tick_pending: false,
             random,

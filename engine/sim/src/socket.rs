@@ -61,14 +61,22 @@ pub(crate) struct Endpoint {
     pub(crate) peer_node: u64,
     pub(crate) peer_conn: ConnId,
     pub(crate) peer_address: SocketAddr,
-    /// The send in flight, which completes when `outbox` is empty.
+    /// The send that has not completed yet.
     pub(crate) sending: Option<(IoTag, QuietPoll)>,
+    /// The number of bytes that this send has added to `outbox`.
+    pub(crate) sending_bytes: usize,
     pub(crate) outbox: VecDeque<SendAction>,
+    /// The number of bytes in `outbox`.
+    pub(crate) unsent: usize,
+    /// The time from which the next packet may join the queue of a shaped path.
+    pub(crate) next_packet_at: u64,
+    /// Whether an event is scheduled that sends the next packet.
+    pub(crate) is_transmit_scheduled: bool,
     /// The bytes of a frame that has only been sent in part so far.
     pub(crate) partial_frame: Vec<u8>,
     /// Whether the stream is split into frames (whole messages), which faults may drop or duplicate.
     pub(crate) framed: bool,
-    /// The number of sent bytes that the peer's process has not read yet.
+    /// The number of bytes in flight: those that were sent, and that the peer's process has not read yet.
     pub(crate) unacked: usize,
     /// The time at which the last packet arrives at the peer, so that the next packet does not overtake it.
     pub(crate) last_arrival: u64,
@@ -90,11 +98,35 @@ impl Endpoint {
             .collect()
     }
 
+    /// Adds bytes of the pending send to the outbox.
+    pub(crate) fn push_unsent(&mut self, bytes: Bytes) {
+        self.unsent += bytes.len();
+        self.sending_bytes += bytes.len();
+        self.outbox.push_back(SendAction::Bytes(bytes));
+    }
+
+    /// Takes up to `len_max` bytes from the outbox, as far as no fault comes first. They are in flight from now on.
+    pub(crate) fn take_unsent(&mut self, len_max: usize) -> Bytes {
+        let (mut chunks, mut len) = (Vec::new(), 0);
+        while let Some(SendAction::Bytes(bytes)) = self.outbox.front_mut().filter(|_| len < len_max) {
+            let chunk = bytes.split_to(bytes.len().min(len_max - len));
+            if bytes.is_empty() {
+                self.outbox.pop_front();
+            }
+            len += chunk.len();
+            chunks.push(chunk);
+        }
+        self.unsent -= len;
+        self.unacked += len;
+        if chunks.len() == 1 { chunks.swap_remove(0) } else { chunks.concat().into() }
+    }
+
     /// Marks the connection as broken and fails its pending operations.
     pub(crate) fn abort(&mut self, kind: IoErrorKind, message: &str) -> Vec<Completion> {
         self.broken = true;
         self.inbox.clear();
         self.outbox.clear();
+        (self.unsent, self.sending_bytes) = (0, 0);
         self.partial_frame = Vec::new();
         let subject = self.peer_address.to_string();
         let send =

@@ -8,6 +8,7 @@ use crate::event::{SimEvent, WorldEvent};
 use crate::fault::{self, FaultCounts, FaultPlan};
 use crate::node::{InFlight, Node, NodeEvent};
 use crate::random::Random;
+use crate::shaping::Shaping;
 use crate::trace::Trace;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_io::Completion;
@@ -35,6 +36,7 @@ pub(crate) struct WorldState {
     pub(crate) world_queue: BTreeMap<(u64, u64), WorldEvent>,
     /// The blocked links, as (from, to).
     pub(crate) blocked: BTreeSet<(u64, u64)>,
+    pub(crate) shaping: Shaping,
     /// Host names, and the nodes to which they resolve.
     pub(crate) host_names: BTreeMap<String, u64>,
     pub(crate) frame_length: Option<FrameLength>,
@@ -62,6 +64,7 @@ impl WorldState {
             nodes: BTreeMap::new(),
             world_queue: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            shaping: Shaping::default(),
             host_names: BTreeMap::new(),
             frame_length: None,
             is_frame_protected: |_| false,

@@ -7,6 +7,7 @@ use crate::fault::{self, DiskFault, DiskFaults, FaultPlan, NetFaults};
 use crate::file::PageRange;
 use crate::network::ip;
 use crate::node::{CrashPoint, WriteShape};
+use crate::shaping::{Bandwidth, LinkShape, Shaping};
 use crate::state::{FrameLength, WorldState};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -246,6 +247,22 @@ impl World {
         self.with_state(|state| state.is_frame_protected = is_protected);
     }
 
+    /// Gives the link between two nodes a round-trip time, a bandwidth and packet loss, in both directions. This also
+    /// applies to the connections that exist already.
+    pub fn shape_link(&self, first_node: u64, second_node: u64, shape: LinkShape) {
+        self.with_state(|state| state.shaping.set_link(first_node, second_node, shape));
+    }
+
+    /// Limits a node's network card to `bandwidth` in each direction. All its connections to other nodes share it.
+    pub fn shape_card(&self, id: u64, bandwidth: Bandwidth) {
+        self.with_state(|state| state.shaping.set_card(id, bandwidth));
+    }
+
+    /// Removes the shapes of all links and cards. Packets that are on their way keep their times of arrival.
+    pub fn clear_shapes(&self) {
+        self.with_state(|state| state.shaping = Shaping::default());
+    }
+
     /// Blocks the link from `from` to `to`. Streams stall, and attempts to connect time out.
     pub fn partition_one_way(&self, from: u64, to: u64) {
         self.with_state(|state| {
@@ -311,7 +328,7 @@ impl World {
     }
 
     /// Ends all faults: random and injected faults, partitions, pauses, and full, slow and hung disks. Nodes that are
-    /// down stay down, and clocks keep their drift and offset.
+    /// down stay down, clocks keep their drift and offset, and links keep their shapes, which are not faults.
     pub fn clear_faults(&self) {
         self.with_state(|state| {
             state.plan = FaultPlan::none();
@@ -322,6 +339,7 @@ impl World {
                 node.faults_at.clear();
                 node.crash_at = None;
                 node.paused_until = 0;
+                node.flush_delay_ns = 0;
                 node.disk.capacity = None;
             }
             state.heal_all();
@@ -382,6 +400,12 @@ impl World {
     /// Slows every operation of the node's disk by `factor`.
     pub fn slow_disk(&self, id: u64, factor: u64) {
         self.with_state(|state| state.node_mut(id).faults.slow_factor = factor);
+    }
+
+    /// Makes every fsync and durable write that the node submits from now on take `delay` longer. Zero ends this.
+    pub fn slow_flushes(&self, id: u64, delay: Duration) {
+        let delay_ns = u64::try_from(delay.as_nanos()).unwrap_or(u64::MAX);
+        self.with_state(|state| state.node_mut(id).flush_delay_ns = delay_ns);
     }
 
     /// Hangs the node's disk. For `duration`, no operation completes or fails, including reads.

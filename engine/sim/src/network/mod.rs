@@ -9,6 +9,7 @@
 //! (frames) end, so that whole messages can be dropped or duplicated.
 
 mod delivery;
+mod transmission;
 
 use crate::completion::{cancelled_completion, failed_completion};
 use crate::fault;
@@ -25,10 +26,6 @@ use tidelog_types::Address;
 
 /// The size of an incomplete frame above which a stream is treated as unframed.
 const FRAME_BYTES_MAX: usize = 16 << 20;
-/// The largest payload of a packet.
-const PACKET_BYTES_MAX: u64 = 64 << 10;
-/// The largest payload of the tiny packets that an uneven network sends now and then.
-const TINY_PACKET_BYTES_MAX: u64 = 64;
 
 /// Returns the IP address of a node.
 pub(crate) fn ip(node: u64) -> IpAddr {
@@ -68,7 +65,9 @@ impl WorldState {
         }
         let base_ns = self.random.between(self.config.network_ns);
         // On an uneven network, one packet in 64 takes ten times as long.
-        if self.config.uneven_network && self.random.below(64) == 0 { base_ns * 10 } else { base_ns }
+        let is_slow = self.config.uneven_network && self.random.below(64) == 0;
+        let delay_ns = self.shaping.path(from, to).map_or(0, |path| path.delay_ns);
+        delay_ns + if is_slow { base_ns * 10 } else { base_ns }
     }
 
     /// Sends a packet that may overtake earlier packets of the connection.
@@ -107,7 +106,11 @@ impl WorldState {
             peer_conn,
             peer_address,
             sending: None,
+            sending_bytes: 0,
             outbox: VecDeque::new(),
+            unsent: 0,
+            next_packet_at: 0,
+            is_transmit_scheduled: false,
             partial_frame: Vec::new(),
             framed: self.framed_nodes.contains(&node_id)
                 && self.framed_nodes.contains(&peer_node)
@@ -332,67 +335,9 @@ impl WorldState {
             }
             if endpoint.framed && random.chance(faults.duplicate) {
                 fault_counts.add(fault::FRAME_DUPLICATE, 1);
-                endpoint.outbox.push_back(SendAction::Bytes(unit.clone()));
+                endpoint.push_unsent(unit.clone());
             }
-            endpoint.outbox.push_back(SendAction::Bytes(unit));
-        }
-    }
-
-    /// Sends as much as the flow-control window allows, and completes the pending send once the outbox is empty.
-    fn flush_outbox(&mut self, at: u64, node_id: u64, conn: ConnId) {
-        let window = self.config.window_bytes;
-        loop {
-            let Some(endpoint) = self.endpoint(node_id, conn) else { return };
-            match endpoint.outbox.front_mut() {
-                None => {
-                    let Some((tag, quiet)) = endpoint.sending.take() else { return };
-                    let completion = Completion { tag, result: Ok(Output::Done) };
-                    match self.process(node_id).filter(|process| process.quiet_sends.is_quiet(quiet)) {
-                        Some(process) => {
-                            process.quiet_sends.record_success(quiet);
-                            process.ready.push_back(completion);
-                        }
-                        None => self.complete_soon(at, node_id, completion),
-                    }
-                    return;
-                }
-                Some(SendAction::Delay(ns)) => {
-                    endpoint.last_arrival = endpoint.last_arrival.max(at + *ns);
-                    endpoint.outbox.pop_front();
-                }
-                Some(SendAction::Break) => {
-                    let in_order = self.random.coin();
-                    self.reset_peer(at, node_id, conn, in_order);
-                    self.break_endpoint(node_id, conn, "connection reset");
-                    return;
-                }
-                Some(SendAction::Bytes(bytes)) => {
-                    let window_room = window - endpoint.unacked;
-                    if window_room == 0 {
-                        return;
-                    }
-                    let len = bytes.len();
-                    // One in four packets is tiny, so that packet boundaries also fall inside headers.
-                    let is_tiny = self.config.uneven_network && self.random.below(4) == 0;
-                    let max_len = if is_tiny { TINY_PACKET_BYTES_MAX } else { PACKET_BYTES_MAX };
-                    let random_len = usize::try_from(self.random.between((1, max_len))).unwrap_or(1);
-                    let packet_len = if max_len > TINY_PACKET_BYTES_MAX {
-                        len.min(PACKET_BYTES_MAX as usize)
-                    } else {
-                        random_len
-                    }
-                    .min(window_room)
-                    .min(len);
-                    let Some(endpoint) = self.endpoint(node_id, conn) else { return };
-                    let Some(SendAction::Bytes(bytes)) = endpoint.outbox.front_mut() else { return };
-                    let chunk = bytes.split_to(packet_len);
-                    if bytes.is_empty() {
-                        endpoint.outbox.pop_front();
-                    }
-                    endpoint.unacked += packet_len;
-                    self.send_in_order(at, node_id, conn, PacketBody::Data(chunk));
-                }
-            }
+            endpoint.push_unsent(unit);
         }
     }
 
@@ -456,6 +401,7 @@ impl WorldState {
     }
 
     pub(crate) fn close(&mut self, at: u64, node_id: u64, tag: IoTag, conn: ConnId) {
+        self.send_buffered_bytes(at, node_id, conn);
         let Some(endpoint) = self.endpoint(node_id, conn) else {
             let completion = failed_completion(tag, IoErrorKind::Other, "close", "", "no such connection");
             return self.complete_soon(at, node_id, completion);

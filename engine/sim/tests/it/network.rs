@@ -8,7 +8,7 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog_io::{Completion, ConnId, Io, IoErrorKind, IoTag, ListenerId, Op, Output, Wait};
-use tidelog_sim::{NetFaults, Rate, SimEvent, SimIo, World, WorldConfig};
+use tidelog_sim::{Bandwidth, LinkShape, NetFaults, Rate, SimEvent, SimIo, World, WorldConfig};
 use tidelog_types::limits::PAGE_BYTES;
 
 /// One second of simulated time, in nanoseconds.
@@ -388,5 +388,95 @@ fn quiet_send_triggers_tick_only_if_it_outlasts_a_poll() {
         net.peer(2).receive();
         net.run_for(SECOND);
         assert_eq!([before_tick, after_tick, net.peer(1).completed_sends], expected_sends);
+    }
+}
+
+/// One millisecond of simulated time, in nanoseconds.
+const MS: u64 = 1_000_000;
+
+/// A link that carries 1,000 bytes in each millisecond.
+const LONG_NARROW_LINK: LinkShape = LinkShape {
+    round_trip: Duration::from_millis(80),
+    bandwidth: Some(Bandwidth::mbit(8)),
+    loss: Rate::NEVER,
+};
+
+#[test]
+fn shaped_link_buffers_sends_and_delivers_them_at_its_bandwidth() {
+    let mut net = Net::connected(World::new(1));
+    net.world.shape_link(1, 2, LONG_NARROW_LINK);
+    let data = test_data(500_001);
+    for chunk in data.chunks(500_000) {
+        net.peer(1).send(vec![Bytes::copy_from_slice(chunk)]);
+        net.run_for(MS);
+    }
+    assert_eq!(net.peer(1).completed_sends, 2, "both sends are in the socket's buffer");
+    net.run_for(38 * MS);
+    assert_eq!(net.peer(2).received.len(), 0, "nothing arrives within half a round trip");
+    net.run_for(250 * MS);
+    assert!((240_000..=250_000).contains(&net.peer(2).received.len()));
+    net.run_for(260 * MS);
+    assert_eq!(net.peer(2).received, data);
+}
+
+#[test]
+fn socket_buffers_bound_the_bytes_of_a_shaped_connection() {
+    let config =
+        WorldConfig { send_buffer_bytes: 40_000, receive_buffer_bytes: 10_000, ..WorldConfig::default() };
+    let mut net = Net::connected(World::with_config(1, config));
+    net.world.shape_link(1, 2, LinkShape { bandwidth: None, ..LONG_NARROW_LINK });
+    net.peer(1).send(vec![Bytes::from(test_data(60_000))]);
+    net.run_for(150 * MS);
+    assert_eq!(net.peer(2).received.len(), 20_000, "one window arrives in each round trip");
+    assert_eq!(net.peer(1).completed_sends, 0, "only one window is acknowledged");
+    net.run_for(40 * MS);
+    assert_eq!(net.peer(1).completed_sends, 1);
+}
+
+#[test]
+fn close_delivers_the_bytes_in_the_send_buffer() {
+    let mut net = Net::connected(World::new(1));
+    net.world.shape_link(1, 2, LONG_NARROW_LINK);
+    net.peer(1).send(vec![Bytes::from(test_data(200_000))]);
+    net.run_for(MS);
+    let conn = net.peer(1).conn.unwrap();
+    net.peer(1).io.submit(IoTag::net(9), Op::Close { conn });
+    net.run_for(SECOND);
+    assert_eq!(net.peer(2).received, test_data(200_000));
+    assert!(net.peer(2).saw_eof);
+}
+
+#[test]
+fn lost_packet_holds_up_later_bytes_for_a_retransmission_timeout() {
+    let mut net = Net::connected(World::new(1));
+    for (loss, text) in [(Rate::ALWAYS, "lost "), (Rate::NEVER, "later")] {
+        net.world.shape_link(1, 2, LinkShape { loss, ..LONG_NARROW_LINK });
+        net.peer(1).send(vec![Bytes::from(text)]);
+        net.run_for(MS);
+    }
+    net.run_for(310 * MS);
+    assert_eq!(net.peer(2).received, b"");
+    net.run_for(20 * MS);
+    assert_eq!(net.peer(2).received, b"lost later");
+}
+
+#[test]
+fn connections_share_a_network_card_fairly() {
+    let mut net = Net::connected(World::new(1));
+    // Node 3 connects to node 1, which then has two connections.
+    let (first_conn, address) = (net.peer(1).conn, net.world.address(1, 7000));
+    net.peer(1).io.submit(LISTEN, Op::Listen { address: address.into() });
+    net.peers.insert(3, Peer::new(net.world.boot(3)));
+    net.peer(3).io.submit(CONNECT, Op::Connect { address: address.into() });
+    net.run_for(SECOND / 10);
+    net.world.shape_card(1, Bandwidth::mbit(8));
+    // The second connection has its bytes in many small buffers, which must not cost it its share.
+    net.peer(1).send(vec![Bytes::from(test_data(1_000)); 500]);
+    net.peer(1).conn = first_conn;
+    net.peer(1).send(vec![Bytes::from(test_data(500_000))]);
+    net.run_for(500 * MS);
+    for node in [2, 3] {
+        let received = net.peer(node).received.len();
+        assert!((230_000..270_000).contains(&received), "node {node} has received {received} bytes");
     }
 }
