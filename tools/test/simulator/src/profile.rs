@@ -49,6 +49,18 @@ fn panic_occasionally(command: &[u8]) {
     assert!(command.len() < 8 || !crc32c::crc32c(command).is_multiple_of(64), "{INJECTED_PANIC}");
 }
 
+/// Returns the default settings of a node that has peers.
+fn default_config() -> Config {
+    const TWO_NODES: &str = r#"
+        node = { id = 1, data_dir = "/data/node" }
+        [cluster]
+        name = "simulated"
+        partitions = 1
+        nodes = [{ id = 1, address = "127.0.0.1:1" }, { id = 2, address = "127.0.0.1:2" }]
+    "#;
+    Config::parse(TWO_NODES, "node.toml").expect("the configuration is valid")
+}
+
 /// The initial retention of the log `default`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Retention {
@@ -173,6 +185,8 @@ pub(crate) struct Profile {
     pub(crate) shards: Vec<u32>,
     /// The capacity of each node's disk, if it is small: slightly more than the configuration needs.
     pub(crate) disk_bytes: Option<u64>,
+    /// Whether the nodes have the product's default settings instead of small limits.
+    default_settings: bool,
 }
 
 /// The settings of a run's consistent-core applications.
@@ -260,6 +274,7 @@ impl Profile {
             leader_transfers: false,
             lease_drift_ppm: None,
             extreme_drift_ppm: None,
+            default_settings: false,
             has_hostile_member: replication >= 3 && random.below(5) == 0,
             nodes,
         };
@@ -473,6 +488,16 @@ impl Profile {
         }
     }
 
+    /// Uses the product's default settings, for scenarios that measure latency or throughput. Only the segments stay
+    /// small, because filling them with zeros takes most of the time of a short run.
+    #[cfg(test)]
+    pub(crate) fn use_default_settings(&mut self) {
+        let Config { wal, replication, .. } = default_config();
+        (self.default_settings, self.large_batches) = (true, true);
+        (self.heartbeat, self.election_timeout) = (replication.heartbeat, replication.election_timeout);
+        (self.cache_bytes, self.uncommitted_entries) = (wal.cache, replication.uncommitted_entries);
+    }
+
     /// Gives every node `shards` shards, with one partition in each.
     #[cfg(test)]
     pub(crate) fn use_shards(&mut self, shards: u32) {
@@ -583,7 +608,10 @@ impl Profile {
     }
 
     /// Returns the maximum bytes of records received from peers that may wait for room in the WAL.
-    pub(crate) const fn peer_bytes(&self) -> usize {
+    pub(crate) fn peer_bytes(&self) -> usize {
+        if self.default_settings {
+            return default_config().limits.peer_bytes;
+        }
         if self.large_batches { 4 << 20 } else { 512 << 10 }
     }
 
@@ -603,12 +631,19 @@ impl Profile {
     }
 
     /// Returns the maximum bytes queued for sending to one peer.
-    const fn peer_queue_bytes(&self) -> usize {
+    fn peer_queue_bytes(&self) -> usize {
+        if self.default_settings {
+            return Limits::default().peer_bytes_max;
+        }
         if self.large_batches { 4 << 20 } else { 1 << 20 }
     }
 
     /// Returns a node's network limits.
     pub(crate) fn net_limits(&self) -> Limits {
+        if self.default_settings {
+            let request_bytes_in_flight_max = default_config().limits.request_bytes_in_flight;
+            return Limits { request_bytes_in_flight_max, ..Limits::default() };
+        }
         Limits {
             peer_bytes_max: self.peer_queue_bytes(),
             client_bytes_max: CLIENT_BYTES,
@@ -695,6 +730,19 @@ impl Profile {
         scrub.every = self.scrub_every;
         admin.slow_write = Duration::from_millis(100);
         admin.cursor_bytes = 1 << 30;
+        let mut retention = self.retention_options();
+        if self.default_settings {
+            let defaults = Options::from(&default_config());
+            (wal, replication, limits, scrub, admin, retention) = (
+                defaults.wal,
+                defaults.replication,
+                defaults.limits,
+                defaults.scrub,
+                defaults.admin,
+                defaults.retention,
+            );
+            wal.segment_size = self.segment_bytes();
+        }
         let round_robin_name =
             |count| node.checked_rem(count).map_or(String::new(), |number| format!("n{number}"));
         Options {
@@ -728,7 +776,7 @@ impl Profile {
             feature_level: tidelog::internal::feature_level::SUPPORTED,
             call_delay_max: self.state_machine_profile.delay_max,
             core_fault: self.failing_cores.contains(&node).then_some(self.core_fault),
-            retention: self.retention_options(),
+            retention,
         }
     }
 }

@@ -9,12 +9,14 @@
 //! `tools/test/simulator/README.md` has an example.
 
 mod client;
+mod probe;
 
 mod addresses;
 mod alarms;
 mod core_failures;
 mod corruption;
 mod disk_space;
+mod gray_network;
 mod idle_leaders;
 mod keys;
 mod lagging_followers;
@@ -38,9 +40,11 @@ use crate::checkers::{CheckResult, MapChecker};
 use crate::faults::Schedule;
 use crate::profile::{FIRST_CLIENT_ID, PORT, Profile};
 use client::{Client, ClientProcess, Load};
+use probe::{Figures, Pace, Probe, ProbeOptions};
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -51,7 +55,7 @@ use tidelog_net::client::status::NodeStatus;
 use tidelog_net::client::wire::{AdminReply, Reply};
 use tidelog_net::client::{Appended, Offset, RequestError};
 use tidelog_net::{ClientOptions, ClientRequest, Error};
-use tidelog_sim::{Random, SimEvent, World};
+use tidelog_sim::{Bandwidth, LinkShape, Random, SimEvent, World};
 use tidelog_types::{Index, NodeId, PartitionId};
 
 /// The first partition.
@@ -85,6 +89,11 @@ fn scenario_with(adjust: impl Fn(&mut Profile), test: impl Fn(&Scenario)) {
         test(&scenario);
         scenario.finish();
     }
+}
+
+/// Gives the nodes the product's default settings, which scenarios need if they assert a latency or a throughput.
+fn default_settings(profile: &mut Profile) {
+    profile.use_default_settings();
 }
 
 fn single_node(profile: &mut Profile) {
@@ -140,6 +149,7 @@ impl Scenario {
     fn finish(&self) {
         self.clients.take();
         self.world.clear_faults();
+        self.world.clear_shapes();
         self.run_checked(|run| {
             run.checkers.check_linearizable()?;
             if !run.cluster.running_nodes().is_empty() {
@@ -266,7 +276,48 @@ impl Scenario {
         load
     }
 
+    /// Starts a client that sends a small non-idempotent append every `interval`, and waits for its first response.
+    #[track_caller]
+    fn probe(&self, partition: PartitionId, interval: Duration) -> Probe {
+        self.probe_with(&self.client(), ProbeOptions::small(partition, interval))
+    }
+
+    /// Like `probe`, with the given client and load.
+    #[track_caller]
+    fn probe_with(&self, client: &Client, options: ProbeOptions) -> Probe {
+        let probe = Probe::start(client, &self.world, options);
+        self.wait_until(WAIT_TIMEOUT, "the probe gets a response", || probe.has_response());
+        probe
+    }
+
+    /// Runs for `time`, and returns the figures of the appends that the probe sent meanwhile, once they have all ended.
+    #[track_caller]
+    fn measure(&self, probe: &Probe, time: Duration) -> Figures {
+        let start = self.now();
+        self.run_for(time);
+        self.figures(probe, start..self.now())
+    }
+
+    /// Waits until the appends that the probe sent within `period` have ended, and returns their figures.
+    #[track_caller]
+    fn figures(&self, probe: &Probe, period: Range<Duration>) -> Figures {
+        self.wait_until(WAIT_TIMEOUT, "the probe's appends end", || probe.has_ended_before(period.end));
+        probe.figures(period)
+    }
+
     // Faults and operations.
+
+    /// Shapes the links among all nodes. The links of clients stay as they are; see [`World::shape_link`].
+    fn shape_links(&self, shape: LinkShape) {
+        for node in self.nodes() {
+            self.others(node).into_iter().for_each(|other| self.world.shape_link(node, other, shape));
+        }
+    }
+
+    /// Hangs a node's disk until [`World::resume_disk`] is called. See [`World::slow_flushes`] for a slow disk.
+    fn hang_disk(&self, node: u64) {
+        self.world.hang_disk(node, Duration::MAX);
+    }
 
     /// Starts the process of a node that is down.
     #[track_caller]
@@ -519,6 +570,17 @@ impl Scenario {
     #[track_caller]
     fn generation(&self, partition: PartitionId) -> u64 {
         self.replica(self.leader(partition), partition).expect("the leader has a replica").generation().0
+    }
+
+    /// Returns the number of elections that have begun so far, whether or not they were won. This is the sum of the
+    /// highest generations of all partitions, so planned transfers count too.
+    fn elections(&self) -> u64 {
+        let generations = |partition| {
+            self.nodes()
+                .into_iter()
+                .filter_map(move |node| Some(self.replica(node, partition)?.generation().0))
+        };
+        self.partitions().into_iter().filter_map(|partition| generations(partition).max()).sum()
     }
 
     /// Waits until a partition has a leader, and returns its voters.
