@@ -16,6 +16,8 @@ mod alarms;
 mod core_failures;
 mod corruption;
 mod disk_space;
+mod failure_detection;
+mod gray_disks;
 mod gray_network;
 mod idle_leaders;
 mod keys;

@@ -5,7 +5,7 @@ use super::members::find_wait_status;
 use super::*;
 
 /// The minimum of `rereplicate-after`, the time for which a node must be offline before its replicas are re-replicated.
-const REREPLICATE_AFTER: Duration = secs(15);
+pub(super) const REREPLICATE_AFTER: Duration = secs(15);
 /// The time until a node counts as offline, plus a few intervals for elections.
 const DETECTION_TIME: Duration = secs(15);
 
@@ -27,7 +27,7 @@ fn admit_later_nodes(s: &Scenario) {
 }
 
 /// Waits until every node has replicas and no move is pending, and then enables re-replication.
-fn enable_rereplication(s: &Scenario, delay: Duration) {
+pub(super) fn enable_rereplication(s: &Scenario, delay: Duration) {
     let nodes = s.nodes();
     s.wait_until(WAIT_TIMEOUT, "every node has replicas", || {
         s.map_satisfies(|map| nodes.iter().all(|node| map.has_replicas_on(NodeId(*node))))

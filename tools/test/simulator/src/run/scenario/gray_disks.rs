@@ -1,0 +1,256 @@
+//! Disks that hang or are slow without ever returning an error. The nodes have their default settings.
+
+use super::*;
+use tidelog_io::Io;
+use tidelog_net::client::ConsistencyLevel;
+use tidelog_net::client::reads::{Page, Start, TailEvent};
+use tidelog_net::client::wire::{Read, Request, Until, WaitPolicy};
+use tidelog_net::reads::Target;
+use tidelog_sim::{DiskFaults, NetFaults, Rate};
+
+/// No append may take longer than this while one disk of three hangs.
+const HUNG_DISK_LATENCY_MAX: Duration = ms(50);
+
+fn with_state_machines(profile: &mut Profile) {
+    profile.use_default_settings();
+    profile.state_machines = true;
+}
+
+fn with_default_partitions(count: u64) -> impl Fn(&mut Profile) {
+    move |profile| {
+        profile.use_default_settings();
+        profile.partitions = count;
+    }
+}
+
+/// Makes node 1 the leader of all partitions, including the consistent core.
+fn lead_all_from_node_1(s: &Scenario) {
+    for partition in s.partitions() {
+        s.make_leader(1, partition);
+    }
+}
+
+/// Starts one probe with non-idempotent appends and one with a `Writer`.
+fn both_probes(s: &Scenario, interval: Duration) -> [Probe; 2] {
+    let options = ProbeOptions::small(P0, interval);
+    [false, true].map(|exactly_once| s.probe_with(&s.client(), ProbeOptions { exactly_once, ..options }))
+}
+
+/// Runs for `time`, stops the probes, and asserts that a hung disk has cost their appends nothing since `start`.
+#[track_caller]
+fn assert_unaffected(s: &Scenario, probes: &[Probe], start: Duration, time: Duration) {
+    s.run_for(time);
+    probes.iter().for_each(Probe::stop);
+    for probe in probes {
+        let figures = s.figures(probe, start..s.now());
+        figures.assert_all_acknowledged();
+        assert!(figures.max <= HUNG_DISK_LATENCY_MAX, "{figures:?}");
+    }
+}
+
+/// Hangs the leader's disk for `time`. The load is dense during the handover, and sparse afterwards to save CPU time.
+fn hang_leader_disk_under_load(s: &Scenario, time: Duration) {
+    lead_all_from_node_1(s);
+    let (dense, sparse) = (both_probes(s, ms(5)), both_probes(s, ms(500)));
+    let start = s.now();
+    s.run_for(ms(50));
+    s.hang_disk(1);
+    assert_unaffected(s, &dense, start, ms(1500));
+    assert_unaffected(s, &sparse, start, time - ms(1500));
+    s.world.resume_disk(1);
+    s.wait_for_convergence();
+}
+
+#[test]
+#[ignore = "the leader still waits for its own disk"]
+fn appends_continue_while_leader_disk_hangs_for_a_minute() {
+    scenario_with(default_settings, |s| hang_leader_disk_under_load(s, secs(60)));
+}
+
+#[test]
+#[ignore = "the leader still waits for its own disk"]
+fn appends_to_state_machine_continue_while_leader_disk_hangs() {
+    scenario_with(with_state_machines, |s| hang_leader_disk_under_load(s, secs(3)));
+}
+
+#[test]
+fn appends_continue_while_follower_disk_hangs() {
+    scenario_with(default_settings, |s| {
+        lead_all_from_node_1(s);
+        let (probes, start) = (both_probes(s, ms(20)), s.now());
+        s.hang_disk(2);
+        assert_unaffected(s, &probes, start, secs(2));
+        s.world.resume_disk(2);
+        s.wait_for_convergence();
+    });
+}
+
+/// The leader has no write in flight, so it cannot know of the hang before the first append arrives.
+#[test]
+#[ignore = "the leader still waits for its own disk"]
+fn first_appends_after_idle_leader_disk_hung_are_fast() {
+    scenario_with(default_settings, |s| {
+        lead_all_from_node_1(s);
+        let client = s.client();
+        s.wait(client.append(P0)).unwrap();
+        s.run_for(secs(1));
+        s.hang_disk(1);
+        s.run_for(secs(2));
+        let start = s.now();
+        let probe = s.probe_with(&client, ProbeOptions::small(P0, ms(10)));
+        assert_unaffected(s, &[probe], start, ms(1500));
+    });
+}
+
+#[test]
+#[ignore = "the leader still waits for its own disk"]
+fn tail_keeps_up_while_leader_disk_hangs() {
+    scenario_with(default_settings, |s| {
+        lead_all_from_node_1(s);
+        let interval = ms(10);
+        let (_probe, tail) = (s.probe(P0, interval), s.client().tail(P0, Start::First, Target::Leader));
+        s.wait_for_progress(&tail, 5);
+        s.hang_disk(1);
+        // The tail may pause once for the append, and once more to find the new leader.
+        let end = s.now() + secs(2);
+        while s.now() < end {
+            let events = tail.successes();
+            s.wait_until(interval + 2 * HUNG_DISK_LATENCY_MAX, "the tail gets a record", || {
+                tail.successes() > events
+            });
+        }
+        assert_eq!(tail.take().into_iter().find_map(Result::err), None);
+    });
+}
+
+/// The reads wait at the end of an idle partition, so no record wakes them when the leadership moves.
+#[test]
+#[ignore = "the leader still waits for its own disk"]
+fn parked_reads_leave_a_leader_whose_disk_hangs() {
+    scenario_with(with_default_partitions(2), |s| {
+        lead_all_from_node_1(s);
+        let (idle, writer, reader) = (PartitionId(1), s.client(), s.client());
+        let end = s.wait(writer.append(idle)).unwrap().offsets.end;
+        let tail = s.client().tail(idle, end.into(), Target::Leader);
+        let long_poll = ClientRequest::new(Request::Read(Read::Records {
+            partition: idle,
+            from: end.into(),
+            to: None,
+            bytes_max: 4096,
+            consistency: ConsistencyLevel::Local,
+            wait_policy: WaitPolicy { time: secs(30), until: Until::FirstRecord },
+        }));
+        // A long poll may end early without a record, and the application then sends it again.
+        let read = reader.clone().spawn(async move {
+            loop {
+                let response = reader.request(long_poll.clone().within(secs(40))).await;
+                let Ok(Reply::Records(records)) = response else { panic!("{response:?}") };
+                if !Page::try_from(&*records).unwrap().records.is_empty() {
+                    break;
+                }
+            }
+        });
+        let _probe = s.probe(P0, ms(20));
+        s.run_for(ms(100));
+        s.hang_disk(1);
+        s.run_for(secs(2));
+        s.wait_within(HUNG_DISK_LATENCY_MAX, writer.append(idle)).unwrap();
+        s.wait_within(HUNG_DISK_LATENCY_MAX, read);
+        s.wait_until(HUNG_DISK_LATENCY_MAX, "the tail gets the record", || {
+            tail.take().iter().any(|event| matches!(event, Ok(TailEvent::Record(_))))
+        });
+    });
+}
+
+/// This uses the small limits of the other scenarios, so that a few megabytes exceed all of them.
+#[test]
+fn memory_stops_growing_while_leader_disk_hangs() {
+    scenario(|s| {
+        lead_all_from_node_1(s);
+        let memory =
+            || s.run.borrow().cluster.nodes[&1].process.as_ref().unwrap().io().buffers().live_bytes();
+        let options = ProbeOptions { record_bytes: 32 << 10, ..ProbeOptions::small(P0, ms(25)) };
+        let probe = s.probe_with(&s.client(), options);
+        s.hang_disk(1);
+        s.run_for(secs(3));
+        let memory_before = memory();
+        // These appends have 2.5 MiB.
+        s.measure(&probe, secs(2)).assert_all_acknowledged();
+        assert!(memory() <= memory_before + (256 << 10), "from {memory_before} to {} bytes", memory());
+        probe.stop();
+        s.world.resume_disk(1);
+        s.wait_for_convergence();
+    });
+}
+
+fn slow_down_leader_disk(s: &Scenario) {
+    lead_all_from_node_1(s);
+    let probe = s.probe(P0, ms(20));
+    let (healthy, start) = (s.measure(&probe, secs(1)), s.now());
+    s.world.slow_flushes(1, ms(200));
+    s.run_for(secs(5));
+    let slow = s.measure(&probe, secs(2));
+    assert!(slow.p90 <= 2 * healthy.p90, "{slow:?}, but {healthy:?} with healthy disks");
+    s.figures(&probe, start..s.now()).assert_all_acknowledged();
+}
+
+#[test]
+#[ignore = "a leader with a slow disk still leads for ever"]
+fn latency_recovers_from_slow_leader_disk() {
+    scenario_with(default_settings, slow_down_leader_disk);
+}
+
+#[test]
+#[ignore = "a leader with a slow disk still leads for ever"]
+fn latency_of_state_machine_recovers_from_slow_leader_disk() {
+    scenario_with(with_state_machines, slow_down_leader_disk);
+}
+
+#[test]
+fn no_leader_moves_when_all_disks_are_equally_slow() {
+    scenario_with(with_default_partitions(2), |s| {
+        let (probe, elections) = (s.probe(P0, ms(50)), s.elections());
+        s.nodes().into_iter().for_each(|node| s.world.slow_flushes(node, ms(200)));
+        s.measure(&probe, secs(10)).assert_all_acknowledged();
+        assert_eq!(s.elections(), elections);
+    });
+}
+
+/// One disk operation in 30 takes up to 50 ms, and one message in 100 is up to 20 ms late.
+#[test]
+fn no_leader_moves_because_of_jitter() {
+    scenario_with(default_settings, |s| {
+        let (probe, elections) = (s.probe(P0, ms(20)), s.elections());
+        let stalls =
+            DiskFaults { stall: Rate::percent(3), stall_ns: (2_000_000, 50_000_000), ..DiskFaults::NONE };
+        s.nodes().into_iter().for_each(|node| s.world.set_disk_faults(node, stalls));
+        s.world.set_net_faults(NetFaults {
+            delay: Rate::percent(1),
+            delay_ns: (1_000_000, 20_000_000),
+            ..NetFaults::NONE
+        });
+        s.measure(&probe, secs(10)).assert_all_acknowledged();
+        assert_eq!(s.elections(), elections);
+    });
+}
+
+/// Every quorum needs the slow disk, and each of its flushes takes longer than an election timeout.
+#[test]
+#[ignore = "a candidate does not wait for a slow voter yet"]
+fn survivors_elect_leaders_although_one_has_a_slow_disk() {
+    const FLUSH_TIME: Duration = ms(800);
+    scenario_with(with_default_partitions(8), |s| {
+        lead_all_from_node_1(s);
+        let _probe = s.probe(P0, ms(100));
+        s.world.slow_flushes(3, FLUSH_TIME);
+        s.run_for(secs(2));
+        s.kill(1);
+        let partitions = s.partitions();
+        s.wait_until(10 * FLUSH_TIME, "every partition has a leader", || {
+            partitions.iter().all(|partition| s.current_leader(*partition).is_some())
+        });
+        let (probe, elections) = (s.probe(P0, ms(200)), s.elections());
+        s.measure(&probe, 4 * FLUSH_TIME).assert_all_acknowledged();
+        assert_eq!(s.elections(), elections, "the new leaders stay");
+    });
+}
