@@ -29,6 +29,7 @@ mod key_history;
 mod log_history;
 mod log_owner;
 mod lone_tail_fault;
+mod measuring_writer;
 mod members;
 mod node;
 mod node_configs;

@@ -379,6 +379,21 @@ impl Profile {
         self.retention.age.is_some() || self.retention.bytes.is_some()
     }
 
+    /// Whether nothing can fail in the fault-free phase. Otherwise a disk may fill up, or a state machine may fail.
+    pub(crate) fn is_free_of_lasting_faults(&self) -> bool {
+        let loses_states = self.state_machines && self.state_machine_profile.state_loss_node.is_some();
+        self.disk_bytes.is_none() && self.failing_cores.is_empty() && !loses_states
+    }
+
+    /// Whether writers must not notice one slow disk. That needs a leader that replicates before its own write, and
+    /// followers that can take over: none is log-only or drained, and no other transfer interferes.
+    pub(crate) const fn hides_slow_disk(&self) -> bool {
+        self.replication >= 3
+            && !self.tuning.leader_first
+            && !self.leader_transfers
+            && self.state_machine_profile.log_only_from.is_none()
+    }
+
     /// Whether the replicas on a node have state machines.
     pub(crate) fn has_state_machines(&self, node: u64) -> bool {
         self.state_machines && !self.state_machine_profile.is_log_only(node)

@@ -10,6 +10,7 @@ mod disk_replacement;
 mod every_copy;
 mod fault_free;
 mod focus;
+mod gray_faults;
 mod hostile;
 mod identity;
 mod joined_node;
@@ -17,6 +18,7 @@ mod logs;
 mod lone_tail;
 mod lost_quorum;
 mod members;
+mod progress;
 mod restarts;
 #[cfg(test)]
 mod scenario;
@@ -35,6 +37,7 @@ use crate::corruption::FaultAtlas;
 use crate::faults::{InjectedFault, STALL_NS, Schedule};
 use crate::hostile::{Behaviours, HostileMember};
 use crate::lone_tail_fault::{self, LoneTailFault};
+use crate::measuring_writer::{MEASURING_WRITER_ID, MeasuringWriter};
 use crate::node::ProcessExit;
 use crate::panics;
 use crate::profile::Profile;
@@ -42,6 +45,7 @@ use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, Se
 use crate::wire;
 use crate::workload::Workload;
 use focus::Focus;
+use gray_faults::GrayFaults;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_sim::{DiskFault, Random, SimEvent, World};
@@ -65,6 +69,7 @@ const ALARM_RESTORE_SPACE: u64 = 7 << 20;
 const ALARM_RESTORE_DISK_SPEED: u64 = 8 << 20;
 const ALARM_WIPE: u64 = 9 << 20;
 const ALARM_CHANGE_MEMBERS: u64 = 10 << 20;
+const ALARM_GRAY_FAULT: u64 = 11 << 20;
 /// How often a [lone-tail fault](crate::lone_tail_fault) may be postponed, because it needs a healthy cluster.
 const LONE_TAIL_RETRIES_MAX: u64 = 40;
 /// A run with at least this many seconds under faults includes every optional trial of the fault-free phase.
@@ -83,6 +88,9 @@ struct Run {
     atlas: FaultAtlas,
     /// The faults that are injected when a node reaches a certain state, and not at a scheduled time.
     fault_triggers: TriggeredFaults,
+    gray: GrayFaults,
+    /// The client of the check of progress that is running, if any.
+    measuring_writer: Option<MeasuringWriter>,
     /// The corrupt entries that no other replica retains any more, as (node, partition, index).
     lost_entries: Vec<(u64, u64, u64)>,
     /// The fault in progress, if any, in which a disk loses a log tail that only some nodes have.
@@ -180,6 +188,8 @@ impl Run {
             cluster: Cluster::new(&world, &profile),
             checkers: Checkers::new(&world, &profile),
             workload: Workload::new(&world, &profile, &mut random),
+            gray: GrayFaults::draw(world.seed()),
+            measuring_writer: None,
             world,
             profile,
             schedule,
@@ -191,6 +201,8 @@ impl Run {
             lone_tail_retries: 0,
             fault_counts: InjectedFault::names()
                 .chain([restarts::CORRUPT_END])
+                .chain(GrayFaults::names())
+                .chain(progress::TRIALS)
                 .map(|name| (name, 0))
                 .collect(),
             crashes: 0,
@@ -316,6 +328,7 @@ impl Run {
     fn run_all_phases(&mut self, seconds: u64) -> CheckResult {
         self.world.set_alarm(self.schedule.plan_from_ns, ALARM_FAULT_PLAN);
         self.schedule.set_alarms(&self.world);
+        self.start_gray_faults();
         if self.profile.membership_changes {
             self.world.set_alarm(2 * SECOND, ALARM_CHANGE_MEMBERS);
         }
@@ -335,6 +348,7 @@ impl Run {
             self.wait_for_catch_up()?;
             self.wait_for_repairs()?;
             self.check_core_liveness()?;
+            self.check_progress()?;
             self.maybe_run_trial(seconds, Run::check_disk_stall)?;
             self.maybe_run_trial(seconds, Run::check_wal_space)?;
             self.maybe_run_trial(seconds, Run::check_disk_rollback)?;
@@ -400,6 +414,9 @@ impl Run {
                 }
                 Ok(())
             }
+            SimEvent::Tick(MEASURING_WRITER_ID) => {
+                self.measuring_writer.as_mut().map_or(Ok(()), |writer| writer.tick(&mut self.checkers))
+            }
             SimEvent::Tick(id) if self.hostile.as_ref().is_some_and(|hostile| hostile.node().0 == id) => {
                 if let Some(hostile) = &mut self.hostile {
                     hostile.tick(&self.cluster);
@@ -445,6 +462,10 @@ impl Run {
             }
             SimEvent::Alarm(ALARM_CHANGE_MEMBERS) => {
                 self.change_members();
+                Ok(())
+            }
+            SimEvent::Alarm(ALARM_GRAY_FAULT) => {
+                self.inject_gray_fault();
                 Ok(())
             }
             SimEvent::Alarm(tag) if tag >= ALARM_WIPE => self.on_wipe_alarm(tag - ALARM_WIPE),
@@ -519,10 +540,14 @@ impl Run {
             // WAL recovery is simulated as a single step, so no alarm could end a disk slowdown during it. In seed
             // 425389447 recovery took an hour for that reason.
             self.world.slow_disk(id, 1);
+            self.world.slow_flushes(id, Duration::ZERO);
         }
         let crash =
             if self.fault_free { None } else { self.schedule.draw_crash_in_recovery(&mut self.random) };
         let exit = self.start_process(id, crash);
+        if !self.fault_free {
+            self.world.slow_flushes(id, self.gray.flush_delay(id));
+        }
         self.check_node(id)?;
         self.atlas.prune(&self.checkers);
         exit.map_or(Ok(()), |exit| self.on_process_exit(id, exit))

@@ -43,9 +43,11 @@ pub(crate) enum StateMachineStepKind {
     Opened,
     Installed,
     Applied,
+    /// The state was flushed, and its last entry was applied from the log since the state was opened or installed.
+    Flushed,
 }
 
-/// One applied record, or a state that was opened or installed.
+/// One applied record, or a state that was opened, installed or flushed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StateMachineStep {
     pub(crate) partition: u64,
@@ -186,6 +188,7 @@ impl Journal {
             on_disk,
             on_shard,
             state: StateMachineState::default(),
+            is_from_log: false,
             journal: self.clone(),
         })
     }
@@ -201,6 +204,8 @@ struct RecordingStateMachine {
     on_disk: bool,
     on_shard: bool,
     state: StateMachineState,
+    /// Whether the last entry of `state` was applied, as opposed to opened or installed. The log may lack other entries.
+    is_from_log: bool,
     journal: Journal,
 }
 
@@ -249,6 +254,7 @@ impl StateMachine for RecordingStateMachine {
         self.maybe_request_retry(8)?;
         self.state =
             self.journal.lock().disk.get(&self.partition).map(|(current, _)| *current).unwrap_or_default();
+        self.is_from_log = false;
         self.report_state(StateMachineStepKind::Opened);
         Ok(if self.on_disk { self.state.at.map_or(Stored::Empty, Stored::At) } else { Stored::InMemory })
     }
@@ -282,6 +288,7 @@ impl StateMachine for RecordingStateMachine {
             results.set(entry, &result);
         }
         drop(journal);
+        self.is_from_log = true;
         self.set_state(state);
         Ok(())
     }
@@ -289,6 +296,9 @@ impl StateMachine for RecordingStateMachine {
     fn flush(&mut self) -> Result<()> {
         assert!(self.on_disk, "a state in memory is never flushed");
         self.journal.lock().disk.insert(self.partition, (self.state, self.state));
+        if self.is_from_log {
+            self.report_state(StateMachineStepKind::Flushed);
+        }
         Ok(())
     }
 
@@ -312,6 +322,7 @@ impl StateMachine for RecordingStateMachine {
             return Err(MachineError::StopNode("the snapshot holds other records than it covers".into()));
         }
         self.set_state(StateMachineState { at: Some(at), hash: u32::from_le_bytes(hash) });
+        self.is_from_log = false;
         self.report_state(StateMachineStepKind::Installed);
         Ok(())
     }

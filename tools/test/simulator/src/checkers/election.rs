@@ -4,7 +4,7 @@ use super::commit::Commits;
 use super::disk::DiskChecker;
 use super::violation::{CheckResult, ensure, violated};
 use crate::members::{Member, replica_number};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::transport::{PeerBody, PeerMessage};
 use tidelog_consensus::{AssertingMessage, ImmediateMessage, Message, RepairMessage, Replica};
 use tidelog_types::{Generation, Index, Position};
@@ -68,6 +68,8 @@ pub(crate) struct ElectionChecker {
     pub(crate) elections_won: u64,
     /// The number of requests to start an election (Raft's `TimeoutNow`) in planned leadership transfers.
     pub(crate) transfers: u64,
+    /// The generations whose leader has sent such a request, as (partition, generation).
+    pub(crate) transferred: BTreeSet<(u64, u64)>,
     /// Whether a member is Byzantine, that is, sends false messages. Rules that compare two nodes are then not checked.
     single_node: bool,
 }
@@ -294,6 +296,7 @@ impl ElectionChecker {
         else {
             return Ok(());
         };
+        self.transferred.insert((message.partition.0, generation.0));
         if !replica.is_leader() || replica.generation() != *generation {
             return Ok(()); // The leader was deposed in the same tick.
         }

@@ -346,6 +346,11 @@ impl Checkers {
         self.elections.transfers
     }
 
+    /// Whether the leader of a generation has asked a voter to stand for election in a planned transfer.
+    pub(crate) fn was_transferred(&self, partition: u64, generation: u64) -> bool {
+        self.elections.transferred.contains(&(partition, generation))
+    }
+
     /// Returns the counts of segment rewrites and of the sorted segments that they wrote, by their names in reports.
     pub(crate) fn rewrite_counts(&self) -> [(&'static str, u64); 3] {
         let sum = |count: fn(&DiskChecker) -> u64| self.disks.values().map(count).sum();
@@ -588,6 +593,10 @@ impl Checkers {
                 self.applied.insert(key, (run_id.0, index));
                 continue;
             }
+            if kind == StateMachineStepKind::Flushed {
+                self.check_flushed(node, partition, index)?;
+                continue;
+            }
             let is_from_snapshot = kind == StateMachineStepKind::Installed;
             if self.single_node.is_some() {
                 ensure(
@@ -616,6 +625,24 @@ impl Checkers {
             self.applied.insert(key, (run_id.0, index));
         }
         Ok(())
+    }
+
+    /// Checks invariant 54: a state was flushed up to `index`, which must be in the log on the node's own disk.
+    fn check_flushed(&self, node: &Node, partition: u64, index: u64) -> CheckResult {
+        // A flush may complete after its replica was removed.
+        let has_replica =
+            node.process.as_ref().is_some_and(|process| process.replica(PartitionId(partition)).is_some());
+        let Some(log) = self.log(node.id, partition).filter(|_| has_replica && self.single_node.is_none())
+        else {
+            return Ok(());
+        };
+        ensure(54, index <= log.last(), || {
+            format!(
+                "node {} partition {partition}: flushed its state at entry {index}, but its durable log ends at {}",
+                node.id,
+                log.last()
+            )
+        })
     }
 
     /// Checks invariants 17, 22 and 26, as far as they are visible at the I/O interface: operations in flight, and

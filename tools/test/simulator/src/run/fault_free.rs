@@ -37,6 +37,7 @@ impl Run {
         self.workload.disable_idle_periods();
         self.workload.set_owners_may_operate(false);
         self.world.clear_faults();
+        self.world.clear_shapes();
         for id in self.profile.nodes.clone() {
             self.restore_disk_and_reboot(id);
         }
@@ -50,7 +51,8 @@ impl Run {
         let all_back = self.run_until(deadline, move |run| run.ticked_nodes.len() == node_count)?;
         ensure(18, all_back, || format!("only nodes {:?} came back", self.ticked_nodes))?;
         // Wait for operations that were stalled when the faults ended.
-        self.run_until(self.world.now() + self.schedule.stall_max_ns(), |_| false)?;
+        let stall_max_ns = self.schedule.stall_max_ns() + self.gray.flush_delay_max_ns();
+        self.run_until(self.world.now() + stall_max_ns, |_| false)?;
         let timeout_ns = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
         let deadline = self.world.now() + timeout_ns;
         let has_leaders =

@@ -21,7 +21,7 @@ const VOTERS_MIN: usize = 3;
 
 impl Run {
     /// Whether each partition has a majority without this node.
-    fn has_majority_without(&self, node: u64) -> bool {
+    pub(super) fn has_majority_without(&self, node: u64) -> bool {
         (0..self.profile.partitions).all(|partition| {
             let leader = self.checkers.leader(partition).unwrap_or(node);
             let voters = self.cluster.voters(leader, partition);

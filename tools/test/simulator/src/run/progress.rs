@@ -1,0 +1,246 @@
+//! Checks that a cluster is not merely alive but useful: a slow disk does not delay a small writer while a fast majority
+//! exists (invariant 53), and a busy but healthy network causes no election (invariant 52).
+//!
+//! While other faults are injected, a checker cannot know which fault explains an election or a slow append. So these
+//! trials run in the fault-free phase, with the other clients paused, and only on a cluster that has come to rest.
+
+use super::{Run, SECOND};
+use crate::checkers::{CheckResult, Violation, ensure, violated};
+use crate::measuring_writer::{Measurement, MeasuringWriter, Series};
+use crate::profile::with_core;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tidelog_consensus::{DiskHealth, Replica};
+use tidelog_sim::{Bandwidth, LinkShape, Rate};
+use tidelog_types::PartitionId;
+
+/// The names of the trials in reports.
+pub(super) const TRIALS: [&str; 2] = [SLOW_DISK_TRIAL, BUSY_NETWORK_TRIAL];
+const SLOW_DISK_TRIAL: &str = "progress: a small writer beside a slow disk";
+const BUSY_NETWORK_TRIAL: &str = "progress: a burst on narrow links";
+
+/// The longest wait for the cluster to come to rest. After that the trial is left out.
+const REST_MAX_NS: u64 = 10 * SECOND;
+const POLL_INTERVAL_NS: u64 = SECOND / 4;
+/// The time limit for a series of appends, which is longer than the timeout of each.
+const SERIES_MAX_NS: u64 = 60 * SECOND;
+/// The interval between the appends of the small writer.
+const SMALL_INTERVAL: Duration = Duration::from_millis(20);
+/// The size of a burst.
+const BURST_BYTES: usize = 2 << 20;
+/// The range of the bytes that a narrow link carries in one election timeout. A burst takes several timeouts, and so may
+/// the appends that a leader has in flight.
+const LINK_BYTES_PER_TIMEOUT: (u64, u64) = (256 << 10, 1 << 20);
+
+impl Run {
+    /// Runs the trials that the cluster's profile allows.
+    pub(super) fn check_progress(&mut self) -> CheckResult {
+        if !self.profile.is_free_of_lasting_faults() || !self.lost_entries.is_empty() {
+            return Ok(());
+        }
+        if self.profile.hides_slow_disk() {
+            self.run_at_rest(Run::check_latency_beside_slow_disk)?;
+        }
+        if self.profile.replication > 1 && self.gray.random.coin() {
+            self.run_at_rest(Run::check_no_election_on_busy_network)?;
+        }
+        Ok(())
+    }
+
+    /// Pauses the clients, and runs `trial` if the cluster comes to rest.
+    fn run_at_rest(&mut self, trial: fn(&mut Run) -> CheckResult) -> CheckResult {
+        self.workload.set_paused(true);
+        let deadline = self.world.now() + REST_MAX_NS;
+        while self.world.now() < deadline {
+            self.run_until(self.world.now() + POLL_INTERVAL_NS, |_| false)?;
+            if self.is_at_rest() {
+                self.measuring_writer = Some(MeasuringWriter::new(&self.world, &self.profile));
+                trial(self)?;
+                self.measuring_writer = None;
+                break;
+            }
+        }
+        self.workload.set_paused(false);
+        Ok(())
+    }
+
+    /// Whether all replicas are equal, and all of them follow a leader.
+    fn is_at_rest(&self) -> bool {
+        let nodes = self.cluster.nodes.values();
+        let core_leader = self.checkers.leader(PartitionId::CORE.get());
+        self.checkers.check_leaders(nodes.clone()).is_ok()
+            && self.checkers.check_converged(nodes).is_ok()
+            && core_leader
+                .and_then(|node| self.cluster.replica(node, PartitionId::CORE))
+                .is_some_and(|replica| replica.is_leader())
+    }
+
+    fn replicas_of(&self, partition: u64) -> impl Iterator<Item = &Replica> {
+        self.profile.nodes.iter().filter_map(move |node| self.cluster.replica(*node, PartitionId(partition)))
+    }
+
+    /// Lets the measuring writer send a series, and returns the result.
+    fn measure(&mut self, series: Series) -> Result<Measurement, Violation> {
+        let result = |run: &Run| run.measuring_writer.as_ref()?.measurement().cloned();
+        self.measuring_writer.iter_mut().for_each(|writer| writer.start(series));
+        self.run_until(self.world.now() + SERIES_MAX_NS, |run| result(run).is_some())?;
+        match result(self) {
+            Some(measurement) => Ok(measurement),
+            None => violated(18, format!("{series:?} does not end")),
+        }
+    }
+
+    /// Hangs or slows one disk, usually a leader's. No append may fail, or take an election timeout longer than twice
+    /// the slowest append with healthy disks. That is shorter than any wait for a timeout of the disk.
+    fn check_latency_beside_slow_disk(&mut self) -> CheckResult {
+        let random = &mut self.gray.random;
+        let leader =
+            self.checkers.leader(random.below(self.profile.partitions)).filter(|_| random.below(4) != 0);
+        let Some(node) = leader.or_else(|| random.pick(&self.profile.nodes).copied()) else { return Ok(()) };
+        let flush_delay = random.coin().then(|| Duration::from_millis(random.between((20, 2_000))));
+        let series = |duration: Duration| Series {
+            appends: u64::try_from(duration.as_nanos() / SMALL_INTERVAL.as_nanos()).unwrap_or(1),
+            record_bytes: 100,
+            interval: SMALL_INTERVAL,
+        };
+        // The first appends also connect the writer and find the leaders.
+        self.measure(series(Duration::from_millis(200)))?;
+        let healthy = self.measure(series(Duration::from_millis(500)))?;
+        // A node whose disk stalled during the faults declines leaderships for a while, so it does not count as fast.
+        let is_fast = |replica: &Replica| replica.environment().disk.health == DiskHealth::Steady;
+        let are_all_fast =
+            (0..self.profile.partitions).all(|partition| self.replicas_of(partition).all(is_fast));
+        if !are_all_fast || !self.has_majority_without(node) {
+            return Ok(());
+        }
+        *self.fault_counts.entry(SLOW_DISK_TRIAL).or_insert(0) += 1;
+        match flush_delay {
+            Some(delay) => self.world.slow_flushes(node, delay),
+            None => self.world.hang_disk(node, Duration::from_nanos(SERIES_MAX_NS)),
+        }
+        let election_timeout = self.profile.election_timeout_max();
+        let slow = self.measure(series(self.profile.stall_timeout() + 2 * election_timeout))?;
+        let latency_max = election_timeout + 2 * healthy.latency_max;
+        ensure(53, slow.first_error.is_none() && slow.latency_max <= latency_max, || {
+            let fault =
+                flush_delay.map_or("hangs".to_owned(), |delay| format!("needs {delay:?} for each flush"));
+            format!(
+                "the disk of node {node} {fault}, and there is no other fault: {slow:?}, but the limit is {latency_max:?}"
+            )
+        })?;
+        self.world.slow_flushes(node, Duration::ZERO);
+        self.world.resume_disk(node);
+        self.run_for(flush_delay.unwrap_or_default() + election_timeout)
+    }
+
+    /// Makes all links narrow and long, and sends a burst through them. Only a planned transfer may raise a generation.
+    fn check_no_election_on_busy_network(&mut self) -> CheckResult {
+        *self.fault_counts.entry(BUSY_NETWORK_TRIAL).or_insert(0) += 1;
+        let election_timeout = self.profile.election_timeout;
+        let bytes_per_timeout = self.gray.random.between(LINK_BYTES_PER_TIMEOUT);
+        let megabits = 8 * bytes_per_timeout / u64::try_from(election_timeout.as_micros()).unwrap_or(1);
+        let shape = LinkShape {
+            round_trip: election_timeout * self.gray.random.below(17) as u32 / 100,
+            bandwidth: Some(Bandwidth::mbit(megabits.max(1))),
+            // The retransmission timeout of a lost packet can exceed the election timeout, so loss is a fault.
+            loss: Rate::NEVER,
+        };
+        for node in &self.profile.nodes {
+            self.profile.nodes.iter().for_each(|other| self.world.shape_link(*node, *other, shape));
+        }
+        let generations_before = self.generations();
+        // A link that suddenly narrows under load is a fault too. So the nodes first forget what they have measured.
+        self.run_for(Duration::from_millis(1_500))?;
+        let record_bytes = self.profile.payload_max;
+        let appends = (BURST_BYTES / record_bytes) as u64;
+        self.measure(Series { appends, record_bytes, interval: Duration::ZERO })?;
+        self.run_for(2 * self.profile.election_timeout_max())?;
+        for (partition, generation_now) in self.generations() {
+            let generations =
+                generations_before.get(&partition).copied().unwrap_or(generation_now)..generation_now;
+            let unplanned =
+                generations.into_iter().find(|ended| !self.checkers.was_transferred(partition, *ended));
+            ensure(52, unplanned.is_none(), || {
+                format!(
+                    "partition {partition}: an election has ended generation {}, although nothing is broken; all links are {shape:?}",
+                    unplanned.unwrap_or_default()
+                )
+            })?;
+        }
+        self.world.clear_shapes();
+        self.wait_for_catch_up()
+    }
+
+    /// Returns the highest generation of each partition, including the consistent core.
+    fn generations(&self) -> BTreeMap<u64, u64> {
+        let highest = |partition| self.replicas_of(partition).map(|replica| replica.generation().0).max();
+        with_core(self.checkers.partitions())
+            .filter_map(|partition| Some((partition, highest(partition)?)))
+            .collect()
+    }
+
+    fn run_for(&mut self, time: Duration) -> CheckResult {
+        let deadline = self.world.now() + u64::try_from(time.as_nanos()).unwrap_or(SECOND);
+        self.run_until(deadline, |_| false).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::profile::Profile;
+
+    /// Runs a trial on a cluster that has had no fault, and asserts that the trial was not left out.
+    fn run_trial(
+        seed: u64,
+        name: &str,
+        adjust: impl FnOnce(&mut Profile),
+        trial: fn(&mut Run) -> CheckResult,
+    ) -> CheckResult {
+        let mut run = Run::warmed_up(seed, |profile| {
+            profile.clients = 0;
+            adjust(profile);
+        });
+        run.run_at_rest(trial)?;
+        assert_eq!(run.fault_counts[name], 1, "seed {seed}");
+        Ok(())
+    }
+
+    #[test]
+    #[ignore = "the leader still waits for its own disk"]
+    fn small_writer_is_not_delayed_by_a_slow_disk() {
+        for seed in 1..=4 * crate::run::test_rounds() {
+            let adjust =
+                |profile: &mut Profile| (profile.partitions, profile.state_machines) = (2, seed % 2 == 0);
+            let result = run_trial(seed, SLOW_DISK_TRIAL, adjust, Run::check_latency_beside_slow_disk);
+            result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        }
+    }
+
+    #[test]
+    #[ignore = "heartbeats still wait behind bulk data"]
+    fn burst_of_large_entries_on_narrow_links_causes_no_election() {
+        for seed in 1..=2 * crate::run::test_rounds() {
+            let adjust = |profile: &mut Profile| {
+                profile.use_large_batches();
+                profile.payload_max = 1 << 20;
+            };
+            let result = run_trial(seed, BUSY_NETWORK_TRIAL, adjust, Run::check_no_election_on_busy_network);
+            result.unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        }
+    }
+
+    #[test]
+    fn election_after_a_pause_of_the_leader_is_reported() {
+        let result = run_trial(
+            1,
+            BUSY_NETWORK_TRIAL,
+            |_| {},
+            |run| {
+                run.world.pause(run.checkers.leader(0).unwrap(), Duration::from_secs(3));
+                run.check_no_election_on_busy_network()
+            },
+        );
+        assert_eq!(result.unwrap_err().invariant, 52);
+    }
+}
