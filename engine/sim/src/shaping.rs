@@ -1,9 +1,9 @@
 //! Traffic shaping: links and network cards with a finite bandwidth, a round-trip time and packet loss.
 //!
 //! A packet passes up to three bottlenecks: the sender's network card, the link, and the receiver's card. Each serves
-//! the packets of all connections in FIFO order. Congestion control is modelled by its result, which is a short standing
-//! queue: a connection sends its next packet once the previous one is within [`QUEUE_NS`] of having left the queue.
-//! Connections with a backlog therefore take turns, and a connection with little data waits only for that queue.
+//! the packets of all connections in FIFO order. Congestion control is modelled by its result, which is a short
+//! standing queue: a connection sends its next packet once the previous one is within [`QUEUE_NS`] of having left the
+//! queue. Connections with a backlog therefore take turns, and a connection with little data waits only for that queue.
 //!
 //! Times are in nanoseconds of the global simulation time.
 

@@ -110,8 +110,8 @@ impl WorldState {
         self.send_in_order(departure.at, node_id, conn, PacketBody::Data(data));
     }
 
-    /// Sends the unsent bytes of completed sends when their connection is closed, as the kernel does after `close`. They
-    /// take their time, but they do not hold up other connections, which would otherwise wait behind all of them.
+    /// Sends the unsent bytes of completed sends when their connection is closed, as the kernel does after `close`.
+    /// They take their time, but they do not hold up other connections, which would otherwise wait behind all of them.
     pub(super) fn send_buffered_bytes(&mut self, at: u64, node_id: u64, conn: ConnId) {
         let Some(peer) = self.endpoint(node_id, conn).map(|endpoint| endpoint.peer_node) else { return };
         let (path, mut departure) = (self.shaping.path(node_id, peer), at);

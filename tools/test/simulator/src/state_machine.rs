@@ -204,7 +204,8 @@ struct RecordingStateMachine {
     on_disk: bool,
     on_shard: bool,
     state: StateMachineState,
-    /// Whether the last entry of `state` was applied, as opposed to opened or installed. The log may lack other entries.
+    /// Whether the last entry of `state` was applied, as opposed to opened or installed. The log may lack other
+    /// entries.
     is_from_log: bool,
     journal: Journal,
 }

@@ -1,5 +1,5 @@
-//! Checks that a cluster is not merely alive but useful: a slow disk does not delay a small writer while a fast majority
-//! exists (invariant 53), and a busy but healthy network causes no election (invariant 52).
+//! Checks that a cluster is not merely alive but useful: a slow disk does not delay a small writer while a fast
+//! majority exists (invariant 53), and a busy but healthy network causes no election (invariant 52).
 //!
 //! While other faults are injected, a checker cannot know which fault explains an election or a slow append. So these
 //! trials run in the fault-free phase, with the other clients paused, and only on a cluster that has come to rest.
@@ -28,8 +28,8 @@ const SERIES_MAX_NS: u64 = 60 * SECOND;
 const SMALL_INTERVAL: Duration = Duration::from_millis(20);
 /// The size of a burst.
 const BURST_BYTES: usize = 2 << 20;
-/// The range of the bytes that a narrow link carries in one election timeout. A burst takes several timeouts, and so may
-/// the appends that a leader has in flight.
+/// The range of the bytes that a narrow link carries in one election timeout. A burst takes several timeouts, and so
+/// may the appends that a leader has in flight.
 const LINK_BYTES_PER_TIMEOUT: (u64, u64) = (256 << 10, 1 << 20);
 
 impl Run {
