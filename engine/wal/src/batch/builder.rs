@@ -380,6 +380,13 @@ impl GrowingBatch {
         self.tickets.iter().map(|(partition, _)| *partition)
     }
 
+    /// The contiguous bytes that begin at `offset`, which must be inside a record. They include the record's whole
+    /// header if `offset` is its start, and may extend beyond the last record.
+    pub(crate) fn bytes_at(&self, offset: usize) -> &[u8] {
+        let chunk = self.chunks.iter().rfind(|chunk| chunk.start() <= offset);
+        chunk.expect("a record lies in a chunk").bytes_at(offset)
+    }
+
     /// Finishes the batch and begins the next one, which has no LSN until [`Self::start_at`] is called.
     #[inline]
     pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchLink, flags: u32) -> FrozenBatch {

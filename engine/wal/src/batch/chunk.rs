@@ -31,6 +31,10 @@ impl Chunk {
         Chunk { start, buffer, borrowed_buffers: Vec::new(), borrowed_bytes: 0 }
     }
 
+    pub(super) const fn start(&self) -> usize {
+        self.start
+    }
+
     /// The offset at which the buffer is full.
     pub(super) fn end(&self) -> usize {
         self.start + self.borrowed_bytes + self.buffer.len()
@@ -40,6 +44,20 @@ impl Chunk {
     #[inline]
     pub(super) fn slot(&mut self, offset: usize, len: usize) -> &mut [u8] {
         &mut self.buffer[offset - self.start - self.borrowed_bytes..][..len]
+    }
+
+    /// The bytes from `offset` up to the end of the buffer that holds them, or up to the next borrowed buffer.
+    pub(super) fn bytes_at(&self, offset: usize) -> &[u8] {
+        let mut position = offset - self.start;
+        for (start, bytes) in &self.borrowed_buffers {
+            if offset < *start {
+                return &self.buffer[position..][..start - offset];
+            } else if offset < start + bytes.len() {
+                return &bytes[offset - start..];
+            }
+            position -= whole_pages(bytes).len();
+        }
+        &self.buffer[position..]
     }
 
     /// The first `N` bytes.

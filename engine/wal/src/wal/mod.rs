@@ -162,10 +162,32 @@ impl Wal {
         self.core.writes.len() < self.core.options.in_flight_max
     }
 
-    /// The partition's last index in a submitted batch. Entries up to it may be sent to peers.
+    /// The partition's last entry that can be read, and therefore sent to peers. That is its last entry in a submitted
+    /// batch, or its very last entry while a write [is overdue](Self::is_overdue).
     #[inline]
-    pub fn sequenced(&self, partition: PartitionId) -> Index {
-        self.core.sequenced(partition)
+    pub fn readable(&self, partition: PartitionId) -> Index {
+        self.core.readable(partition)
+    }
+
+    /// The time at which the oldest write in flight will have taken longer than a healthy disk needs. A caller that
+    /// replicates entries then calls [`Self::mark_overdue`].
+    #[inline]
+    pub fn overdue_at(&self) -> Option<Monotonic> {
+        self.core.writes.overdue_at()
+    }
+
+    /// Makes the entries of the growing batch readable, including those that are appended later, so that they need not
+    /// wait for the write in flight. Returns the partitions that have writes which are not durable, possibly with
+    /// duplicates.
+    pub fn mark_overdue(&mut self) -> Vec<PartitionId> {
+        self.core.writes.set_overdue(true);
+        self.core.writes.partitions().chain(self.core.growing.partitions()).collect()
+    }
+
+    /// Whether [`Self::mark_overdue`] was called, and the WAL has neither submitted a batch nor become idle since.
+    #[inline]
+    pub const fn is_overdue(&self) -> bool {
+        self.core.writes.is_overdue()
     }
 
     /// The partition's last entry, whether or not its batch has been submitted.
@@ -668,6 +690,7 @@ impl Wal {
             core.slow.record_no_segment();
         }
         if self.core.is_idle() {
+            self.core.writes.set_overdue(false);
             self.marker_at = self.marker_time();
         }
     }

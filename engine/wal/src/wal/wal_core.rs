@@ -24,6 +24,7 @@ use crate::batch::spans::EntrySpan;
 use crate::error::{Busy, WalBusyReason};
 use crate::event::{Stats, WalEvent};
 use crate::format::FLAG_MARKER;
+use crate::index::partition::PartitionLog;
 use crate::index::partitions::PartitionIndexes;
 use crate::options::Options;
 use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator, SpareDemand};
@@ -154,10 +155,16 @@ impl WalCore {
         core
     }
 
-    /// The partition's last index in a submitted batch.
+    /// See [`crate::Wal::readable`].
     #[inline]
-    pub(super) fn sequenced(&self, partition: PartitionId) -> Index {
-        self.partitions.get(partition).map_or(Index::ZERO, |log| log.last_submitted)
+    pub(super) fn readable(&self, partition: PartitionId) -> Index {
+        self.partitions.get(partition).map_or(Index::ZERO, |log| self.last_readable(log))
+    }
+
+    /// Like [`Self::readable`], for a partition that has been looked up already.
+    #[inline]
+    pub(super) fn last_readable(&self, log: &PartitionLog) -> Index {
+        if self.writes.is_overdue() { log.last.index } else { log.last_submitted }
     }
 
     /// The partition's last entry, whether or not its batch has been submitted.

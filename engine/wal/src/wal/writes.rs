@@ -1,10 +1,21 @@
 //! Tracks the batch writes in flight. They may complete in any order, but count as durable only in the order of their
 //! sequence numbers.
+//!
+//! A write is *overdue* once it has taken longer than a healthy disk needs for its size. The records of the growing
+//! batch would have to wait for it, so the WAL then lets them be read, and thereby replicated, ahead of their own write.
 
 use crate::batch::frozen::BatchExtent;
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::{Lsn, Monotonic, PartitionId, Ticket};
+
+/// The age at which a small write is overdue.
+const OVERDUE_MIN: Duration = Duration::from_millis(4);
+/// The additional time for each byte of a write, which corresponds to 200 MB/s. Reading the growing batch costs a copy
+/// and splits the replication into smaller messages, so the large writes of a busy but healthy disk must not cause it.
+const OVERDUE_NANOS_PER_BYTE: u64 = 5;
+/// The age at which a write of any size is overdue.
+const OVERDUE_MAX: Duration = Duration::from_millis(20);
 
 /// A submitted batch.
 #[derive(Debug)]
@@ -29,6 +40,9 @@ pub(super) struct BatchWrites {
     growing_since: Option<Monotonic>,
     /// The duration of the write that completed last, in nanoseconds.
     last_duration_nanos: u64,
+    /// Whether the growing batch has waited for an overdue write. This stays set until the batch is submitted, because
+    /// a record that has been readable must remain so.
+    is_overdue: bool,
 }
 
 impl BatchWrites {
@@ -53,6 +67,28 @@ impl BatchWrites {
         self.in_flight.front().map(|write| write.waiting_since).or(self.growing_since)
     }
 
+    #[inline]
+    pub(super) const fn is_overdue(&self) -> bool {
+        self.is_overdue
+    }
+
+    /// The time at which the oldest write becomes overdue, unless that has been recorded already.
+    #[inline]
+    pub(super) fn overdue_at(&self) -> Option<Monotonic> {
+        let write = self.in_flight.front().filter(|_| !self.is_overdue)?;
+        let transfer_time = Duration::from_nanos((write.end.0 - write.lsn.0) * OVERDUE_NANOS_PER_BYTE);
+        Some(write.submitted_at.after((OVERDUE_MIN + transfer_time).min(OVERDUE_MAX)))
+    }
+
+    pub(super) const fn set_overdue(&mut self, is_overdue: bool) {
+        self.is_overdue = is_overdue;
+    }
+
+    /// The partitions that have tickets in the batches in flight. A partition may occur more than once.
+    pub(super) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.in_flight.iter().flat_map(|write| &write.tickets).map(|(partition, _)| *partition)
+    }
+
     /// Records that the growing batch is not empty.
     #[inline]
     pub(super) fn mark_growing(&mut self, now: Monotonic) {
@@ -69,6 +105,7 @@ impl BatchWrites {
         now: Monotonic,
     ) -> bool {
         let has_tickets = !tickets.is_empty();
+        self.is_overdue = false;
         self.in_flight.push_back(BatchWrite {
             seq: extent.link.seq,
             lsn: extent.link.lsn,

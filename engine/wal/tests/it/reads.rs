@@ -45,6 +45,47 @@ fn batches_in_flight_are_cached_regardless_of_budget() {
 }
 
 #[test]
+fn growing_batch_is_readable_while_a_write_is_overdue() {
+    let options = Options { batch_bytes_max: 1 << 20, segment_bytes: 4 << 20, ..tiny_options() };
+    let mut harness = ModelHarness::opened(3, options);
+    harness.append_entry(0, b"in flight").unwrap();
+    harness.append_entry(1, b"in flight").unwrap();
+    harness.flush();
+    // The entries of two partitions are interleaved over several chunks, and the large ones are borrowed.
+    let append_some = |harness: &mut ModelHarness| {
+        for (i, bytes) in [10, 3000, 40_000, 70, 9000, 17_000, 5].into_iter().enumerate() {
+            let payload = Vec::from_iter((0..bytes).map(|n| (n * 7 + i) as u8));
+            harness.append_entry(0, &payload).unwrap();
+            let generation = harness.partition(1).generation();
+            harness.append_records(1, &[(generation, payload)]).unwrap();
+        }
+    };
+    append_some(&mut harness);
+    assert_eq!(harness.wal().readable(PartitionId(0)), Index(1));
+    assert!(harness.wal().overdue_at().is_some());
+    let mut waiting = harness.wal().mark_overdue();
+    waiting.sort_unstable();
+    waiting.dedup();
+    assert_eq!(waiting, [PartitionId(0), PartitionId(1)]);
+    append_some(&mut harness);
+    let last = 15;
+    for partition in 0..2 {
+        assert_eq!(harness.wal().readable(PartitionId(partition)), Index(last));
+        for first in 1..=last {
+            for (bytes_max, expected_last) in [(0, first), (1 << 20, last)] {
+                let range =
+                    read_cached(harness.wal(), partition, first, 99, bytes_max).expect("it is readable");
+                assert_eq!((range.first, range.last), (Index(first), Index(expected_last)));
+                harness.check_records(partition, &range);
+            }
+        }
+    }
+    harness.wait_until_durable();
+    harness.append_entry(0, b"next").unwrap();
+    assert_eq!(harness.wal().readable(PartitionId(0)), Index(15), "a prompt disk is waited for again");
+}
+
+#[test]
 fn cached_reads_respect_bounds_and_return_at_least_one_entry() {
     let mut harness = ModelHarness::opened(2, Options { cache_bytes_max: 1 << 20, ..tiny_options() });
     for i in 0..60u64 {

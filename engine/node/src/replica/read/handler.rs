@@ -532,7 +532,7 @@ impl ReadHandler<'_> {
         }
         // The WAL can read only entries that it has already submitted to the disk.
         let (high_water, last_submitted) =
-            (self.replica.watermarks().high_water, self.log.wal().sequenced(self.id));
+            (self.replica.watermarks().high_water, self.log.wal().readable(self.id));
         let (seek, needed_index) = match read.from {
             Start::Time(time) => (Seek::Time(time), high_water),
             _ => (Seek::Offset(first), self.replica.log().index_at_or_before(first).min(high_water)),

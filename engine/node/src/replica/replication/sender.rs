@@ -57,7 +57,7 @@ impl EntrySender<'_> {
                 liveness.request_heartbeat(id);
             });
         }
-        let last_sequenced = self.log.wal().sequenced(id);
+        let last_sequenced = self.log.wal().readable(id);
         let watermarks = self.replica.watermarks();
         self.replicator.observe_commits(self.clock.now, watermarks.high_water, watermarks.last);
         let last_sendable =

@@ -960,7 +960,7 @@ impl Replicas {
     fn touch_submitted(&mut self, wal: &Wal) {
         self.unsent.retain(|&(id, last_submitted)| {
             let Some(local_replica) = self.partitions.get_mut(id) else { return false };
-            if wal.sequenced(id) != last_submitted {
+            if wal.readable(id) != last_submitted {
                 self.touched.insert(local_replica);
             }
             !self.touched.contains(local_replica)

@@ -29,7 +29,7 @@ use crate::wal::read::context::ReadContext;
 use crate::wal::read::extent_cache::ExtentCache;
 use crate::wal::read::gather::Gathers;
 use crate::wal::read::job::{ATTEMPTS_MAX, IO_RETRIES_MAX, READS_MAX, ReadJob, ReadPurpose, ReadStage};
-use crate::wal::read::tail_cache::{RecordCollector, TailCache};
+use crate::wal::read::tail_cache::{BatchInMemory, RecordCollector, TailCache};
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -174,7 +174,7 @@ impl WalReader {
         bytes_max: usize,
     ) -> Option<RecordRange> {
         let log = core.partitions.get(partition)?;
-        let last = last.min(log.last_submitted);
+        let last = last.min(core.last_readable(log));
         if first > last || first == Index::ZERO {
             return None;
         }
@@ -188,10 +188,15 @@ impl WalReader {
             && !span.is_corrupt()
             && last_added.is_none_or(|last_added| span.first == last_added.next())
         {
-            match self.tail.gather(partition, span, first, last, bytes_max, &mut collector) {
-                Some(Some(index)) => last_added = Some(index),
-                _ => break,
-            }
+            let gathered = match self.tail.batch(span.lsn) {
+                Some(batch) => batch.gather(partition, span, first, last, bytes_max, &mut collector),
+                None if core.writes.is_overdue() && span.lsn >= core.growing.lsn => {
+                    core.growing.gather(partition, span, first, last, bytes_max, &mut collector)
+                }
+                None => None,
+            };
+            let Some(index) = gathered else { break };
+            last_added = Some(index);
             if last_added < Some(span.last()) || last_added == Some(last) {
                 break;
             }
@@ -216,7 +221,7 @@ impl WalReader {
         if cx.core.failed {
             return cx.emit_result(id, Err(ReadError::Closed));
         }
-        let last = last.min(cx.core.sequenced(partition));
+        let last = last.min(cx.core.readable(partition));
         if first == Index::ZERO || first > last {
             return cx.emit_result(id, Err(ReadError::NotInLog { first, last: log_last }));
         }
@@ -242,7 +247,7 @@ impl WalReader {
         let Some(log) = cx.core.partitions.get(job.partition) else {
             return cx.deliver(&job, Err(ReadError::NotInLog { first: job.first, last: Position::ZERO }));
         };
-        job.last = job.last.min(log.last_submitted);
+        job.last = job.last.min(cx.core.last_readable(log));
         if let Some(seek) = job.seek {
             let (Ok(first) | Err(first)) = self.search(cx.core, job.partition, seek, job.first);
             job.first = first;
@@ -642,7 +647,7 @@ impl WalReader {
                 return cx.deliver(&job, Err(ReadError::Truncated));
             }
             let first = job.first;
-            if first > cx.core.sequenced(job.partition) {
+            if first > cx.core.readable(job.partition) {
                 let last = cx.core.last(job.partition);
                 return cx.deliver(&job, Err(ReadError::NotInLog { first, last }));
             }

@@ -2,7 +2,10 @@
 //!
 //! Batches in flight are always cached, because nothing else can serve them before they are durable. Other batches stay
 //! until the memory budget is used up, and the oldest is evicted first.
+//!
+//! [`BatchInMemory`] finds a partition's records in a cached batch, or in the growing batch.
 
+use crate::batch::builder::GrowingBatch;
 use crate::batch::frozen::{BatchExtent, OffsetBuffers};
 use crate::index::span::LookupSpan;
 use bytes::Bytes;
@@ -11,8 +14,9 @@ use tidelog_io::BufferList;
 use tidelog_types::record::TrustedHeader;
 use tidelog_types::{Index, Lsn, PartitionId, Position};
 
+/// A finished batch.
 #[derive(Debug)]
-struct CachedBatch {
+pub(crate) struct CachedBatch {
     lsn: Lsn,
     end: Lsn,
     memory_bytes: usize,
@@ -71,7 +75,8 @@ impl TailCache {
         }
     }
 
-    fn batch(&self, lsn: Lsn) -> Option<&CachedBatch> {
+    /// The cached batch that contains `lsn`.
+    pub(crate) fn batch(&self, lsn: Lsn) -> Option<&CachedBatch> {
         // Try the newest batch before searching, because peers mostly request that one.
         let batch = match self.batches.back()? {
             newest if newest.lsn <= lsn => newest,
@@ -79,11 +84,21 @@ impl TailCache {
         };
         (lsn < batch.end).then_some(batch)
     }
+}
 
-    /// Adds the records `first ..= last` of `span` (the location of consecutive entries of `partition`) to `out`, up to
-    /// `bytes_max` but at least one if `out` is still empty. Returns `None` if the span is not cached, and otherwise
-    /// the last index added, if any.
-    pub(crate) fn gather(
+/// A batch whose records can be read without the disk. Offsets are relative to its start.
+pub(crate) trait BatchInMemory {
+    fn lsn(&self) -> Lsn;
+
+    /// The header of the record at `offset`.
+    fn header(&self, offset: usize) -> Option<TrustedHeader<'_>>;
+
+    /// Adds the bytes `from .. to` to `out`.
+    fn slice(&self, from: usize, to: usize, out: &mut RecordCollector);
+
+    /// Adds the records `first ..= last` of `span` (the location of consecutive entries of `partition` in this batch)
+    /// to `out`, up to `bytes_max` but at least one if `out` is still empty. Returns the last index added, if any.
+    fn gather(
         &self,
         partition: PartitionId,
         span: &LookupSpan,
@@ -91,20 +106,19 @@ impl TailCache {
         last: Index,
         bytes_max: usize,
         out: &mut RecordCollector,
-    ) -> Option<Option<Index>> {
-        let batch = self.batch(span.lsn)?;
-        let from = (span.lsn.0 - batch.lsn.0) as usize; // inside a batch
+    ) -> Option<Index> {
+        let from = (span.lsn.0 - self.lsn().0) as usize; // inside a batch
         let bytes = span.bytes as usize;
         if span.is_contiguous && first <= span.first && span.last() <= last && out.bytes + bytes <= bytes_max
         {
-            batch.slice(from, from + bytes, out);
-            return Some(Some(span.last()));
+            self.slice(from, from + bytes, out);
+            return Some(span.last());
         }
         let (mut offset, mut expected_index, mut last_added) = (from, span.first, None);
         // Adjacent records are returned as one buffer. This is the start and end offset of the buffer being extended.
         let mut pending_range: Option<(usize, usize)> = None;
         while offset < from + bytes && expected_index <= last.min(span.last()) {
-            let header = batch.header(offset)?;
+            let header = self.header(offset)?;
             let len = header.record_bytes();
             if header.is_entry_at(partition, Position::new(expected_index, span.generation)) {
                 if expected_index >= first {
@@ -115,7 +129,7 @@ impl TailCache {
                     pending_range = match pending_range {
                         Some((start, end)) if end == offset => Some((start, offset + len)),
                         Some((start, end)) => {
-                            batch.slice(start, end, out);
+                            self.slice(start, end, out);
                             Some((offset, offset + len))
                         }
                         None => Some((offset, offset + len)),
@@ -127,9 +141,9 @@ impl TailCache {
             offset += len;
         }
         if let Some((start, end)) = pending_range {
-            batch.slice(start, end, out);
+            self.slice(start, end, out);
         }
-        Some(last_added)
+        last_added
     }
 }
 
@@ -139,13 +153,41 @@ impl CachedBatch {
     fn buffer_at(&self, offset: usize) -> Option<&(usize, Bytes)> {
         self.buffers.get(self.buffers.partition_point(|(start, _)| *start <= offset).checked_sub(1)?)
     }
+}
+
+impl BatchInMemory for GrowingBatch {
+    fn lsn(&self) -> Lsn {
+        self.lsn
+    }
+
+    fn header(&self, offset: usize) -> Option<TrustedHeader<'_>> {
+        TrustedHeader::at(self.bytes_at(offset))
+    }
+
+    /// Copies the bytes, because the batch's buffers cannot be shared while they are being filled.
+    fn slice(&self, from: usize, to: usize, out: &mut RecordCollector) {
+        let mut copy = Vec::with_capacity(to - from);
+        while let missing @ 1.. = to - from - copy.len() {
+            let bytes = self.bytes_at(to - missing);
+            copy.extend_from_slice(&bytes[..missing.min(bytes.len())]);
+        }
+        out.bytes += copy.len();
+        out.buffers.push(copy.into());
+        out.end = self.lsn.plus(to as u64);
+    }
+}
+
+impl BatchInMemory for CachedBatch {
+    fn lsn(&self) -> Lsn {
+        self.lsn
+    }
 
     fn header(&self, offset: usize) -> Option<TrustedHeader<'_>> {
         let (start, bytes) = self.buffer_at(offset)?;
         TrustedHeader::at(bytes.get(offset - start..)?)
     }
 
-    /// Adds the bytes `from .. to` of this batch to `out`, buffer by buffer, without copying them.
+    /// Shares the batch's buffers, so nothing is copied.
     #[inline]
     fn slice(&self, mut from: usize, to: usize, out: &mut RecordCollector) {
         out.bytes += to - from;

@@ -350,7 +350,7 @@ impl ModelHarness {
         let wal = self.wal.as_ref().unwrap();
         for (&partition, expected) in &self.model {
             assert_eq!(wal.last(PartitionId(partition)), expected.last());
-            assert_eq!(wal.sequenced(PartitionId(partition)), expected.last().index);
+            assert_eq!(wal.readable(PartitionId(partition)), expected.last().index);
             for index in expected.low_water.saturating_sub(1)..=expected.entries.len() as u64 {
                 assert_eq!(
                     wal.generation_at(PartitionId(partition), Index(index)),

@@ -85,7 +85,7 @@ impl ModelHarness {
             }
             // Start a read of entries whose batches have been submitted, and do not wait for it.
             18 if last.index.0 > 0 => {
-                let last_submitted = self.wal().sequenced(PartitionId(partition)).0;
+                let last_submitted = self.wal().readable(PartitionId(partition)).0;
                 if last_submitted > 0 {
                     let first = random.between((low_water.max(1).min(last_submitted), last_submitted));
                     self.start_read(

@@ -239,7 +239,7 @@ impl ModelHarness {
     /// fail. Returns `false` if the node went down meanwhile.
     pub fn check_all_entries(&mut self) -> bool {
         for (partition, state) in self.model.clone() {
-            let last_submitted = self.wal().sequenced(PartitionId(partition)).0;
+            let last_submitted = self.wal().readable(PartitionId(partition)).0;
             assert!(last_submitted <= state.entries.len() as u64);
             let mut next_index = state.low_water.max(1);
             while next_index <= last_submitted {

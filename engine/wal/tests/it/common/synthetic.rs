@@ -385,7 +385,7 @@ impl SyntheticHarness {
     /// Reads and checks an entire log. Returns the total bytes of its intact entries, and the indexes of its corrupt
     /// entries.
     pub fn read_log(&mut self, partition: u64) -> (u64, Vec<u64>) {
-        let (id, last) = (PartitionId(partition), self.wal.sequenced(PartitionId(partition)));
+        let (id, last) = (PartitionId(partition), self.wal.readable(PartitionId(partition)));
         let (mut next_index, mut bytes, mut corrupt_indexes) =
             (self.wal.low_water(id).0.max(1), 0, Vec::new());
         while next_index <= last.0 && self.is_running() {
