@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use tidelog_connection::{Pipe, SlabKey};
 use tidelog_io::Io;
 use tidelog_protocol::frame::DecodedResponse;
-use tidelog_protocol::{Read, Reply, Request, RequestError};
+use tidelog_protocol::{BusyReason, Read, Reply, Request, RequestError};
 use tidelog_types::Monotonic;
 
 /// The number of redirects that a request follows without backoff.
@@ -206,8 +206,12 @@ impl ClientCore {
                         Duration::ZERO
                     }
                 };
-                let (_, delay_max) = back_off;
-                route.start_backoff(now, back_off, delay_min.min(delay_max), random);
+                let (initial_delay, delay_max) = back_off;
+                // A leadership transfer takes a few durable writes, so it is polled at the node's shorter interval.
+                let is_transfer =
+                    pending.busy_reason == Some(BusyReason::Transferring) && !delay_min.is_zero();
+                let initial_delay = if is_transfer { initial_delay.min(delay_min) } else { initial_delay };
+                route.start_backoff(now, (initial_delay, delay_max), delay_min.min(delay_max), random);
                 self.record_outcome(address, error.to_string());
                 self.requeue(key);
             }
