@@ -47,6 +47,8 @@ pub struct Responder {
     /// Whether the partition was looked up in a cached copy of the catalog (the cluster's list of logs). The error for
     /// a deleted log is then reported as `Error::StaleCatalog`.
     uses_cached_catalog: bool,
+    /// Whether the embedded node may forward the request to another node instead of rejecting it.
+    may_forward: bool,
 }
 
 #[derive(Debug)]
@@ -119,6 +121,17 @@ impl Responder {
     pub(crate) fn for_cached_catalog(mut self) -> Responder {
         self.uses_cached_catalog = true;
         self
+    }
+
+    /// Allows the embedded node to forward the request to another node instead of rejecting it.
+    #[inline]
+    pub const fn allow_forwarding(&mut self) {
+        self.may_forward = true;
+    }
+
+    /// Whether [`Self::allow_forwarding`] was called.
+    pub const fn may_forward(&self) -> bool {
+        self.may_forward
     }
 
     /// Stores a node's response. Returns the waker of the waiting task, which the backend must wake.
@@ -288,7 +301,13 @@ pub fn channel() -> (Responder, ResponseReceiver) {
     let (page, slot) = PAGE_POOL.try_with(|pages| pages.borrow_mut().next_slot()).unwrap_or_default();
     let sink = Some(ResponseSink::Page(Arc::clone(&page)));
     (
-        Responder { sink, first_key: slot as u64, request_count: 1, uses_cached_catalog: false },
+        Responder {
+            sink,
+            first_key: slot as u64,
+            request_count: 1,
+            uses_cached_catalog: false,
+            may_forward: false,
+        },
         ResponseReceiver { page: Some(page), slot },
     )
 }
@@ -357,6 +376,7 @@ impl ResponseQueue {
             first_key: tag,
             request_count: 1,
             uses_cached_catalog: false,
+            may_forward: false,
         }
     }
 

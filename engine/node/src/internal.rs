@@ -31,10 +31,10 @@ pub mod directory {
 
 /// The engine on a transport that the caller provides, and the handles of a node that the caller drives itself.
 pub mod engine {
-    pub use crate::api::backend::Connect;
     pub use crate::api::engine::{CommandSender, Handles, command_channel, connect_shards};
     pub use crate::api::opening::{Prepared, prepare, prepare_without_network};
     pub use crate::api::service::Service;
+    pub use crate::mailbox::forwarder::Connect;
     pub use crate::mailbox::lifecycle::CatalogView;
     pub use crate::runtime::MakeTransport;
     pub use crate::runtime::checks::startup_errors;

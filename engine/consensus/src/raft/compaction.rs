@@ -30,13 +30,10 @@ impl<S: DerivedState> Raft<S> {
     /// membership as of that entry are no longer known; the caller then retries with a later entry.
     ///
     /// # Panics
-    /// If the entry `covered` is not both committed and durable on this node.
+    /// If the entry `covered` is not committed. It need not be durable here, because the snapshot takes effect only
+    /// through its mark, which the WAL writes after the entry.
     pub fn snapshot_meta_at(&self, covered: Index) -> Option<SnapshotMeta<S::Snapshot>> {
-        let last_applicable = self.log.high_water().min(self.counted_index());
-        assert!(
-            covered <= last_applicable,
-            "a snapshot may cover only committed, durable entries: {covered}"
-        );
+        assert!(covered <= self.log.high_water(), "a snapshot may cover only committed entries: {covered}");
         self.log.snapshot_meta_at(covered, self.membership.initial())
     }
 

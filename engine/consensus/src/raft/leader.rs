@@ -437,8 +437,8 @@ impl<S: DerivedState> Raft<S> {
         self.begin_round(clock, has_pending_reads, effects);
         self.serve_reads(clock, effects);
         self.notify_former_members(effects);
-        self.transfer_if_disk_stalled(clock, effects);
         self.resend_transfer_request(clock, effects);
+        self.transfer_if_disk_stalled(clock, effects);
     }
 
     /// Handles the response to an append or a heartbeat.

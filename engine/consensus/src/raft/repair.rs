@@ -206,7 +206,14 @@ impl<S: DerivedState> Raft<S> {
     /// corrupt entry in between. Corruption of entries that are already applied does not matter.
     #[inline]
     pub fn applicable_after(&self, applied: Index) -> Index {
-        let end = self.log.high_water().min(self.counted_index());
+        self.committed_after(applied).min(self.counted_index())
+    }
+
+    /// Like [`Self::applicable_after`], but includes the entries that a quorum has committed before they are durable
+    /// here. A leader may apply those, so that its clients do not wait for its own disk.
+    #[inline]
+    pub fn committed_after(&self, applied: Index) -> Index {
+        let end = self.log.high_water();
         self.log.corrupt_from(applied.next()).map_or(end, |first_corrupt| end.min(first_corrupt.prev()))
     }
 

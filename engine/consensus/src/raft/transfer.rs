@@ -16,12 +16,15 @@
 //! leads until the vote request arrives.
 //!
 //! # Transfers on a stalled disk
-//! A hung disk reports no error. A leader on such a disk acknowledges nothing, but keeps sending heartbeats. So the
+//! A hung disk reports no error. A leader on such a disk keeps sending heartbeats, even once it runs out of room. So the
 //! shard watches the age of the oldest write that is not durable, and reports it to the replica
 //! ([`crate::Environment::disk`]). A replica with a stalled disk grants no pre-vote and does not campaign. If it is the
 //! leader, and the other voters with healthy disks form a majority, it requests the most up-to-date of them to
 //! campaign, and remains leader until that voter's vote request arrives. The transfer writes nothing. Without such a
 //! majority the replica remains leader, because no other replica would do better.
+//!
+//! If the followers commit its entries without it, the leader first tries a planned transfer, because that leaves no
+//! append with an unknown outcome.
 
 use super::progress::Progress;
 use super::{DerivedState, Raft, RoleState};
@@ -98,6 +101,8 @@ pub(super) struct StallTransfer {
     to: Option<(NodeId, Monotonic)>,
     /// The followers that were requested earlier and did not campaign.
     tried_targets: Vec<NodeId>,
+    /// Whether a planned transfer has been tried during this stall.
+    has_tried_planned: bool,
 }
 
 impl StallTransfer {
@@ -218,7 +223,7 @@ impl<S: DerivedState> Raft<S> {
 
     /// Whether a transfer is in its final stage, in which the leader creates no entries.
     #[inline]
-    pub(super) fn is_in_final_transfer_stage(&self) -> bool {
+    pub fn is_in_final_transfer_stage(&self) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let is_final = |transfer: &Transfer| matches!(transfer.stage, TransferStage::Final { .. });
         leader.transfers.active.as_ref().is_some_and(is_final)
@@ -347,7 +352,18 @@ impl<S: DerivedState> Raft<S> {
             leader.stall_transfer = StallTransfer::default();
             return;
         }
-        let StallTransfer { to, mut tried_targets } = core::mem::take(&mut leader.stall_transfer);
+        // Entries that wait for the local disk before they are sent would keep a planned transfer from finishing.
+        let committed = self.log.high_water();
+        let needs_local_disk = committed < self.log.last().index && committed <= self.tickets.durable_index();
+        let may_plan = !core::mem::replace(&mut leader.stall_transfer.has_tried_planned, true);
+        let planned = (may_plan && !needs_local_disk).then(|| self.transfer(clock, None, effects));
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        if let Some(Ok(to)) = planned {
+            leader.stall_transfer.tried_targets.push(to);
+            return tidelog_types::Branch::StalledTransfer.mark();
+        }
+        let StallTransfer { to, mut tried_targets, has_tried_planned } =
+            core::mem::take(&mut leader.stall_transfer);
         let is_still_pending =
             |(node, since): &(NodeId, Monotonic)| clock.now.since(*since) < timeout && is_healthy(*node);
         let to = to.filter(is_still_pending).or_else(|| {
@@ -364,7 +380,7 @@ impl<S: DerivedState> Raft<S> {
             effects.send_now.push(Outgoing { to, message });
             tidelog_types::Branch::StalledTransfer.mark();
         }
-        leader.stall_transfer = StallTransfer { to, tried_targets };
+        leader.stall_transfer = StallTransfer { to, tried_targets, has_tried_planned };
     }
 
     /// Handles the leader's request to campaign. `transfer` is the number of a planned transfer, or 0 if the leader's

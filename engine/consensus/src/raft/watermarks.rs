@@ -2,8 +2,8 @@
 
 use tidelog_types::Index;
 
-/// The watermarks of a partition on this replica. With `applicable` as the last index that may be applied,
-/// `low_water - 1 <= applicable <= min(high_water, durable)` and `durable <= last`.
+/// The watermarks of a partition on this replica. `low_water - 1 <= high_water <= last` and `durable <= last` always
+/// hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Watermarks {
     /// The first retained index.

@@ -3,18 +3,23 @@
 //!
 //! A write goes to the local replica if that replica is the leader, and a read goes to the local replica if one exists.
 //! Every other request is forwarded through a network client. A forwarded write keeps its session (which deduplicates
-//! retries) and its fencing token. The route is chosen once per request. A write with an unknown outcome is never
-//! retried here, because only the caller knows whether a retry is safe.
+//! retries) and its fencing token. If the leadership moves before the local replica has accepted a write, the shard
+//! forwards it. A write with an unknown outcome is never retried here, because only the caller knows whether a retry is
+//! safe.
+//!
+//! While the local disk keeps a replica from following its leader, reads of records are forwarded too. Reads that
+//! concern the local state machine never are.
 
+use crate::mailbox::forwarder::Forwarder;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::watermarks::SharedWatermarks;
-use crate::request::{InvalidReason, Read, Request, RequestError};
-use std::sync::{Arc, OnceLock};
+use crate::request::{InvalidReason, Read, Request, RequestError, Until};
+use std::sync::Arc;
 use std::time::Duration;
+use tidelog_api::Cluster;
 use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, SendOptions};
 use tidelog_api::reads::Target;
-use tidelog_api::{Cluster, Error};
 use tidelog_consensus::Role;
 use tidelog_io::Waker;
 use tidelog_types::PartitionId;
@@ -24,60 +29,18 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of a call to the consistent core, the partition that stores the cluster's metadata.
 const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connects a client to the cluster of this node.
-pub type Connect = Box<dyn Fn() -> Result<Cluster, Error> + Send + Sync>;
-
 /// The part of a node that handles use. It does not keep the node open.
 #[derive(Debug)]
 pub(crate) struct BackendState {
     /// The request queues of the node's shards.
     pub(crate) inboxes: Inboxes,
     pub(crate) clock: Clock,
-    /// Not set if the node has no network.
-    pub(crate) forwarder: OnceLock<Forwarder>,
     open_logs: OpenLogs,
-}
-
-/// The client through which a node forwards requests. It is connected on the first request that needs it.
-pub(crate) struct Forwarder {
-    connect: Connect,
-    client: OnceLock<Cluster>,
-    /// Whether the node started as a single-node cluster. Unless the node knows of another leader, it is then about to
-    /// become the leader itself, so its requests are not forwarded.
-    started_alone: bool,
-}
-
-impl std::fmt::Debug for Forwarder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Forwarder")
-    }
-}
-
-impl Forwarder {
-    pub(crate) fn new(connect: Connect, started_alone: bool) -> Forwarder {
-        Forwarder { connect, client: OnceLock::new(), started_alone }
-    }
-
-    fn forward(&self, request: Request, send_options: &SendOptions, responder: Responder) -> Option<&Waker> {
-        let client = match self.client.get().map_or_else(|| self.connect_client(), Ok) {
-            Ok(client) => client,
-            Err(error) => {
-                responder.fail(error);
-                return None;
-            }
-        };
-        client.backend().submit(request, &SendOptions { no_retry: true, ..send_options.clone() }, responder)
-    }
-
-    fn connect_client(&self) -> Result<&Cluster, Error> {
-        let client = (self.connect)()?;
-        Ok(self.client.get_or_init(|| client))
-    }
 }
 
 impl BackendState {
     pub(crate) fn new(inboxes: Inboxes, clock: Clock) -> Arc<BackendState> {
-        Arc::new(BackendState { inboxes, clock, forwarder: OnceLock::new(), open_logs: OpenLogs::default() })
+        Arc::new(BackendState { inboxes, clock, open_logs: OpenLogs::default() })
     }
 
     pub(crate) fn cluster(self: &Arc<Self>) -> Cluster {
@@ -107,13 +70,20 @@ impl EmbeddedBackend {
         Arc::new(EmbeddedBackend { shared: Arc::clone(shared), inbox, watermarks, may_forward })
     }
 
-    /// Returns the forwarder, or `None` if the request should go to the local replica.
+    /// The node's forwarder, if this handle may use it.
     #[inline]
-    fn forwarder(&self, is_read: bool, target: &Target) -> Option<&Forwarder> {
-        let forwarder = self.shared.forwarder.get().filter(|_| self.may_forward)?;
+    fn forwarder(&self) -> Option<&Forwarder> {
+        self.inbox.lifecycle().forwarder.get().filter(|_| self.may_forward)
+    }
+
+    /// Returns the forwarder, or `None` if the request should go to the local replica. `is_local_read` says that any
+    /// local replica can serve it.
+    #[inline]
+    fn route(&self, is_local_read: bool, target: &Target) -> Option<&Forwarder> {
+        let forwarder = self.forwarder()?;
         let is_local = matches!(target, Target::Leader)
             && match self.watermarks.leadership() {
-                Some(leadership) if is_read || leadership.role == Role::Leader => true,
+                Some(leadership) if is_local_read || leadership.role == Role::Leader => true,
                 leadership => {
                     forwarder.started_alone && leadership.is_none_or(|leadership| leadership.leader.is_none())
                 }
@@ -132,11 +102,18 @@ impl Backend for EmbeddedBackend {
         &self,
         mut request: Request,
         send_options: &SendOptions,
-        responder: Responder,
+        mut responder: Responder,
     ) -> Option<&Waker> {
-        let is_read = matches!(request, Request::Read(Read::Records { .. } | Read::Query { .. }));
-        if let Some(forwarder) = self.forwarder(is_read, &send_options.target) {
+        let is_local_read = match &request {
+            Request::Read(Read::Records { wait_policy, .. }) => {
+                wait_policy.until == Until::Applied || !self.watermarks.is_held_back()
+            }
+            request => matches!(request, Request::Read(Read::Query { .. })),
+        };
+        if let Some(forwarder) = self.route(is_local_read, &send_options.target) {
             return forwarder.forward(request, send_options, responder);
+        } else if self.forwarder().is_some() {
+            responder.allow_forwarding();
         }
         if !matches!(send_options.target, Target::Leader) && self.inbox.lifecycle().outcome().is_none() {
             let reason = "this node has no network, so it reaches no other node: use the default target";
@@ -156,19 +133,18 @@ impl Backend for EmbeddedBackend {
 
     fn on_read_dropped(&self, partition: PartitionId) {
         self.inbox.notify_cancelled_read();
-        if let Some(client) = self.shared.forwarder.get().and_then(|forwarder| forwarder.client.get()) {
+        if let Some(client) = self.inbox.lifecycle().forwarder.get().and_then(Forwarder::client) {
             client.backend().on_read_dropped(partition);
         }
     }
 
     fn reads_locally(&self) -> bool {
-        let is_read = true;
-        self.forwarder(is_read, &Target::Leader).is_none()
+        self.route(!self.watermarks.is_held_back(), &Target::Leader).is_none()
     }
 
     fn cluster_tag(&self) -> Option<u32> {
         let from_core = || self.inbox.lifecycle().replicas.watermarks(PartitionId::CORE).cluster();
-        let from_client = || self.shared.forwarder.get()?.client.get()?.backend().cluster_tag();
+        let from_client = || self.inbox.lifecycle().forwarder.get()?.client()?.backend().cluster_tag();
         self.watermarks.cluster().or_else(from_core).or_else(from_client)
     }
 

@@ -9,10 +9,11 @@
 //! often as needed, and always return the same outcome. A panic in a state machine, or in a waker that the shard calls,
 //! stops the node with [`Panicked`](crate::EngineError::Panicked); the outcome of the requests in flight is then *unknown*.
 
-use crate::api::backend::{BackendState, Connect, EmbeddedBackend, Forwarder};
+use crate::api::backend::{BackendState, EmbeddedBackend};
 use crate::api::local_replica::LocalReplica;
 use crate::api::waits::{Ended, WaitServing};
 use crate::mailbox::events::Events;
+use crate::mailbox::forwarder::{Connect, Forwarder};
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inbox_receiver::{InboxReceiver, inbox};
 use crate::mailbox::inboxes::Inboxes;
@@ -65,7 +66,7 @@ impl Engine {
     /// crate calls this, once. `started_alone` says whether the node started as a single-node cluster.
     #[doc(hidden)]
     pub fn forward_through(&self, connect: Connect, started_alone: bool) {
-        drop(self.shared.forwarder.set(Forwarder::new(connect, started_alone)));
+        drop(self.shared.inboxes.first().lifecycle().forwarder.set(Forwarder::new(connect, started_alone)));
     }
 
     /// Returns the information that was gathered when the node was opened. The call does not wait.

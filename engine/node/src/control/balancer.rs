@@ -3,7 +3,7 @@
 //! **Drained nodes.** An operator drains a node so that it leads no partition. Its replicas report their disk as
 //! lagging, so that other nodes are preferred in elections and transfers, and the node transfers its leaderships to
 //! voters with healthy disks. It remains the leader of a partition that has no such voter. A node whose disk is full
-//! does the same until space is freed.
+//! does the same until space is freed, and so does a node whose disk lags behind those of its followers.
 //!
 //! **Balancing.** After a restart, the first node to come up leads every partition. Once no leader has changed for
 //! `replication.balance_after`, a shard that leads more partitions than it is the preferred leader of transfers the
@@ -27,6 +27,9 @@ use tidelog_types::{Clock, Monotonic, NodeId, PartitionId};
 
 /// The maximum number of leadership transfers that one check starts.
 const TRANSFERS_MAX: usize = 64;
+/// The same limit for a shard whose disk lags, which may soon run out of room for appends. It equals the number of a
+/// shard's replicas that may campaign at once.
+const URGENT_TRANSFERS_MAX: usize = 512;
 /// The interval between checks on a drained node that still leads a partition.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a disk must stay full before the node transfers its leaderships, because space is usually freed at once.
@@ -59,6 +62,8 @@ pub(crate) struct LeaderBalancer {
     disk_state: Option<(bool, Monotonic)>,
     /// Whether the disk has been full for so long that other nodes should lead.
     is_stably_full: bool,
+    /// Whether the disk is much slower than those of the followers.
+    is_disk_lagging: bool,
     /// The time of the next check.
     next_check_at: Monotonic,
     /// Transfers that have started and whose outcome is not known yet.
@@ -84,6 +89,7 @@ impl LeaderBalancer {
                 drained,
                 disk_state,
                 is_stably_full,
+                is_disk_lagging: self.is_disk_lagging,
                 next_check_at,
                 ..Self::new(self.local_node, self.balance_after)
             };
@@ -97,7 +103,14 @@ impl LeaderBalancer {
 
     /// Whether this node gives up its leaderships wherever another node can lead.
     pub(crate) const fn yields_leadership(&self) -> bool {
-        self.drained || self.is_stably_full
+        self.drained || self.is_stably_full || self.is_disk_lagging
+    }
+
+    /// Records whether the disk is much slower than those of the followers. While it is, other nodes lead.
+    pub(crate) fn record_disk_lag(&mut self, now: Monotonic, is_lagging: bool) {
+        if std::mem::replace(&mut self.is_disk_lagging, is_lagging) != is_lagging {
+            self.next_check_at = if is_lagging { now } else { now.after(self.check_interval()) };
+        }
     }
 
     /// Records whether the disk is full. While it stays full, other nodes lead.
@@ -214,8 +227,9 @@ impl LeaderBalancer {
         view: &BalancerView<'_, impl ReplicaSet>,
     ) -> Vec<LeaderTransfer> {
         let mut transfers = Vec::new();
+        let transfers_max = if self.is_disk_lagging { URGENT_TRANSFERS_MAX } else { TRANSFERS_MAX };
         for (id, replica) in view.replicas.all() {
-            if transfers.len() >= TRANSFERS_MAX || !replica.is_leader() || replica.is_transferring() {
+            if transfers.len() >= transfers_max || !replica.is_leader() || replica.is_transferring() {
                 continue;
             }
             let has_not_failed = |node: NodeId| !self.failed.contains(&(id, node));

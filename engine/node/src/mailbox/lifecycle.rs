@@ -15,12 +15,13 @@
 //! deadlock, so [`Lifecycle::wait`] returns an error there, and other blocking calls panic.
 
 use crate::mailbox::events::{Event, EventHub};
+use crate::mailbox::forwarder::Forwarder;
 use crate::mailbox::node_thread::on_shard_thread;
 use crate::mailbox::replica_table::ReplicaTable;
 use crate::model::error::Error;
 use atomic_waker::AtomicWaker;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::Context;
 use tidelog_io::Waker;
 
@@ -44,6 +45,8 @@ pub(crate) struct Lifecycle {
     pub(crate) events: EventHub,
     pub(crate) replicas: ReplicaTable,
     pub(crate) catalog: Mutex<CatalogView>,
+    /// Not set if the node has no network.
+    pub(crate) forwarder: OnceLock<Forwarder>,
 }
 
 /// A node's view of the catalog (its logs) and of the permissions, for a protocol gateway such as the Kafka listener.

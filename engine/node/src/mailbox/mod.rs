@@ -9,6 +9,7 @@ pub(crate) mod response {
     pub(crate) use tidelog_api::backend::{Responder, ResponseQueue};
 }
 pub(crate) mod events;
+pub(crate) mod forwarder;
 pub(crate) mod inbox;
 pub(crate) mod inbox_receiver;
 pub(crate) mod inboxes;

@@ -1,11 +1,11 @@
 //! A partition's watermarks (commit index, first readable index and others), which any thread can read.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use tidelog_consensus::Role;
 use tidelog_types::{Generation, Index, NodeId};
 
-/// The watermarks of a partition on this node. `low_water - 1 <= applied <= min(high_water, durable)` always holds.
+/// The watermarks of a partition on this node. `low_water - 1 <= applied <= high_water` always holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Watermarks {
@@ -21,7 +21,8 @@ pub struct Watermarks {
     /// The highest index applied on this node. While a state machine is being restored, this is already the index of
     /// its snapshot, so only a read barrier guarantees that the state may be read.
     pub applied: Index,
-    /// The highest index that is durable on this node.
+    /// The highest index that is durable on this node. It may be below `applied` while this node's disk is slower than
+    /// those of a majority.
     pub durable: Index,
     /// The highest index known to be committed (Raft's commit index), inclusive.
     pub high_water: Index,
@@ -51,6 +52,8 @@ pub(crate) struct SharedWatermarks {
     applied: AtomicU64,
     durable: AtomicU64,
     high_water: AtomicU64,
+    /// Whether the replica cannot follow its leader until its disk completes a write.
+    is_held_back: AtomicBool,
     /// The cluster tag (a 32-bit digest of the cluster id) shifted left by one. The low bit is set once the tag is
     /// known.
     cluster: AtomicU64,
@@ -85,6 +88,14 @@ impl SharedWatermarks {
 
     pub(crate) fn leadership(&self) -> Option<Leadership> {
         *self.leadership.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_held_back(&self, is_held_back: bool) {
+        self.is_held_back.store(is_held_back, Ordering::Release);
+    }
+
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.is_held_back.load(Ordering::Acquire)
     }
 
     pub(crate) fn publish(&self, watermarks: Watermarks) {

@@ -69,6 +69,7 @@ use crate::mailbox::reply_to::ReplyTo;
 use crate::mailbox::watermarks::{Leadership, SharedWatermarks, Watermarks};
 use crate::model::retention::{RetentionBlocker, RetentionOptions};
 use crate::request::{Bounds, CorruptionStatus, RequestError, TransferReason, UnavailableReason};
+use crate::services::RemoteCommit;
 use apply::{Applier, MachineDriver, MachineView};
 use members::{StateCopies, Transfers, client_reason, has_skipped_entries};
 use publisher::Publisher;
@@ -163,7 +164,9 @@ impl PartitionReplica {
 
     /// Returns the state machine, for reuse when the shard reopens its WAL.
     pub(crate) fn into_machine(self) -> Option<Machine> {
-        self.applier.into_machine()
+        let mut machine = self.applier.into_machine()?;
+        machine.on_wal_closed(&self.replica);
+        Some(machine)
     }
 
     // --- state ----------------------------------------------------------------------------------------------
@@ -228,6 +231,22 @@ impl PartitionReplica {
     #[inline]
     pub(crate) fn publish(&mut self) -> Option<Leadership> {
         self.publisher.publish(&self.replica, self.applier.watermarks(&self.replica))
+    }
+
+    /// Sends readers elsewhere once the disk keeps this replica from following its leader.
+    #[inline]
+    pub(crate) fn check_held_back(&mut self, cx: &mut Context<'_>) {
+        if self.publisher.update_held_back(&self.replica, cx.storage.disk) {
+            self.with_reader(cx, |reader| reader.release_held_back());
+        }
+    }
+
+    /// Whether this is a leader whose followers have committed all its entries, including some that its own disk has
+    /// yet to write. Returns `None` if it is no leader, or if its disk has written everything.
+    pub(crate) fn has_committed_all_without_disk(&self) -> Option<bool> {
+        let watermarks = self.replica.watermarks();
+        (self.replica.is_leader() && watermarks.durable < watermarks.last)
+            .then_some(watermarks.high_water == watermarks.last)
     }
 
     /// See [`Publisher::take_members_changed`].
@@ -351,7 +370,11 @@ impl PartitionReplica {
         cx.storage.wal.record_high_water(self.id, high_water);
         self.publisher.raise_high_water(high_water);
         if let Some(since) = self.applier.proposed_at(high_water) {
-            cx.outbox.metrics.commit_us.add_time(cx.clock.now.since(since));
+            let latency = cx.clock.now.since(since);
+            cx.outbox.metrics.commit_us.add_time(latency);
+            if high_water > self.replica.watermarks().durable {
+                cx.outbox.report_remote_commit(RemoteCommit { at: cx.clock.now, latency });
+            }
         }
         self.applier.on_committed(high_water);
         self.apply(cx);
@@ -457,6 +480,7 @@ impl PartitionReplica {
             applier: &mut self.applier,
             repairer: &self.repairer,
             next_heartbeat: cx.network.liveness.next_number(),
+            is_held_back: self.publisher.is_held_back(),
             log: cx.storage.reader(),
             clients: cx.network.clients(),
             outbox: cx.outbox,
@@ -490,8 +514,8 @@ impl PartitionReplica {
             self.applier.skip_to(self.replica.log().snapshot_point().index);
             self.machine_driver().report_status();
         }
-        // An entry is applied only once it is both committed and durable here. `process_effects` applies entries if the
-        // high-water mark has advanced. Otherwise the entries that have just become durable are applied below.
+        // An entry is normally applied once it is both committed and durable here. `process_effects` applies entries if
+        // the high-water mark has advanced. Otherwise the entries that have just become durable are applied below.
         let will_apply_on_commit = cx.scratch.effects.committed.is_some();
         self.process_effects(cx, AppendSource::None);
         self.writer.send_deferred(&self.replica, &mut cx.network.peers());

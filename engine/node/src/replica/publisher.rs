@@ -2,8 +2,11 @@
 
 use crate::mailbox::watermarks::{Leadership, SharedWatermarks, Watermarks};
 use std::sync::Arc;
-use tidelog_consensus::Replica;
+use tidelog_consensus::{DiskHealth, DiskState, Replica};
 use tidelog_types::{Index, Position};
+
+/// A write that is younger than this many milliseconds holds no replica back. A stalled write is always older.
+const HELD_BACK_AFTER_MS: u64 = 20;
 
 /// The values that a replica has last published or reported to its shard.
 pub(super) struct Publisher {
@@ -16,6 +19,7 @@ pub(super) struct Publisher {
 
 impl Publisher {
     pub(super) fn new(shared: Arc<SharedWatermarks>) -> Publisher {
+        shared.set_held_back(false);
         Publisher {
             shared,
             leadership: None,
@@ -35,8 +39,7 @@ impl Publisher {
     #[inline]
     pub(super) fn publish(&mut self, replica: &Replica, watermarks: Watermarks) -> Option<Leadership> {
         assert!(
-            watermarks.low_water.prev() <= watermarks.applied
-                && watermarks.applied <= watermarks.high_water.min(watermarks.durable),
+            watermarks.low_water.prev() <= watermarks.applied && watermarks.applied <= watermarks.high_water,
             "partition {}: inconsistent watermarks: {watermarks:?}",
             replica.partition()
         );
@@ -52,6 +55,28 @@ impl Publisher {
         self.leadership = Some(leadership);
         self.shared.set_leadership(self.leadership);
         self.leadership
+    }
+
+    /// Whether the replica is *held back*: it cannot follow its leader until its disk completes a write.
+    #[inline]
+    pub(super) fn is_held_back(&self) -> bool {
+        self.shared.is_held_back()
+    }
+
+    /// Publishes whether the replica is held back. Returns `true` if it has just become so.
+    #[inline]
+    pub(super) fn update_held_back(&self, replica: &Replica, disk: DiskState) -> bool {
+        // A follower responds to a new leader only once it has stored the new generation.
+        let is_held_back = disk.oldest_write_age_ms >= HELD_BACK_AFTER_MS
+            && !replica.is_leader()
+            && !replica.is_sole_member()
+            && (disk.health == DiskHealth::Stalled
+                || replica.status().durable_generation < replica.generation());
+        let has_changed = self.is_held_back() != is_held_back;
+        if has_changed {
+            self.shared.set_held_back(is_held_back);
+        }
+        has_changed && is_held_back
     }
 
     /// Whether the partition's configuration has changed since the last call.

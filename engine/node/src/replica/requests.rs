@@ -19,7 +19,7 @@ use crate::request::{
 };
 use crate::services::PendingRead;
 use bytes::Bytes;
-use tidelog_consensus::{ChangeRejected, MembershipChange, Proposal, Rejection, TransferError};
+use tidelog_consensus::{ChangeRejected, MembershipChange, Proposal, Rejection, TransferError, Unavailable};
 use tidelog_metadata::{DesiredState, InitialCursors};
 use tidelog_protocol::COALESCED_RECORD_BYTES_MAX;
 use tidelog_types::{Authority, NodeId, Offset, record};
@@ -66,6 +66,10 @@ impl PartitionReplica {
         queue: &mut [QueuedRequest],
     ) -> Result<usize, Blocked> {
         let first = &mut queue[0];
+        if (!self.replica.is_leader() || self.replica.is_in_final_transfer_stage()) && self.forward(cx, first)
+        {
+            return Ok(1);
+        }
         if self.is_leader_write(&first.request)
             && let Err(blocked) = first.check_room(&self.writer, cx.storage.wal)
         {
@@ -166,6 +170,19 @@ impl PartitionReplica {
             }
         }
         Ok(1)
+    }
+
+    /// Forwards a write from a handle in this process that arrived while the leadership was moving. A network client
+    /// would retry it by itself. Returns `false` if the request is of another kind, or if no leader is in sight.
+    #[cold]
+    fn forward(&self, cx: &mut Context<'_>, queued: &mut QueuedRequest) -> bool {
+        let may_forward = matches!(&queued.reply_to, ReplyTo::Local(responder) if responder.may_forward())
+            && matches!(queued.request, Request::Write(_))
+            && self.replica.redirect() != Unavailable::NotLeader { hint: None };
+        if may_forward && let ReplyTo::Local(responder) = queued.take_reply_to() {
+            cx.outbox.forward(queued.request.clone(), responder);
+        }
+        may_forward
     }
 
     /// Rejects a request that only the leader can handle.

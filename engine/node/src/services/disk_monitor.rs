@@ -1,10 +1,16 @@
-//! Monitors the health of a disk: stalls that produce no error, deprioritization after a stall, and repeated failures.
+//! Monitors the health of a disk: lag and stalls, which produce no error, the deprioritization after them, and repeated
+//! failures.
 //!
 //! A hung disk reports nothing, so the shard watches the age of the oldest write that is not yet durable. If that write
 //! is older than the stall timeout, the disk is *stalled* until the write completes. Afterwards the disk is
 //! *deprioritized*, which makes its replicas the last choice for leadership, for a period that doubles with each
 //! repeated stall, up to a limit. Without that period, leadership would return too soon and flap. The consensus crate
 //! decides on the consequences ([`tidelog_consensus::DiskState`]). This module never reads the disk or waits for it.
+//!
+//! A leader notices trouble much earlier, because it can compare: the disk *lags* if a write has been pending several
+//! times as long as the followers need to commit an entry without it. The comparison uses only this node's clock, and
+//! finds no lag among disks that are equally slow. A disk that has lagged is deprioritized as after a stall, and stays
+//! so for as long as its writes remain slow.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,6 +24,54 @@ const DOUBLINGS_MAX: u32 = 6;
 /// The number of WAL failures within [`FAILURE_WINDOW`] at which the node stops.
 const FAILURES_MAX: usize = 3;
 const FAILURE_WINDOW: Duration = Duration::from_secs(600);
+
+/// The minimum age of a write at which the disk lags. The jitter of a healthy disk stays well below it.
+const LAG_MIN: Duration = Duration::from_millis(150);
+/// The same minimum while writers wait for room, so that every further millisecond adds to their latency.
+const BLOCKING_LAG_MIN: Duration = Duration::from_millis(25);
+/// A lagging disk has a write that is this many times as old as a commit without the disk takes. A record may wait for
+/// two writes here and for only one at a follower, so equally slow disks reach a factor of 2.
+const LAG_FACTOR: u32 = 4;
+
+/// The commit of an entry that the leader's own disk has yet to write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RemoteCommit {
+    pub(crate) at: Monotonic,
+    /// The time from the proposal to the commit.
+    pub(crate) latency: Duration,
+}
+
+/// Compares the oldest pending write with the commits that did not need it.
+#[derive(Debug, Default)]
+struct LagDetector {
+    /// The start of the oldest pending write, and the lowest latency of a commit since then.
+    fastest: Option<(Monotonic, Duration)>,
+    /// The time at which the disk lags if writers keep waiting for it.
+    deadline: Option<Monotonic>,
+}
+
+impl LagDetector {
+    /// Returns whether the disk lags, given a write that has been pending `since` that time.
+    fn check(
+        &mut self,
+        (since, now): (Monotonic, Monotonic),
+        commit: Option<RemoteCommit>,
+        is_bottleneck: impl FnOnce() -> bool,
+    ) -> bool {
+        let commit = commit.filter(|commit| commit.at >= since);
+        let earlier_latency = self.fastest.filter(|(start, _)| *start == since).map(|(_, latency)| latency);
+        let latency = earlier_latency.into_iter().chain(commit.map(|commit| commit.latency)).min();
+        self.fastest = latency.map(|latency| (since, latency));
+        // Only a late commit shows that the followers' disks work now. They may share a device that has stalled since.
+        let has_late_commit =
+            commit.is_some_and(|commit| commit.at.since(since) >= LAG_MIN.max(commit.latency * LAG_FACTOR));
+        // Without room there can be no further commit, so an earlier one has to do.
+        let lags_at = latency.map(|latency| since.after(BLOCKING_LAG_MIN.max(latency * LAG_FACTOR)));
+        let lags_at = lags_at.filter(|_| is_bottleneck());
+        self.deadline = lags_at.filter(|at| now < *at);
+        has_late_commit || lags_at.is_some_and(|at| now >= at)
+    }
+}
 
 /// A change in the health of the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,6 +98,11 @@ pub(crate) struct DiskMonitor {
     /// The number of consecutive repeated stalls, which is how often the deprioritization period is doubled.
     repeated_stalls: u32,
     stalled_since: Option<Monotonic>,
+    lag: LagDetector,
+    /// While the disk lags, the age of the oldest write at which that was detected.
+    lag_age: Option<Duration>,
+    /// Whether the disk has lagged, and has been deprioritized ever since.
+    has_lagged: bool,
     deprioritized_until: Monotonic,
     /// Another stall before this time counts as a repeated stall.
     backoff_reset_at: Monotonic,
@@ -66,6 +125,9 @@ impl DiskMonitor {
             deprioritized_period_min: election_timeout * DEPRIORITIZED_TIMEOUTS,
             repeated_stalls: 0,
             stalled_since: None,
+            lag: LagDetector::default(),
+            lag_age: None,
+            has_lagged: false,
             deprioritized_until: now,
             backoff_reset_at: now,
             age_reset: None,
@@ -90,26 +152,66 @@ impl DiskMonitor {
     pub(crate) fn observe(&mut self, now: Monotonic, oldest_write: Option<Monotonic>) -> Option<DiskChange> {
         (self.now, self.oldest_write) = (now, oldest_write);
         let (age, timeout) = (self.oldest_write_age(), Duration::from_nanos(self.stall_timeout_ns));
+        self.has_lagged = self.is_lagging() || self.has_lagged && now < self.deprioritized_until;
+        if self.is_lagging() || self.has_lagged && age >= LAG_MIN {
+            self.deprioritize();
+        }
+        self.lag_age.take_if(|lag_age| age < *lag_age / 2);
         match (self.stalled_since, age >= timeout) {
             (None, true) => {
-                self.repeated_stalls = if now < self.backoff_reset_at {
-                    (self.repeated_stalls + 1).min(DOUBLINGS_MAX)
-                } else {
-                    0
-                };
+                self.count_incident();
                 self.stalled_since = Some(now);
                 self.stall_count += 1;
                 Some(DiskChange::Stalled { oldest_write_age: age })
             }
             (Some(since), false) => {
-                let deprioritized_for = self.deprioritized_period_min * (1 << self.repeated_stalls);
+                let deprioritized_for = self.deprioritize();
                 self.stalled_since = None;
-                self.deprioritized_until = now.after(deprioritized_for);
-                self.backoff_reset_at = self.deprioritized_until.after(deprioritized_for);
                 Some(DiskChange::Recovered { stalled_for: now.since(since) + timeout, deprioritized_for })
             }
             _ => None,
         }
+    }
+
+    /// Compares the disk with those of the followers, after [`Self::observe`]. `commit` is the fastest commit without
+    /// this disk since the last call, and `is_bottleneck` returns whether writers wait for this disk alone. Returns
+    /// `true` if the disk has begun to lag.
+    pub(crate) fn check_lag(
+        &mut self,
+        commit: Option<RemoteCommit>,
+        is_bottleneck: impl FnOnce() -> bool,
+    ) -> bool {
+        self.lag.deadline = None;
+        let Some(since) = self.pending_since().filter(|_| !self.is_lagging()) else { return false };
+        let has_begun = self.lag.check((since, self.now), commit, is_bottleneck);
+        if has_begun {
+            self.count_incident();
+            self.deprioritize();
+            self.lag_age = Some(self.oldest_write_age());
+        }
+        has_begun
+    }
+
+    /// Whether the disk is much slower than those of the followers, so that they should lead.
+    pub(crate) const fn is_lagging(&self) -> bool {
+        self.lag_age.is_some()
+    }
+
+    /// Advances the backoff for a stall or a lag that begins now, unless the other of the two has begun already.
+    fn count_incident(&mut self) {
+        if !self.is_lagging() && self.stalled_since.is_none() {
+            let is_repeated = self.now < self.backoff_reset_at;
+            self.repeated_stalls =
+                if is_repeated { (self.repeated_stalls + 1).min(DOUBLINGS_MAX) } else { 0 };
+        }
+    }
+
+    /// Starts the deprioritization period now, and returns its length.
+    fn deprioritize(&mut self) -> Duration {
+        let period = self.deprioritized_period_min * (1 << self.repeated_stalls);
+        self.deprioritized_until = self.now.after(period);
+        self.backoff_reset_at = self.deprioritized_until.after(period);
+        period
     }
 
     /// Updates the oldest write between calls of [`Self::observe`], which must be called again at [`Self::deadline`].
@@ -140,10 +242,11 @@ impl DiskMonitor {
         DiskState { oldest_write_age_ms: millis(self.oldest_write_age()), health }
     }
 
-    /// The time at which the disk counts as stalled, unless its oldest write becomes durable first.
+    /// The time at which the disk counts as lagging or stalled, unless its oldest write becomes durable first.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         let from = self.pending_since().filter(|_| self.stalled_since.is_none())?;
-        Some(Monotonic(from.0.saturating_add(self.stall_timeout_ns)))
+        let stalls_at = Monotonic(from.0.saturating_add(self.stall_timeout_ns));
+        Some(self.lag.deadline.map_or(stalls_at, |lags_at| lags_at.min(stalls_at)))
     }
 
     /// The age of the oldest write during a stall, otherwise 0.
@@ -257,6 +360,60 @@ mod tests {
         }
         now += 2 * 64_000;
         assert_eq!(stall(&mut monitor, now, 300), 1000);
+    }
+
+    fn commit(at_ms: u64, latency_ms: u64) -> Option<RemoteCommit> {
+        Some(RemoteCommit { at: at(at_ms), latency: Duration::from_millis(latency_ms) })
+    }
+
+    /// Observes a write that has been pending since `since_ms`, and returns whether the disk lags.
+    fn lags(
+        monitor: &mut DiskMonitor,
+        (since_ms, now_ms): (u64, u64),
+        commit: Option<RemoteCommit>,
+        is_bottleneck: bool,
+    ) -> bool {
+        monitor.observe(at(now_ms), Some(at(since_ms)));
+        monitor.check_lag(commit, || is_bottleneck);
+        monitor.is_lagging()
+    }
+
+    #[test]
+    fn disk_lags_only_behind_followers_that_are_much_faster_now() {
+        let mut monitor = new_monitor();
+        assert!(!lags(&mut monitor, (0, 90), commit(90, 1), false), "this is ordinary jitter");
+        assert!(!lags(&mut monitor, (0, 150), None, false), "the followers may have stalled since");
+        assert!(!lags(&mut monitor, (0, 160), commit(160, 80), false), "the followers are equally slow");
+        assert!(lags(&mut monitor, (0, 170), commit(170, 40), false));
+        assert_eq!(monitor.disk_state().health, DiskHealth::Deprioritized);
+        assert!(!lags(&mut monitor, (175, 180), None, false), "the next write is prompt");
+    }
+
+    #[test]
+    fn disk_lags_early_if_writers_wait_for_it_alone() {
+        let mut monitor = new_monitor();
+        assert!(!lags(&mut monitor, (0, 10), commit(8, 2), true));
+        assert_eq!(monitor.deadline(), Some(at(25)));
+        assert!(!lags(&mut monitor, (0, 25), None, false), "the followers are busy too");
+        assert!(!lags(&mut monitor, (26, 60), None, true), "no commit has overtaken this write");
+        assert!(lags(&mut monitor, (26, 61), commit(61, 2), true));
+    }
+
+    #[test]
+    fn disk_that_has_lagged_stays_deprioritized_while_its_writes_are_slow() {
+        let mut monitor = new_monitor();
+        assert!(lags(&mut monitor, (0, 150), commit(150, 1), false));
+        for now in (200..5000).step_by(500) {
+            monitor.observe(at(now), None);
+            monitor.observe(at(now + 150), Some(at(now)));
+            assert_eq!(
+                (monitor.is_lagging(), monitor.disk_state().health),
+                (false, DiskHealth::Deprioritized)
+            );
+        }
+        monitor.observe(at(6000), None);
+        monitor.observe(at(6150), Some(at(6000)));
+        assert_eq!(monitor.disk_state().health, DiskHealth::Steady);
     }
 
     #[test]

@@ -205,6 +205,11 @@ impl Liveness {
         self.peers.remove(self.find_peer(peer).ok()?).1.last_heard
     }
 
+    /// Whether there is a channel to any peer.
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
     /// Whether there is a channel to this shard of a peer.
     pub(crate) fn has_channel(&self, peer: PeerShard) -> bool {
         self.find_peer(peer).is_ok()

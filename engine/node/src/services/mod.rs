@@ -32,7 +32,7 @@ pub(crate) use apply_threads::{
     ApplyThreads, CALL_STALL_THRESHOLD, CallHandle, CallingThread, Lane, RunningCall,
 };
 pub(crate) use batch_delay::BatchDelay;
-pub(crate) use disk_monitor::{DiskChange, DiskMonitor};
+pub(crate) use disk_monitor::{DiskChange, DiskMonitor, RemoteCommit};
 pub(crate) use full_disk_budget::FullDiskBudget;
 pub(crate) use liveness::{LeaseSettings, Liveness};
 pub(crate) use pending_read::{PendingRead, SearchRange};

@@ -30,11 +30,19 @@ impl DiskWatch {
         DiskWatch { options: options.clone(), health, space: SpaceMonitor::default() }
     }
 
-    /// Checks whether the disk has stalled or has recovered from a stall.
+    /// Checks whether the disk lags behind the followers' disks, has stalled, or has recovered.
     #[inline]
     pub(super) fn check_stall(&mut self, now: Monotonic, open: &mut OpenWal, events: &EventHub) {
         let oldest_write_started_at = open.observe_writes(now);
-        match self.health.observe(now, oldest_write_started_at) {
+        let change = self.health.observe(now, oldest_write_started_at);
+        if self.health.check_lag(open.outbox.take_remote_commit(), || open.is_disk_the_bottleneck()) {
+            tracing::warn!(
+                oldest_ms = self.health.disk_state().oldest_write_age_ms,
+                "the disk is much slower than those of the other replicas. This node is transferring its partition \
+                 leaderships to them"
+            );
+        }
+        match change {
             Some(DiskChange::Stalled { oldest_write_age }) => {
                 tracing::warn!(
                     oldest_ms = oldest_write_age.as_millis() as u64,
@@ -42,7 +50,7 @@ impl DiskWatch {
                      transferring its partition leaderships to nodes with healthy disks"
                 );
                 events.publish(crate::mailbox::events::Event::DiskStalled { oldest: oldest_write_age });
-                open.replicas.on_disk_stall(self.health.disk_state());
+                open.replicas.on_disk_change(self.health.disk_state());
             }
             Some(DiskChange::Recovered { stalled_for, deprioritized_for }) => {
                 tracing::warn!(
@@ -51,6 +59,7 @@ impl DiskWatch {
                     "the disk is completing writes again"
                 );
                 events.publish(crate::mailbox::events::Event::DiskSteady { stalled: stalled_for });
+                open.replicas.on_disk_change(self.health.disk_state());
             }
             None => {}
         }

@@ -180,6 +180,27 @@ impl OpenWal {
         self.wal.writing_since().or(self.blocked_since)
     }
 
+    /// The time at which the entries that wait for the write in flight are replicated ahead of it. A shard without
+    /// peers gains nothing from that.
+    #[inline]
+    pub(super) fn overdue_at(&self) -> Option<Monotonic> {
+        if self.liveness.has_peers() { self.wal.overdue_at() } else { None }
+    }
+
+    /// Whether writes wait for an overdue write to make room.
+    #[inline]
+    fn waits_for_overdue_write(&self) -> bool {
+        self.wal.is_overdue() && self.replicas.writes.blocked().is_some()
+    }
+
+    /// Whether the local disk alone keeps writers waiting, because the followers have committed everything that was
+    /// admitted.
+    pub(super) fn is_disk_the_bottleneck(&self) -> bool {
+        let replicas = self.replicas.partitions.iter();
+        self.waits_for_overdue_write()
+            && replicas.filter_map(|(_, replica)| replica.has_committed_all_without_disk()).all(|has| has)
+    }
+
     /// Whether log operations were waiting for room in an idle WAL at the last [`Self::observe_writes`].
     pub(super) fn is_blocked(&self) -> bool {
         self.blocked_since.is_some()
@@ -205,6 +226,7 @@ impl OpenWal {
             || self.replicas.has_snapshot_requests()
             || self.replicas.backlog_bytes() > 0
             || self.replicas.writes.blocked() == Some(Blocked::NoRoom)
+            || self.waits_for_overdue_write()
     }
 
     /// Queues the shard heartbeats that are due, and the acks for the heartbeats that arrived in this tick.

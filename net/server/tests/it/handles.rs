@@ -90,6 +90,24 @@ fn follower_forwards_append_with_session_and_fence() {
     assert!(matches!(log.append("c").wait(), Err(Error::Rejected(RequestError::Unavailable { .. }))));
 }
 
+/// The appends have no session, so nothing but the node itself can take them to the next leader.
+#[test]
+fn embedded_appends_succeed_while_their_node_transfers_its_leadership() {
+    let nodes = Nodes::start(3);
+    let admin = nodes.client().partition_by_id(PARTITION).within(LONG_TIMEOUT);
+    for _ in 0..3 {
+        let log = nodes.engine(nodes.leader()).partition_by_id(PARTITION).within(LONG_TIMEOUT);
+        std::thread::scope(|scope| {
+            let transfer = scope.spawn(|| admin.transfer_leadership(None).wait().unwrap());
+            while !transfer.is_finished() {
+                let appends = [(); 4].map(|()| log.append("a"));
+                appends.into_iter().for_each(|append| drop(append.wait().unwrap()));
+            }
+        });
+    }
+    nodes.close();
+}
+
 #[test]
 fn writers_preserve_order_across_leader_failover() {
     const SENDS: usize = 3000;

@@ -47,7 +47,7 @@ fn leader_with_stalled_disk_transfers_leadership() {
     let stalls_before = status_field(cluster.status(leader), "stalls");
     let mount_point = &disks[usize::try_from(leader - 1).expect("a small number")].mount_point;
     let frozen = FrozenFileSystem::new(mount_point).expect(NEEDS_ROOT);
-    cluster.node(leader).wait_logged(&["the disk has stalled", "transferring leadership to another node"]);
+    cluster.node(leader).wait_logged(&["transferring its partition leaderships", "the disk has stalled"]);
     let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
     let next_leader = cluster.wait_leader_among(0, &others);
     load.wait_acked(1000);

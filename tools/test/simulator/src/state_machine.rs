@@ -152,6 +152,16 @@ impl Journal {
         self.lock().disk.clear();
     }
 
+    /// The last entry that a partition's on-disk state had applied at its last flush, or 0.
+    #[cfg(test)]
+    pub(crate) fn flushed_index(&self, partition: PartitionId) -> u64 {
+        self.lock()
+            .disk
+            .get(&partition)
+            .and_then(|(_, flushed)| flushed.at)
+            .map_or(0, |at| at.position.index.0)
+    }
+
     /// Makes every later snapshot of a partition fail.
     #[cfg(test)]
     pub(crate) fn fail_snapshots(&self, partition: PartitionId) {

@@ -147,15 +147,14 @@ impl Applier {
         self.machine().map_or(self.log_floor, |machine| machine.applied().max(self.log_floor))
     }
 
-    /// The applied index as readers see it. It is capped at the committed and durable index, because the state machine
-    /// itself may be ahead of these after a restart.
+    /// The applied index as readers see it. It is capped at the high-water mark, because the state machine
+    /// itself may be ahead of that after a restart.
     #[inline]
     pub(crate) fn applied(&self, replica: &Replica) -> Index {
         if self.machine.is_none() {
             return self.log_floor;
         }
-        let log_marks = replica.watermarks();
-        self.applied_or_floor().min(log_marks.high_water.min(log_marks.durable))
+        self.applied_or_floor().min(replica.watermarks().high_water)
     }
 
     /// The last entry that the state machine does not need after a restart.

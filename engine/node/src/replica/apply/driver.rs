@@ -33,6 +33,7 @@ impl MachineDriver<'_> {
         self.advance(ports);
         let applied = self.applier.processed_to();
         let limit = self.replica.applicable_after(applied);
+        let limit = if self.may_apply_ahead(ports) { self.replica.committed_after(applied) } else { limit };
         match self.applier.machine() {
             Some(_) => self.apply_up_to(ports, limit, may_read),
             None if self.replica.log().is_corrupt() => self.skip_corrupt_entries(),
@@ -41,6 +42,15 @@ impl MachineDriver<'_> {
         if self.applier.has_committed_waiters() {
             self.applier.acknowledge_unapplied(self.replica, ports);
         }
+    }
+
+    /// Whether committed entries are applied before they are durable here. Only a leader does that, because clients
+    /// wait for it, and only while its disk is late.
+    #[inline]
+    fn may_apply_ahead(&self, ports: &ApplyPorts<'_>) -> bool {
+        ports.log.wal().is_overdue()
+            && self.replica.is_leader()
+            && !self.applier.machine().is_some_and(|machine| machine.must_await_log(ports.now))
     }
 
     fn apply_up_to(&mut self, ports: &mut ApplyPorts<'_>, limit: Index, may_read: bool) {

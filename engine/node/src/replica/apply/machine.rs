@@ -47,6 +47,9 @@ const TRANSFER_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of snapshots that wait for the state machine to reach their entries.
 const SCHEDULED_SNAPSHOTS_MAX: usize = 16;
+/// How long a flush may be deferred because the state is ahead of the durable log, before the state waits for the log.
+/// A leader whose disk hangs has handed over its leadership by then.
+const FLUSH_DEFERRAL_MAX: Duration = Duration::from_secs(1);
 /// A count of applied bytes so large that a snapshot is due immediately.
 const SNAPSHOT_DUE: u64 = u64::MAX / 2;
 
@@ -103,6 +106,8 @@ pub(crate) struct Machine {
     /// The time since which its calls have returned `RetryAfter`, or since which its replica has been leader while the
     /// state is not open.
     deferred_since: Option<Monotonic>,
+    /// The time since which a flush has waited for the log to be durable as far as the state is applied.
+    flush_deferred_since: Option<Monotonic>,
 }
 
 enum MachineHealth {
@@ -163,6 +168,7 @@ impl Machine {
             stall: None,
             transfer_backoff: None,
             deferred_since: None,
+            flush_deferred_since: None,
         }
     }
 
@@ -458,6 +464,20 @@ impl Machine {
             state.partition, state.cluster, self.cluster
         );
         self.fail_recovery(RecoveryReason::StateMachine, reason);
+    }
+
+    /// Prepares for the reopening of the WAL. The reopened log may lack applied entries that were not durable, so a
+    /// state with such entries is verified against it, like a state that was opened from disk.
+    pub(crate) fn on_wal_closed(&mut self, replica: &Replica) {
+        let (log, last) = (replica.log(), self.next_snapshot_index(SnapshotPurpose::Peer));
+        if last > replica.watermarks().durable
+            && self.unverified_entry.is_none()
+            && let Some((generation, end)) = log.generation_at(last).zip(log.end_after(last))
+        {
+            let (cluster, partition, position) =
+                (self.cluster, self.partition, Position::new(last, generation));
+            self.unverified_entry = Some(Applied { cluster, partition, position, end });
+        }
     }
 
     /// Verifies the last entry of an opened state against the log, once the log is committed that far.
@@ -767,6 +787,18 @@ impl Machine {
             }
             _ => self.applied,
         }
+    }
+
+    /// Returns whether a flush must wait, because it would make the state durable ahead of the log.
+    pub(crate) fn defer_flush(&mut self, replica: &Replica, now: Monotonic) -> bool {
+        let is_ahead = self.is_on_disk() && self.applied > replica.watermarks().durable;
+        self.flush_deferred_since = is_ahead.then(|| self.flush_deferred_since.unwrap_or(now));
+        is_ahead
+    }
+
+    /// Whether the state must let the durable log catch up, because a flush would otherwise never find its moment.
+    pub(super) fn must_await_log(&self, now: Monotonic) -> bool {
+        self.flush_deferred_since.is_some_and(|since| now.since(since) >= FLUSH_DEFERRAL_MAX)
     }
 
     /// Requests a snapshot up to `covered_index`, which is [`Self::next_snapshot_index`] or a later entry. Returns

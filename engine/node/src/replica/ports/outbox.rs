@@ -4,10 +4,12 @@
 //! removed replicas before it accepts requests, and closes the channels to its peers before it sends anything if this
 //! node is *excluded*: if it may no longer vote or acknowledge entries, because it has lost acknowledged data.
 
+use crate::mailbox::response::Responder;
 use crate::model::error::Error;
 use crate::model::identity::ExclusionReason;
 use crate::model::transport::SnapshotMessage;
-use crate::request::Histogram;
+use crate::request::{Histogram, Request};
+use crate::services::RemoteCommit;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -33,6 +35,10 @@ pub(crate) struct Outbox {
     /// The replicas that this node must create, each with the entry that added it.
     added: Vec<(PartitionId, Position)>,
     snapshot_messages: Vec<ReceivedSnapshotMessage>,
+    /// The writes of this process that a replica has passed on, because its leadership is moving or has moved.
+    forwarded: Vec<(Request, Responder)>,
+    /// The fastest commit without the local disk since the last check of the disk.
+    remote_commit: Option<RemoteCommit>,
     failure: Option<Error>,
     pub(crate) metrics: ReplicaMetrics,
 }
@@ -64,6 +70,8 @@ impl Outbox {
             corrupt_at_open: _,
             parked: _,
             metrics: _,
+            remote_commit: _,
+            forwarded,
             violations,
             exclusion,
             removed,
@@ -71,9 +79,29 @@ impl Outbox {
             snapshot_messages,
             failure,
         } = self;
-        violations.len() | removed.len() | added.len() | snapshot_messages.len() > 0
+        violations.len() | removed.len() | added.len() | snapshot_messages.len() | forwarded.len() > 0
             || exclusion.is_some()
             || failure.is_some()
+    }
+
+    /// Passes on a write from a handle in this process, to be sent to the partition's next leader.
+    pub(crate) fn forward(&mut self, request: Request, responder: Responder) {
+        self.forwarded.push((request, responder));
+    }
+
+    pub(crate) fn take_forwarded(&mut self) -> Vec<(Request, Responder)> {
+        take(&mut self.forwarded)
+    }
+
+    /// Reports that the followers have committed an entry which this node's disk has yet to write.
+    pub(crate) fn report_remote_commit(&mut self, commit: RemoteCommit) {
+        if self.remote_commit.is_none_or(|fastest| commit.latency <= fastest.latency) {
+            self.remote_commit = Some(commit);
+        }
+    }
+
+    pub(crate) fn take_remote_commit(&mut self) -> Option<RemoteCommit> {
+        self.remote_commit.take()
     }
 
     /// Reports that a partition has writes for which the WAL's next batch had no room.

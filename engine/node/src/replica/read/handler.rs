@@ -10,6 +10,9 @@
 //! that belong to the read. A read's position includes a *recovery epoch*, which changes whenever the log may have lost
 //! committed records, so that a reader learns if its history has diverged from the log.
 //!
+//! A follower whose disk hangs receives no entries, so it is *held back*. A client's read that would have to wait
+//! there is rejected instead, so that the client tries another node.
+//!
 //! The [`ReadHandler`] writes nothing, applies nothing and sends nothing to peers. The only protocol step that it takes
 //! is to begin a read round.
 
@@ -17,6 +20,7 @@ use super::bounds::{ReadLocation, committed_bounds, locate, truncate_entries};
 use super::queue::{Condition, READS_WAITING_MAX, ReadQueue, WaitKey};
 use super::round_waiter::RoundWaiter;
 use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::Work;
 use crate::replica::apply::Applier;
 use crate::replica::ports::{Clients, LogReader, Outbox};
@@ -49,9 +53,21 @@ pub(crate) struct ReadHandler<'a> {
     pub(crate) cluster_tag: u32,
     /// The number of the next shard heartbeat. No earlier heartbeat can confirm a round that begins now.
     pub(crate) next_heartbeat: u64,
+    /// Whether this replica cannot follow its leader until its disk completes a write.
+    pub(crate) is_held_back: bool,
     /// Set when a call ends by beginning a read round. The caller must then execute the protocol's effects before it
     /// creates another handler.
     pub(crate) began_round: bool,
+}
+
+/// Whether a read comes from a network client, which retries it at another node if it is rejected.
+fn can_go_elsewhere(read: &PendingRead) -> bool {
+    matches!(read.reply_to, ReplyTo::Client(_))
+}
+
+fn held_back_error() -> RequestError {
+    let reason = "this node's disk is not completing writes, so its replica cannot follow the leader";
+    RequestError::unavailable(UnavailableReason::Other, reason)
 }
 
 impl ReadHandler<'_> {
@@ -213,7 +229,9 @@ impl ReadHandler<'_> {
     /// Starts a read round, which waits for confirmation that this replica is the leader, or for the leader's read
     /// index.
     pub(crate) fn start_round(&mut self, read: PendingRead) {
-        if self.queue.round_count() >= READS_WAITING_MAX {
+        if self.is_held_back && can_go_elsewhere(&read) {
+            return self.clients.respond_to_readers(read, Err(held_back_error()));
+        } else if self.queue.round_count() >= READS_WAITING_MAX {
             let busy = RequestError::busy(RETRY_AFTER);
             return self.clients.respond_to_readers(read, Err(busy));
         }
@@ -317,7 +335,9 @@ impl ReadHandler<'_> {
     /// waits for no particular position. If the read may not wait, or the condition can never be met, it gets its
     /// response now.
     fn park(&mut self, condition: Condition, index_or_offset: u64, read: PendingRead) {
-        if !read.may_wait(self.clock.now)
+        if self.is_held_back && can_go_elsewhere(&read) && condition != Condition::QueryExecuted {
+            self.clients.respond_to_readers(read, Err(held_back_error()));
+        } else if !read.may_wait(self.clock.now)
             || self.applier.is_stopped() && Condition::NEEDS_STATE_MACHINE.contains(&condition)
         {
             self.respond_timed_out(condition, index_or_offset, read);
@@ -379,7 +399,7 @@ impl ReadHandler<'_> {
             }
             self.queue.record_reevaluated(self.clock.now, query_count);
         }
-        while let Some(read) = self.queue.pop(Condition::Durable, marks.durable.0) {
+        while let Some(read) = self.queue.pop(Condition::Readable, self.log.wal().readable(self.id).0) {
             self.schedule(read);
         }
         let Bounds { end, sealed, .. } = committed_bounds(self.replica);
@@ -389,6 +409,15 @@ impl ReadHandler<'_> {
             self.schedule(read);
         }
         false
+    }
+
+    /// Ends the waits that another node can take over, because this replica has become held back. A long poll from this
+    /// process gets an empty response, after which its handle chooses a node again.
+    pub(crate) fn release_held_back(&mut self) {
+        self.queue.expire_early(|condition, read| {
+            condition == Condition::FirstRecord
+                || can_go_elsewhere(read) && condition != Condition::QueryExecuted
+        });
     }
 
     /// Responds to the next read whose deadline has passed. Returns `false` if there is none.
@@ -412,6 +441,7 @@ impl ReadHandler<'_> {
         let timeout_error =
             |reason: String| Err(RequestError::unavailable(UnavailableReason::TimedOut, reason));
         let response = match condition {
+            _ if self.is_held_back && can_go_elsewhere(&read) => Err(held_back_error()),
             Condition::Round => timeout_error(format!(
                 "timed out waiting for a leader of partition {} to confirm the read with a quorum (committed index on \
                  this node: {}). Check that a majority of its nodes is reachable",
@@ -443,7 +473,7 @@ impl ReadHandler<'_> {
                  requires index {index}",
                 marks.applied
             )),
-            Condition::Durable => timeout_error(format!(
+            Condition::Readable => timeout_error(format!(
                 "entry {index} is committed, but is not yet durable on this node's disk"
             )),
             Condition::TokenCommitted => {
@@ -530,18 +560,17 @@ impl ReadHandler<'_> {
         if !self.clients.charge(&mut read, Work::Read(from)) {
             return Ok(0);
         }
-        // The WAL can read only entries that it has already submitted to the disk.
-        let (high_water, last_submitted) =
+        let (high_water, last_readable) =
             (self.replica.watermarks().high_water, self.log.wal().readable(self.id));
         let (seek, needed_index) = match read.from {
             Start::Time(time) => (Seek::Time(time), high_water),
             _ => (Seek::Offset(first), self.replica.log().index_at_or_before(first).min(high_water)),
         };
-        if needed_index > last_submitted {
-            self.park(Condition::Durable, needed_index.0, read);
+        if needed_index > last_readable {
+            self.park(Condition::Readable, needed_index.0, read);
             return Ok(0);
         }
-        let (last, bytes_max) = (high_water.min(last_submitted), read.bytes_max.clamp(1, APPEND_BYTES_MAX));
+        let (last, bytes_max) = (high_water.min(last_readable), read.bytes_max.clamp(1, APPEND_BYTES_MAX));
         read.min_offset = first;
         // `Ok` has the entry that the read begins with, and `Err` the first entry that the cache does not rule out.
         let cached_index @ (Ok(first_candidate) | Err(first_candidate)) =
@@ -663,6 +692,7 @@ mod tests {
                 log.high_water(Index(last));
             });
             call(&mut ReadHandler {
+                is_held_back: false,
                 id: ID,
                 queue: &mut self.queue,
                 replica: &mut replica,

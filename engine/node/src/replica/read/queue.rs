@@ -58,8 +58,8 @@ pub(super) enum Condition {
     WatchFired,
     /// An apply thread has executed the query.
     QueryExecuted,
-    /// The entry is durable here. A quorum may have committed it before this node's disk has it.
-    Durable,
+    /// The WAL can read the entry. A quorum may have committed it before this node has submitted it to its disk.
+    Readable,
 }
 
 impl Condition {
@@ -312,6 +312,21 @@ impl ReadQueue {
         std::mem::take(&mut self.parked.reads).into_values()
     }
 
+    /// Expires the reads that `should_expire` selects, so that [`Self::pop_expired`] returns them next.
+    pub(super) fn expire_early(&mut self, should_expire: impl Fn(Condition, &PendingRead) -> bool) {
+        let Some(parked) = self.parked.allocated_mut() else { return };
+        for (mut deadline, key @ (condition, _, round)) in std::mem::take(&mut parked.deadlines) {
+            let read = match self.rounds.allocated_mut().and_then(|rounds| rounds.get_mut(&round)) {
+                Some(RoundWaiter::Read(read)) if condition == Condition::Round => Some(read),
+                _ => parked.reads.get_mut(&key),
+            };
+            if let Some(read) = read.filter(|read| should_expire(condition, read)) {
+                (deadline, read.deadline) = (read.arrived_at, Some(read.arrived_at));
+            }
+            parked.deadlines.insert((deadline, key));
+        }
+    }
+
     /// Empties the queue.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = RoundWaiter> + use<> {
         self.parked.deadlines.clear();
@@ -354,10 +369,10 @@ mod tests {
     fn merged_read_waits_while_any_reader_remains() {
         let mut queue = ReadQueue::default();
         let merged = PendingRead { merged_readers: vec![client(2), client(3)], ..read(1, 5, 9) };
-        queue.park(Condition::Durable, 5, merged);
+        queue.park(Condition::Readable, 5, merged);
         queue.drop_readers(&is_from(1));
         queue.drop_readers(&is_from(3));
-        let (_, remaining) = queue.first(Condition::Durable, 5).expect("one reader is left");
+        let (_, remaining) = queue.first(Condition::Readable, 5).expect("one reader is left");
         assert!(is_from(2)(&remaining.reply_to) && remaining.merged_readers.is_empty());
         assert_eq!(queue.deadline(), Some(Monotonic(9)));
         queue.drop_readers(&is_from(2));

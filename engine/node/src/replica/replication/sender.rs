@@ -33,8 +33,8 @@ pub(crate) struct EntrySender<'a> {
 }
 
 impl EntrySender<'_> {
-    /// Sends each peer the entries that it is missing and that the WAL has sequenced, that is, put into a submitted
-    /// batch. Returns the last sequenced entry if further entries wait for the WAL's next batch.
+    /// Sends each peer the entries that it is missing and that are [readable](tidelog_wal::Wal::readable). Returns the
+    /// last readable entry if further entries wait for the WAL's next batch.
     ///
     /// With `leader_first`, only durable entries are sent, so that a peer's copy that is torn by a power loss can be
     /// repaired from this node.
@@ -57,16 +57,16 @@ impl EntrySender<'_> {
                 liveness.request_heartbeat(id);
             });
         }
-        let last_sequenced = self.log.wal().readable(id);
+        let last_readable = self.log.wal().readable(id);
         let watermarks = self.replica.watermarks();
         self.replicator.observe_commits(self.clock.now, watermarks.high_water, watermarks.last);
         let last_sendable =
-            if leader_first { last_sequenced.min(self.replica.watermarks().durable) } else { last_sequenced };
+            if leader_first { last_readable.min(self.replica.watermarks().durable) } else { last_readable };
         if self.replica.next_recipient(0, last_sendable).is_some() {
             self.send_to_peers(last_sendable);
         }
         self.replicator.drop_unsent();
-        (watermarks.last > last_sequenced).then_some(last_sequenced)
+        (watermarks.last > last_readable).then_some(last_readable)
     }
 
     /// Sends the peers their snapshot points, their probes (appends that find out where a peer's log matches this

@@ -2,7 +2,7 @@
 //! snapshot fetched from a peer can be installed.
 //!
 //! A snapshot file only takes effect once its *snapshot mark*, a WAL record that names the last covered entry, is
-//! durable. A snapshot covers only entries that are committed and durable on this node, and the snapshot mark never
+//! durable. The mark follows the covered entries in the WAL, so it never covers more than the durable log, and it never
 //! moves back.
 //!
 //! A replica is *missing its state* if its state machine needs entries that the log has removed, so that only a peer's
@@ -48,6 +48,7 @@ impl Snapshotter<'_> {
         if is_being_fetched
             || self.view().required_snapshot_index().is_some()
             || self.replica.status().snapshot_mark_pending
+            || self.applier.machine_mut().is_some_and(|machine| machine.defer_flush(self.replica, now))
         {
             return SnapshotStart::RetryLater;
         }
@@ -70,7 +71,13 @@ impl Snapshotter<'_> {
         // machine does not have yet.
         self.applier.machine().filter(|machine| machine.pending_import(self.replica).is_none())?;
         let state_index = self.applier.machine()?.next_snapshot_index(purpose);
-        let last_applicable = self.replica.applicable_after(state_index);
+        // A leader may have applied committed entries that are not durable here yet.
+        let last_applicable = match self.replica.applicable_after(state_index) {
+            last if self.replica.is_leader() => {
+                last.max(state_index.min(self.replica.committed_after(state_index)))
+            }
+            last => last,
+        };
         // An on-disk state, or a state from before the WAL was reopened, may be ahead of the entries that can be
         // applied.
         if self.applier.is_unavailable() || state_index > last_applicable {

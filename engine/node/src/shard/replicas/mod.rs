@@ -76,7 +76,7 @@ pub(super) struct Replicas {
     touched: TouchedPartitions,
     /// Finds idle replicas, so that their queues can release memory.
     idle: IdleTracker,
-    /// Partitions whose entries cannot be sent until the WAL submits its next batch, each with its last submitted
+    /// Partitions whose entries cannot be sent until the WAL submits its next batch, each with its last readable
     /// index.
     unsent: Vec<(PartitionId, Index)>,
     /// Peer messages received in this tick.
@@ -142,9 +142,9 @@ impl Replicas {
         ids.into_iter().for_each(|id| _ = self.touch(id));
     }
 
-    /// Notifies every replica that the disk has stalled. A quiesced leader would not notice otherwise, because it has
-    /// no timer due and its requests may be waiting for room in the WAL.
-    pub(super) fn on_disk_stall(&mut self, disk: DiskState) {
+    /// Notifies every replica that the disk has stalled or recovered. A quiesced replica would not notice otherwise,
+    /// because it has no timer due and its requests may be waiting for room in the WAL.
+    pub(super) fn on_disk_change(&mut self, disk: DiskState) {
         self.partitions.iter_mut().for_each(|partition| partition.set_disk_state(disk));
         self.touch_all();
     }
@@ -904,9 +904,10 @@ impl Replicas {
         self.touched.drain(&mut self.partitions, |local_replica| {
             let id = local_replica.id();
             local_replica.poll_repair(cx);
-            if let Some(last_submitted) = local_replica.replicate(cx, leader_first) {
-                self.unsent.push((id, last_submitted));
+            if let Some(last_readable) = local_replica.replicate(cx, leader_first) {
+                self.unsent.push((id, last_readable));
             }
+            local_replica.check_held_back(cx);
             if let Some(leadership) = local_replica.publish() {
                 leadership_changed = true;
                 on_change(id, ReplicaChange::Leadership(leadership));
@@ -955,12 +956,12 @@ impl Replicas {
         idle_period_ended
     }
 
-    /// Touches the replicas for which the WAL has submitted more entries. Polling adds a replica to `unsent` again if
+    /// Touches the replicas for which more entries have become readable. Polling adds a replica to `unsent` again if
     /// necessary.
     fn touch_submitted(&mut self, wal: &Wal) {
-        self.unsent.retain(|&(id, last_submitted)| {
+        self.unsent.retain(|&(id, last_readable)| {
             let Some(local_replica) = self.partitions.get_mut(id) else { return false };
-            if wal.readable(id) != last_submitted {
+            if wal.readable(id) != last_readable {
                 self.touched.insert(local_replica);
             }
             !self.touched.contains(local_replica)

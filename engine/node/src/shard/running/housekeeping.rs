@@ -9,7 +9,7 @@ use crate::model::view::ShardEvent;
 use crate::shard::disk_watch::SPACE_QUERY_ID;
 use crate::shard::wal_state::WalView;
 use tidelog_consensus::Observation;
-use tidelog_io::{Completion, Io, IoClass, IoTag};
+use tidelog_io::{Completion, Io, IoClass, IoTag, Waker};
 
 impl RunningShard<'_> {
     /// Handles a completion that belongs neither to the transport nor to the WAL.
@@ -69,6 +69,7 @@ impl RunningShard<'_> {
         let services = base.services.modify();
         services.disk.check_stall(base.clock.now, open, &base.inbox.lifecycle.events);
         services.control.balancer.record_disk_full(base.clock.now, open.wal.is_full());
+        services.control.balancer.record_disk_lag(base.clock.now, services.disk.health.is_lagging());
         open.disk.health = services.reported_disk_health();
     }
 
@@ -139,6 +140,10 @@ impl RunningShard<'_> {
         }
         for (peer, partition, reason) in open.outbox.take_violations() {
             base.network.transport.report_violation(io, peer, partition, reason);
+        }
+        for (request, responder) in open.outbox.take_forwarded() {
+            let forwarder = base.inbox.lifecycle.forwarder.get().expect("the handle has found a forwarder");
+            forwarder.forward(request, &Default::default(), responder).into_iter().for_each(Waker::wake);
         }
         let Some(exclusion) = open.outbox.take_exclusion() else { return };
         // Close the channels before anything else is sent, which discards the messages that this tick has queued. The

@@ -95,7 +95,7 @@ impl RunningShard<'_> {
         // redirects.
         base.inbox.set_wake_threshold(match base.is_housekeeping_due() {
             true => 0,
-            false => open.batch_delay.accumulation_limit(open.wal.may_submit()),
+            false => open.batch_delay.accumulation_limit(open.wal.may_submit() || open.wal.is_overdue()),
         });
         self.deadline()
     }
@@ -107,6 +107,7 @@ impl RunningShard<'_> {
         let (now, mut earliest) = (base.clock.now, base.deadline());
         let mut wake_by = |at: Option<Monotonic>| earliest = at.map_or(earliest, |at| earliest.min(at));
         wake_by(open.wal.deadline());
+        wake_by(open.overdue_at());
         wake_by(open.batch_delay.deadline());
         wake_by(open.replicas.deadline(&open.wal, now));
         wake_by(base.services.disk.health.deadline());
@@ -124,6 +125,10 @@ impl RunningShard<'_> {
         if self.base.services.disk.health.deadline().is_some_and(|at| now >= at) {
             self.base.services.expire();
         }
+        if self.open.overdue_at().is_some_and(|at| now >= at) && !self.has_wal_completion() {
+            let waiting_partitions = self.open.wal.mark_overdue();
+            self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting_partitions));
+        }
         if self.base.detect_process_pause() {
             self.open.liveness.on_process_pause(now);
             for partition in self.open.replicas.partitions.iter_mut() {
@@ -135,6 +140,11 @@ impl RunningShard<'_> {
             let waiting_partitions = self.open.apply_budget.take_waiting();
             self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting_partitions));
         }
+    }
+
+    /// Whether this tick has a completion for the WAL. If so, the shard may have been late and not the disk.
+    fn has_wal_completion(&self) -> bool {
+        self.base.completions.iter().any(|completion| completion.tag.class == IoClass::Wal)
     }
 
     /// Passes a completion of this class to its owner. Completions are large, so `take` moves it only once the owner is

@@ -62,15 +62,101 @@ fn hang_leader_disk_under_load(s: &Scenario, time: Duration) {
 }
 
 #[test]
-#[ignore = "the leader still waits for its own disk"]
 fn appends_continue_while_leader_disk_hangs_for_a_minute() {
     scenario_with(default_settings, |s| hang_leader_disk_under_load(s, secs(60)));
 }
 
 #[test]
-#[ignore = "the leader still waits for its own disk"]
 fn appends_to_state_machine_continue_while_leader_disk_hangs() {
     scenario_with(with_state_machines, |s| hang_leader_disk_under_load(s, secs(3)));
+}
+
+/// The writer fills the leader's growing batch within 40 ms, which is long before a disk normally counts as lagging.
+#[test]
+fn leader_whose_disk_hangs_hands_over_before_it_runs_out_of_room() {
+    scenario_with(default_settings, |s| {
+        lead_all_from_node_1(s);
+        let options = ProbeOptions { record_bytes: 200 << 10, ..ProbeOptions::small(P0, ms(2)) };
+        let (probe, start) = (s.probe_with(&s.client(), options), s.now());
+        s.hang_disk(1);
+        assert_unaffected(s, &[probe], start, ms(120));
+        assert_ne!(s.leader(P0), 1);
+        s.world.resume_disk(1);
+    });
+}
+
+#[test]
+fn appends_continue_while_two_of_five_disks_hang() {
+    let five_nodes = |profile: &mut Profile| {
+        with_nodes(5)(profile);
+        profile.use_default_settings();
+        (profile.partitions, profile.replication) = (2, 5);
+    };
+    scenario_with(five_nodes, |s| {
+        lead_all_from_node_1(s);
+        let (probes, start) = (both_probes(s, ms(20)), s.now());
+        s.hang_disk(1);
+        s.hang_disk(2);
+        assert_unaffected(s, &probes, start, secs(3));
+        assert!(s.leader(P0) > 2);
+        [1, 2].into_iter().for_each(|node| s.world.resume_disk(node));
+    });
+}
+
+/// No commit comes late enough to show that the disk lags, so the leadership moves only when the disk has stalled.
+#[test]
+fn stalled_leader_hands_over_without_unknown_outcomes() {
+    scenario_with(default_settings, |s| {
+        lead_all_from_node_1(s);
+        let client = s.client();
+        s.hang_disk(1);
+        s.wait_within(HUNG_DISK_LATENCY_MAX, client.append(P0)).unwrap();
+        let is_transferring = || s.replica(1, P0).unwrap().status().transferring_to.is_some();
+        s.wait_until(secs(2), "a planned transfer begins", is_transferring);
+        let start = s.now();
+        assert_unaffected(s, &[s.probe_with(&client, ProbeOptions::small(P0, ms(1)))], start, ms(50));
+        assert_ne!(s.leader(P0), 1);
+        s.world.resume_disk(1);
+    });
+}
+
+/// The leader has applied entries that its own log loses in the crash. It gets them back from the new leader.
+#[test]
+fn state_that_was_applied_ahead_of_the_log_survives_a_crash() {
+    scenario_with(with_state_machines, |s| {
+        lead_all_from_node_1(s);
+        let probe = s.probe(P0, ms(10));
+        s.hang_disk(1);
+        s.measure(&probe, ms(80)).assert_all_acknowledged();
+        let watermarks = s.replica(1, P0).unwrap().watermarks();
+        assert!(watermarks.high_water.0 >= watermarks.durable.0 + 5, "{watermarks:?}");
+        s.crash(1);
+        s.world.resume_disk(1);
+        s.start(1);
+        s.run_for(secs(2));
+        probe.stop();
+        s.wait_for_convergence();
+    });
+}
+
+#[test]
+fn state_is_not_flushed_ahead_of_the_log() {
+    let states_on_disk = |profile: &mut Profile| {
+        with_state_machines(profile);
+        profile.state_machine_profile.on_disk = 4;
+    };
+    scenario_with(states_on_disk, |s| {
+        lead_all_from_node_1(s);
+        let flushed_index = || s.run.borrow().cluster.nodes[&1].journal.flushed_index(P0);
+        let client = s.client();
+        s.hang_disk(1);
+        let appended = s.wait_within(HUNG_DISK_LATENCY_MAX, client.append(P0)).unwrap();
+        let snapshot = client.request(ClientRequest::snapshot(P0, Target::Node(NodeId(1))));
+        s.assert_throughout(ms(100), "the flush waits for the log", || flushed_index() < appended.index.0);
+        s.world.resume_disk(1);
+        s.wait(snapshot).unwrap();
+        assert!(flushed_index() >= appended.index.0);
+    });
 }
 
 #[test]
@@ -87,7 +173,6 @@ fn appends_continue_while_follower_disk_hangs() {
 
 /// The leader has no write in flight, so it cannot know of the hang before the first append arrives.
 #[test]
-#[ignore = "the leader still waits for its own disk"]
 fn first_appends_after_idle_leader_disk_hung_are_fast() {
     scenario_with(default_settings, |s| {
         lead_all_from_node_1(s);
@@ -103,7 +188,6 @@ fn first_appends_after_idle_leader_disk_hung_are_fast() {
 }
 
 #[test]
-#[ignore = "the leader still waits for its own disk"]
 fn tail_keeps_up_while_leader_disk_hangs() {
     scenario_with(default_settings, |s| {
         lead_all_from_node_1(s);
@@ -125,7 +209,6 @@ fn tail_keeps_up_while_leader_disk_hangs() {
 
 /// The reads wait at the end of an idle partition, so no record wakes them when the leadership moves.
 #[test]
-#[ignore = "the leader still waits for its own disk"]
 fn parked_reads_leave_a_leader_whose_disk_hangs() {
     scenario_with(with_default_partitions(2), |s| {
         lead_all_from_node_1(s);
@@ -195,13 +278,11 @@ fn slow_down_leader_disk(s: &Scenario) {
 }
 
 #[test]
-#[ignore = "a leader with a slow disk still leads for ever"]
 fn latency_recovers_from_slow_leader_disk() {
     scenario_with(default_settings, slow_down_leader_disk);
 }
 
 #[test]
-#[ignore = "a leader with a slow disk still leads for ever"]
 fn latency_of_state_machine_recovers_from_slow_leader_disk() {
     scenario_with(with_state_machines, slow_down_leader_disk);
 }
