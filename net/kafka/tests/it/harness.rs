@@ -189,11 +189,9 @@ impl Harness {
     /// Starts a broker's gateway, and its node unless that is already running.
     pub(crate) fn start(&mut self, broker: i32) {
         self.cluster.start(NodeId(broker as u64));
-        let ((config, handles), cluster, (listener, new_connections)) = (
-            self.cluster.config_and_handles(NodeId(broker as u64)),
-            &self.net.cluster,
-            unbounded::<ServerEnd>(),
-        );
+        let cluster = self.cluster.client_on(NodeId(broker as u64)).cluster();
+        let ((config, handles), (listener, new_connections)) =
+            (self.cluster.config_and_handles(NodeId(broker as u64)), unbounded::<ServerEnd>());
         let no_tls = None;
         let gateway = Gateway::new(
             config,

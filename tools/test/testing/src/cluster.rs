@@ -18,6 +18,8 @@ use tidelog_sim::World;
 const PORT: u16 = 7100;
 /// The id of the simulated host that the client runs on.
 const CLIENT_HOST: u64 = 1000;
+/// The client of node `n` (see [`TestCluster::client_on`]) runs on the simulated host with this id plus `n`.
+const NODE_CLIENT_HOSTS: u64 = 2000;
 /// The simulated time after which [`TestCluster::run`] gives up.
 const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -45,6 +47,8 @@ pub struct TestCluster {
     failures: BTreeMap<u64, EngineError>,
     state_machines: Box<dyn FnMut(NodeId) -> MachineFactory>,
     client: Driver,
+    /// The clients of the nodes, by host id.
+    node_clients: BTreeMap<u64, Driver>,
 }
 
 impl TestCluster {
@@ -80,8 +84,9 @@ impl TestCluster {
         let options = ClientOptions::new((1..=nodes).map(|id| world.address(id, PORT)).collect());
         let client = Driver::new(Box::new(world.boot(CLIENT_HOST)), options);
         let (failures, state_machines) = (BTreeMap::new(), Box::new(state_machines));
+        let (sim_nodes, node_clients) = (SimNodes::new(&world), BTreeMap::new());
         let mut cluster =
-            TestCluster { nodes: SimNodes::new(&world), world, configs, failures, state_machines, client };
+            TestCluster { nodes: sim_nodes, world, configs, failures, state_machines, client, node_clients };
         (1..=nodes).for_each(|id| cluster.start(NodeId(id)));
         cluster
     }
@@ -89,6 +94,24 @@ impl TestCluster {
     /// Returns a client of the cluster. Injected faults never disconnect it.
     pub fn client(&self) -> Client {
         self.client.client().clone()
+    }
+
+    /// Returns a client that stands for the one with which a node forwards requests. Later network partitions affect it
+    /// as they affect its node.
+    #[doc(hidden)]
+    pub fn client_on(&mut self, node: NodeId) -> Client {
+        let host = NODE_CLIENT_HOSTS + node.0;
+        let driver = self.node_clients.entry(host).or_insert_with(|| {
+            let options = ClientOptions::new(vec![self.world.address(node.0, PORT)]);
+            Driver::new(Box::new(self.world.boot(host)), options)
+        });
+        driver.client().clone()
+    }
+
+    /// Returns the simulated world, for the faults that have no method here.
+    #[doc(hidden)]
+    pub fn world(&self) -> &World {
+        &self.world
     }
 
     /// Returns a handle to a node's local replica of a partition. The handle is valid until the node stops.
@@ -211,6 +234,11 @@ impl TestCluster {
     /// Disconnects two nodes from each other.
     pub fn partition(&self, first: NodeId, second: NodeId) {
         self.world.partition(first.0, second.0);
+        for (host, node) in [(NODE_CLIENT_HOSTS + first.0, second), (NODE_CLIENT_HOSTS + second.0, first)] {
+            if self.node_clients.contains_key(&host) {
+                self.world.partition(host, node.0);
+            }
+        }
     }
 
     /// Restores all network links.
@@ -250,12 +278,16 @@ impl TestCluster {
         if self.client.has_work() {
             self.world.wake(CLIENT_HOST);
         }
-        match self.nodes.step(deadline, &mut |_| self.client.tick()) {
+        let busy_clients = self.node_clients.iter().filter(|(_, client)| client.has_work());
+        busy_clients.for_each(|(host, _)| self.world.wake(*host));
+        let mut tick_client = |host| self.node_clients.get_mut(&host).unwrap_or(&mut self.client).tick();
+        match self.nodes.step(deadline, &mut tick_client) {
             Ok(false) => return false,
             Ok(true) => {}
             Err(NodeExit { node, error }) => self.failures.extend(error.map(|error| (node, error))),
         }
         self.client.set_time(self.world.clock(CLIENT_HOST).now);
+        self.node_clients.iter().for_each(|(host, client)| client.set_time(self.world.clock(*host).now));
         true
     }
 }
