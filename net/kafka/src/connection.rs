@@ -337,6 +337,19 @@ async fn run_connection(mut channel: Channel<'_>, remote: SocketAddr) -> Result<
         _ => return Err(CloseReason::Closed),
     };
     let client = &Client::connect(gateway, identity, remote)?;
+    // Kafka has no error code that sends a client to another broker for its metadata, but a closed connection does.
+    let must_close = gateway.brokers.admit(&gateway.node).await.ok_or(CloseReason::Closed)?;
+    match select(must_close, pin!(serve_requests(&channel, client, buffer))).await {
+        Either::Left(_) => Err(CloseReason::Closed),
+        Either::Right((result, _)) => result,
+    }
+}
+
+async fn serve_requests<'a>(
+    channel: &Channel<'_>,
+    client: &'a Client<'a>,
+    buffer: &mut BytesMut,
+) -> Result<(), CloseReason> {
     let (mut producer, mut fetcher, mut in_flight) =
         (Producer::default(), Fetcher::default(), InFlightProduces::new());
     loop {

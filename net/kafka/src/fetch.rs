@@ -5,7 +5,7 @@
 //! deposed leader could report a stale end.
 
 use crate::client::{Client, Reservation};
-use crate::node::leader_generation;
+use crate::node::{LEADER_CHECK_INTERVAL, LocalNode};
 use crate::reads::{read, read_error_code, read_with};
 use crate::wire::messages::fetch;
 use crate::wire::{Code, flatten, regroup};
@@ -75,7 +75,7 @@ impl Fetcher {
         let mut fetches = Vec::from_iter(flatten(&request.topics).map(|(name, requested)| {
             let (_, id) = client.partition(&catalog, &[PermissionKind::ReadLogs], name, requested.index)?;
             let replica = seen.insert(id).then(|| node.handles.replica(id)).ok_or(Code::INVALID_REQUEST)?;
-            let generation = leader_generation(&replica).ok_or(Code::NOT_LEADER)?;
+            let generation = node.leader_generation(&replica).ok_or(Code::NOT_LEADER)?;
             let next_offset = Offset(requested.offset.try_into().or(Err(Code::OFFSET_OUT_OF_RANGE))?);
             let cached_bounds =
                 self.bounds_cache.get(&id).filter(|cached| cached.generation == generation).copied();
@@ -106,7 +106,7 @@ impl Fetcher {
             memory: client.new_reservation(Pool::Responses),
         };
         loop {
-            read_partitions(&mut valid_fetches, budget).await;
+            read_partitions(node, &mut valid_fetches, budget).await;
             let remaining = deadline.since(node.now());
             if budget.used_bytes >= to_bytes(request.min_bytes)
                 || remaining.is_zero()
@@ -116,7 +116,15 @@ impl Fetcher {
             {
                 break;
             }
-            await_records(client, &mut valid_fetches, budget, remaining).await;
+            let bytes_before = budget.used_bytes;
+            await_records(client, &mut valid_fetches, budget, remaining.min(LEADER_CHECK_INTERVAL)).await;
+            // A replica that has lost its leadership may never get another record.
+            if budget.used_bytes == bytes_before {
+                valid_fetches
+                    .iter_mut()
+                    .filter(|fetch_state| node.leader_generation(&fetch_state.replica).is_none())
+                    .for_each(|fetch_state| fetch_state.code = Code::NOT_LEADER);
+            }
         }
         (self.bounds_cache, self.request_count) = (
             valid_fetches
@@ -137,7 +145,7 @@ impl Fetcher {
 
 /// Reads the partitions that have new records or outdated bounds. Memory is reserved before each read. If there is none
 /// for a partition, only its bounds are read.
-async fn read_partitions(fetches: &mut [&mut PartitionFetch], budget: &mut Budget<'_>) {
+async fn read_partitions(node: &LocalNode, fetches: &mut [&mut PartitionFetch], budget: &mut Budget<'_>) {
     let mut unread_fetches = fetches
         .iter_mut()
         .filter(|fetch_state| {
@@ -173,10 +181,10 @@ async fn read_partitions(fetches: &mut [&mut PartitionFetch], budget: &mut Budge
             );
         }
         for (pending_read, fetch_state) in reads {
-            let mut result = pending_read.await.map_err(read_error_code);
+            let mut result = fetch_state.await_read(node, pending_read).await;
             // Confirm the error. Without cached bounds, the second read is linearizable.
             if result == Err(Code::OFFSET_OUT_OF_RANGE) && fetch_state.cached_bounds.take().is_some() {
-                result = fetch_state.read(Some(1)).await.map_err(read_error_code);
+                result = fetch_state.await_read(node, fetch_state.read(Some(1))).await;
             }
             fetch_state.code =
                 result.and_then(|result| fetch_state.add_batches(&result, budget)).err().unwrap_or_default();
@@ -240,6 +248,14 @@ impl PartitionFetch {
             bytes.unwrap_or(0),
             consistency,
         )
+    }
+
+    /// Waits for a read while the replica is the leader. A replica that is cut off would wait for a new leader until the
+    /// read times out, and the timeouts of many partitions would add up.
+    async fn await_read(&self, node: &LocalNode, read: Pending<Box<Records>>) -> Result<Box<Records>, Code> {
+        node.leader_generation(&self.replica).ok_or(Code::NOT_LEADER)?;
+        let result = node.while_leader(&self.replica, Duration::MAX, read).await;
+        result.ok_or(Code::NOT_LEADER)?.map_err(read_error_code)
     }
 
     /// Adds the batches that fit to the response. The first batch of a response is always added, even if it exceeds the

@@ -39,12 +39,12 @@ impl Gateway {
         time: Box<dyn Time>,
     ) -> Gateway {
         Gateway {
-            node: LocalNode { id: config.node.id, handles, cluster, time, options: config.kafka.clone() },
+            node: LocalNode::new(config, handles, cluster, time),
             tls,
             accepts_plaintext: config.security.accepts_plaintext(),
             connections: AtomicUsize::new(0),
             handshakes: Mutex::default(),
-            brokers: Brokers::default(),
+            brokers: Brokers::new(config.node.id, config.replication.election_timeout),
             failed_batches: Mutex::default(),
             coordinators: Coordinators::default(),
             gate: Mutex::new(PortGate::new(config.security.admins.clone(), config.kafka.memory)),

@@ -14,7 +14,7 @@
 //! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups` |
 //! | Authorization and accounting for one connection | `client` |
 //! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator` and `failed_batches` |
-//! | Access to the engine | `node`, `catalog`, `reads` |
+//! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
 //! | Formats | [`wire`], `batches`, `topic_config` |
 //!
 //! See `docs/guide/kafka-clients.md` for the user documentation, and `docs/internals/design/kafka.md` for the design
@@ -36,6 +36,7 @@ mod offsets;
 mod port;
 mod produce;
 mod reads;
+mod shard_set;
 mod topic_config;
 mod topics;
 pub mod wire;

@@ -5,18 +5,24 @@
 //! owns.
 
 use crate::catalog::Catalog;
+use crate::shard_set::ShardSet;
 use futures_util::future::{Either, LocalBoxFuture, select};
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tidelog_metadata::{Query, QueryResponse};
-use tidelog_node::config::KafkaSection;
-use tidelog_node::embedded::Role;
+use tidelog_metadata::{PartitionMap, Query, QueryResponse};
+use tidelog_node::config::{Config, KafkaSection};
+use tidelog_node::embedded::{Leadership, Role};
 use tidelog_node::internal::engine::Handles;
-use tidelog_node::{Cluster, LocalReplica, NodeId, PartitionId};
+use tidelog_node::{Cluster, Error, LocalReplica, NodeId, PartitionId};
 use tidelog_types::{Generation, Monotonic};
 
 /// How long a request waits for the consistent core before it falls back to a possibly stale catalog.
-const CORE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CORE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The page that starts at the highest partition ID is empty, so this query only returns the version of the catalog.
+pub(crate) const VERSION_QUERY: Query = Query::Partitions(PartitionId(u64::MAX));
+/// The interval at which a request that waits for a replica checks that the replica is still the leader.
+pub(crate) const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The executor's timers and wall clock.
 pub trait Time: Send + Sync {
@@ -34,9 +40,16 @@ pub(crate) struct LocalNode {
     pub(crate) cluster: Cluster,
     pub(crate) time: Box<dyn Time>,
     pub(crate) options: KafkaSection,
+    /// The bits of a [`ShardSet`]. The replicas on these shards cannot update their leadership, so it is ignored.
+    hung_shards: AtomicU64,
 }
 
 impl LocalNode {
+    pub(crate) fn new(config: &Config, handles: Handles, cluster: Cluster, time: Box<dyn Time>) -> LocalNode {
+        let (id, options) = (config.node.id, config.kafka.clone());
+        LocalNode { id, handles, cluster, time, options, hung_shards: AtomicU64::new(0) }
+    }
+
     pub(crate) fn now(&self) -> Monotonic {
         self.cluster.backend().clock().now()
     }
@@ -57,6 +70,63 @@ impl LocalNode {
         }
     }
 
+    /// Like [`Self::with_timeout`], but also gives up if `replica` is found not to be the leader. Otherwise a client
+    /// would wait here, long after another broker could have served it.
+    pub(crate) async fn while_leader<T>(
+        &self,
+        replica: &LocalReplica,
+        timeout: Duration,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        let (mut future, mut remaining) = (pin!(future), timeout);
+        loop {
+            let output = self.with_timeout(remaining.min(LEADER_CHECK_INTERVAL), &mut future).await;
+            remaining = remaining.saturating_sub(LEADER_CHECK_INTERVAL);
+            if output.is_some() || remaining.is_zero() || self.leader_generation(replica).is_none() {
+                return output;
+            }
+        }
+    }
+
+    /// Sets the shards that hang, and returns the previous set.
+    pub(crate) fn replace_hung_shards(&self, shards: ShardSet) -> ShardSet {
+        ShardSet(self.hung_shards.swap(shards.0, Ordering::Relaxed))
+    }
+
+    /// Whether the shard of a partition hangs.
+    pub(crate) fn is_hung(&self, partition: PartitionId) -> bool {
+        ShardSet(self.hung_shards.load(Ordering::Relaxed)).contains(self.handles.shard_of(partition))
+    }
+
+    fn leadership(&self, replica: &LocalReplica) -> Option<Leadership> {
+        replica.leadership().filter(|_| !self.is_hung(replica.id()))
+    }
+
+    /// Returns the replica's generation (Raft term) if it is the leader.
+    pub(crate) fn leader_generation(&self, replica: &LocalReplica) -> Option<Generation> {
+        self.leadership(replica).filter(is_leader).map(|leadership| leadership.generation)
+    }
+
+    /// Returns the leader of a partition according to the local replica.
+    pub(crate) fn known_leader(&self, partition: PartitionId) -> Option<NodeId> {
+        let leadership = self.leadership(&self.handles.replica(partition))?;
+        leadership.leader.filter(|leader| *leader != self.id || is_leader(&leadership))
+    }
+
+    /// Returns the shards on which a replica was a leader in the shard's last tick.
+    pub(crate) fn leading_shards(&self, map: &PartitionMap) -> ShardSet {
+        let local_partitions = map.entries().filter(|(_, entry)| entry.members.contains(self.id));
+        local_partitions
+            .filter(|(id, _)| self.handles.replica(*id).leadership().as_ref().is_some_and(is_leader))
+            .map(|(id, _)| self.handles.shard_of(id))
+            .collect()
+    }
+
+    /// Returns the version of the catalog that has all changes that were acknowledged before the call.
+    pub(crate) async fn core_version(&self) -> Result<u64, Error> {
+        catalog_version(self.cluster.clone().within(CORE_TIMEOUT).query_core(VERSION_QUERY).await?)
+    }
+
     /// Returns the local catalog, which may be stale.
     pub(crate) fn catalog(&self) -> Catalog {
         Catalog { map: self.handles.catalog().map.unwrap_or_default(), is_fresh: false }
@@ -66,14 +136,7 @@ impl LocalNode {
     /// respond in time, returns the local copy, marked as not fresh.
     pub(crate) fn fresh_catalog(&self) -> LocalBoxFuture<'_, Catalog> {
         let catch_up = async {
-            // The page that starts at the highest partition ID is empty, so this query only returns the current
-            // version.
-            let query = self
-                .cluster
-                .clone()
-                .within(CORE_TIMEOUT)
-                .query_core(Query::Partitions(PartitionId(u64::MAX)));
-            let Ok(QueryResponse::Partitions { version, .. }) = query.await else { return false };
+            let Ok(version) = self.core_version().await else { return false };
             while self.catalog().map.version() < version {
                 self.time.sleep(Duration::from_millis(1)).await;
             }
@@ -98,10 +161,14 @@ impl LocalNode {
     }
 }
 
-/// Returns the replica's generation (Raft term) if it is the leader.
-pub(crate) fn leader_generation(replica: &LocalReplica) -> Option<Generation> {
-    replica
-        .leadership()
-        .filter(|leadership| leadership.role == Role::Leader)
-        .map(|leadership| leadership.generation)
+fn is_leader(leadership: &Leadership) -> bool {
+    leadership.role == Role::Leader
+}
+
+/// Extracts the version from the response to [`VERSION_QUERY`].
+pub(crate) fn catalog_version(response: QueryResponse) -> Result<u64, Error> {
+    match response {
+        QueryResponse::Partitions { version, .. } => Ok(version),
+        _ => Err(Error::unexpected_reply()),
+    }
 }

@@ -3,7 +3,6 @@
 use crate::batches;
 use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
-use crate::node::leader_generation;
 use crate::reads::{read, read_error_code};
 use crate::wire::messages::{delete_records, list_offsets};
 use crate::wire::{Code, flatten, regroup};
@@ -35,7 +34,7 @@ fn leader_replica(
     index: i32,
 ) -> Result<LocalReplica, Code> {
     let replica = client.gateway.node.handles.replica(client.partition(catalog, permissions, name, index)?.1);
-    leader_generation(&replica).and(Some(replica)).ok_or(Code::NOT_LEADER)
+    client.gateway.node.leader_generation(&replica).and(Some(replica)).ok_or(Code::NOT_LEADER)
 }
 
 pub(crate) async fn list(client: &Client<'_>, request: list_offsets::Request) -> list_offsets::Response {

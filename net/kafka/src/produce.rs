@@ -137,6 +137,8 @@ impl Producer {
         if name == LogName::GROUPS {
             return Err(Code::INVALID_TOPIC
                 .with_message("this is an internal topic: only group coordinators can write to it"));
+        } else if gateway.node.is_hung(id) {
+            return Err(Code::NOT_LEADER.into());
         }
         let append_ms = has_append_time(log).then(|| gateway.node.time.wall_ms().cast_signed());
         let (records, bytes_max) =
@@ -198,9 +200,10 @@ impl QueuedBatch {
         if let Some(previous_done) = self.previous_done.take() {
             _ = previous_done.await;
         }
+        let queue = Rc::clone(&self.queue);
         let append_result = gateway
             .node
-            .with_timeout(deadline.since(gateway.node.now()), self.append(client))
+            .while_leader(&queue.replica, deadline.since(gateway.node.now()), self.append(client))
             .await
             .unwrap_or(Err(Code::REQUEST_TIMED_OUT.into()));
         if let Some(producer_sequence) = self.producer_sequence {

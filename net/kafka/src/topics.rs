@@ -4,7 +4,7 @@
 //! The topics are stored in the consistent core (the cluster's metadata Raft group), and a [`Catalog`] is this node's
 //! copy of them. A catalog is *fresh* if the core has confirmed it during the current request.
 
-use crate::brokers::broker_id;
+use crate::brokers::{Layout, broker_id};
 use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
 use crate::gateway::Gateway;
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_metadata::{Command, LogInfo, LogSpec, PartitionMap, PermissionKind};
 use tidelog_node::logs::LogChange;
-use tidelog_node::{Cluster, Error, NodeId};
+use tidelog_node::{Cluster, Error};
 use tidelog_protocol::{Request, Write};
 use tidelog_types::limits::VOTERS_MAX;
 use tidelog_types::{LogId, LogName, PrincipalId};
@@ -159,8 +159,8 @@ pub(crate) async fn metadata(
             catalog = gateway.node.fresh_catalog().await;
         }
     }
-    let (brokers, started_at) = (gateway.brokers.list(&gateway.node, &catalog.map), gateway.node.now());
-    let topics = Vec::from_iter(names.iter().map(|name| {
+    let started_at = gateway.node.now();
+    let mut topics = Vec::from_iter(names.iter().map(|name| {
         let response = metadata::TopicMetadata {
             name: name.clone(),
             is_internal: name == LogName::GROUPS,
@@ -176,7 +176,6 @@ pub(crate) async fn metadata(
                 );
                 return metadata::TopicMetadata {
                     id: log.topic_id(),
-                    partitions: partition_metadata(gateway, &catalog.map, &brokers, log),
                     authorized_operations: operation_bits,
                     ..response
                 };
@@ -192,6 +191,14 @@ pub(crate) async fn metadata(
         };
         metadata::TopicMetadata { code, ..response }
     }));
+    let (brokers, controller) = gateway.brokers.with_layout(&gateway.node, &catalog.map, |layout| {
+        for topic in topics.iter_mut().filter(|topic| topic.code == Code::NONE) {
+            let partitions =
+                catalog.topic(&topic.name).map(|log| partition_metadata(layout, &catalog.map, log));
+            topic.partitions = partitions.unwrap_or_default();
+        }
+        (layout.brokers().cloned().collect(), layout.controller())
+    });
     client.charge_cpu(gateway.node.now().since(started_at));
     let operation_bits = authorized_operations(
         client,
@@ -199,9 +206,8 @@ pub(crate) async fn metadata(
         CLUSTER_OPERATIONS,
         None,
     );
-    let controller = brokers.values().next().map_or(-1, |broker| broker.id);
     metadata::Response {
-        brokers: brokers.into_values().collect(),
+        brokers,
         cluster: cluster_id(gateway),
         controller,
         topics,
@@ -219,24 +225,18 @@ fn is_visible(client: &Client<'_>, name: &str) -> bool {
     )
 }
 
-fn partition_metadata(
-    gateway: &Gateway,
-    map: &PartitionMap,
-    brokers: &BTreeMap<NodeId, metadata::Broker>,
-    log: &LogInfo,
-) -> Vec<metadata::Partition> {
+fn partition_metadata(layout: &Layout<'_>, map: &PartitionMap, log: &LogInfo) -> Vec<metadata::Partition> {
     let describe = |(index, id)| {
         let voters = map.entry(id).map_or(&[][..], |entry| &entry.members.voters);
         let broker_ids = |is_up| {
             voters
                 .iter()
-                .filter(|node| brokers.contains_key(node) == is_up)
+                .filter(|node| layout.is_running(**node) == is_up)
                 .map(|node| broker_id(*node))
                 .collect()
         };
-        let leader = gateway.brokers.leader(&gateway.node, map, id).and_then(|node| brokers.get(&node));
         let (code, leader) =
-            leader.map_or((Code::LEADER_NOT_AVAILABLE, -1), |broker| (Code::NONE, broker.id));
+            layout.leader(id).map_or((Code::LEADER_NOT_AVAILABLE, -1), |broker| (Code::NONE, broker.id));
         let replicas = voters.iter().copied().map(broker_id).collect();
         metadata::Partition {
             code,
@@ -255,18 +255,15 @@ pub(crate) async fn describe_cluster(
     client: &Client<'_>,
     request: describe_cluster::Request,
 ) -> describe_cluster::Response {
-    let brokers =
-        client.gateway.brokers.list(&client.gateway.node, &client.gateway.node.catalog().map).into_values();
-    let brokers =
-        Vec::from_iter(brokers.map(|metadata::Broker { id, host, port, rack }| describe_cluster::Broker {
-            id,
-            host,
-            port,
-            rack,
-        }));
+    let (node, to_described) = (&client.gateway.node, |metadata::Broker { id, host, port, rack }| {
+        describe_cluster::Broker { id, host, port, rack }
+    });
+    let (brokers, controller) = client.gateway.brokers.with_layout(node, &node.catalog().map, |layout| {
+        (layout.brokers().cloned().map(to_described).collect(), layout.controller())
+    });
     describe_cluster::Response {
         cluster: cluster_id(client.gateway).unwrap_or_default(),
-        controller: brokers.first().map_or(-1, |broker| broker.id),
+        controller,
         brokers,
         authorized_operations: authorized_operations(
             client,

@@ -322,6 +322,11 @@ impl Handles {
         LocalReplica::new(&self.shared, id)
     }
 
+    /// As [`Engine::shard_of`].
+    pub fn shard_of(&self, id: PartitionId) -> usize {
+        self.shared.inboxes.shard_of(id)
+    }
+
     /// Sets the time that the handles see, and fires their due timers. Returns the deadline of the next timer.
     pub fn set_time(&self, now: Monotonic) -> Option<Monotonic> {
         self.shared.clock.advance(now)

@@ -9,7 +9,7 @@ pub(crate) mod records;
 
 use crate::catalog::Catalog;
 use crate::lock;
-use crate::node::{LocalNode, leader_generation};
+use crate::node::LocalNode;
 use crate::wire::Code;
 use futures_util::future::join_all;
 use group::{Context, Group};
@@ -50,13 +50,13 @@ fn leader_replica(node: &LocalNode, index: u32) -> Option<(LocalReplica, Generat
         .filter(|(log, _)| !log.settings.is_restoring())?
         .1;
     let replica = node.handles.replica(id);
-    leader_generation(&replica).map(|generation| (replica, generation))
+    node.leader_generation(&replica).map(|generation| (replica, generation))
 }
 
 impl Coordinators {
     pub(crate) fn for_partition(&self, node: &LocalNode, index: u32) -> Result<Arc<Coordinator>, Code> {
         let active_coordinator =
-            lock(&self.0[index as usize]).upgrade().filter(|coordinator| coordinator.is_active());
+            lock(&self.0[index as usize]).upgrade().filter(|coordinator| coordinator.is_active(node));
         active_coordinator.ok_or_else(|| {
             leader_replica(node, index).map_or(Code::NOT_COORDINATOR, |_| Code::COORDINATOR_LOADING)
         })
@@ -155,8 +155,8 @@ impl Coordinator {
         Ok(Arc::new(Coordinator { replica, generation, table: Mutex::new(Some(table)) }))
     }
 
-    fn is_active(&self) -> bool {
-        leader_generation(&self.replica) == Some(self.generation) && lock(&self.table).is_some()
+    fn is_active(&self, node: &LocalNode) -> bool {
+        node.leader_generation(&self.replica) == Some(self.generation) && lock(&self.table).is_some()
     }
 
     /// Calls `f` with the group table. A failure deactivates the coordinator, because its memory may then hold changes
@@ -171,7 +171,7 @@ impl Coordinator {
     /// Runs the periodic work until the coordinator is deactivated: expires sessions and offsets, and shrinks the log.
     async fn serve(&self, node: &LocalNode) -> Result<(), Code> {
         let mut last_sweep_ms = node.time.wall_ms();
-        while self.is_active() {
+        while self.is_active(node) {
             let cx = Context { now: node.now(), wall_ms: node.time.wall_ms(), available_bytes: 0 };
             let is_sweep_due = cx.wall_ms.abs_diff(last_sweep_ms)
                 >= EMPTY_GROUP_RETENTION_MS.min(node.options.offsets_retention.as_millis() as u64);
@@ -191,7 +191,7 @@ impl Coordinator {
                 table.tick(cx)?;
                 table.rewrite()
             })?;
-            self.flush().await?;
+            self.flush(node).await?;
             if let Some(first_kept_offset) = trim_before {
                 // The result is ignored, because a backup may be holding the records. The next trim then removes them.
                 drop(self.with_table(|table| Ok(table.log.writer.trim(first_kept_offset)))?);
@@ -226,17 +226,20 @@ impl Coordinator {
         })
     }
 
-    /// Waits until all records appended so far are durable.
-    pub(crate) async fn flush(&self) -> Result<(), Code> {
-        let flushed = self.with_table(|table| Ok(table.log.writer.flush()))?.await;
+    /// Waits until all records appended so far are durable, or until the replica has lost its leadership.
+    pub(crate) async fn flush(&self, node: &LocalNode) -> Result<(), Code> {
+        let flush = self.with_table(|table| Ok(table.log.writer.flush()))?;
+        // The writer has its own timeout.
+        let flushed =
+            node.while_leader(&self.replica, Duration::MAX, flush).await.ok_or(Code::NOT_COORDINATOR)?;
         flushed.or_else(|error| self.with_table(|_| Err(error)))
     }
 
     /// Confirms that the state read so far is durable, and that no other coordinator has acquired the writer.
     pub(crate) async fn confirm(&self, node: &LocalNode) -> Result<(), Code> {
-        self.flush().await?;
+        self.flush(node).await?;
         let current_token = node
-            .with_timeout(WRITE_TIMEOUT, self.replica.describe())
+            .while_leader(&self.replica, WRITE_TIMEOUT, self.replica.describe())
             .await
             .and_then(Result::ok)
             .ok_or(Code::NOT_COORDINATOR)?

@@ -76,7 +76,7 @@ pub(crate) async fn store(client: &Client<'_>, request: offset_commit::Request) 
             }
             Ok(codes)
         })?;
-        handle.coordinator.flush().await.map(|()| codes)
+        handle.flush().await.map(|()| codes)
     };
     let codes = store.await.unwrap_or_else(|code| flatten(&request.topics).map(|_| Err(code)).collect());
     let responses = flatten(&request.topics).zip(codes).map(|((_, partition), code)| {
@@ -179,7 +179,7 @@ pub(crate) async fn delete(client: &Client<'_>, request: offset_delete::Request)
             });
             Ok(regroup(&request.topics, responses))
         })?;
-        handle.coordinator.flush().await.map(|()| offset_delete::Response { topics, ..Default::default() })
+        handle.flush().await.map(|()| offset_delete::Response { topics, ..Default::default() })
     };
     delete.await.unwrap_or_else(|code| offset_delete::Response { code, ..Default::default() })
 }

@@ -65,10 +65,15 @@ impl<'a> GroupHandle<'a> {
         self.coordinator.with_group(&self.client.gateway.node, self.name, self.client.id(), f)
     }
 
+    /// Waits until the changes so far are durable.
+    async fn flush(&self) -> Result<(), Code> {
+        self.coordinator.flush(&self.client.gateway.node).await
+    }
+
     /// Waits for a response, and then until the records that it depends on are durable.
     async fn await_durable<T>(&self, receiver: ResponseReceiver<T>) -> Result<T, Code> {
         let response = receiver.await.or(Err(Code::NOT_COORDINATOR))??;
-        self.coordinator.flush().await.map(|()| response)
+        self.flush().await.map(|()| response)
     }
 }
 
@@ -111,9 +116,9 @@ pub(crate) async fn find_coordinator(
         }
         let catalog = gateway.node.catalog();
         let partition = catalog.partition(LogName::GROUPS, partition_of_group(&request.key).cast_signed());
-        let leader = partition.and_then(|(_, id)| gateway.brokers.leader(&gateway.node, &catalog.map, id));
-        leader
-            .and_then(|node| gateway.brokers.list(&gateway.node, &catalog.map).remove(&node))
+        gateway
+            .brokers
+            .with_layout(&gateway.node, &catalog.map, |layout| layout.leader(partition?.1).cloned())
             .ok_or(Code::COORDINATOR_NOT_AVAILABLE.into())
     };
     match find.await {
@@ -310,7 +315,7 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_groups::Request)
                     group.is_empty().then(|| group.delete()).ok_or(Code::NON_EMPTY_GROUP)
                 }
             })?;
-            handle.coordinator.flush().await
+            handle.flush().await
         };
         let code = delete.await.err().unwrap_or_default();
         groups.push(delete_groups::GroupResult { code, group: name });

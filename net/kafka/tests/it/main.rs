@@ -1,6 +1,7 @@
 //! Integration tests of the Kafka gateway, the part of a node that serves Kafka clients. They run on a simulated
 //! cluster.
 
+mod failover;
 mod faults;
 mod groups;
 mod harness;

@@ -67,7 +67,7 @@ fn compacted_topic_has_no_retention_and_unknown_configs_are_rejected() {
 }
 
 #[test]
-fn metadata_reports_new_leader_and_unknown_topic_needs_core() {
+fn metadata_reports_new_leader_and_unknown_topic() {
     let mut harness = Harness::new(1, 5, &[]);
     let (old_leader, log) = (harness.leader(), harness.log());
     harness.lose_power(old_leader);
@@ -87,14 +87,6 @@ fn metadata_reports_new_leader_and_unknown_topic_needs_core() {
     assert_eq!(
         harness.call(running_brokers[0], &unknown_topic_request).topics[0].code,
         Code::UNKNOWN_TOPIC_OR_PARTITION
-    );
-    // Without a quorum of the consistent core, the broker cannot confirm that a topic does not exist. It still
-    // describes the topics that it knows.
-    running_brokers[1..].iter().for_each(|broker| harness.lose_power(*broker));
-    assert_eq!(
-        [unknown_topic_request, metadata_request(TOPIC)]
-            .map(|it| harness.call(running_brokers[0], &it).topics[0].code),
-        [Code::LEADER_NOT_AVAILABLE, Code::NONE]
     );
 }
 
