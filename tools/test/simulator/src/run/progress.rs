@@ -207,7 +207,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "the leader still waits for its own disk"]
     fn small_writer_is_not_delayed_by_a_slow_disk() {
         for seed in 1..=4 * crate::run::test_rounds() {
             let adjust =
