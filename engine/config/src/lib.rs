@@ -27,6 +27,7 @@ mod environment;
 mod error;
 mod key;
 mod load;
+mod memory;
 mod profile;
 mod render;
 mod table;
@@ -399,16 +400,8 @@ impl Config {
     /// Returns the [tunable](Key::is_tunable) keys that differ from their defaults, with their values. A default that
     /// is derived from other keys is computed from this configuration.
     pub fn changed_tunables(&self) -> Vec<(&'static str, String)> {
-        let differs_from_default = |key: &&Key| {
-            let mut default = self.clone();
-            match key.default {
-                key::KeyDefault::Literal(text) => drop(key.set_text(&mut default, text)),
-                key::KeyDefault::Derived { derive, .. } => derive(&mut default),
-                key::KeyDefault::Required => {}
-            }
-            key.value(&default) != key.value(self)
-        };
-        let changed_keys = keys().iter().filter(|key| key.is_tunable()).filter(differs_from_default);
+        let changed_keys =
+            keys().iter().filter(|key| key.is_tunable()).filter(|key| self.differs_from_default(key));
         changed_keys.filter_map(|key| Some((key.name, self.get(key.name)?))).collect()
     }
 
@@ -422,7 +415,8 @@ impl Config {
 
     /// Parses the keys again, and keeps the fields that no key sets.
     fn reparse(&self, environment: &Environment) -> Result<Config, ConfigError> {
-        let parsed = load::parse(&self.to_toml(), "configuration", Path::new(""), None, environment)?;
+        let mut parsed = load::parse(&self.to_toml(), "configuration", Path::new(""), None, environment)?;
+        parsed.restore_budget_origins(self);
         let Config { joins, is_in_process, as_later_version, .. } = *self;
         Ok(Config { joins, seeds: self.seeds.clone(), is_in_process, as_later_version, ..parsed })
     }

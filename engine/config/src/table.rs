@@ -96,8 +96,8 @@ configuration! {
 
         /// Number of shards, which is the number of cores that this node uses. Each shard has its own thread, io_uring
         /// ring, WAL and port. The number is fixed when the data directory is created, and may differ between the nodes
-        /// of a cluster. "auto" counts the cores that the process may use when it creates the directory; an existing
-        /// directory keeps its number.
+        /// of a cluster. "auto" counts the cores that the process may use, within the CPU quota of its cgroup, when it
+        /// creates the directory; an existing directory keeps its number.
         shards: u32 = Node, Shards, Literal("1");
 
         /// The cores to which the shards are pinned: shard 0 to the first core of the list, shard 1 to the second, and
@@ -161,6 +161,7 @@ configuration! {
         /// Buffer memory that is registered with io_uring, which saves the kernel work for each write. It counts as
         /// locked memory (ulimit -l, often 8 MiB for all nodes of a user together). Memory that cannot be registered is
         /// used unregistered, and the node logs a message. 0B registers none.
+        /// The default is lowered if the host or the cgroup has little memory.
         registered_memory: usize = Node, Size(0, 16 * GIB, PAGE), Derived {
             rule: "32MiB for a cluster of one node, otherwise 4MiB",
             derive: |config| {
@@ -245,6 +246,7 @@ configuration! {
 
         /// Maximum bytes of recent entries that each shard caches in memory. Followers and readers near the end of the
         /// log are served from this cache, and all others from disk.
+        /// The default is lowered if the host or the cgroup has little memory.
         cache: usize = Node, Size(2 * BATCH_BYTES_MAX as u64, 64 * GIB, PAGE), Derived {
             rule: "8MiB for a cluster of one node, which has no followers to serve, otherwise 64MiB",
             derive: |config| {
@@ -357,6 +359,7 @@ configuration! {
         /// flight, unsent responses, and partially received large requests. Above it, the node stops reading from
         /// clients until responses have been sent. With TLS, each client gets a fair share. Partially received requests
         /// hold at most a quarter of it, and reads with their responses at most half.
+        /// The default is lowered if the host or the cgroup has little memory.
         client_bytes: usize = Node, Size(IN_FLIGHT_BYTES_MIN, 64 * GIB, 1), Literal("256MiB");
 
         /// Maximum number of connections that have not yet identified themselves as a client or a peer, divided evenly
@@ -380,6 +383,7 @@ configuration! {
         /// Maximum bytes of records from peers that a shard buffers while its WAL has no room for them, because the
         /// disk is slow or hangs. Further records are dropped, and the leader resends them later. The limit does not
         /// apply to heartbeats and votes.
+        /// The default is lowered if the host or the cgroup has little memory.
         peer_bytes: usize = Node, Size(IN_FLIGHT_BYTES_MIN, 64 * GIB, 1), Literal("64MiB");
 
         /// Maximum number of requests from the embedding application that are queued for a shard. Further requests are
@@ -488,6 +492,7 @@ configuration! {
         connections: usize = Node, Count(2, 100_000), Literal("1024");
 
         /// Memory for requests and responses. Clients wait while it is exhausted.
+        /// The default is lowered if the host or the cgroup has little memory.
         memory: usize = Node, Size(1 << 24, 64 * GIB, 1), Literal("512MiB");
 
         /// Whether a request for an unknown topic creates the topic, if the client has permission.

@@ -36,8 +36,8 @@ pub mod engine {
     pub use crate::api::service::Service;
     pub use crate::mailbox::forwarder::Connect;
     pub use crate::mailbox::lifecycle::CatalogView;
-    pub use crate::runtime::MakeTransport;
     pub use crate::runtime::checks::startup_errors;
+    pub use crate::runtime::{MakeTransport, fit_to_host_memory};
 }
 
 /// The feature level, which determines the records and messages that a cluster may use.

@@ -149,13 +149,16 @@ impl Preflight {
 
     /// Returns the human-readable lines.
     pub(crate) fn lines(&self) -> Vec<String> {
-        let Machine { cpu, cores, memory_bytes, kernel, cpu_governor } = &self.machine;
+        let Machine { cpu, cores, memory_bytes, memory_limit_bytes, kernel, cpu_governor } = &self.machine;
+        let limit = memory_limit_bytes.map_or(String::new(), |bytes| {
+            format!(", limited to {} by the cgroup", format_rounded_size(bytes))
+        });
         let governor = cpu_governor.as_ref().map_or(String::new(), |name| format!(", governor {name}"));
         let mut lines = vec![
             row(
                 "machine",
                 format!(
-                    "{cpu}, {}{governor}, {} of memory",
+                    "{cpu}, {}{governor}, {} of memory{limit}",
                     count(*cores as u64, "core"),
                     format_rounded_size(*memory_bytes)
                 ),

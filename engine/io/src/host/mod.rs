@@ -4,6 +4,7 @@
 //! as in some containers, the corresponding field stays empty. Nothing here fails or writes. The attributes are
 //! documented in Linux's `Documentation/ABI/stable/sysfs-block`.
 
+mod cgroup;
 mod device;
 mod mount;
 #[cfg(test)]
@@ -21,10 +22,12 @@ use std::path::Path;
 pub struct Machine {
     /// The CPU's model name.
     pub cpu: String,
-    /// Cores that this process may use.
+    /// Cores that this process may use, according to its CPU affinity and the CPU quota of its cgroup.
     pub cores: usize,
     /// Bytes of memory.
     pub memory_bytes: u64,
+    /// The memory limit of this process's cgroup or of one of its ancestors, if that is below `memory_bytes`.
+    pub memory_limit_bytes: Option<u64>,
     /// The kernel's release.
     pub kernel: String,
     /// The frequency governor of the first core, such as `performance`. Virtual machines have none.
@@ -35,6 +38,11 @@ impl Machine {
     /// Describes this machine.
     pub fn read() -> Machine {
         Machine::under(Path::new("/"))
+    }
+
+    /// The bytes of memory that this process may use, or 0 if that is unknown.
+    pub fn usable_memory_bytes(&self) -> u64 {
+        self.memory_limit_bytes.unwrap_or(self.memory_bytes)
     }
 
     /// The random id that the kernel generated at boot, or an empty string if it is unknown. Containers share the
@@ -52,10 +60,12 @@ impl Machine {
         };
         let memory_kib = field("proc/meminfo", &["MemTotal"])
             .and_then(|text| text.strip_suffix("kB")?.trim().parse::<u64>().ok());
+        let memory_bytes = memory_kib.unwrap_or(0).saturating_mul(1024);
         Machine {
             cpu: field("proc/cpuinfo", &["model name", "Model"]).unwrap_or_default(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
-            memory_bytes: memory_kib.unwrap_or(0).saturating_mul(1024),
+            memory_bytes,
+            memory_limit_bytes: cgroup::memory_limit(root).filter(|limit| *limit < memory_bytes),
             kernel: read(&root.join("proc/sys/kernel/osrelease")).unwrap_or_default(),
             cpu_governor: read(&root.join("sys/devices/system/cpu/cpu0/cpufreq/scaling_governor")),
         }

@@ -39,19 +39,22 @@ impl Mount {
 }
 
 /// One line of `mountinfo`.
-struct MountLine {
+pub(super) struct MountLine {
     major_minor: String,
-    mount_point: String,
-    mount: Mount,
+    /// The directory of the file system that appears at the mount point.
+    pub(super) mounted_dir: String,
+    pub(super) mount_point: String,
+    pub(super) mount: Mount,
 }
 
 impl MountLine {
     /// Parses `36 35 98:0 /root /point options [optional…] - type source super-options`.
-    fn parse(line: &str) -> Option<MountLine> {
+    pub(super) fn parse(line: &str) -> Option<MountLine> {
         let (mount_fields, superblock_fields) = line.split_once(" - ")?;
         let (mut mount_fields, mut superblock_fields) =
             (mount_fields.split(' '), superblock_fields.split(' '));
-        let (major_minor, mount_point) = (mount_fields.nth(2)?.to_owned(), unescape(mount_fields.nth(1)?));
+        let major_minor = mount_fields.nth(2)?.to_owned();
+        let (mounted_dir, mount_point) = (unescape(mount_fields.next()?), unescape(mount_fields.next()?));
         let (file_system, source) =
             (superblock_fields.next()?.to_owned(), unescape(superblock_fields.next()?));
         let mut options: Vec<&str> = mount_fields.next()?.split(',').collect();
@@ -64,6 +67,7 @@ impl MountLine {
         }
         Some(MountLine {
             major_minor,
+            mounted_dir,
             mount_point,
             mount: Mount { file_system, source, options: options.join(",") },
         })

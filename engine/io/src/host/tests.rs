@@ -182,3 +182,43 @@ fn real_proc_and_sys_files_parse() {
         assert!(device.counters().is_some() && device.logical_block_bytes.is_some(), "{device:?}");
     }
 }
+
+/// Creates a root with 8 GiB of memory, whose process is in these control groups.
+fn root_with_cgroups(mounts: &[&str], groups: &str) -> FakeRoot {
+    let root = FakeRoot::new(mounts);
+    root.write_files("proc", &[("meminfo", "MemTotal: 8388608 kB"), ("self/cgroup", groups)]);
+    root
+}
+
+#[test]
+fn memory_limit_is_lowest_of_cgroup_v2_and_its_ancestors() {
+    let root = root_with_cgroups(&["1 0 0:9 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw"], "0::/pod/node");
+    let limit_after_writing = |file, text| {
+        root.write_files("sys/fs/cgroup", &[(file, text)]);
+        Machine::under(root.0.path()).memory_limit_bytes
+    };
+    assert_eq!(limit_after_writing("pod/node/memory.max", "max"), None);
+    assert_eq!(limit_after_writing("pod/other/memory.max", "1000"), None);
+    assert_eq!(limit_after_writing("pod/node/memory.max", "5000"), Some(5000));
+    assert_eq!(limit_after_writing("pod/memory.max", "4000"), Some(4000));
+    // With a cgroup namespace, the container's own limits are at the root of the mount.
+    assert_eq!(limit_after_writing("memory.high", "3000"), Some(3000));
+    assert_eq!(Machine::under(root.0.path()).usable_memory_bytes(), 3000);
+}
+
+#[test]
+fn memory_limit_of_cgroup_v1_is_found_in_partly_mounted_hierarchy() {
+    let mounts = [
+        "1 0 0:8 /docker/a /sys/fs/cgroup/cpu ro - cgroup cgroup rw,cpu,cpuacct",
+        "2 0 0:9 /docker/a /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory",
+    ];
+    let root = root_with_cgroups(&mounts, "5:cpu,cpuacct:/docker/a/other\n4:memory:/docker/a/node\n0::/");
+    let limit_after_writing = |file, text| {
+        root.write_files("sys/fs/cgroup/memory/node", &[(file, text)]);
+        Machine::under(root.0.path()).memory_limit_bytes
+    };
+    assert_eq!(limit_after_writing("memory.limit_in_bytes", "9223372036854771712"), None);
+    assert_eq!(Machine::under(root.0.path()).usable_memory_bytes(), 8 << 30);
+    assert_eq!(limit_after_writing("memory.limit_in_bytes", "5000"), Some(5000));
+    assert_eq!(limit_after_writing("memory.stat", "cache 1\nhierarchical_memory_limit 4000"), Some(4000));
+}

@@ -11,11 +11,13 @@
 mod back_end;
 pub(crate) mod checks;
 mod hosted;
+mod memory;
 mod rendezvous;
 mod shard_runner;
 
 pub use back_end::io_plan;
 pub use hosted::{Shard, UnstartedShard};
+pub use memory::fit_to_host_memory;
 pub use rendezvous::OpenedNode;
 pub(crate) use rendezvous::Rendezvous;
 

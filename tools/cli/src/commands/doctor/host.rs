@@ -12,7 +12,8 @@ use tidelog_io::{Machine, Storage};
 pub(super) struct HostRequirements {
     nodes: usize,
     shards: u64,
-    /// The sum of the configured memory limits. The WAL indexes and the state machines need additional memory.
+    /// The sum of the memory budgets, after the defaults have been fitted to the host. The WAL indexes and the state
+    /// machines need additional memory.
     memory_bytes: u64,
     /// The maximum number of open file descriptors.
     descriptors: u64,
@@ -21,25 +22,28 @@ pub(super) struct HostRequirements {
 
 impl HostRequirements {
     pub(super) fn new(configs: &[Config], machine: &Machine) -> HostRequirements {
-        let shards = |config: &Config| u64::from(Options::from(config).shard_count_for_new_dir());
+        let shards = |config: &Config| Options::from(config).shard_count_for_new_dir();
+        let usable_bytes = machine.usable_memory_bytes();
         let memory = |config: &Config| {
+            let mut config = config.clone();
+            config.fit_to_memory(usable_bytes, shards(&config));
             let per_shard = config.wal.cache + config.limits.peer_bytes + config.io.registered_memory;
-            shards(config) * per_shard as u64 + config.limits.client_bytes as u64
+            u64::from(shards(&config)) * per_shard as u64 + config.limits.client_bytes as u64
         };
         let mut requirements = HostRequirements {
             nodes: configs.len(),
-            shards: configs.iter().map(shards).sum(),
+            shards: configs.iter().map(shards).map(u64::from).sum(),
             memory_bytes: configs.iter().map(memory).sum(),
             descriptors: configs.iter().map(tidelog_net::internal::descriptors_max).sum(),
             warnings: Vec::new(),
         };
         // The range excludes 0, which means that the host's memory size is unknown.
-        if (1..requirements.memory_bytes).contains(&machine.memory_bytes) {
-            let (needed, available) =
-                (human_size(requirements.memory_bytes), human_size(machine.memory_bytes));
+        if (1..requirements.memory_bytes).contains(&usable_bytes) {
+            let (needed, available) = (human_size(requirements.memory_bytes), human_size(usable_bytes));
+            let source =
+                if machine.memory_limit_bytes.is_some() { "the cgroup allows" } else { "the host has" };
             requirements.warnings.push(format!(
-                "the nodes may use {needed} of memory, but the host has only \
-                {available}: lower wal.cache or node.shards"
+                "the nodes may use {needed} of memory, but {source} only {available}: lower wal.cache or node.shards"
             ));
         }
         let drives = Vec::from_iter(
@@ -81,6 +85,18 @@ impl HostRequirements {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cgroup_limit_lowers_default_budgets_and_warns_of_set_ones() {
+        let machine =
+            Machine { memory_bytes: 64 << 30, memory_limit_bytes: Some(256 << 20), ..Machine::default() };
+        let mut config = Config::single("/proc/none");
+        let fitted = HostRequirements::new(std::slice::from_ref(&config), &machine);
+        assert!(fitted.memory_bytes < 150 << 20 && fitted.warnings.is_empty(), "{}", fitted.memory_bytes);
+        config.set("wal.cache", "1GiB").unwrap();
+        let warnings = HostRequirements::new(&[config], &machine).warnings;
+        assert!(warnings[0].contains("the cgroup allows only 256"), "{warnings:?}");
+    }
 
     #[test]
     fn warns_of_shared_cores_missing_host_and_low_memory() {
