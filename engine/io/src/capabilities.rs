@@ -8,8 +8,6 @@ pub struct RingFeatures {
     /// How the kernel runs task work (the processing of completions). Deferred task work requires a ring with a single
     /// submitting thread.
     pub task_work: TaskWork,
-    /// Whether files are addressed by their index in a registered table.
-    pub registered_files: bool,
     /// Bytes of registered buffer memory.
     pub registered_bytes: usize,
     /// Whether large sends use zero-copy (`SENDMSG_ZC`) on connections whose route supports it.

@@ -15,6 +15,8 @@
 //! - `WriteDurable` completes only after the bytes are on stable storage, using the configured sync method. A short
 //!   write is an error and is never continued. A failed fsync is reported once and never retried.
 //! - Operations in flight are unordered, except that the sends on one connection go out in submission order.
+//! - With [`IoOptions::offload`], neither `submit` nor `poll` enters the file system, so a hung disk delays only file
+//!   operations.
 //! - Time advances only in `poll`: the monotonic time and the wall time that `clock` returns keep their values between
 //!   two polls.
 //!
@@ -33,6 +35,7 @@ mod buffer;
 mod capabilities;
 mod cores;
 mod directory;
+mod files;
 mod foreground;
 mod fork;
 mod guest;
@@ -64,6 +67,8 @@ pub use blocking::BlockingIo;
 pub use buffer::{AlignedBuf, BufferPool};
 pub use capabilities::{Capabilities, DisabledFeature, RingFeatures};
 pub use cores::{cores, pin_to_core, unpin};
+#[doc(hidden)]
+pub use files::simulated_hang;
 pub use foreground::{Foreground, OpHandle};
 pub use fork::ForkDetector;
 pub use guest::{Guest, GuestHandle, Next, wait_readable};

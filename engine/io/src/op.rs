@@ -190,8 +190,7 @@ pub enum Op {
         /// The directory to list.
         path: PathBuf,
     },
-    /// Queries the free and total space of the file system that contains a path. Only one such query may be in flight.
-    /// Output: `Space`.
+    /// Queries the free and total space of the file system that contains a path. Output: `Space`.
     Space {
         /// An existing path.
         path: PathBuf,

@@ -5,7 +5,7 @@ use core::time::Duration;
 /// The kinds of I/O backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BackEnd {
-    /// io_uring: the submitting thread never blocks.
+    /// io_uring.
     Uring,
     /// Blocking system calls for files, and epoll for sockets. It is used where io_uring is forbidden, and for client
     /// threads.
@@ -81,7 +81,11 @@ pub struct IoOptions {
     /// Whether writes with `RWF_DSYNC` go through a second ring that polls the device (`IORING_SETUP_IOPOLL`).
     /// [`crate::IoPlan`] disables it where it would have no effect.
     pub polled: bool,
-    /// Maximum file operations in flight. Further ones are queued.
+    /// Whether other threads start all file operations, so that a hung disk cannot block the backend's thread. This
+    /// costs each operation one more wake-up of a thread. It is off by default, because it only helps a thread that has
+    /// other work, such as a shard with its network.
+    pub offload: bool,
+    /// Maximum file operations in flight in the ring. Further ones are queued.
     pub file_operations_max: u16,
     /// Maximum open files.
     pub files_max: u16,
@@ -103,6 +107,7 @@ impl Default for IoOptions {
             task_work: TaskWork::Deferred,
             spin: crate::spin::DEFAULT_LIMIT,
             polled: false,
+            offload: false,
             file_operations_max: 256,
             files_max: 4096,
             connections_max: 1024,

@@ -1,11 +1,8 @@
 //! The size of a file system and its free space.
-//!
-//! A query can block for a long time on a hung file system, so the io_uring backend runs it on a separate thread.
 
-use crate::sys::{self, c_path, check, file_error, misuse, retry_on_eintr};
-use crate::{Completion, IoError, IoTag, Output, Waker};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use crate::IoError;
+use crate::sys::{self, c_path, check, file_error, retry_on_eintr};
+use std::path::Path;
 
 /// The free and total space of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -31,48 +28,6 @@ pub fn space(path: &Path) -> Result<Space, IoError> {
     .map_err(|errno| file_error(errno, "query free space of", path))?;
     let to_bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
     Ok(Space { free_bytes: to_bytes(stats.f_bavail), total_bytes: to_bytes(stats.f_blocks) })
-}
-
-/// Runs a space query on a background thread and holds its result. Only one query runs at a time.
-#[derive(Default)]
-pub(crate) struct SpaceQuery {
-    /// The thread puts the query's completion here, so there is at most one.
-    completions: Arc<Mutex<Vec<Completion>>>,
-    in_flight: bool,
-}
-
-impl SpaceQuery {
-    /// Starts a query. After `waker` fires, [`Self::take_completion`] returns the result.
-    pub(crate) fn begin(&mut self, tag: IoTag, path: PathBuf, waker: Waker) -> Result<(), IoError> {
-        if self.in_flight {
-            return Err(misuse("query free space of", path.display(), "another query is in progress"));
-        }
-        let completions = Arc::clone(&self.completions);
-        let subject = path.display().to_string();
-        std::thread::Builder::new()
-            .name("tidelog-space".into())
-            .spawn(move || {
-                crate::cores::unpin();
-                let result = space(&path).map(Output::Space);
-                completions.lock().unwrap_or_else(PoisonError::into_inner).push(Completion { tag, result });
-                waker.wake();
-            })
-            .map_err(|error| {
-                let errno = error.raw_os_error().unwrap_or(libc::EAGAIN);
-                misuse("query free space of", subject, std::io::Error::from_raw_os_error(errno).to_string())
-            })?;
-        self.in_flight = true;
-        Ok(())
-    }
-
-    /// Moves the result to `out` if the query has finished.
-    pub(crate) fn take_completion(&mut self, out: &mut Vec<Completion>) {
-        if self.in_flight {
-            let mut completions = self.completions.lock().unwrap_or_else(PoisonError::into_inner);
-            self.in_flight = completions.is_empty();
-            out.append(&mut completions);
-        }
-    }
 }
 
 /// Ignores SIGXFSZ, so that a write beyond the file size limit (`ulimit -f`) fails with EFBIG instead of killing the

@@ -413,14 +413,6 @@ pub(crate) const fn open_flags(mode: OpenMode) -> libc::c_int {
     }
 }
 
-/// Enables direct I/O for an opened file, or warns once if it is not supported. Returns the file's size.
-pub(crate) fn prepare_file(fd: RawFd, path: &Path, has_warned: &mut bool) -> Result<u64, Errno> {
-    if !set_direct(fd)? && !mem::replace(has_warned, true) {
-        tracing::warn!(path = %path.display(), "this file system does not support direct I/O: writes are buffered and then fsynced");
-    }
-    file_bytes(fd)
-}
-
 /// Returns an iovec for bytes that the kernel will read.
 pub(crate) fn iovec_of(buffer: &impl AsRef<[u8]>) -> libc::iovec {
     libc::iovec { iov_base: buffer.as_ref().as_ptr().cast_mut().cast(), iov_len: buffer.as_ref().len() }
@@ -442,7 +434,7 @@ pub(crate) fn gather(data: &[bytes::Bytes], mut skip: usize, iovecs: &mut Vec<li
 }
 
 /// The permissions of new files, before the umask is applied.
-pub(crate) const FILE_MODE: libc::mode_t = 0o600;
+const FILE_MODE: libc::mode_t = 0o600;
 
 /// A page-aligned, zeroed mapping of `bytes` bytes.
 pub(crate) fn map_anonymous(bytes: usize) -> Result<*mut u8, Errno> {

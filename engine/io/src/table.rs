@@ -14,7 +14,7 @@ pub(crate) struct HandleTable<T> {
 const SLOT_BITS: u32 = 16;
 
 /// The slot index of an id.
-pub(crate) fn slot_of(id: u64) -> usize {
+fn slot_of(id: u64) -> usize {
     usize::from(id as u16)
 }
 
@@ -29,7 +29,12 @@ impl<T> HandleTable<T> {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.free_slots.is_empty() && self.slots.len() >= self.capacity
+        self.vacancies() == 0
+    }
+
+    /// The number of values that can still be inserted.
+    pub(crate) fn vacancies(&self) -> usize {
+        self.capacity - self.slots.len() + self.free_slots.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {

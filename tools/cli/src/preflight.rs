@@ -266,13 +266,11 @@ impl From<&Result<Capabilities, BackEndError>> for IoUringSupport {
                     TaskWork::Cooperative => "cooperative completions",
                     TaskWork::Interrupting => "interrupting completions",
                 });
-                let registered_files = capabilities.ring.is_some_and(|ring| ring.registered_files);
                 let zero_copy_sends = capabilities.ring.is_some_and(|ring| ring.zero_copy_sends);
                 IoUringSupport {
                     usable: true,
                     features: task_work
                         .into_iter()
-                        .chain(registered_files.then_some("registered files"))
                         .chain(zero_copy_sends.then_some("zero-copy sends"))
                         .collect(),
                     registered_bytes: capabilities.ring.map_or(0, |ring| ring.registered_bytes),

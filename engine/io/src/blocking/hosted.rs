@@ -4,6 +4,7 @@
 
 use super::BlockingIo;
 use super::sockets::Poller;
+use crate::files::Files;
 use crate::guest::{HostedBackEnd, system_error};
 use crate::waking::WakeFd;
 use crate::{BackEndError, IoOptions, Waker};
@@ -48,10 +49,11 @@ impl Drop for SocketWatcher {
 }
 
 impl BlockingIo {
-    /// Opens the backend for a guest whose host watches `wake_fd`. The guest submits no file operations to it, because
-    /// they would block the host.
+    /// Opens the backend for a guest whose host watches `wake_fd`. File operations always run on file threads,
+    /// because they would block the host.
     pub(crate) fn open_hosted(options: &IoOptions, wake_fd: &WakeFd) -> Result<BlockingIo, BackEndError> {
         let mut io = BlockingIo::open(options)?;
+        io.files = Files::on_threads(options, wake_fd);
         // This backend never sleeps itself, so its wakers must wake the guest instead.
         io.wake_fd.redirect(wake_fd.waker());
         io.watcher = Some(SocketWatcher::start(&io.poller, wake_fd.clone())?);
@@ -61,6 +63,7 @@ impl BlockingIo {
 
 impl HostedBackEnd for BlockingIo {
     fn is_idle(&mut self) -> bool {
+        self.files.collect(&mut self.ready);
         // The watcher thread sees only new events, so the epoll instance must be drained before the guest goes idle.
         self.poll_events(Some(Duration::ZERO)) == 0 && self.try_queue.is_empty() && self.ready.is_empty()
     }
@@ -70,7 +73,6 @@ impl HostedBackEnd for BlockingIo {
     }
 
     fn poll_shutdown(&mut self) -> Option<Monotonic> {
-        // No operation is ever in flight in the kernel, so there is nothing to wait for.
-        None
+        self.files.poll_shutdown()
     }
 }

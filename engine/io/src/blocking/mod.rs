@@ -1,10 +1,9 @@
-//! The backend that uses blocking system calls. Files are read, written and fsynced inside `submit`, and sockets are
-//! watched with epoll.
+//! The backend that uses blocking system calls for files, and epoll for sockets.
 //!
-//! It is meant for machines that forbid io_uring, and for client threads. It provides every guarantee of [`Io`], but a
-//! disk operation blocks its thread, and with it all other work on that thread.
+//! It is meant for machines that forbid io_uring, for client threads and for tools. With [`IoOptions::offload`], file
+//! threads make the blocking calls. Otherwise `submit` makes them, and a disk operation blocks all other work on the
+//! thread.
 
-mod files;
 mod hosted;
 mod sockets;
 mod standby;
@@ -12,6 +11,7 @@ mod standby;
 pub use standby::Standby;
 
 use crate::capabilities::Capabilities;
+use crate::files::Files;
 use crate::guest::system_error;
 use crate::resolver::Resolver;
 use crate::space::ignore_sigxfsz;
@@ -20,11 +20,9 @@ use crate::table::HandleTable;
 use crate::waking::WakeFd;
 use crate::{
     BackEnd, BackEndError, BufferPool, Completion, ConnId, Io, IoError, IoOptions, Op, Output, QuietSends,
-    SyncMode,
 };
 use crate::{FileId, IoTag, SharedFile, Wait, Waker};
 use core::time::Duration;
-use files::File;
 use hosted::SocketWatcher;
 use sockets::{Conn, Listener, Poller};
 use std::collections::VecDeque;
@@ -32,9 +30,7 @@ use tidelog_types::{Clock, Monotonic};
 
 /// The I/O backend that uses blocking file calls and epoll.
 pub struct BlockingIo {
-    /// The method that makes writes durable.
-    sync: SyncMode,
-    files: HandleTable<File>,
+    files: Files,
     conns: HandleTable<Conn>,
     listeners: HandleTable<Listener>,
     poller: Poller,
@@ -53,7 +49,6 @@ pub struct BlockingIo {
     pool: BufferPool,
     capabilities: Capabilities,
     resolver: Resolver,
-    warned_no_direct_io: bool,
     /// Forwards socket events to an application's event loop. Present only if the backend runs on such a loop, inside a
     /// `Guest`.
     watcher: Option<SocketWatcher>,
@@ -74,8 +69,11 @@ impl BlockingIo {
         let sync = options.sync.resolved();
         let (back_end, disabled_features) = (BackEnd::Blocking, Vec::new());
         Ok(BlockingIo {
-            sync,
-            files: HandleTable::new(options.files_max),
+            files: if options.offload {
+                Files::on_threads(options, &wake_fd)
+            } else {
+                Files::inline(options)
+            },
             conns: HandleTable::new(options.connections_max),
             listeners: HandleTable::new(IoOptions::LISTENERS_MAX),
             poller,
@@ -89,7 +87,6 @@ impl BlockingIo {
             pool: BufferPool::new(options.pool_idle_bytes),
             capabilities: Capabilities { back_end, ring: None, sync, disabled_features },
             resolver: Resolver::default(),
-            warned_no_direct_io: false,
             watcher: None,
         })
     }
@@ -113,21 +110,16 @@ impl BlockingIo {
             resolved_ops.into_iter().for_each(|(tag, op)| self.submit(tag, op));
         }
     }
-
-    /// Starts a socket operation, or runs a file operation to completion.
-    fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
-        if op.is_socket_op() {
-            return self.begin_socket(tag, op);
-        }
-        let output = self.run_file(op)?;
-        self.complete(tag, Ok(output));
-        Ok(())
-    }
 }
 
 impl Io for BlockingIo {
     fn submit(&mut self, tag: IoTag, op: Op) {
-        if let Err(error) = self.begin(tag, op) {
+        let begun = if op.is_socket_op() {
+            self.begin_socket(tag, op)
+        } else {
+            self.files.submit(tag, op, &mut self.ready)
+        };
+        if let Err(error) = begun {
             self.complete(tag, Err(error));
         }
     }
@@ -155,6 +147,7 @@ impl Io for BlockingIo {
                 self.poll_events(Some(Duration::ZERO));
             }
             self.try_queued();
+            self.files.collect(&mut self.ready);
             if !self.resolver.is_idle() {
                 self.poll_resolver();
             }
@@ -193,11 +186,15 @@ impl Io for BlockingIo {
         self.pool.clone()
     }
 
-    fn share(&self, FileId(id): FileId) -> Option<SharedFile> {
-        self.files.get(id).and_then(|file| SharedFile::new(&file.fd, &file.path, self.sync))
+    fn share(&self, file: FileId) -> Option<SharedFile> {
+        self.files.share(file)
     }
 
     fn waker(&self) -> Waker {
         self.wake_fd.waker()
+    }
+
+    fn shutdown(&mut self) -> bool {
+        self.files.shutdown()
     }
 }

@@ -2,7 +2,6 @@
 //! time. It polls a real backend without waiting, and yields to the host where that backend would sleep. The host
 //! resumes the guest when the guest's eventfd becomes readable.
 
-use super::file_thread::FileThread;
 use super::{GuestHandle, HostedBackEnd, Next, instant_in};
 use crate::spin::TIMER_WAIT_MIN;
 use crate::{
@@ -19,17 +18,13 @@ pub(super) struct GuestIo<'a> {
     handle: &'a GuestHandle<'a>,
     /// The real backend.
     inner: Box<dyn HostedBackEnd>,
-    /// The kind of `inner`.
-    back_end: BackEnd,
-    /// Runs the operations on which `inner` would block inside `submit`.
-    files: FileThread,
 }
 
 impl<'a> GuestIo<'a> {
     pub(super) fn open(handle: &'a GuestHandle<'a>, plan: &IoPlan) -> Result<GuestIo<'a>, BackEndError> {
         // Disable polled I/O, because the completion of a polled write does not signal the eventfd.
         let options = IoOptions { polled: false, ..plan.options.clone() };
-        let (inner, back_end) = plan.open_with(|back_end| {
+        let inner = plan.open_with(|back_end| {
             let inner: Box<dyn HostedBackEnd> = match back_end {
                 #[cfg(feature = "uring")]
                 BackEnd::Uring => Box::new(crate::UringIo::open_hosted(&options, &handle.wake_fd)?),
@@ -37,9 +32,9 @@ impl<'a> GuestIo<'a> {
                 BackEnd::Uring => return Err(BackEndError::NotBuilt),
                 BackEnd::Blocking => Box::new(BlockingIo::open_hosted(&options, &handle.wake_fd)?),
             };
-            Ok((inner, back_end))
+            Ok(inner)
         })?;
-        Ok(GuestIo { handle, inner, back_end, files: FileThread::new(options, handle.wake_fd.clone()) })
+        Ok(GuestIo { handle, inner })
     }
 
     /// Appends the available completions to `out`. Returns whether one of them ends a wait. All do, except the *quiet*
@@ -47,7 +42,6 @@ impl<'a> GuestIo<'a> {
     fn collect_completions(&mut self, out: &mut Vec<Completion>) -> bool {
         let initial_len = out.len();
         self.inner.poll(Wait::No, out);
-        self.files.collect(out);
         out.len() - initial_len > self.inner.quiet_completions()
     }
 
@@ -66,7 +60,7 @@ impl<'a> GuestIo<'a> {
         }
         // Reset the eventfd before the final checks, so that any later event leaves it readable.
         handle.wake_fd.reset();
-        if !self.files.is_idle() || !self.inner.is_idle() {
+        if !self.inner.is_idle() {
             // There is work, so yield only if this tick's time budget is used up.
             if now >= handle.deadline.get() {
                 handle.yield_to_host(Next::Again);
@@ -82,19 +76,9 @@ impl<'a> GuestIo<'a> {
     }
 }
 
-/// Whether this backend would block on the disk while submitting `op`.
-fn submit_would_block(back_end: BackEnd, op: &Op) -> bool {
-    matches!(op, Op::List { .. } | Op::CreateDir { .. })
-        || back_end == BackEnd::Blocking && !op.is_socket_op()
-}
-
 impl Io for GuestIo<'_> {
     fn submit(&mut self, tag: IoTag, op: Op) {
-        if submit_would_block(self.back_end, &op) {
-            self.files.submit(tag, op)
-        } else {
-            self.inner.submit(tag, op)
-        }
+        self.inner.submit(tag, op);
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
@@ -151,12 +135,10 @@ impl Io for GuestIo<'_> {
     }
 
     fn shutdown(&mut self) -> bool {
-        // Shut `inner` down after the file thread, because an io_uring backend must not be polled once it has given up
-        // waiting for its operations.
-        while let Some(deadline) = self.files.poll_shutdown().or_else(|| self.inner.poll_shutdown()) {
+        while let Some(deadline) = self.inner.poll_shutdown() {
             self.yield_until_event(Wait::Until(deadline));
             self.collect_completions(&mut Vec::new());
         }
-        self.inner.shutdown() && self.files.has_exited()
+        self.inner.shutdown()
     }
 }

@@ -8,7 +8,6 @@
 //! The host watches a single eventfd, which is signalled by the io_uring, the helper threads and wakers on other
 //! threads.
 
-mod file_thread;
 mod guest_io;
 
 use crate::waking::WakeFd;

@@ -3,6 +3,7 @@
 //! deferred task work.
 
 use super::UringIo;
+use crate::files::Files;
 use crate::guest::HostedBackEnd;
 use crate::waking::WakeFd;
 use crate::{BackEndError, IoOptions};
@@ -16,6 +17,7 @@ impl UringIo {
             operation: "registering an eventfd with io_uring",
             message: error.to_string(),
         })?;
+        io.files = Files::on_threads(options, wake_fd);
         // This backend never sleeps itself, so its wakers must wake the guest instead.
         io.wake_fd.redirect(wake_fd.waker());
         // A busy backend normally pauses now and then so that kernel workers can run. Disable that, by dating the last
@@ -27,6 +29,7 @@ impl UringIo {
 
 impl HostedBackEnd for UringIo {
     fn is_idle(&mut self) -> bool {
+        self.files.collect(&mut self.ready);
         self.ready.is_empty() && self.ring.is_idle()
     }
 
@@ -35,6 +38,6 @@ impl HostedBackEnd for UringIo {
     }
 
     fn poll_shutdown(&mut self) -> Option<Monotonic> {
-        self.advance_shutdown()
+        self.advance_shutdown().or_else(|| self.files.poll_shutdown())
     }
 }

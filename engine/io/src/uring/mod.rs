@@ -1,10 +1,10 @@
 //! The io_uring backend: one ring serves both the disk and the sockets of a shard (one thread of a node, with its
 //! partitions).
 //!
-//! Every operation that may block goes through the ring, with two exceptions. Directories are listed and created
-//! synchronously during submission, because that happens only when a shard opens. Free space and host names are queried
-//! on other threads. A poll submits everything that was queued since the previous poll, and enters the kernel at most
-//! once if there is nothing to wait for.
+//! Socket operations, reads, writes, fsyncs and `fallocate` go through the ring. All other file operations run on file
+//! threads (the `files` module of this crate), and host names are resolved on threads of their own. A poll submits
+//! everything that was queued since the previous poll, and enters the kernel at most once if there is nothing to wait
+//! for.
 //!
 //! **Ownership.** From submission to completion, an operation and its buffers live in a slot at a fixed address. When
 //! the backend is dropped, it cancels the pending socket operations, waits until the kernel has finished with every
@@ -28,9 +28,10 @@ mod sockets;
 mod zero_copy;
 
 use crate::capabilities::{Capabilities, DisabledFeature};
+use crate::files::Files;
 use crate::guest::system_error;
 use crate::resolver::Resolver;
-use crate::space::{SpaceQuery, ignore_sigxfsz};
+use crate::space::ignore_sigxfsz;
 use crate::spin::{self, SpinPolicy, TIMER_WAIT_MIN};
 use crate::sys::{self, Entropy};
 use crate::table::HandleTable;
@@ -41,7 +42,6 @@ use crate::{
 };
 use crate::{FileId, IoClass, IoTag, SharedFile, SyncMode, Wait, Waker};
 use core::time::Duration;
-use files::File;
 use inline_sends::InlineSends;
 use io_uring::{opcode, types};
 use polled::PolledRing;
@@ -52,7 +52,6 @@ use sockets::{Conn, Listener};
 use std::collections::VecDeque;
 use std::mem;
 use std::ops::Range;
-use std::path::PathBuf;
 use tidelog_types::{Clock, Monotonic};
 use zero_copy::{ZERO_COPY_SENDS_MAX, ZeroCopySends};
 
@@ -100,10 +99,10 @@ pub struct UringIo {
     options: IoOptions,
     /// The method that makes writes durable.
     sync: SyncMode,
-    files: HandleTable<File>,
+    files: Files,
     conns: HandleTable<Conn>,
     listeners: HandleTable<Listener>,
-    /// The number of file operations in flight. Further ones are queued in `backlog`.
+    /// The number of file operations in the ring. Further ones are queued in `backlog`.
     file_operations: usize,
     backlog: VecDeque<(IoTag, SubmittedOp)>,
     /// The number of socket operations in flight.
@@ -124,9 +123,7 @@ pub struct UringIo {
     /// The address range of the registered memory.
     registered: Range<usize>,
     capabilities: Capabilities,
-    space_query: SpaceQuery,
     resolver: Resolver,
-    warned_no_direct_io: bool,
     is_shutting_down: bool,
     shutdown_state: RingShutdown,
 }
@@ -187,11 +184,11 @@ impl UringIo {
             inline_sends: InlineSends::new(features.zero_copy_sends),
             wake_fd_buffer: Box::new(0),
             wake_fd_armed: false,
+            files: Files::on_threads(options, &wake_fd),
             wake_fd,
             idle_spin: SpinPolicy::new(options.spin),
             file_io_spin: SpinPolicy::new(options.spin),
             sync,
-            files: HandleTable::new(options.files_max),
             conns: HandleTable::new(options.connections_max),
             listeners: HandleTable::new(IoOptions::LISTENERS_MAX),
             file_operations: 0,
@@ -212,9 +209,7 @@ impl UringIo {
                 sync,
                 disabled_features,
             },
-            space_query: SpaceQuery::default(),
             resolver: Resolver::default(),
-            warned_no_direct_io: false,
             is_shutting_down: false,
             shutdown_state: RingShutdown::NotStarted,
             options: options.clone(),
@@ -252,7 +247,7 @@ impl UringIo {
     }
 
     fn out_of_memory_error(&self, operation: &'static str, file: u64) -> IoError {
-        let path = self.files.get(file).map_or(PathBuf::new(), |file| file.path.clone());
+        let path = &self.files.acquired(file).path;
         let message = format!(
             "io_uring_enter has failed for {:?} because the kernel is out of memory",
             self.options.out_of_memory_timeout
@@ -279,11 +274,7 @@ impl UringIo {
     }
 
     fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
-        match op {
-            Op::Space { path } => self.space_query.begin(tag, path, self.wake_fd.waker()),
-            _ if op.is_socket_op() => self.begin_socket(tag, op),
-            _ => self.begin_file(tag, op),
-        }
+        if op.is_socket_op() { self.begin_socket(tag, op) } else { self.begin_file(tag, op) }
     }
 
     /// Puts an operation into a slot and queues its ring entries. The caller has already checked the limits.
@@ -399,6 +390,10 @@ impl UringIo {
             }
             Some(kernel_wait) => return self.sleep(kernel_wait),
             None => {}
+        }
+        if !self.files.is_idle() {
+            // File threads report through the eventfd, so a busy-poll must notice it too.
+            self.arm_wake_fd();
         }
         let start = sys::monotonic();
         let has_file_io = self.file_operations > 0;
@@ -530,7 +525,7 @@ impl Io for UringIo {
             if self.is_out_of_memory() {
                 self.fail_writes();
             }
-            self.space_query.take_completion(&mut self.ready);
+            self.files.collect(&mut self.ready);
             if !self.resolver.is_idle() {
                 self.poll_resolver();
             }
@@ -570,8 +565,8 @@ impl Io for UringIo {
         self.pool.clone()
     }
 
-    fn share(&self, FileId(id): FileId) -> Option<SharedFile> {
-        self.files.get(id).and_then(|file| SharedFile::new(&file.fd, &file.path, self.sync))
+    fn share(&self, file: FileId) -> Option<SharedFile> {
+        self.files.share(file)
     }
 
     fn waker(&self) -> Waker {
@@ -579,6 +574,6 @@ impl Io for UringIo {
     }
 
     fn shutdown(&mut self) -> bool {
-        self.wait_for_kernel()
+        self.wait_for_kernel() && self.files.shutdown()
     }
 }

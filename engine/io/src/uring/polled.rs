@@ -12,6 +12,7 @@ use super::ring::{KernelWait, Ring};
 use crate::sys;
 use core::time::Duration;
 use io_uring::opcode::Writev;
+use io_uring::squeue::Flags;
 use io_uring::types::Fd;
 use std::os::fd::RawFd;
 use tidelog_types::Monotonic;
@@ -43,11 +44,19 @@ impl PolledRing {
     ///
     /// # Safety
     /// The iovecs and their memory must stay valid and in place until the completion has been reaped.
-    pub(super) unsafe fn write(&mut self, user_data: u64, fd: RawFd, offset: u64, iovecs: &[libc::iovec]) {
+    pub(super) unsafe fn write(
+        &mut self,
+        user_data: u64,
+        fd: RawFd,
+        offset: u64,
+        iovecs: &[libc::iovec],
+        flags: Flags,
+    ) {
         let entry = Writev::new(Fd(fd), iovecs.as_ptr(), iovecs.len() as u32)
             .offset(offset)
             .rw_flags(libc::RWF_DSYNC)
             .build()
+            .flags(flags)
             .user_data(user_data);
         self.in_flight += 1;
         self.last_submitted = sys::monotonic();

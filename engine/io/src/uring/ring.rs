@@ -10,15 +10,16 @@ use crate::guest::system_error;
 use crate::sys::{self, Errno};
 use crate::{BackEndError, IoOptions, TaskWork};
 use core::time::Duration;
-use io_uring::squeue::{Entry, Flags};
-use io_uring::types::{Fd, SubmitArgs, Timespec};
+use io_uring::squeue::Entry;
+use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{Builder, IoUring, Probe, cqueue, opcode};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::sync::atomic::{Ordering, fence};
 use tidelog_types::Monotonic;
 
-/// The maximum number of kernel worker threads for operations that would block.
-const WORKERS_MAX: u32 = 4;
+/// The maximum number of kernel worker threads for regular files. A worker is busy for the whole of an fsync, so a WAL
+/// write needs one beside those of snapshots and new segments.
+const FILE_WORKERS_MAX: u32 = 16;
 
 /// The opcodes that this backend requires.
 const REQUIRED_OPCODES: &[(&str, u8)] = &[
@@ -27,9 +28,6 @@ const REQUIRED_OPCODES: &[(&str, u8)] = &[
     ("writev", opcode::Writev::CODE),
     ("fsync", opcode::Fsync::CODE),
     ("fallocate", opcode::Fallocate::CODE),
-    ("openat", opcode::OpenAt::CODE),
-    ("renameat", opcode::RenameAt::CODE),
-    ("unlinkat", opcode::UnlinkAt::CODE),
     ("accept", opcode::Accept::CODE),
     ("connect", opcode::Connect::CODE),
     ("send", opcode::Send::CODE),
@@ -45,28 +43,6 @@ const BACKOFF_MAX: Duration = Duration::from_millis(50);
 const ENTRIES_MAX: usize = 1 << 15;
 const UNSUPPORTED_REASON: &str = "not supported by this kernel";
 
-/// A file descriptor as operations address it: by its number, or by its index in the registered table.
-#[derive(Clone, Copy)]
-pub(super) struct RingFd {
-    number: i32,
-    flags: Flags,
-}
-
-impl RingFd {
-    pub(super) fn unregistered(fd: RawFd) -> RingFd {
-        RingFd { number: fd, flags: Flags::empty() }
-    }
-
-    /// The descriptor to put in an entry. The entry must also be given [`RingFd::flags`].
-    pub(super) fn fd(self) -> Fd {
-        Fd(self.number)
-    }
-
-    pub(super) fn flags(self) -> Flags {
-        self.flags
-    }
-}
-
 /// How long to wait in the kernel.
 #[derive(Clone, Copy)]
 pub(super) enum KernelWait {
@@ -75,11 +51,9 @@ pub(super) enum KernelWait {
     Forever,
 }
 
-/// An io_uring with its table of registered files.
+/// An io_uring instance.
 pub(super) struct Ring {
     ring: IoUring,
-    /// The number of slots in the registered file table, or 0 if the kernel provided no table.
-    file_table_len: usize,
     /// An empty vector whose allocation `reap` reuses.
     reaped: Vec<cqueue::Entry>,
     /// While submissions fail because the kernel is out of memory: the time of the first failure, and the number of
@@ -90,8 +64,8 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    fn new(ring: IoUring, file_table_len: usize) -> Ring {
-        Ring { ring, file_table_len, reaped: Vec::new(), out_of_memory: None, is_signalling: false }
+    fn new(ring: IoUring) -> Ring {
+        Ring { ring, reaped: Vec::new(), out_of_memory: None, is_signalling: false }
     }
 
     /// Opens a ring with room for `entries` submission entries, and twice as many completions. Also returns the
@@ -118,38 +92,32 @@ impl Ring {
             });
         }
 
-        let files_max = usize::from(options.files_max);
-        let file_table_len = match ring.submitter().register_files_sparse(files_max as u32) {
-            Ok(()) => files_max,
-            Err(error) => {
-                disabled_features
-                    .push(DisabledFeature { name: "registered files", reason: error.to_string() });
-                0
-            }
-        };
         let features = RingFeatures {
             task_work,
-            registered_files: file_table_len > 0,
             registered_bytes: 0,
             zero_copy_sends: has_zero_copy_sends,
             polled: false,
         };
-        // The kernel has two limits: one for workers that do file I/O, and one for those that may block indefinitely.
-        if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX; 2]) {
+        // The kernel has two pools of workers: one for regular files, and one for operations that may block indefinitely,
+        // such as a send that has had to wait for its socket many times. Since Linux 5.18, reads and writes with
+        // `IOSQE_ASYNC` also go to the second pool. It may therefore have a worker for every operation, so that a hung
+        // disk and a stalled peer cannot delay each other. Workers are started on demand, and exit when they are idle.
+        if let Err(error) =
+            ring.submitter().register_iowq_max_workers(&mut [FILE_WORKERS_MAX, entries as u32])
+        {
             disabled_features.push(DisabledFeature {
                 name: "a limit on kernel worker threads",
                 reason: error.to_string(),
             });
         }
-        Ok((Ring::new(ring, file_table_len), features, disabled_features))
+        Ok((Ring::new(ring), features, disabled_features))
     }
 
     /// Opens a ring whose completions the caller must poll for with [`Ring::poll_device`]. It accepts only direct reads
     /// and writes.
     pub(super) fn open_polled(entries: usize) -> std::io::Result<Ring> {
         let ring = IoUring::builder().setup_iopoll().build(entries.next_power_of_two() as u32)?;
-        let file_table_len = 0;
-        Ok(Ring::new(ring, file_table_len))
+        Ok(Ring::new(ring))
     }
 
     /// Allocates an arena (one region of memory from which the buffer pool takes I/O buffers) of `bytes` bytes, and
@@ -194,26 +162,6 @@ impl Ring {
         }
         disabled_features.push(DisabledFeature { name: "registered memory", reason });
         None
-    }
-
-    /// Puts `fd` into the registered file table at `index`. If that is not possible, the result addresses the
-    /// descriptor by its number.
-    pub(super) fn register(&self, index: usize, fd: RawFd) -> RingFd {
-        if index < self.file_table_len
-            && self.ring.submitter().register_files_update(index as u32, &[fd]).is_ok()
-        {
-            return RingFd { number: index as i32, flags: Flags::FIXED_FILE };
-        }
-        RingFd::unregistered(fd)
-    }
-
-    /// Removes a descriptor from the registered table. No operation in flight may use it.
-    pub(super) fn unregister(&self, target: RingFd) {
-        if target.flags.contains(Flags::FIXED_FILE) {
-            // The descriptor -1 clears the slot.
-            let result = self.ring.submitter().register_files_update(target.number as u32, &[-1]);
-            assert!(result.is_ok(), "unregistering a registered file cannot fail: {result:?}");
-        }
     }
 
     /// Queues entries for the next `io_uring_enter`.

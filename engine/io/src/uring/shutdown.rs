@@ -102,6 +102,7 @@ impl UringIo {
             operations = self.slots.in_use(),
             "io_uring operations did not finish before the shutdown timeout; leaking their buffers"
         );
+        self.files.abandon();
         std::mem::forget(std::mem::replace(&mut self.slots, OpSlots::new(0)));
         Box::leak(std::mem::take(&mut self.wake_fd_buffer));
         // A leaked reference to the buffer pool keeps the pool's registered memory mapped.

@@ -4,13 +4,10 @@
 //! a message header) and into its buffers. Slots are therefore allocated once and never move, and a slot is emptied
 //! only after all of its completions have arrived.
 
-use crate::{AlignedBuf, BufferList, IoError, IoTag, OpenMode, QuietPoll, RecvBuffer};
+use crate::{AlignedBuf, BufferList, IoError, IoTag, QuietPoll, RecvBuffer};
 use bytes::Bytes;
-use std::ffi::CString;
 use std::mem;
 use std::net::{SocketAddr, TcpStream};
-use std::os::fd::OwnedFd;
-use std::path::PathBuf;
 
 use crate::sys::RawAddress;
 
@@ -19,16 +16,10 @@ const RETAINED_IOVECS: usize = 256;
 
 /// One submitted operation, with all memory that the kernel may still touch.
 ///
-/// `file`, `conn` and `listener` are ids in the backend's tables, not file descriptors. A field that begins with `c_`
-/// holds a path as the C string that the kernel reads.
+/// `file`, `conn` and `listener` are ids in the backend's tables, not file descriptors.
 pub(super) enum SubmittedOp {
     /// The slot is free.
     None,
-    Open {
-        path: PathBuf,
-        c_path: CString,
-        mode: OpenMode,
-    },
     Write {
         file: u64,
         offset: u64,
@@ -53,22 +44,6 @@ pub(super) enum SubmittedOp {
         file: u64,
         offset: u64,
         buffer: AlignedBuf,
-        /// The number of bytes that have been read into `buffer` so far.
-        filled: usize,
-    },
-    Rename {
-        from: PathBuf,
-        to: PathBuf,
-        c_from: CString,
-        c_to: CString,
-    },
-    Remove {
-        path: PathBuf,
-        c_path: CString,
-    },
-    SyncDir {
-        path: PathBuf,
-        dir: OwnedFd,
     },
     Accept {
         listener: u64,

@@ -73,3 +73,15 @@ fn blocking_conforms_with_fdatasync() {
         &filled!(IoOptions { sync: SyncMode::Fdatasync, ..IoOptions::small() }),
     );
 }
+
+#[test]
+fn uring_conforms_with_offload() {
+    for (sync, polled) in [(SyncMode::Fdatasync, false), (SyncMode::Dsync, true)] {
+        run_conformance(BackEnd::Uring, &filled!(IoOptions { sync, polled, offload: true }));
+    }
+}
+
+#[test]
+fn blocking_conforms_with_offload() {
+    run_conformance(BackEnd::Blocking, &filled!(IoOptions { offload: true, ..IoOptions::small() }));
+}

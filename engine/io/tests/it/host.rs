@@ -81,7 +81,6 @@ fn capabilities_report_disabled_features() {
         ring.registered_bytes == IoOptions::default().registered_bytes,
         !is_disabled("registered memory")
     );
-    assert_eq!(ring.registered_files, !is_disabled("registered files"));
     assert_eq!(ring.zero_copy_sends, !is_disabled("zero-copy sends"));
     assert_eq!(ring.task_work == TaskWork::Deferred, !is_disabled("deferred task work"));
     assert_eq!(capabilities.sync, SyncMode::Dsync);

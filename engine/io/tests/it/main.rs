@@ -4,6 +4,7 @@
 mod conformance;
 mod guest;
 mod host;
+mod offload;
 mod self_connection;
 mod short_writes;
 mod shutdown;

@@ -29,6 +29,7 @@ pub fn io_plan(config: &Config) -> IoPlan {
         sync,
         spin: config.io.spin,
         polled: config.io.polled,
+        offload: config.io.offload,
         file_operations_max: u16::try_from(config.io.ring_entries).unwrap_or(u16::MAX),
         connections_max: u16::try_from(connections).unwrap_or(u16::MAX),
         registered_bytes: config.io.registered_memory
@@ -42,8 +43,8 @@ pub(super) fn plan(config: &Config) -> IoPlan {
     for DisabledFeature { name: feature, reason } in &plan.disabled_features {
         if *feature == DisabledFeature::URING {
             tracing::warn!(
-                "io_uring is not available: {reason}. The node uses blocking calls, which are equally durable, but a \
-                 slow disk then delays network I/O. Allow io_uring, or set `backend = \"blocking\"` under [io]"
+                "io_uring is not available: {reason}. The node uses blocking calls, which are equally durable, but \
+                 take more system calls and threads. Allow io_uring, or set `backend = \"blocking\"` under [io]"
             );
         } else {
             tracing::warn!("the node runs without {feature}: {reason}");

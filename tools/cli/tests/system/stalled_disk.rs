@@ -31,12 +31,23 @@ fn status_field(status: Option<Value>, key: &str) -> u64 {
     status.and_then(|status| status[key].as_u64()).unwrap_or(0)
 }
 
-/// The leader's disk hangs under load. The leader reports the stall and transfers its leadership, and the other nodes
-/// acknowledge the appends. Once its disk works again, the node catches up as a follower.
 #[test]
 fn leader_with_stalled_disk_transfers_leadership() {
+    check_stalled_leader("uring");
+}
+
+/// Containers use this backend by default. A write on the shard's own thread would silence the node.
+#[test]
+fn leader_with_stalled_disk_transfers_leadership_without_io_uring() {
+    check_stalled_leader("blocking");
+}
+
+/// The leader's disk hangs under load. The leader reports the stall and transfers its leadership, and the other nodes
+/// acknowledge the appends. Once its disk works again, the node catches up as a follower.
+fn check_stalled_leader(backend: &str) {
     let disks = [(); 3].map(|()| Disk::new(200 << 20).expect(NEEDS_ROOT));
-    let mut cluster = Cluster::prepare(&ClusterSpec::default());
+    let extra_config = &format!("[io]\nbackend = \"{backend}\"\n");
+    let mut cluster = Cluster::prepare(&ClusterSpec { extra_config, ..ClusterSpec::default() });
     for (node, disk) in (1..).zip(&disks) {
         cluster.set_data_dir(node, disk.mount_point.join("data"));
     }
