@@ -5,6 +5,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::process::{Command, Stdio};
 use tidelog_launcher::ClusterSpec;
 
+/// The lines on its standard input that begin and end the simulated disk hang of a node with `--hang-disk-from-stdin`.
+pub(crate) const HANG_DISK: &str = "hang disk";
+pub(crate) const RESUME_DISK: &str = "resume disk";
+
 /// Describes a local cluster that runs this executable, with no configuration profiles.
 pub(crate) fn cluster_spec(
     name: &str,

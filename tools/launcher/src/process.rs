@@ -3,7 +3,7 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeSet;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -49,6 +49,12 @@ impl Process {
     pub fn signal(&self, signal: Signal) {
         assert!(!self.is_reaped, "the process has already exited");
         send_signal(self.id(), signal);
+    }
+
+    /// Writes a line to the process's standard input. Fails unless the command was configured to pipe it.
+    pub fn write_line(&self, line: &str) -> io::Result<()> {
+        let mut stdin = self.child.stdin.as_ref().ok_or_else(|| io::Error::other("stdin is not a pipe"))?;
+        writeln!(stdin, "{line}")
     }
 
     /// Returns the exit status if the process has exited.
@@ -167,7 +173,6 @@ fn send_signal(id: u32, signal: Signal) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
 
     /// Regression: the demo failed because a restarted node printed a `waiting` event before it was ready.
     #[test]

@@ -6,6 +6,7 @@
 //! what each node reads from its local log, and with the files on disk after the nodes have stopped.
 
 mod check;
+mod disk_hang;
 mod ledger;
 mod lines;
 mod load;
@@ -31,11 +32,16 @@ use tidelog_net::{Client, ClientOptions};
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog demo
   tidelog demo --seconds 60 --rate 20000 --payload 1KiB --report report
+  tidelog demo --hang-disk
   tidelog demo --tour --tls
   tidelog demo --input /etc/os-release
 
 The demo starts a cluster on this machine, appends records at a fixed rate, and kills a leader with SIGKILL halfway \
 through. It then compares every replica with the records that were acknowledged, and writes an HTML report.
+
+With --hang-disk, the disk of a leader also hangs for a while, and the report shows the latency of the appends \
+meanwhile. Hanging a real device would need root, so the hang is simulated: the node's I/O layer holds back all its \
+file operations before they reach the kernel. The rest of the node is not told.
 
 It exits with 1 if an acknowledged record is missing, changed, duplicated or out of order on any node, if the \
 cluster does not recover, or if less than 90% of the records sent outside the failover were acknowledged.";
@@ -93,6 +99,9 @@ pub(crate) struct Args {
     /// Do not kill the leader
     #[arg(long)]
     pub(crate) no_kill: bool,
+    /// Also simulate a hung disk on a leader, from a quarter to three eighths of the load's duration
+    #[arg(long, conflicts_with_all = ["input", "tour"])]
+    pub(crate) hang_disk: bool,
     /// Run a two-minute tour of cluster operations under load: a leader is killed, a node joins, a node loses its disk
     /// and is replaced, and a node is drained
     #[arg(long, conflicts_with_all = ["input", "no_kill", "nodes", "shards"])]
@@ -123,6 +132,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             "--payload {} exceeds the maximum record size of 2 MiB",
             args.payload
         )));
+    }
+    if args.hang_disk && args.nodes < 3 {
+        return Err(Failure::usage("--hang-disk needs at least 3 nodes, so that a quorum has working disks"));
     }
     // Read the input first, so that a missing file starts no nodes.
     let input_file = args.input.as_deref().map(lines::InputFile::read).transpose()?;
@@ -168,9 +180,12 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         if args.tls { ", over TLS" } else { "" }
     ));
     let addresses = local_nodes::free_addresses(args.nodes, args.shards).map_err(Failure::failed)?;
-    let spec =
+    let mut spec =
         local_nodes::cluster_spec("demo", addresses.clone(), args.shards, /* replication */ args.nodes)
             .map_err(Failure::failed)?;
+    if args.hang_disk {
+        spec.customize_command = disk_hang::configure_command;
+    }
     let mut cluster =
         LocalCluster::prepare(&dir, ClusterSpec { profiles, ..spec }).map_err(Failure::failed)?;
     let tls = args.tls.then(|| super::certificates::create(&cluster)).transpose()?;

@@ -3,6 +3,7 @@
 use crate::announcer::Announcer;
 use crate::failure::{Exit, Failure};
 use crate::flag;
+use crate::local_nodes::{HANG_DISK, RESUME_DISK};
 use crate::logging;
 use nix::sys::socket::{AddressFamily, Shutdown, SockaddrLike, SockaddrStorage, getsockname, shutdown};
 use serde::Serialize;
@@ -57,6 +58,9 @@ pub(crate) struct Args {
     /// Also stop cleanly when standard input is closed, for a process that must not outlive its parent
     #[arg(long, hide = true)]
     pub(crate) until_stdin_closes: bool,
+    /// Simulate a hung disk when standard input says so. Only for `tidelog demo --hang-disk`
+    #[arg(long, hide = true, requires = "until_stdin_closes")]
+    pub(crate) hang_disk_from_stdin: bool,
     /// Claim one feature level more than this version has. Only for upgrade tests
     #[arg(long, hide = true)]
     pub(crate) as_later_version: bool,
@@ -117,6 +121,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if args.until_stdin_closes {
         let handler = stop_handler.clone();
         std::thread::spawn(move || {
+            if args.hang_disk_from_stdin {
+                follow_disk_commands();
+            }
             // A read error also means that the parent is gone.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
             handler.on_stop_request(1);
@@ -157,6 +164,18 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         Failure::failed(error)
     })?;
     Ok(Exit::Success)
+}
+
+/// Begins and ends a simulated hang of the disk as the lines of standard input say, until it is closed.
+fn follow_disk_commands() {
+    for line in std::io::stdin().lines().map_while(Result::ok) {
+        if line == HANG_DISK || line == RESUME_DISK {
+            tracing::warn!("simulating a disk fault, as requested on standard input: {line}");
+            tidelog_io::simulated_hang::set(line == HANG_DISK);
+        }
+    }
+    // The parent is gone, and the node needs its disk to stop cleanly.
+    tidelog_io::simulated_hang::set(false);
 }
 
 /// The interval between checks that the node is still serving.

@@ -2,6 +2,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
+use crate::command::tidelog;
 use crate::disk::Disk;
 use crate::faulty_disk::{NEEDS_ROOT, run_checked};
 use crate::history::{Load, check_all_logs};
@@ -83,4 +84,20 @@ fn check_stalled_leader(backend: &str) {
     assert!(check_all_logs(&cluster, &history) >= 2300);
     assert_eq!(cluster.wait_leader(0), next_leader, "leadership does not return automatically");
     cluster.stop();
+}
+
+/// The demo's hang needs no root. The log of the node shows that its writes really were held back.
+#[test]
+fn demo_hangs_disk_of_leader_and_reports_latency() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path_of = |file: &str| dir.path().join(file).to_str().expect("UTF-8").to_owned();
+    let load_args =
+        ["demo", "--hang-disk", "--no-kill", "--seconds", "12", "--rate", "100", "--output", "json"];
+    let output = tidelog(&[&load_args[..], &["--dir", &path_of("data"), "--report", &path_of("")]].concat());
+    assert_eq!(output.code, 0, "{output:?}");
+    let hang = &output.json()[0]["disk_hang"];
+    assert!(hang["records"].as_u64() > Some(0) && hang["failed"] == 0 && hang["max_us"].is_u64(), "{hang}");
+    let read = |file: &str| std::fs::read_to_string(path_of(file)).expect("the file exists");
+    assert!(read(&format!("data/n{}.log", hang["node"])).contains("the disk has stalled"));
+    assert!(read("report.html").contains("held back all its file operations"));
 }

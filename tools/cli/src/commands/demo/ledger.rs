@@ -6,6 +6,7 @@
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 /// The magic bytes at the start of every payload that the load generator creates.
@@ -136,6 +137,18 @@ impl Ledger {
         requests.fold((0, 0), |(total, acked), entry| {
             (total + 1, acked + u64::from(matches!(entry.outcome, Outcome::Acked { .. })))
         })
+    }
+
+    /// Returns the latency of each request that was sent to one of `partitions` during `period`, or `None` for a request
+    /// that was not acknowledged.
+    pub(crate) fn latencies(&self, partitions: &[u64], period: &Range<Duration>) -> Vec<Option<Duration>> {
+        let is_selected =
+            |entry: &&Entry| partitions.contains(&entry.partition) && period.contains(&entry.sent_at);
+        let latency = |entry: &Entry| match entry.outcome {
+            Outcome::Acked { acked_at, .. } => Some(acked_at.saturating_sub(entry.sent_at)),
+            Outcome::Unknown | Outcome::Rejected => None,
+        };
+        self.requests.values().filter(is_selected).map(latency).collect()
     }
 
     /// Returns the earliest acknowledgement time among a partition's requests that were sent at or after `from`.

@@ -235,6 +235,7 @@ pub(super) fn run(
     Ok(Outcome {
         acked_outside_fail_over_percent: 100.0 * acked as f64 / lines.max(1) as f64,
         kill,
+        disk_hang: None,
         copies,
         input_sha256: Some(file_hash.clone()),
         measurements,

@@ -3,12 +3,14 @@
 //! outcome).
 
 use super::check::DemoLog;
+use super::disk_hang::{self, DiskHang};
 use super::ledger::{Findings, Ledger, Outcome as RequestOutcome, payload, request_number};
 use super::report::{Kill, Outcome, ReplicaCopy};
 use super::writers::Writers;
 use super::{Args, ProgressPrinter};
 use crate::failure::Failure;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 use tidelog_launcher::LocalCluster;
 use tidelog_runner::TimelineMark;
@@ -71,18 +73,20 @@ pub(super) fn run(
     let duration = Duration::from_secs(args.seconds);
     let mut load = Load::begin(rate, Writers::open(&demo_log.log)?, args.payload as usize, duration);
     let started_at = load.started_at;
+    let mut hang = None;
+    if args.hang_disk {
+        load.run_until(duration / 4, progress);
+        let (node, partitions) = first_leader(demo_log, cluster)?;
+        hang = Some((node, partitions, load.run_with_hung_disk(cluster, node, duration / 8, progress)?));
+    }
     let mut kill = None;
     // With fewer than three nodes, no quorum would survive the kill.
     if !args.no_kill && args.nodes >= 3 {
         load.run_until(duration / 2, progress);
-        // Leadership may have moved since the start.
-        let leaders = demo_log.leaders(cluster)?;
-        let node = leaders.get(&0).copied().ok_or_else(|| Failure::failed("partition 0 has no leader"))?;
+        let (node, led_partitions) = first_leader(demo_log, cluster)?;
         let killed_at = clock::now().since(started_at);
         cluster.take(node).kill();
         load.current_second.note = Some(format!("node {node}, the leader of partition 0, killed"));
-        let led_partitions =
-            leaders.iter().filter(|(_, leader)| **leader == node).map(|(partition, _)| *partition).collect();
         load.run_until((killed_at + DOWNTIME).min(duration), progress);
         let restarted_at = clock::now();
         cluster.spawn(node).map_err(Failure::failed)?;
@@ -152,11 +156,22 @@ pub(super) fn run(
     Ok(Outcome {
         acked_outside_fail_over_percent: 100.0 * acked as f64 / sent.max(1) as f64,
         kill,
+        disk_hang: hang.map(|(node, partitions, period)| DiskHang::new(node, partitions, &period, ledger)),
         copies,
         input_sha256: None,
         measurements: load.measurements,
         marks: load.marks,
     })
+}
+
+/// Returns the node that leads partition 0 now, and all partitions that it leads.
+fn first_leader(demo_log: &DemoLog, cluster: &LocalCluster) -> Result<(u64, Vec<u64>), Failure> {
+    let leaders = demo_log.leaders(cluster)?;
+    let node = leaders.get(&0).copied().ok_or_else(|| Failure::failed("partition 0 has no leader"))?;
+    Ok((
+        node,
+        leaders.iter().filter(|(_, leader)| **leader == node).map(|(partition, _)| *partition).collect(),
+    ))
 }
 
 /// Reads the replicas of a node, and compares them with the acknowledged records.
@@ -208,6 +223,26 @@ impl Load {
     /// Runs the load for a further `duration`.
     pub(super) fn run_for(&mut self, duration: Duration, progress: &ProgressPrinter) {
         self.run_until(clock::now().since(self.started_at) + duration, progress);
+    }
+
+    /// Runs the load for a further `duration`, while the disk of `node` hangs. Returns the period of the hang.
+    fn run_with_hung_disk(
+        &mut self,
+        cluster: &mut LocalCluster,
+        node: u64,
+        duration: Duration,
+        progress: &ProgressPrinter,
+    ) -> Result<Range<Duration>, Failure> {
+        let mut set_hung = |load: &mut Load, is_hung, event: &str| {
+            disk_hang::set_hung(cluster, node, is_hung)?;
+            let label = format!("disk of node {node} {event}");
+            load.current_second.note = Some(label.clone());
+            load.mark(label);
+            Ok::<_, Failure>(load.elapsed())
+        };
+        let hung_at = set_hung(self, true, "(leader) hangs, simulated")?;
+        self.run_for(duration, progress);
+        Ok(hung_at..set_hung(self, false, "works again")?)
     }
 
     /// Returns the time since the load started.

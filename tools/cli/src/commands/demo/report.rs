@@ -1,6 +1,7 @@
 //! The result of a demo, as text, as JSON and as report files.
 
 use super::ProgressPrinter;
+use super::disk_hang::DiskHang;
 use super::ledger::Findings;
 use crate::failure::Failure;
 use crate::output::{Output, Printer};
@@ -51,6 +52,9 @@ pub(super) struct Outcome {
     /// The percentage of the records sent outside the failover that were acknowledged.
     pub(super) acked_outside_fail_over_percent: f64,
     pub(super) kill: Option<Kill>,
+    /// Present only with `--hang-disk`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) disk_hang: Option<DiskHang>,
     pub(super) copies: Vec<ReplicaCopy>,
     /// With `--input`: SHA-256 of the file.
     pub(super) input_sha256: Option<String>,
@@ -102,9 +106,10 @@ impl Outcome {
         }
     }
 
-    /// Returns the summary lines for the failover and the clients, each as a label and a text.
+    /// Returns the summary lines for the faults and the clients, each as a label and a text.
     fn summary(&self) -> Vec<(&'static str, String)> {
-        let mut lines = Vec::from_iter(self.kill.iter().map(|kill| {
+        let mut lines = Vec::from_iter(self.disk_hang.iter().map(|hang| ("hung disk", hang.summary())));
+        lines.extend(self.kill.iter().map(|kill| {
             let text = format!(
                 "node {} killed at {:.1} s while leading partitions {:?}: acknowledging again after {}; restarted and ready in {}",
                 kill.node,
