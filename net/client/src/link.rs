@@ -35,6 +35,14 @@ impl LinkState {
     }
 }
 
+/// The arrival of a part of a response.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Download {
+    /// The time at which the response's request was sent.
+    pub(super) requested_at: Monotonic,
+    pub(super) received_at: Monotonic,
+}
+
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) address: AddressId,
@@ -64,6 +72,8 @@ pub(super) struct Link {
     /// The time since which a response or a hello has been awaited, and the period of silence after which the client
     /// suspects that the node has failed and tries other nodes.
     pub(super) suspicion_timer: Option<(Monotonic, Duration)>,
+    /// The most recent progress of a response with records that did not arrive at once.
+    pub(super) download: Option<Download>,
 }
 
 impl Link {
@@ -83,6 +93,7 @@ impl Link {
             is_bootstrapped: false,
             dirty: false,
             suspicion_timer: None,
+            download: None,
         }
     }
 

@@ -35,7 +35,7 @@ pub struct ClientOptions {
     /// thread, so the appends to a partition stay in order. Each thread connects on demand, and the limits below apply
     /// to each thread separately.
     pub threads: usize,
-    /// The default timeout of a request, including retries.
+    /// The default timeout of a request, including retries. A read does not time out while its records are arriving.
     pub timeout: Duration,
     /// The maximum number of requests in flight. The long polls of tails and watches have a separate limit of the same
     /// size.

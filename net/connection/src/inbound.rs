@@ -148,6 +148,11 @@ impl Inbound {
         (self.awaited_part != AwaitedPart::Header).then_some(self.header.kind)
     }
 
+    /// The header of the frame that is arriving, once [`Self::frame`] has seen it.
+    pub fn arriving_header(&self) -> Option<&FrameHeader> {
+        (self.awaited_part != AwaitedPart::Header).then_some(&self.header)
+    }
+
     /// Parses and validates the parts of the current frame that have arrived.
     fn parse(&mut self) -> Result<(), WireError> {
         if self.awaited_part == AwaitedPart::Header {
@@ -265,7 +270,7 @@ impl Inbound {
     // --- buffers -----------------------------------------------------------------------------------------
 
     /// Returns the number of bytes that have arrived, counted from the start of the awaited part.
-    fn arrived_bytes(&self) -> usize {
+    pub(crate) fn arrived_bytes(&self) -> usize {
         self.aligned.as_ref().map_or(0, |(_, filled)| *filled) + self.bytes.len()
     }
 

@@ -81,6 +81,8 @@ pub struct Pipe {
     /// The time at which the incomplete frame began to arrive, and the number of frames before it, which identifies the
     /// frame.
     partial_frame: Option<(Monotonic, u64)>,
+    /// The bytes of that frame that have arrived.
+    partial_bytes: usize,
     /// The time at which the last send began.
     pub last_sent: Monotonic,
 }
@@ -114,6 +116,7 @@ impl Pipe {
             closed: false,
             last_received: now,
             partial_frame: None,
+            partial_bytes: 0,
             last_sent: now,
         }
     }
@@ -320,6 +323,9 @@ impl Pipe {
     #[inline]
     pub fn track_partial_frame(&mut self, now: Monotonic) {
         let frame_number = self.inbound.frames_consumed();
+        if !self.receiving {
+            self.partial_bytes = self.inbound.arrived_bytes(); // a receive borrows the buffers
+        }
         self.partial_frame = match self.partial_frame {
             _ if !self.inbound.is_partial() => None,
             Some((since, tracked_frame)) if tracked_frame == frame_number => Some((since, tracked_frame)),
@@ -330,6 +336,11 @@ impl Pipe {
     /// Returns the time at which the incomplete frame began to arrive, or `None` if there is no such frame.
     pub fn partial_since(&self) -> Option<Monotonic> {
         self.partial_frame.map(|(since, _)| since)
+    }
+
+    /// Returns how many bytes of the incomplete frame had arrived at the last [`Self::track_partial_frame`].
+    pub fn partial_bytes(&self) -> usize {
+        self.partial_bytes
     }
 
     /// Restarts the receive timeouts after this process was suspended, because the other end did not cause that delay.

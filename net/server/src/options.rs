@@ -39,7 +39,8 @@ pub struct Limits {
     pub memory_pressure_send_timeout: Duration,
     /// A connection must identify itself within this time.
     pub first_frame_timeout: Duration,
-    /// A client's frame must arrive completely within this time of its first byte.
+    /// A client's frame must arrive completely within this time of its first byte, unless it is arriving steadily and
+    /// no other client needs its memory.
     pub frame_timeout: Duration,
     /// A client that sends nothing for this long, not even a keepalive, is disconnected.
     pub idle_timeout: Duration,

@@ -66,7 +66,7 @@ impl WireRequestId {
         WireRequestId(key.0 << 16 | (request_count as u64) << 8)
     }
 
-    fn key(self) -> SlabKey {
+    pub(super) fn key(self) -> SlabKey {
         SlabKey(self.0 >> 16)
     }
 

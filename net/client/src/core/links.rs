@@ -121,6 +121,7 @@ impl ClientCore {
             self.on_response(io, key, response);
         }
         self.response_buffer = responses;
+        self.record_download(key);
         self.mark_dirty(key);
         outcome
     }
@@ -305,6 +306,9 @@ impl ClientCore {
                 .map(|(key, _)| key)
                 .collect();
             for key in expired {
+                if self.extend_for_download(key, now) {
+                    continue;
+                }
                 self.suspect_after_timeout(key, io);
                 self.time_out(key, now);
             }

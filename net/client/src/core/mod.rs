@@ -14,6 +14,7 @@
 
 mod coalescing;
 mod diagnosis;
+mod downloads;
 mod links;
 mod long_polls;
 mod outcomes;
