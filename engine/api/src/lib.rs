@@ -43,6 +43,7 @@ mod error;
 mod log;
 mod log_options;
 mod open_logs;
+mod pages;
 mod partition;
 mod pending;
 mod reader;
@@ -53,6 +54,7 @@ mod tail;
 mod target;
 mod token;
 mod waiting;
+mod window;
 mod writer;
 
 /// Everything that the backend crates (`tidelog` and `tidelog-client`) re-export.

@@ -72,7 +72,8 @@ impl Partition {
     }
 
     /// Returns a handle with this timeout. It applies to requests over the network, including retries, and to the time
-    /// that a read waits at an embedded node. [`Pending::wait_timeout`] bounds any wait.
+    /// that a read waits at an embedded node. A read does not time out while its records are arriving.
+    /// [`Pending::wait_timeout`] bounds any wait.
     #[must_use]
     pub fn within(&self, timeout: Duration) -> Partition {
         self.with_send_options(SendOptions { timeout: Some(timeout), ..self.send_options.clone() })
@@ -485,7 +486,7 @@ pub(crate) fn into_appended(reply: Reply) -> Result<Appended, Error> {
     }
 }
 
-pub(crate) fn into_page(reply: Reply) -> Result<Page, Error> {
+fn into_page(reply: Reply) -> Result<Page, Error> {
     match reply {
         Reply::Records(records) => Ok(Page::try_from(&*records)?),
         _ => Err(Error::unexpected_reply()),

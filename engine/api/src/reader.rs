@@ -1,14 +1,13 @@
 //! [`Reader`]: the records of a range, as a stream.
 //!
-//! The reader fetches one *page* (the records of one response) at a time. It tracks its own position, so nodes keep no
+//! The reader takes one *page* (the records of one response) at a time. It tracks its own position, so nodes keep no
 //! state for it and it can continue at any replica.
 //!
 //! A position is an offset together with a *recovery epoch*, which advances when a disaster recovery may have discarded
-//! committed records. `PageFetcher` and `ReadProgress` also serve tails, the streams that follow new commits.
+//! committed records. `ReadProgress` also serves tails, the streams that follow new commits.
 
 use crate::Waiting;
-use crate::backend::{SendOptions, send};
-use crate::partition::into_page;
+use crate::pages::{PageFetcher, PageRead};
 use crate::shard_thread::assert_may_block;
 use crate::{Error, Partition, Pending};
 use core::future::{Future, poll_fn};
@@ -16,13 +15,14 @@ use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
 use std::collections::VecDeque;
-use tidelog_protocol::{
-    ConsistencyLevel, Page, Read, Record, Request, RequestError, Start, UnavailableReason, WaitPolicy,
-};
+use tidelog_protocol::{ConsistencyLevel, Page, Record, RequestError, Start, UnavailableReason};
 use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 
 /// A stream of the committed records of a range, from [`Partition::read`]. It ends after its last record, or after an
-/// error. It fetches the next page only when all buffered records have been consumed. Dropping it cancels its request.
+/// error. Dropping it cancels its requests.
+///
+/// A reader near its node fetches the next page only when all buffered records have been consumed. A distant reader
+/// reads ahead as far as it needs to fill the network path, up to 32 MiB.
 ///
 /// # Examples
 /// ```
@@ -129,18 +129,8 @@ impl Stream for Reader {
         let reader = self.get_mut();
         while reader.progress.records.is_empty() && !reader.is_exhausted {
             let Reader { to, consistency, bytes_max, .. } = *reader;
-            let (from, wait_policy) = (reader.progress.from, WaitPolicy::NONE);
-            let page = ready!(reader.fetcher.poll(cx, |partition| {
-                let request = Request::Read(Read::Records {
-                    partition: partition.id(),
-                    from,
-                    to,
-                    bytes_max,
-                    consistency,
-                    wait_policy,
-                });
-                (request, partition.send_options().clone())
-            }));
+            let read = PageRead::new(reader.progress.from, to, bytes_max, consistency);
+            let page = ready!(reader.fetcher.poll(cx, &read)).and_then(|page| Ok(Page::try_from(&*page)?));
             if let Err(error) = page.and_then(|page| reader.on_page(page)) {
                 reader.is_exhausted = true;
                 return Poll::Ready(Some(Err(error)));
@@ -182,42 +172,6 @@ impl<S: Stream + Unpin> Iterator for Blocking<S> {
     fn next(&mut self) -> Option<S::Item> {
         assert_may_block("the iterator of a read or a tail");
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self.0).poll_next(cx)).flatten()
-    }
-}
-
-/// Sends the read requests of a stream, one at a time. Dropping it cancels the read in flight.
-#[derive(Debug)]
-pub(crate) struct PageFetcher {
-    pub(crate) partition: Partition,
-    in_flight: Option<Pending<Page>>,
-}
-
-impl PageFetcher {
-    pub(crate) fn new(partition: Partition) -> PageFetcher {
-        PageFetcher { partition, in_flight: None }
-    }
-
-    /// Polls the read in flight. If there is none, first sends the request that `build_request` returns.
-    pub(crate) fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        build_request: impl FnOnce(&Partition) -> (Request, SendOptions),
-    ) -> Poll<Result<Page, Error>> {
-        let in_flight = self.in_flight.get_or_insert_with(|| {
-            let (request, send_options) = build_request(&self.partition);
-            send(self.partition.backend(), request, &send_options, into_page)
-        });
-        let page = ready!(Pin::new(in_flight).poll(cx));
-        self.in_flight = None;
-        Poll::Ready(page)
-    }
-}
-
-impl Drop for PageFetcher {
-    fn drop(&mut self) {
-        if self.in_flight.take().is_some() {
-            self.partition.backend().on_read_dropped(self.partition.id());
-        }
     }
 }
 

@@ -13,8 +13,8 @@
 //! log.
 
 use crate::Waiting;
-use crate::backend::SendOptions;
-use crate::reader::{PageFetcher, ReadProgress, unreadable_error};
+use crate::pages::{PageFetcher, PageRead};
+use crate::reader::{ReadProgress, unreadable_error};
 use crate::reads::{Blocking, Target};
 use crate::{Error, Partition};
 use core::future::poll_fn;
@@ -22,9 +22,7 @@ use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use core::time::Duration;
 use futures_core::Stream;
-use tidelog_protocol::{
-    Bounds, ConsistencyLevel, Page, Read, Record, Request, RequestError, Start, Until, WaitPolicy,
-};
+use tidelog_protocol::{Bounds, ConsistencyLevel, Page, Record, RequestError, Start, Until, WaitPolicy};
 use tidelog_types::{Offset, OffsetAndEpoch, RecoveryEpoch};
 
 /// How long a node waits for the next record. It then returns an empty page, and the tail sends a new request.
@@ -92,9 +90,12 @@ pub enum TailError {
 
 /// A stream of a partition's committed records, which follows new commits: see [`Partition::tail`].
 ///
-/// It continues through failovers, restarts and membership changes, without gaps or duplicates. It fetches the next
-/// page only when all buffered records have been consumed, so a slow reader buffers only one response. It ends when the
-/// log is sealed or deleted. Dropping it cancels its request at the node.
+/// It continues through failovers, restarts and membership changes, without gaps or duplicates. It ends when the log is
+/// sealed or deleted. Dropping it cancels its requests at the node.
+///
+/// A tail that is near its node, or at the end of the log, fetches the next page only when all buffered records have
+/// been consumed. A distant tail that has fallen behind reads ahead as far as it needs to fill the network path, within
+/// [`Tail::buffer_bytes`].
 ///
 /// # Examples
 /// ```
@@ -116,12 +117,11 @@ pub enum TailError {
 pub struct Tail {
     fetcher: PageFetcher,
     state: TailState,
-    page_bytes_max: u32,
 }
 
 impl Tail {
     pub(crate) fn new(partition: Partition, from: Start) -> Tail {
-        Tail { fetcher: PageFetcher::new(partition), state: TailState::new(from), page_bytes_max: u32::MAX }
+        Tail { fetcher: PageFetcher::new(partition), state: TailState::new(from) }
     }
 
     /// Sets the timeout of each request of the tail. A request that waits for the next record gets up to 20 s more.
@@ -130,10 +130,11 @@ impl Tail {
         self
     }
 
-    /// Lowers the size of the pages that the tail requests and buffers, which saves memory in an application that
-    /// follows many partitions. A batch that is larger still arrives, as a page of its own.
-    pub fn page_bytes_max(mut self, bytes: u32) -> Tail {
-        self.page_bytes_max = bytes.max(1);
+    /// Lowers the memory for the pages that the tail requests and buffers, which helps an application that follows many
+    /// partitions. The default and the maximum is 32 MiB. A batch that is larger than a page still arrives, as a page
+    /// of its own.
+    pub fn buffer_bytes(mut self, bytes: u32) -> Tail {
+        self.fetcher.buffer_bytes = bytes.max(1);
         self
     }
 
@@ -154,11 +155,8 @@ impl Tail {
             if let Some(event) = self.state.pop_event() {
                 return Poll::Ready(Some(Ok(event)));
             }
-            let response = ready!(self.fetcher.poll(cx, |partition| build_request(
-                partition,
-                self.state.next_read(),
-                self.page_bytes_max
-            )));
+            let read = page_read(&self.fetcher.partition, self.state.next_read(), self.fetcher.buffer_bytes);
+            let response = ready!(self.fetcher.poll(cx, &read)).and_then(|page| Ok(Page::try_from(&*page)?));
             if let Err(error) = self.state.on_response(response) {
                 return Poll::Ready(Some(Err(error)));
             }
@@ -191,13 +189,13 @@ struct ReadParams {
     wait_policy: WaitPolicy,
 }
 
-/// Builds the request for a read, adapting its consistency level and timeout to the node that serves it.
-fn build_request(
+/// Completes the parameters of a read, adapting its consistency level and timeout to the node that serves it.
+fn page_read(
     partition: &Partition,
     ReadParams { from, mut consistency, mut wait_policy }: ReadParams,
-    page_bytes_max: u32,
-) -> (Request, SendOptions) {
-    let mut send_options = partition.send_options().clone();
+    buffer_bytes: u32,
+) -> PageRead {
+    let (send_options, mut timeout) = (partition.send_options(), None);
     if wait_policy.until == Until::FirstRecord {
         // A network client that was not directed to a specific node may long-poll at any replica, so bound the
         // staleness.
@@ -205,36 +203,21 @@ fn build_request(
             (consistency, wait_policy.time) =
                 (ConsistencyLevel::Stale(STALENESS_MAX), wait_policy.time.min(STALENESS_MAX));
         }
-        send_options.timeout =
-            Some(wait_policy.time.saturating_add(send_options.timeout.unwrap_or(REQUEST_TIMEOUT)));
+        timeout = Some(wait_policy.time.saturating_add(send_options.timeout.unwrap_or(REQUEST_TIMEOUT)));
     }
     // A linearizable read at a position serves only to have the leader validate that position, so it requests an empty
     // range.
     let to = match from {
         Start::At(position) if consistency.is_linearizable() => {
-            send_options.timeout = if position.recovery_epoch.is_none() {
-                Some(RECOVERY_EPOCH_TIMEOUT)
-            } else {
-                send_options.timeout
-            };
+            timeout = position.recovery_epoch.is_none().then_some(RECOVERY_EPOCH_TIMEOUT);
             Some(position.offset)
         }
         _ => None,
     };
     // A read that only looks for the end of the log, or validates a position, needs no records.
     let bytes_max =
-        if from == Start::End || to.is_some() { 1 } else { partition.read_bytes_max().min(page_bytes_max) };
-    (
-        Request::Read(Read::Records {
-            partition: partition.id(),
-            from,
-            to,
-            bytes_max,
-            consistency,
-            wait_policy,
-        }),
-        send_options,
-    )
+        if from == Start::End || to.is_some() { 1 } else { partition.read_bytes_max().min(buffer_bytes) };
+    PageRead { from, to, bytes_max, consistency, wait_policy, timeout }
 }
 
 /// The progress towards reporting that the tail has caught up.

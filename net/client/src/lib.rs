@@ -56,10 +56,11 @@ mod route;
 mod watch;
 mod worker;
 
-/// Parts of the client that the simulator needs. They are unstable, and may change or disappear in any version.
+/// Parts of the client that the simulator and Tidelog's own tools need. They are unstable, and may change or disappear in any version.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::driver::Driver;
+    pub use tidelog_api::backend::{Departure, PageFetcher, PageRead, Window};
 }
 
 /// The low-level API: the requests and replies of the protocol, and a client without a thread. It is meant for tools,

@@ -18,9 +18,11 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::num::NonZeroU64;
 use std::time::Duration;
 use tidelog_client::Client;
+use tidelog_client::internal::PageFetcher;
 use tidelog_protocol::{Bounds, BusyReason, Export, InvalidReason, RequestError};
 use tidelog_types::{Control, Monotonic, Offset, Offsets, RecordHeader, RecordKind, RecoveryEpoch};
 
@@ -280,18 +282,19 @@ impl<'a> PartitionCopy<'a> {
 
     /// Copies the missing ranges as new chunks. Advances the partition's hold on the way, and releases it at the end.
     pub(crate) async fn copy_records(&mut self, holds: &Holds) -> Result<()> {
-        let chunks = stream::try_unfold(self.saved.bounds.start, async |next_offset| {
+        let first = (self.saved.bounds.start, self.remote.page_fetcher());
+        let chunks = stream::try_unfold(first, async |(next_offset, mut fetcher)| {
             let missing = self.missing_from(next_offset);
             holds.advance(self.remote.id, missing.start);
             if missing.start >= self.saved.bounds.end {
                 return Ok(None);
             }
-            let (start, last_header, content) = self.read_chunk(missing).await?;
+            let (start, last_header, content) = self.read_chunk(&mut fetcher, missing).await?;
             let (end, link) =
                 (last_header.offsets().end, Link::from_entry(&last_header, &self.uploader.public_keys()));
             self.links.borrow_mut().insert(end, link);
             let stem = Chunk::stem(&self.saved.dir, start, &last_header, [self.link_before(start), link]);
-            Ok(Some(((stem, self.uploader.encode(&content)?), end)))
+            Ok(Some(((stem, self.uploader.encode(&content)?), (end, fetcher))))
         });
         let uploads = chunks
             .map_ok(async |(stem, file): (String, _)| Ok(self.uploader.write(&stem, file).await?.bytes()));
@@ -304,14 +307,19 @@ impl<'a> PartitionCopy<'a> {
 
     /// Reads one chunk of data entries, starting with the entry that contains the first `requested` record. Returns the
     /// chunk's first offset, the header of its last entry, and its bytes.
-    async fn read_chunk(&self, requested: Offsets) -> Result<(Offset, RecordHeader, Vec<u8>)> {
+    async fn read_chunk(
+        &self,
+        fetcher: &mut PageFetcher,
+        requested: Offsets,
+    ) -> Result<(Offset, RecordHeader, Vec<u8>)> {
         let remote = &self.remote;
-        let read = |from: Offset| remote.read(from.into(), Some(requested.end), READ_BYTES);
+        let read = |from: Offset| remote.page_read(from, requested.end, READ_BYTES);
         let mut content = Vec::with_capacity(CHUNK_BYTES + READ_BYTES as usize);
         // `extent` holds the first offset and the last header of the entries that have been read so far.
         let (mut extent, mut pending_read) = (None::<(Offset, RecordHeader)>, Some(read(requested.start)));
-        'chunk: while let Some(response) = pending_read {
-            let response = response.await?;
+        'chunk: while let Some(this_read) = pending_read {
+            let response = poll_fn(|cx| fetcher.poll(cx, &this_read)).await;
+            let response = *response.map_err(Error::with_subject(&remote.subject))?;
             self.check_recovery_epoch(response.bounds.recovery_epoch)?;
             let (response_bytes, next_offset) =
                 (response.records.iter().map(Bytes::len).sum::<usize>(), response.offsets.end);
@@ -320,10 +328,13 @@ impl<'a> PartitionCopy<'a> {
                 && content.len() + response_bytes < CHUNK_BYTES
                 && !response.offsets.is_empty();
             pending_read = should_continue.then(|| read(next_offset));
+            // The next page travels while this one is verified.
+            pending_read.iter().for_each(|next_read| fetcher.request(next_read));
+            let first_offset = response.offsets.start;
             for entry in remote.entries(response) {
                 let VerifiedEntry { header, bytes } = entry?;
                 match extent {
-                    _ if header.kind != RecordKind::Data => continue,
+                    _ if header.kind != RecordKind::Data || header.offsets().end <= first_offset => continue,
                     // A chunk holds entries of only one recovery epoch.
                     Some((_, last))
                         if last.generation.recovery_epoch() != header.generation.recovery_epoch() =>

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use std::time::Duration;
 use tidelog_client::Client;
+use tidelog_client::internal::{PageFetcher, PageRead};
 use tidelog_client::logs::LogInfo;
 use tidelog_client::reads::Target;
 use tidelog_client::wire::ClientRequest;
@@ -98,7 +99,7 @@ impl RemotePartition {
 
     /// Sends a request immediately, without waiting for the returned future to be polled.
     fn send(&self, mut request: ClientRequest) -> impl Future<Output = Result<Reply>> {
-        request.target = self.replica.map_or(Target::Leader, Target::Node);
+        request.target = self.target();
         let response = self.client.request(request);
         async { response.await.map_err(Error::with_subject(&self.subject)) }
     }
@@ -180,10 +181,26 @@ impl RemotePartition {
         to: Option<Offset>,
         bytes_max: u32,
     ) -> impl Future<Output = Result<Records>> {
-        let consistency = self.replica.map_or(ConsistencyLevel::Linearizable, |_| ConsistencyLevel::Local);
         self.request_records(
-            ClientRequest::read_from(self.id, from, to, consistency).with_bytes_max(bytes_max),
+            ClientRequest::read_from(self.id, from, to, self.consistency()).with_bytes_max(bytes_max),
         )
+    }
+
+    /// Returns a fetcher for a long sequence of [reads](Self::page_read), which reads ahead if the node is far away.
+    pub(crate) fn page_fetcher(&self) -> PageFetcher {
+        PageFetcher::new(self.client.partition_by_id(self.id).at(self.target()))
+    }
+
+    pub(crate) fn page_read(&self, from: Offset, to: Offset, bytes_max: u32) -> PageRead {
+        PageRead::new(from.into(), Some(to), bytes_max, self.consistency())
+    }
+
+    fn consistency(&self) -> ConsistencyLevel {
+        self.replica.map_or(ConsistencyLevel::Linearizable, |_| ConsistencyLevel::Local)
+    }
+
+    fn target(&self) -> Target {
+        self.replica.map_or(Target::Leader, Target::Node)
     }
 
     /// Decodes and verifies the entries in a response. A response that arrived over the network has them all in one

@@ -14,11 +14,12 @@
 //! If the application runs a state machine on the partition, applying an entry produces one *result*, which is returned
 //! with the acknowledgement. Each send then needs its own entry, so sends are packed only after a response has shown
 //! that the partition has no state machine. If it has one, a writer with a backlog switches to a session with a wider
-//! *window* (more entries in flight) instead.
+//! *window* (more entries in flight) instead. So does a writer whose full entries do not fill a long network path.
 
 use super::backlog::{Backlog, PackedSends, buffer_cost};
 use super::options::{WriterMode, WriterOptions};
 use crate::Error;
+use crate::window::{Departure, Window};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tidelog_protocol::{
@@ -26,8 +27,8 @@ use tidelog_protocol::{
 };
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{
-    AppendOptions, Fence, Monotonic, OffsetAndEpoch, Offsets, PartitionId, RecoveryEpoch, Sequence,
-    SessionId, SessionKey, SessionRef, SessionTerms,
+    AppendOptions, Fence, Generation, Monotonic, OffsetAndEpoch, Offsets, PartitionId, RecoveryEpoch,
+    Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
 /// The first backoff before a retry. It doubles with each further failure, up to `BACKOFF_MAX`.
@@ -53,6 +54,13 @@ pub struct WriterCore {
     /// Identifies the request that opens the session, so that a retry of that request finds the same session.
     session_key: SessionKey,
     session: Option<SessionId>,
+    /// The most entries that may be in flight in the session, which the writer declares when it opens the session.
+    session_entries: usize,
+    /// Whether the network path has room for more full entries than `options.entries_in_flight`, and some are waiting.
+    has_long_path: bool,
+    window: Window,
+    /// The generation (Raft's term) of the last acknowledged entry. Another generation may have another leader.
+    generation: Option<Generation>,
     /// The newest recovery epoch in which the partition has responded, or `None` until the first session is open. The
     /// recovery epoch advances whenever the log may have lost its tail.
     recovery_epoch: Option<RecoveryEpoch>,
@@ -62,6 +70,8 @@ pub struct WriterCore {
     end: Option<OffsetAndEpoch>,
     /// The entries that have left the backlog and have a sequence number, but whose outcome is not reported yet.
     unacked: VecDeque<InFlightEntry>,
+    /// The total `buffer_cost` of `unacked`.
+    unacked_bytes: usize,
     /// The sequence number of the first entry in `unacked`.
     first_sequence: u64,
     backlog: Backlog,
@@ -95,10 +105,8 @@ struct InFlightEntry {
 enum EntryState {
     /// Waiting for its first attempt, or for a retry.
     Unsent,
-    /// In flight. `was_first` is whether all earlier entries were already acknowledged when it was sent.
-    Sent {
-        was_first: bool,
-    },
+    /// In flight. It was sent alone if all earlier entries were already acknowledged.
+    Sent(Departure),
     Appended(Appended),
     /// Rejected with an error that a retry cannot fix.
     Rejected(Error),
@@ -161,7 +169,7 @@ impl InFlightEntry {
     }
 
     fn may_be_in_log(&self) -> bool {
-        self.in_doubt || matches!(self.state, EntryState::Sent { .. } | EntryState::Appended(..))
+        self.in_doubt || matches!(self.state, EntryState::Sent(_) | EntryState::Appended(..))
     }
 
     /// Whether this rejection proves that no earlier attempt has appended the entry either. A leader checks for a
@@ -193,10 +201,15 @@ impl WriterCore {
             options,
             session_key,
             session: None,
+            session_entries: options.entries_in_flight,
+            has_long_path: false,
+            window: Window::default(),
+            generation: None,
             recovery_epoch: None,
             fence: None,
             end: None,
             unacked: VecDeque::new(),
+            unacked_bytes: 0,
             first_sequence: 1,
             backlog: Backlog::default(),
             has_state_machine: None,
@@ -319,7 +332,7 @@ impl WriterCore {
             Some(session) if self.needs_wider_window() && self.unacked.is_empty() => {
                 self.widen_window(session)
             }
-            Some(session) => self.next_append(session)?,
+            Some(session) => self.next_append(session, now)?,
             None if self.requests_in_flight > 0 => return None,
             None => (OPEN_TAG, self.open_request()),
         };
@@ -339,7 +352,7 @@ impl WriterCore {
         let index = usize::try_from(tag - self.first_sequence)
             .expect("the number of unacknowledged entries is small");
         let entry = &mut self.unacked[index];
-        let EntryState::Sent { was_first } = entry.state else {
+        let EntryState::Sent(departure) = entry.state else {
             panic!("got a response for an entry that is not in flight")
         };
         let response = response.and_then(|reply| match reply {
@@ -350,19 +363,30 @@ impl WriterCore {
             }
             _ => Err(Error::unexpected_reply()),
         });
+        if let Ok(Appended { position, .. }) = &response {
+            if self.generation.replace(position.generation) != Some(position.generation) {
+                self.window.on_path_changed();
+            }
+            self.window.on_response(departure, now);
+        }
         let response = entry.retry_for_result(response);
         entry.state = response.map(EntryState::Appended).unwrap_or_else(|error| {
             entry.in_doubt |= error.outcome() != Outcome::NotDone;
             // A sequence gap is expected if this entry overtook an earlier entry in flight. A gap before the first
             // unacknowledged entry means that the log has lost acknowledged entries.
             let was_reordered =
-                !was_first && matches!(error.rejection(), Some(RequestError::SequenceGap { .. }));
+                !departure.is_alone && matches!(error.rejection(), Some(RequestError::SequenceGap { .. }));
             if !was_reordered && !error.is_retryable() {
                 return EntryState::Rejected(error);
             }
             self.retry.on_failure(error, now);
             EntryState::Unsent
         });
+        // Twice the bandwidth-delay product exceeds the bytes in flight until they queue up. A margin keeps a writer
+        // that just fills its path from changing its session.
+        self.has_long_path |= self.unacked.len() >= self.options.entries_in_flight
+            && self.has_full_entry()
+            && self.window.target() > self.unacked_bytes + self.unacked_bytes / 4;
         self.complete_entries(now);
     }
 
@@ -371,17 +395,33 @@ impl WriterCore {
         self.failure.is_none() && !(self.is_open() && self.unacked.is_empty() && self.backlog.is_empty())
     }
 
-    /// Whether the window, and the limit on result bytes, allow another entry to leave the backlog.
+    /// Whether the backlog has an entry to which no further send can be added.
+    fn has_full_entry(&self) -> bool {
+        self.has_state_machine == Some(false) && self.backlog.len() > 1
+    }
+
+    /// Whether the window, the network path and the limit on result bytes allow another entry to leave the backlog.
     fn can_start_entry(&self) -> bool {
-        self.unacked.len() < self.options.entries_in_flight
-            && self.unacked.len() * self.recent_result_bytes_max < RESULT_BYTES_IN_FLIGHT
+        let entries = self.unacked.len();
+        let fits_window = entries < self.options.entries_in_flight
+            || entries < self.session_entries
+                && self.has_full_entry()
+                && self.unacked_bytes < self.window.target();
+        fits_window
+            && self.unacked_bytes < self.window.limit()
+            && entries * self.recent_result_bytes_max < RESULT_BYTES_IN_FLIGHT
             && !self.needs_wider_window()
     }
 
-    /// Whether sends cannot be packed, more of them are queued than the window allows, and a wider window is permitted.
+    /// Whether a wider window is permitted and useful, either because sends cannot be packed and more of them are queued
+    /// than the window allows, or because the network path is long.
     fn needs_wider_window(&self) -> bool {
-        self.has_state_machine == Some(true)
-            && self.options.entries_in_flight < self.options.sends_in_flight.min(self.backlog.len())
+        match self.has_state_machine {
+            Some(true) => {
+                self.options.entries_in_flight < self.options.sends_in_flight.min(self.backlog.len())
+            }
+            _ => self.has_long_path && self.session_entries < self.options.long_path_entries,
+        }
     }
 
     /// Switches to a session with a wider window; the current session must have no unacknowledged entries. A shared
@@ -390,7 +430,10 @@ impl WriterCore {
     fn widen_window(&mut self, session: SessionId) -> (u64, Request) {
         let (partition, operation) =
             (self.partition, Operation::CloseSession { key: self.session_key, session });
-        self.options.entries_in_flight = self.options.sends_in_flight;
+        if self.has_state_machine == Some(true) {
+            self.options.entries_in_flight = self.options.sends_in_flight;
+        }
+        self.session_entries = self.options.entries_in_flight.max(self.options.long_path_entries);
         self.abandon_session();
         match self.options.mode {
             WriterMode::Shared => (CLOSE_TAG, Request::operate(partition, operation)),
@@ -410,7 +453,7 @@ impl WriterCore {
     /// meanwhile.
     fn open_request(&self) -> Request {
         let (partition, session_key) = (self.partition, self.session_key);
-        let window = u16::try_from(self.options.entries_in_flight).expect("the window fits in a u16");
+        let window = u16::try_from(self.session_entries).expect("the window fits in a u16");
         match self.options.mode {
             WriterMode::Exclusive { token } if !self.is_open() => {
                 Request::operate(partition, Operation::AcquireWriter { key: session_key, token, window })
@@ -463,13 +506,14 @@ impl WriterCore {
 
     /// Returns the append for the oldest entry that needs sending, or else for a new entry from the backlog. Nothing
     /// after a rejected entry is sent.
-    fn next_append(&mut self, session: SessionId) -> Option<(u64, Request)> {
+    fn next_append(&mut self, session: SessionId, now: Monotonic) -> Option<(u64, Request)> {
         let is_unsent_or_rejected =
             |entry: &InFlightEntry| matches!(entry.state, EntryState::Unsent | EntryState::Rejected(_));
         let index = match self.unacked.iter().position(is_unsent_or_rejected) {
             Some(index) => index,
             None if self.can_start_entry() => {
                 let pack = self.backlog.pop_frozen()?;
+                self.unacked_bytes += pack.buffer_cost;
                 self.unacked.push_back(InFlightEntry {
                     pack,
                     state: EntryState::Unsent,
@@ -484,7 +528,8 @@ impl WriterCore {
         if matches!(entry.state, EntryState::Rejected(_)) {
             return None;
         }
-        entry.state = EntryState::Sent { was_first: index == 0 };
+        let bytes_in_flight = if index == 0 { entry.pack.buffer_cost } else { self.unacked_bytes };
+        entry.state = EntryState::Sent(Departure { at: now, bytes_in_flight, is_alone: index == 0 });
         let mut options = AppendOptions::new().session(SessionRef { session, sequence: Sequence(sequence) });
         (options.expected, options.fence) = (entry.pack.expected_end, self.fence);
         Some((sequence, Request::append_in_process(self.partition, options, entry.pack.batch().clone())))
@@ -518,6 +563,7 @@ impl WriterCore {
         let Some(InFlightEntry { pack, state: EntryState::Appended(appended), .. }) = first else {
             return false;
         };
+        self.unacked_bytes -= pack.buffer_cost;
         (self.end, self.recovery_epoch, self.first_sequence) =
             (Some(appended.end()), appended.end().recovery_epoch, self.first_sequence + 1);
         if let Ok(result) = &appended.result {
@@ -584,6 +630,7 @@ impl WriterCore {
         let mut may_be_appended = self.unacked.front().is_none_or(|first| !first.is_ruled_out_by(&error));
         let mut failure = error;
         while let Some(entry) = self.unacked.pop_front() {
+            self.unacked_bytes -= entry.pack.buffer_cost;
             may_be_appended &= entry.may_be_in_log();
             if may_be_appended {
                 failure = unknown.clone();

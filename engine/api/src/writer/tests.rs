@@ -453,3 +453,62 @@ fn window_adapts_to_result_size() {
         assert_eq!(world.outcome_kinds(), [Outcome::Done; 41]);
     }
 }
+
+/// Sends 4 KiB records as fast as the writer accepts them, over a link with this round trip and bandwidth. Returns the
+/// share of the link that the second half used, in percent, and the longest time that one of its appends took.
+fn saturate(world: &mut World, round_trip_ms: u64, bytes_per_second: u64) -> (u128, Duration) {
+    const RECORDS: usize = 2000;
+    let (record, mut sent_records) = (Bytes::from(vec![0; 4 << 10]), 0);
+    let (mut link_free_at, mut half_way, mut latency_max) = (world.now, None, Duration::ZERO);
+    // The requests in transit, each with the times of its send and of its response.
+    let mut in_transit = std::collections::VecDeque::new();
+    while world.outcomes.len() < RECORDS {
+        while sent_records < RECORDS && world.writer.send(record.clone().into(), None, world.now).is_ok() {
+            sent_records += 1;
+        }
+        world.poll_writer();
+        for (tag, request) in world.requests.drain(..) {
+            let transfer_ns = request.written_bytes() as u64 * 1_000_000_000 / bytes_per_second;
+            link_free_at = link_free_at.max(world.now).after(Duration::from_nanos(transfer_ns));
+            in_transit.push_back((
+                world.now,
+                link_free_at.after(Duration::from_millis(round_trip_ms)),
+                tag,
+                request,
+            ));
+        }
+        let (sent_at, now, tag, request) = in_transit.pop_front().unwrap();
+        world.now = now;
+        world.writer.on_response(tag.unwrap(), world.model.admit(&request).map_err(Error::from), now);
+        world.poll_writer();
+        if world.outcomes.len() >= RECORDS / 2 {
+            half_way.get_or_insert((now, world.outcomes.len()));
+            latency_max = latency_max.max(now.since(sent_at));
+        }
+    }
+    assert!(world.outcomes.iter().all(Result::is_ok) && world.model.records.len() == RECORDS);
+    let (began, records_before) = half_way.unwrap();
+    let bytes = ((RECORDS - records_before) * record.len()) as u128;
+    (bytes * 100_000_000 / u128::from(bytes_per_second) / world.now.since(began).as_micros(), latency_max)
+}
+
+#[test]
+fn far_writer_widens_its_session_and_fills_link() {
+    // The entries have 1/16 of the default size, and the link carries 1/16 of 64 MiB/s.
+    let options = WriterOptions::exclusive().entry_bytes(17 << 10).buffer_bytes(1 << 20);
+    for (options, round_trip_ms, sessions, fills_link) in
+        [(options, 80, 2, true), (options, 0, 1, true), (options.entries_in_flight(8), 80, 1, false)]
+    {
+        let mut world = World::open(options);
+        let (percent, _) = saturate(&mut world, round_trip_ms, 4 << 20);
+        assert_eq!((world.model.sessions_by_key.len(), percent >= 90), (sessions, fills_link), "{percent}%");
+        assert_eq!(world.model.token, 1);
+    }
+}
+
+#[test]
+fn writer_on_narrow_link_keeps_its_queue_short() {
+    // Eight full entries would take 8 s, which is more than a client's timeout.
+    let (percent, latency_max) = saturate(&mut World::open(WriterOptions::shared()), 20, 256 << 10);
+    assert!(percent >= 90 && latency_max < Duration::from_millis(2500), "{percent}%, {latency_max:?}");
+}

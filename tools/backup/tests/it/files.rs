@@ -115,6 +115,29 @@ fn bit_flip_or_missing_file_stops_restore_before_any_change() {
     assert_eq!(target.run(target.client().cluster().list_logs()), logs_before);
 }
 
+/// The ranges that are read ahead meet inside batches, and the records fill more than one chunk.
+#[test]
+fn distant_backup_reads_ahead_and_copies_each_entry_once() {
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let (log, round_trip) = (open_log(&mut source, "default"), SECOND / 10);
+    let timed_backup = |source: &mut tidelog_testing::TestCluster| {
+        let clock = source.client().cluster().backend().clock().clone();
+        let began = clock.now();
+        source.set_client_round_trip(round_trip);
+        destination.back_up(source);
+        source.set_client_round_trip(std::time::Duration::ZERO);
+        clock.now().since(began)
+    };
+    append_batches(&mut source, &log, 1, 10);
+    let overhead = timed_backup(&mut source);
+    (0..3).for_each(|_| append_batches(&mut source, &log, 255, 5000));
+    let elapsed = timed_backup(&mut source);
+    assert!(elapsed < overhead + 16 * round_trip, "23 pages took {elapsed:?}, and one took {overhead:?}");
+    destination.restore(&mut source, single_log("default", "copy")).unwrap();
+    let copy = open_log(&mut source, "copy");
+    assert_eq!(log_content(&mut source, &copy), log_content(&mut source, &log));
+}
+
 #[test]
 fn next_backup_replaces_missing_file() {
     let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());

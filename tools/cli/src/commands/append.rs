@@ -5,6 +5,7 @@
 //! in the output and tags its request. With `--session`, the partition also uses that number to drop duplicates, as
 //! Kafka does for an idempotent producer.
 
+use super::append_window::AppendWindow;
 use super::fence::{FenceArg, fence};
 use super::lookup::NamedPartition;
 use super::{ClusterArgs, RecordArgs};
@@ -69,9 +70,10 @@ pub(crate) struct Args {
     /// Group every N records into one atomic batch. A batch may be at most 2MiB, and uses one sequence number
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(RECORDS_MAX)))]
     pub(crate) batch: u32,
-    /// Maximum number of batches that are sent but not yet acknowledged
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Advanced")]
-    pub(crate) in_flight: u32,
+    /// Maximum number of batches that are sent but not yet acknowledged. Fewer are sent if the network would need more
+    /// than about a second for them. Default: 256, or up to 4096 if the leader is far away
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Advanced")]
+    pub(crate) in_flight: Option<u32>,
     /// Append idempotently in the session with this name, so that each sequence number is appended at most once. A
     /// session expires when it has been idle for limits.session_expiry (1h by default). After that, the name refers to
     /// a new session, whose sequence numbers begin at 1
@@ -218,8 +220,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         ),
         None => Box::new(std::io::stdin()),
     };
+    // With `--expect`, each append's expected offset comes from the previous response.
+    let mut window =
+        AppendWindow::new(if args.expect.is_some() { Some(1) } else { args.in_flight }, args.timeout);
     // One extra request may be in flight for the probe of `OutageDetector`.
-    let options = args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1);
+    let options = args.cluster.options()?.timeout(args.timeout).in_flight_max(window.batches_max() + 1);
     // The default log needs no lookup, so scripts written for version 0.2 expect a line of JSON for each record even if
     // no node is reachable.
     let client = match args.output.output == Output::Json && args.records.partition.is_default_log_of_0_2() {
@@ -252,14 +257,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     // The sequence number of a failed batch that all later batches had to follow. Once it is set, the rest of the input
     // is rejected without being sent.
     let mut blocking_failure = None;
-    // With `--expect`, each append's expected offset comes from the previous response.
-    let in_flight_max = if args.expect.is_some() { 1 } else { args.in_flight as usize };
     // A separate thread reads the input, so that slow input delays neither earlier records nor their outcomes.
     let mut batches = Some(read_ahead(input, args.records.framing, args.batch));
     while batches.is_some() || queue.in_flight() > 0 {
         outage_detector.maybe_probe(&mut queue, batches.is_some() && blocking_failure.is_none());
-        let wants_input = blocking_failure.is_some()
-            || !outage_detector.is_holding() && outage_detector.appends_in_flight(&queue) < in_flight_max;
+        let wants_input = blocking_failure.is_some() || !outage_detector.is_holding() && window.has_room();
         match next_event(batches.as_ref().filter(|_| wants_input), &mut queue, &mut results) {
             Event::Input(Ok((record_count, batch))) => {
                 printer.add_pending(record_count);
@@ -271,6 +273,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                     }
                     (Ok(batch), None) => {
                         outage_detector.on_send();
+                        window.on_send(next_sequence, batch.payload().len(), clock::now());
                         options.session =
                             session.map(|session| SessionRef { session, sequence: Sequence(next_sequence) });
                         if queue
@@ -309,6 +312,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                     if completed.tag == PROBE_TAG {
                         continue;
                     }
+                    window.on_result(&completed);
                     if args.expect.is_some() {
                         match &completed.outcome {
                             Ok(Reply::Appended { offsets, position, .. }) => {

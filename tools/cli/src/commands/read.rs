@@ -12,10 +12,10 @@ use serde::Serialize;
 use std::collections::VecDeque;
 use std::io::Write;
 use std::time::Duration;
-use tidelog::internal::request::{Read, Reply, Request, WaitPolicy};
 use tidelog::positions::ReadToken;
 use tidelog::reads::{Page, Start};
-use tidelog::{ConsistencyLevel, Error, Partition, Pending, Record, RequestError};
+use tidelog::{ConsistencyLevel, Error, Partition, Record, RequestError};
+use tidelog_net::client::internal::{PageFetcher, PageRead};
 use tidelog_net::reads::Target;
 use tidelog_types::{NodeId, Offset};
 
@@ -191,7 +191,8 @@ pub(crate) struct Args {
     /// Read from the node with this id instead of the leader
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Advanced")]
     pub(crate) node: Option<u64>,
-    /// Timeout for each request, including retries. A request reads up to 2 MiB of records
+    /// Timeout for each request, including retries. A request reads up to 2 MiB of records, and does not time out
+    /// while they are arriving
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = flag::duration)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
@@ -270,17 +271,11 @@ pub(crate) struct ReadParameters {
 }
 
 impl ReadParameters {
-    /// Sends the request for one page.
-    fn request_page(&self, handle: &Partition, from: Start, to: Option<Offset>) -> Pending<Reply> {
-        let read = Request::Read(Read::Records {
-            partition: handle.id(),
-            from,
-            to,
-            bytes_max: PAGE_BYTES_MAX,
-            consistency: self.consistency,
-            wait_policy: WaitPolicy::NONE,
-        });
-        handle.at(self.target.clone()).within(self.timeout).request(read, Ok)
+    /// Sends the request for the first page.
+    fn start(&self, handle: &Partition) -> PageFetcher {
+        let mut fetcher = PageFetcher::new(handle.at(self.target.clone()).within(self.timeout));
+        fetcher.request(&PageRead::new(self.from, self.to, PAGE_BYTES_MAX, self.consistency));
+        fetcher
     }
 }
 
@@ -291,28 +286,23 @@ pub(crate) fn read_all(
     parameters: &ReadParameters,
     on_record: impl FnMut(Record) -> Result<(), Failure>,
 ) -> Result<Page, Failure> {
-    let first_request = parameters.request_page(handle, parameters.from, parameters.to);
-    finish_read(handle, &format!("partition {}", handle.id()), parameters, first_request, on_record)
+    finish_read(&format!("partition {}", handle.id()), parameters, parameters.start(handle), on_record)
 }
 
 /// Does the work of [`read_all`] after the first request has been sent. Errors call the partition `name`.
 fn finish_read(
-    handle: &Partition,
     name: &str,
     parameters: &ReadParameters,
-    mut request: Pending<Reply>,
+    mut fetcher: PageFetcher,
     mut on_record: impl FnMut(Record) -> Result<(), Failure>,
 ) -> Result<Page, Failure> {
     let ReadParameters { mut from, mut to, .. } = *parameters;
     let mut first_page = None;
     loop {
-        let mut page = match request.wait() {
-            Ok(Reply::Records(records)) => Page::try_from(&*records).map_err(Failure::failed)?,
-            Ok(_) => {
-                return Err(Failure::failed(
-                    "unexpected response to a read from the node: check that it runs the same version",
-                ));
-            }
+        let read = PageRead::new(from, to, PAGE_BYTES_MAX, parameters.consistency);
+        let response = tidelog_io::wait_on_this_thread(None, |cx| fetcher.poll(cx, &read));
+        let mut page = match response.expect("a wait without a timeout always returns a value") {
+            Ok(records) => Page::try_from(&*records).map_err(Failure::failed)?,
             Err(Error::Rejected(error @ RequestError::NotLeader { .. }))
                 if let Target::Node(node) = parameters.target =>
             {
@@ -347,7 +337,6 @@ fn finish_read(
             )));
         }
         (from, to, first_page) = (next.into(), Some(end), Some(page));
-        request = parameters.request_page(handle, from, to);
     }
 }
 
@@ -403,16 +392,16 @@ fn read(args: Args) -> Result<Exit, Failure> {
     let mut reads = selection.partitions().iter().zip(starts).map(|(named, from)| {
         let (to, target) = (args.to.map(Offset), target.clone());
         let parameters = ReadParameters { from, to, consistency, target, timeout: args.timeout };
-        (named, parameters.request_page(&named.partition, from, to), parameters)
+        (named, parameters.start(&named.partition), parameters)
     });
     let mut in_flight = VecDeque::from_iter(reads.by_ref().take(CONCURRENT_PARTITIONS_MAX));
     let mut out = Printer::new();
-    while let Some((named, first_request, parameters)) = in_flight.pop_front() {
+    while let Some((named, fetcher, parameters)) = in_flight.pop_front() {
         let print = |record| {
             Ok(args.print.print_record(&mut out, args.records.framing, &selection, named.number, &record)?)
         };
         let Page { bounds, high_water, staleness, .. } =
-            finish_read(&named.partition, &named.to_string(), &parameters, first_request, print)?;
+            finish_read(&named.to_string(), &parameters, fetcher, print)?;
         if args.print.is_json() {
             // A linearizable read includes everything that was acknowledged before it began, so its staleness is zero.
             let staleness = if consistency.is_linearizable() { Some(Duration::ZERO) } else { staleness };

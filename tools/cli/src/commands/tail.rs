@@ -82,7 +82,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 fn follow(args: &Args) -> Result<Exit, Failure> {
-    // Each partition has one request in flight, and lookups of the log need some more.
+    // Each partition has one request in flight. Lookups of the log and read-ahead need some more.
     let options = args.cluster.options()?.in_flight_max(2 * PARTITIONS_MAX as usize);
     let client = args.cluster.connect_with(options)?.with_timeout(args.timeout);
     let cluster = client.cluster();
@@ -90,9 +90,11 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     selection.check_single_partition_flag(args.start.single_partition_flag())?;
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
     let handle_of = |named: &NamedPartition| named.partition.at(target.clone()).within(args.timeout);
+    let is_whole_log = selection.is_whole_log();
     let start_tail = |named: &NamedPartition, from: Start| {
-        let page_bytes = (BUFFER_BYTES / named.partition_count.unwrap_or(1)).max(PAGE_BYTES_MIN);
-        let tail = handle_of(named).tail(from).within(args.timeout).page_bytes_max(page_bytes);
+        let tail_count = named.partition_count.filter(|_| is_whole_log).unwrap_or(1);
+        let buffer_bytes = (BUFFER_BYTES / tail_count).max(PAGE_BYTES_MIN);
+        let tail = handle_of(named).tail(from).within(args.timeout).buffer_bytes(buffer_bytes);
         PartitionTail { named: named.clone(), tail, expects_replica: false, missing_replica: None }
     };
     let starts =

@@ -223,6 +223,12 @@ impl TestCluster {
         }
     }
 
+    /// Moves the client away from all nodes, so that each of its round trips takes this much longer.
+    pub fn set_client_round_trip(&self, round_trip: Duration) {
+        let shape = tidelog_sim::LinkShape { round_trip, ..Default::default() };
+        self.configs.keys().for_each(|node| self.world.shape_link(CLIENT_HOST, *node, shape));
+    }
+
     /// Disconnects a node from all other nodes.
     pub fn isolate(&self, node: NodeId) {
         self.configs

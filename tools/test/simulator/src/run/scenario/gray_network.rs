@@ -133,7 +133,6 @@ fn distant_client(s: &Scenario) -> Client {
 
 /// Only the second half of the log is measured, so the tail may begin with a small window.
 #[test]
-#[ignore = "a tail still has one page in flight"]
 fn distant_tail_catches_up_at_the_speed_of_tcp() {
     const RECORDS: usize = 384;
     scenario_with(default_single_node, |s| {
@@ -155,7 +154,6 @@ fn distant_tail_catches_up_at_the_speed_of_tcp() {
 
 /// The writer appends 20 MiB/s, which is two thirds of what the path carries.
 #[test]
-#[ignore = "a tail still has one page in flight"]
 fn distant_tail_keeps_up_with_a_fast_writer() {
     scenario_with(default_single_node, |s| {
         let tail = distant_client(s).tail(P0, Start::First, Target::Leader);

@@ -1,0 +1,64 @@
+//! [`Distance`]: finds out whether a stream's pages are slow because its node is far away.
+//!
+//! A page also takes long if the node reads it from a slow disk, or if the link is narrow. Reading ahead would then
+//! only take memory, and add to a queue that other requests share. So before a stream reads ahead, it times a read of
+//! an empty range, which involves neither the disk nor the other replicas.
+
+use super::page_read::PageRead;
+use crate::window::LONG_PATH_LATENCY;
+use crate::{Error, Partition, Pending};
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use core::time::Duration;
+use tidelog_protocol::{ConsistencyLevel, Records, Start};
+use tidelog_types::{Monotonic, Offset};
+
+/// How long a node counts as near. The next measurement may find another node, for example after a failover.
+const NEAR_VALIDITY: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) enum Distance {
+    #[default]
+    Unknown,
+    Measuring {
+        response: Pending<Box<Records>>,
+        sent_at: Monotonic,
+    },
+    Near {
+        until: Monotonic,
+    },
+    Far,
+}
+
+impl Distance {
+    pub(super) fn is_near(&self, now: Monotonic) -> bool {
+        matches!(self, Distance::Near { until } if now < *until)
+    }
+
+    /// Polls for whether the node is far away, and measures that if necessary.
+    pub(super) fn poll_is_far(
+        &mut self,
+        cx: &mut Context<'_>,
+        partition: &Partition,
+    ) -> Poll<Result<bool, Error>> {
+        loop {
+            let now = partition.backend().clock().now();
+            *self = match self {
+                Distance::Far => return Poll::Ready(Ok(true)),
+                Distance::Near { until } if now < *until => return Poll::Ready(Ok(false)),
+                Distance::Unknown | Distance::Near { .. } => {
+                    let read = PageRead::new(Start::First, Some(Offset::ZERO), 1, ConsistencyLevel::Local);
+                    Distance::Measuring { response: read.send(partition), sent_at: now }
+                }
+                Distance::Measuring { response, sent_at } => match ready!(Pin::new(response).poll(cx)) {
+                    Ok(_) if now.since(*sent_at) >= LONG_PATH_LATENCY => Distance::Far,
+                    Ok(_) => Distance::Near { until: now.after(NEAR_VALIDITY) },
+                    Err(error) => {
+                        *self = Distance::Unknown;
+                        return Poll::Ready(Err(error));
+                    }
+                },
+            };
+        }
+    }
+}
