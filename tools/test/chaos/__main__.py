@@ -9,6 +9,7 @@ from commands import proxy, replace, tails
 from compatibility import compatibility
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
 from fleet import brakes, hosts
+from gray import gray
 from handshakes import connections
 from kafka import clients, kafka, kcat, pipelines, python_example
 from members import members
@@ -19,5 +20,5 @@ from suites import suite
 from together import together
 from trust import trust
 
-WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, levels, shards, replace, tails, members, backup, connections]
+WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
 rig.main(__doc__, [*WITH_TLS, compatibility, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, together], WITH_TLS)

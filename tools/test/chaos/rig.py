@@ -4,7 +4,7 @@ A run has private network, mount and PID namespaces, so the kernel cleans up its
 
 import argparse, asyncio, collections, contextlib, ctypes, datetime, fcntl, glob, inspect, json, os, pathlib, random, select, shutil, signal, socket
 import struct, subprocess, sys, threading, time, traceback, typing
-import tidelog
+import slow_file, tidelog
 from tidelog import now, run
 
 PROJECT = pathlib.Path(__file__).resolve().parents[3]
@@ -133,6 +133,48 @@ class CachedDisk(Disk):
             await self.mount(image, at)
 
 
+class SlowDisk(Disk):
+    """A disk whose flushes can be slow, or whose I/O can hang below the file system. Its image is behind a FUSE server."""
+
+    FOREVER = float('inf')
+
+    async def mount(self, image, at):
+        self.device, self.delays = pathlib.Path(f'{image}.fuse'), pathlib.Path(f'{image}.delays')
+        self.device.touch()
+        self.delays.write_bytes(slow_file.DELAYS.pack(0, 0))
+        command = sys.executable, slow_file.__file__, image, self.device, self.delays
+        self.server = await asyncio.create_subprocess_exec(*command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        require(await self.server.stdout.readline(), 'the FUSE server of a disk has not started')
+        await super().mount(self.device, at)
+
+    async def unmount(self):
+        await super().unmount()
+        await run_checked('umount', self.device, retry_seconds=60)
+        await self.server.wait()
+
+    def set_delays(self, flush, transfer):
+        with open(self.delays, 'r+b', buffering=0) as delays:
+            delays.write(slow_file.DELAYS.pack(flush, transfer))
+
+    @contextlib.contextmanager
+    def delayed(self, flush=0, transfer=0):
+        """Each flush takes `flush` seconds, and each read and write `transfer` seconds. The end of the context also ends a pending one."""
+        Disk.frozen.add(self)
+        self.set_delays(flush, transfer)
+        try:
+            yield
+        finally:
+            self.thaw()
+
+    async def freeze(self):
+        Disk.frozen.add(self)
+        self.set_delays(self.FOREVER, self.FOREVER)
+
+    def thaw(self):
+        self.set_delays(0, 0)
+        Disk.frozen.discard(self)
+
+
 def host(node, network=1):
     """The last two bytes of an address are the node's id."""
     return f'127.{network}.{node >> 8}.{node & 255}'
@@ -220,12 +262,15 @@ class Network:
     def nft(self, *command):
         return subprocess.run(['nft', *command], check=True, stdout=subprocess.PIPE).stdout
 
+    def matches(self, source, target):
+        """The nftables expressions for the packets from one node to another, on the connections that either has dialled."""
+        for direction, dialler, field, listener in ('original', source, 'daddr', target), ('reply', target, 'saddr', source):
+            yield f'ct direction {direction} ct mark {dialler} ip {field} & 0.0.255.255 == {listener}'
+
     def apply(self):
         rules = ['flush chain ip cuts in']
-        for source, target in {pair for pairs in self.cuts for pair in pairs}:
-            for direction, dialler, field, listener in ('original', source, 'daddr', target), ('reply', target, 'saddr', source):
-                match = f'ct direction {direction} ct mark {dialler} ip {field} & 0.0.255.255 == {listener}'
-                rules.append(f'add rule ip cuts in {match} counter name dropped drop')
+        for pair in {pair for pairs in self.cuts for pair in pairs}:
+            rules += [f'add rule ip cuts in {match} counter name dropped drop' for match in self.matches(*pair)]
         self.nft(';'.join(rules))
 
     @contextlib.contextmanager
