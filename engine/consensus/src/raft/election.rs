@@ -9,6 +9,11 @@
 //! ([lease promise](super::shard_heartbeats)), unless the leader has transferred leadership to the candidate.
 //! Reconciling the logs after an election is not part of this module.
 //!
+//! An election lasts as long as the disks of its majority need, which may be many election timeouts. Two rules keep it
+//! from being restarted meanwhile. A replica whose vote is not durable yet neither campaigns nor grants pre-votes, so
+//! no later generation can begin unless a majority is ready for it. And a candidate keeps counting the votes of its
+//! generation while it requests pre-votes for the next one.
+//!
 //! A *generation* is Raft's term. A *ticket* is the sequence number of a WAL write, by which the WAL reports the write
 //! as durable. An *excluded* replica has lost entries that it had acknowledged, so it neither votes nor campaigns.
 
@@ -19,30 +24,60 @@ use crate::raft::disk::DiskHealth;
 use crate::raft::effects::{Anomaly, Effects, Outgoing};
 use crate::raft::membership::Member;
 use crate::raft::message::{AssertingMessage, ImmediateMessage, Message};
-use tidelog_types::memory::LazyBox;
+use tidelog_types::memory::{ConstDefault, LazyBox};
 use tidelog_types::{Clock, Generation, NodeId, Position, Ticket, WallMs};
 
-/// The voters that granted their vote, with their wall clocks.
+/// The votes of a campaign. They are boxed, because every replica pays for the size of its role's state.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Votes {
-    granted: LazyBox<Vec<(NodeId, Option<ClockReport>)>>,
+pub(super) struct Votes(LazyBox<Tally>);
+
+#[derive(Clone, Debug, Default)]
+struct Tally {
+    /// The voters that granted their vote in the current generation, with their wall clocks.
+    granted: Vec<(NodeId, Option<ClockReport>)>,
+    /// The voters that granted a pre-vote for the next generation. Empty until pre-votes are requested.
+    pre_votes: Vec<NodeId>,
+}
+
+impl ConstDefault for Tally {
+    const DEFAULT: &Tally = &Tally { granted: Vec::new(), pre_votes: Vec::new() };
 }
 
 impl Votes {
     /// Counts a vote once.
     fn grant(&mut self, node: NodeId, clock_report: Option<ClockReport>) {
         if !self.contains(node) {
-            self.granted.push((node, clock_report));
+            self.0.granted.push((node, clock_report));
         }
     }
 
     pub(super) fn contains(&self, node: NodeId) -> bool {
-        self.granted.iter().any(|(voter, _)| *voter == node)
+        self.0.granted.iter().any(|(voter, _)| *voter == node)
     }
 
     /// Returns the wall clock that `node` reported with its vote.
     pub(super) fn clock_report(&self, node: NodeId) -> Option<ClockReport> {
-        self.granted.iter().find(|(voter, _)| *voter == node).and_then(|(_, clock_report)| *clock_report)
+        self.0.granted.iter().find(|(voter, _)| *voter == node).and_then(|(_, clock_report)| *clock_report)
+    }
+
+    /// Discards the pre-votes of an earlier attempt, and counts that of the local node.
+    fn begin_pre_vote(&mut self, local_node: NodeId) {
+        self.0.pre_votes = vec![local_node];
+    }
+
+    fn is_pre_voting(&self) -> bool {
+        !self.0.pre_votes.is_empty()
+    }
+
+    /// Counts a pre-vote once.
+    fn grant_pre_vote(&mut self, node: NodeId) {
+        if !self.has_pre_vote(node) {
+            self.0.pre_votes.push(node);
+        }
+    }
+
+    fn has_pre_vote(&self, node: NodeId) -> bool {
+        self.0.pre_votes.contains(&node)
     }
 }
 
@@ -79,14 +114,18 @@ impl<S: DerivedState> Raft<S> {
             self.request_pre_votes(effects);
             return self.reset_election_timer(clock);
         }
-        if self.environment.disk.health == DiskHealth::Stalled && !self.is_sole_member() {
-            // A stalled disk could not persist the candidate's hard state.
+        if self.is_writing_vote() && !self.is_sole_member() {
+            // A campaign would abandon the election that is waiting for this vote.
             return self.reset_election_timer(clock);
         }
         // Replicas without corruption campaign first, because they can lead immediately. Likewise, replicas with a
-        // steady disk go before those whose disk is likely to stall again.
-        let is_deprioritized = self.log.is_corrupt() && !self.is_sole_member()
-            || self.environment.disk.health == DiskHealth::Deprioritized;
+        // steady disk go first. A stalled disk may be merely slow, and its replica may have the only log that can win.
+        // If the disk hangs instead, the replica's own vote never becomes durable, so it cannot win.
+        let is_deprioritized = match self.environment.disk.health {
+            DiskHealth::Deprioritized => true,
+            DiskHealth::Stalled => !self.is_sole_member(),
+            DiskHealth::Steady => self.log.is_corrupt() && !self.is_sole_member(),
+        };
         if is_deprioritized && self.timer.defer_campaign(clock.now, timeout) {
             return;
         }
@@ -110,10 +149,15 @@ impl<S: DerivedState> Raft<S> {
         if !self.may_campaign() {
             return; // not a candidate; the pre-vote only finds out whether this replica was removed
         }
-        let mut votes = Votes::default();
-        votes.grant(self.settings.node, None);
-        let has_majority = self.membership.configuration().has_majority(|node| votes.contains(node));
-        self.state = RoleState::PreCandidate(votes);
+        // A candidate remains one, because votes that are still being written may yet win its generation.
+        if !matches!(self.state, RoleState::Candidate { denials: None, .. }) {
+            self.state = RoleState::PreCandidate(Votes::default());
+        }
+        let (RoleState::PreCandidate(votes) | RoleState::Candidate { votes, .. }) = &mut self.state else {
+            return;
+        };
+        votes.begin_pre_vote(self.settings.node);
+        let has_majority = self.membership.configuration().has_majority(|node| votes.has_pre_vote(node));
         self.contact.forget_leader();
         effects.role_changed = true;
         if has_majority {
@@ -125,7 +169,12 @@ impl<S: DerivedState> Raft<S> {
     /// quorum may have been recovered on a learner, which is then the only node that can report this replica's removal.
     pub(super) fn request_pre_votes(&self, effects: &mut Effects) {
         let message = ImmediateMessage::PreVote { generation: self.generation.next(), last: self.log.last() };
-        let include_learners = matches!(self.state, RoleState::PreCandidate(_)) || !self.may_campaign();
+        let is_retry = match &self.state {
+            RoleState::PreCandidate(_) => true,
+            RoleState::Candidate { votes, .. } => votes.is_pre_voting(),
+            _ => false,
+        };
+        let include_learners = is_retry || !self.may_campaign();
         let recipients = self
             .membership
             .peer_members()
@@ -160,6 +209,11 @@ impl<S: DerivedState> Raft<S> {
             || self.contact.withholds_vote(clock.now, self.settings.election_timeout)
     }
 
+    /// Whether this replica has cast a vote, for itself or for another candidate, that is not durable yet.
+    fn is_writing_vote(&self) -> bool {
+        self.vote.is_some() && !self.tickets.is_durable(self.hard_state_ticket)
+    }
+
     pub(super) fn on_pre_vote(
         &mut self,
         clock: Clock,
@@ -177,7 +231,7 @@ impl<S: DerivedState> Raft<S> {
         let granted = generation > self.generation
             && candidate_last >= self.log.last()
             && !self.abstains(clock)
-            && self.environment.disk.health != DiskHealth::Stalled;
+            && !self.is_writing_vote();
         // A rejection carries only the durable generation, so that it may be sent immediately.
         let generation = if granted { generation } else { self.tickets.durable_generation() };
         let message = ImmediateMessage::PreVoteReply { generation, granted };
@@ -192,10 +246,17 @@ impl<S: DerivedState> Raft<S> {
         granted: bool,
         effects: &mut Effects,
     ) {
-        let RoleState::PreCandidate(votes) = &mut self.state else { return };
+        let (RoleState::PreCandidate(votes) | RoleState::Candidate { votes, denials: None, .. }) =
+            &mut self.state
+        else {
+            return;
+        };
+        if !votes.is_pre_voting() {
+            return;
+        }
         if granted && generation == self.generation.next() {
-            votes.grant(from, None);
-            if self.membership.configuration().has_majority(|node| votes.contains(node)) {
+            votes.grant_pre_vote(from);
+            if self.membership.configuration().has_majority(|node| votes.has_pre_vote(node)) {
                 let by_transfer = false;
                 self.become_candidate(clock, by_transfer, effects);
             }

@@ -156,7 +156,7 @@ enum RoleState {
     PreCandidate(Votes),
     /// Campaigning in its own generation. Its own vote counts once `ticket` is durable. `denials` is set if it has
     /// already won the election but must resolve corrupt entries before it can lead. It counts the voters that deny
-    /// having such an entry.
+    /// having such an entry. After an election timeout, a candidate also collects pre-votes for the next generation.
     Candidate {
         votes: Votes,
         ticket: Ticket,

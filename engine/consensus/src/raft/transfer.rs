@@ -18,7 +18,7 @@
 //! # Transfers on a stalled disk
 //! A hung disk reports no error. A leader on such a disk keeps sending heartbeats, even once it runs out of room. So the
 //! shard watches the age of the oldest write that is not durable, and reports it to the replica
-//! ([`crate::Environment::disk`]). A replica with a stalled disk grants no pre-vote and does not campaign. If it is the
+//! ([`crate::Environment::disk`]). A replica with a stalled disk campaigns after all others. If it is the
 //! leader, and the other voters with healthy disks form a majority, it requests the most up-to-date of them to
 //! campaign, and remains leader until that voter's vote request arrives. The transfer writes nothing. Without such a
 //! majority the replica remains leader, because no other replica would do better.

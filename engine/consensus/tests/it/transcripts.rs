@@ -640,6 +640,7 @@ transcripts! {
     session_sequence_reused
     single_voter
     single_voter_finds_corruption
+    slow_voter
     snapshot_below_a_pending_low_water_mark
     snapshot_point_carries_its_own_configuration
     snapshot_point_is_installed
@@ -649,7 +650,7 @@ transcripts! {
     stale_round
     stalled_leader_keeps_leading
     stalled_leader_transfers
-    stalled_replica_does_not_campaign
+    stalled_replica_campaigns_last
     sticky_leader
     suspect_entry_is_truncated
     transfer

@@ -69,7 +69,7 @@ pub(super) struct Replicas {
     ticks: TickQueue,
     /// Leaders that were touched since the last shard heartbeat, so their watermarks may have advanced.
     touched_leaders: WatermarkSenders,
-    /// Replicas that are campaigning.
+    /// The campaigning replicas that count against [`CAMPAIGNS_MAX`].
     candidates: BTreeSet<PartitionId>,
     /// Replicas that were touched in this tick and must be polled to publish watermarks, reschedule timers and send
     /// entries.
@@ -848,7 +848,9 @@ impl Replicas {
                 local_replica.replica().status().campaign_at.is_some_and(|at| at <= now)
                     && !local_replica.replica().is_sole_member()
             };
-            if is_campaign_due(local_replica) && !self.candidates.contains(&id) {
+            // A campaign that has outlasted its timer waits for a slow disk or for a missing quorum. It gives up its
+            // slot, because it would otherwise keep the remaining partitions from electing their leaders.
+            if is_campaign_due(local_replica) && !self.candidates.remove(&id) {
                 if self.candidates.len() < CAMPAIGNS_MAX {
                     self.candidates.insert(id);
                 } else {

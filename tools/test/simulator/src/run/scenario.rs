@@ -31,6 +31,7 @@ mod reads;
 mod recovery;
 mod removed_replicas;
 mod rereplication;
+mod slow_voters;
 mod snapshot_fairness;
 mod state_copies;
 mod time;

@@ -314,24 +314,3 @@ fn no_leader_moves_because_of_jitter() {
         assert_eq!(s.elections(), elections);
     });
 }
-
-/// Every quorum needs the slow disk, and each of its flushes takes longer than an election timeout.
-#[test]
-#[ignore = "a candidate does not wait for a slow voter yet"]
-fn survivors_elect_leaders_although_one_has_a_slow_disk() {
-    const FLUSH_TIME: Duration = ms(800);
-    scenario_with(with_default_partitions(8), |s| {
-        lead_all_from_node_1(s);
-        let _probe = s.probe(P0, ms(100));
-        s.world.slow_flushes(3, FLUSH_TIME);
-        s.run_for(secs(2));
-        s.kill(1);
-        let partitions = s.partitions();
-        s.wait_until(10 * FLUSH_TIME, "every partition has a leader", || {
-            partitions.iter().all(|partition| s.current_leader(*partition).is_some())
-        });
-        let (probe, elections) = (s.probe(P0, ms(200)), s.elections());
-        s.measure(&probe, 4 * FLUSH_TIME).assert_all_acknowledged();
-        assert_eq!(s.elections(), elections, "the new leaders stay");
-    });
-}
