@@ -473,10 +473,11 @@ impl AdminCall {
         }
     }
 
-    /// Whether `node` is still a voter of the core, although its `successors` are enough to fill all voter seats. The
-    /// number of seats is taken to be `CoreMembers::replication`, but at least three and at most five.
+    /// Whether `node` is still a voter of the core, although its `successors` are enough to fill all voter seats. A core
+    /// with five voters shrinks to three if necessary, unless the cluster was created with five or more replicas.
     async fn has_transferable_vote(&self, node: NodeId, successors: usize) -> Result<bool, StepFailure> {
         let core = self.core_members().await?;
-        Ok(successors >= core.replication.clamp(3, 5) && core.voters.contains(&node.get()))
+        let seats = if core.replication >= 5 && core.voters.len() > 3 { 5 } else { 3 };
+        Ok(successors >= seats && core.voters.contains(&node.get()))
     }
 }
