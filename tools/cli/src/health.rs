@@ -685,8 +685,20 @@ impl<'a> ClusterView<'a> {
         let mut finding = Finding::new(Severity::Error, kind, known_id, text, unreachable_ms.unwrap_or(0));
         if error.is_some() && self.awaits_bootstrap() {
             finding.advice = "Start the node.".into();
+        } else if error.is_some() && self.is_connected_to_majority(*node) {
+            finding.text += " from here, but most other nodes are connected to it";
+            finding.advice =
+                "The node is running, so do not replace it. Check the network between this host and \
+                              the node."
+                    .into();
         }
         Some(finding)
+    }
+
+    /// Whether most of the reachable nodes have a connection to `node`.
+    fn is_connected_to_majority(&self, node: NodeId) -> bool {
+        let connected = self.reachable.values().filter(|other| other.connected.contains(&node));
+        connected.count() > self.reachable.len() / 2
     }
 
     /// Adds a finding for each alarm, unless an earlier finding already reports its cause.
@@ -875,6 +887,17 @@ pub(crate) mod tests {
         );
         stop_node(&mut reports[0]);
         assert!(Health::from_reports(&reports).findings[0].text.contains("2 with no reachable replica"));
+    }
+
+    #[test]
+    fn node_that_most_peers_reach_is_not_advised_to_be_replaced() {
+        let mut reports = cluster();
+        stop_node(&mut reports[2]);
+        let is_said_to_run = |peer: usize| {
+            reports[peer].status.connected.push(NodeId(3));
+            Health::from_reports(&reports).findings[0].advice.contains("The node is running")
+        };
+        assert_eq!([0, 1].map(is_said_to_run), [false, true]);
     }
 
     #[test]
