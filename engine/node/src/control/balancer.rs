@@ -11,6 +11,10 @@
 //! of the consistent core spreads them evenly over all shards. Each transfer brings one more partition to its preferred
 //! leader, so balancing converges. The consistent core's own partition is not counted, because it carries little load.
 //!
+//! **Cut links.** A leader that cannot reach a running node leaves that node without entries, and its applications
+//! without service. So the leadership moves to a voter that has fewer cut links, even if balancing is off. Balancing
+//! never moves it to a voter that has a cut link, so it returns only when the link works again.
+//!
 //! **Moves.** Leadership is not transferred to a replica that is about to move to another node, because that replica
 //! would have to pass the leadership on again. Nor is it transferred to a log-only replica, which does not run its
 //! partition's state machine.
@@ -19,7 +23,7 @@
 //! Each check that finds a failure doubles the interval to the next check, because clients are blocked during a
 //! transfer that fails.
 
-use super::{NEVER, ReplicaSet, ReplicaView};
+use super::{LinkMonitor, NEVER, ReplicaSet, ReplicaView};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog_metadata::PartitionMap;
@@ -30,7 +34,7 @@ const TRANSFERS_MAX: usize = 64;
 /// The same limit for a shard whose disk lags, which may soon run out of room for appends. It equals the number of a
 /// shard's replicas that may campaign at once.
 const URGENT_TRANSFERS_MAX: usize = 512;
-/// The interval between checks on a drained node that still leads a partition.
+/// The interval between checks on a node that still leads a partition although it is drained or has a cut link.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a disk must stay full before the node transfers its leaderships, because space is usually freed at once.
 const DISK_FULL_DEBOUNCE: Duration = Duration::from_secs(1);
@@ -48,6 +52,7 @@ pub(crate) struct BalancerView<'a, S> {
     pub(crate) replicas: &'a S,
     pub(crate) map: Option<&'a PartitionMap>,
     pub(crate) is_disk_healthy: bool,
+    pub(crate) links: &'a LinkMonitor,
 }
 
 /// Decides which of a shard's leaderships are transferred to other nodes.
@@ -64,6 +69,8 @@ pub(crate) struct LeaderBalancer {
     is_stably_full: bool,
     /// Whether the disk is much slower than those of the followers.
     is_disk_lagging: bool,
+    /// Whether this shard cannot reach a node that others reach.
+    has_cut_link: bool,
     /// The time of the next check.
     next_check_at: Monotonic,
     /// Transfers that have started and whose outcome is not known yet.
@@ -85,6 +92,7 @@ impl LeaderBalancer {
             tracing::info!(drained, "an operator changed the drain state of this node");
             let next_check_at = if drained { now } else { now.after(self.balance_after) };
             let (disk_state, is_stably_full) = (self.disk_state, self.is_stably_full);
+            // `has_cut_link` is recorded again at the next check of the links, which brings the next check forward.
             *self = LeaderBalancer {
                 drained,
                 disk_state,
@@ -124,6 +132,19 @@ impl LeaderBalancer {
         }
     }
 
+    /// Records whether this shard has a cut link. While it has, better connected nodes lead.
+    pub(crate) fn record_cut_link(&mut self, now: Monotonic, has_cut_link: bool) {
+        if has_cut_link == std::mem::replace(&mut self.has_cut_link, has_cut_link) {
+            return;
+        }
+        self.next_check_at = if self.is_urgent() { now } else { now.after(self.check_interval()) };
+    }
+
+    /// Whether leaderships must move away without waiting for stable leaders.
+    const fn is_urgent(&self) -> bool {
+        self.yields_leadership() || self.has_cut_link
+    }
+
     /// Whether the disk is full, or `None` if that changed too recently to act on.
     pub(crate) fn debounced_disk_full(&self, now: Monotonic) -> Option<bool> {
         let is_stable = |(full, since): &(bool, Monotonic)| {
@@ -135,7 +156,7 @@ impl LeaderBalancer {
     /// Records that a partition's leader has changed. This postpones balancing, which waits for stable leaders. A node
     /// that yields its leaderships instead resumes its checks, because it may have become a leader again.
     pub(crate) fn on_leader_change(&mut self, now: Monotonic) {
-        if !self.yields_leadership() {
+        if !self.is_urgent() {
             self.next_check_at = now.after(self.check_interval());
         } else if self.next_check_at == NEVER {
             self.next_check_at = now;
@@ -144,7 +165,7 @@ impl LeaderBalancer {
 
     /// The time of the next check, or `None` if the node neither yields nor balances its leaderships.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        (self.yields_leadership() || !self.balance_after.is_zero()).then_some(self.next_check_at)
+        (self.is_urgent() || !self.balance_after.is_zero()).then_some(self.next_check_at)
     }
 
     /// Returns the transfers to start, and schedules the next check.
@@ -160,14 +181,14 @@ impl LeaderBalancer {
         let all_succeeded = self.failed.is_empty();
         let transfers = match self.yields_leadership() {
             true => self.drain_transfers(clock, view),
+            false if self.has_cut_link => self.cut_link_transfers(clock, view),
             false if view.is_disk_healthy => self.balancing_transfers(clock, view),
             false => Vec::new(), // Leadership is already moving away because of the unhealthy disk.
         };
         if transfers.is_empty() && self.in_progress.is_empty() && all_succeeded {
             self.consecutive_failures = 0;
         }
-        let is_idle =
-            self.yields_leadership() && !view.replicas.all().any(|(_, replica)| replica.is_leader());
+        let is_idle = self.is_urgent() && !view.replicas.all().any(|(_, replica)| replica.is_leader());
         self.next_check_at = if is_idle { NEVER } else { clock.now.after(self.check_interval()) };
         transfers
     }
@@ -178,7 +199,7 @@ impl LeaderBalancer {
     }
 
     fn check_interval(&self) -> Duration {
-        let interval = if self.yields_leadership() { DRAIN_CHECK_INTERVAL } else { self.balance_after };
+        let interval = if self.is_urgent() { DRAIN_CHECK_INTERVAL } else { self.balance_after };
         interval.saturating_mul(1 << self.consecutive_failures.min(BACKOFF_DOUBLINGS_MAX))
     }
 
@@ -245,6 +266,30 @@ impl LeaderBalancer {
         transfers
     }
 
+    /// Returns the transfers of a shard with a cut link: one for every partition that has a better connected voter.
+    fn cut_link_transfers(
+        &mut self,
+        clock: Clock,
+        view: &BalancerView<'_, impl ReplicaSet>,
+    ) -> Vec<LeaderTransfer> {
+        let led_partitions =
+            view.replicas.all().filter(|(_, replica)| replica.is_leader() && !replica.is_transferring());
+        let transfers = led_partitions.filter_map(|(id, replica)| {
+            let local_cuts = count_cuts(view, id, view.links.local_cuts(clock.now));
+            let is_better = |node| {
+                !self.failed.contains(&(id, node))
+                    && can_remain_leader(view.map, (id, node))
+                    && count_cuts(view, id, view.links.peer_cuts(node)) < local_cuts
+            };
+            Some((id, replica.successor(clock, &is_better)?))
+        });
+        let transfers = Vec::from_iter(transfers.take(TRANSFERS_MAX));
+        if transfers.is_empty() {
+            self.failed.clear(); // The next check may retry the failed targets.
+        }
+        transfers
+    }
+
     /// Returns the transfers of this shard's surplus leaderships to their preferred leaders.
     fn balancing_transfers(
         &mut self,
@@ -263,7 +308,7 @@ impl LeaderBalancer {
             .saturating_sub(partitions().filter(|(.., preferred)| *preferred == self.local_node).count());
         let candidates = led_partitions()
             .map(|(id, _, preferred)| (id, preferred))
-            .filter(|(_, to)| *to != self.local_node);
+            .filter(|(_, to)| *to != self.local_node && view.links.peer_cuts(*to).next().is_none());
         let transfers = Vec::from_iter(
             candidates
                 .filter(|transfer| self.is_eligible(clock, view, *transfer))
@@ -274,6 +319,20 @@ impl LeaderBalancer {
         }
         transfers
     }
+}
+
+/// Returns how many of the `unreachable` nodes have or will get a replica of the partition, and how many there are in
+/// all. The first number matters more, because those nodes would receive no entries.
+fn count_cuts(
+    view: &BalancerView<'_, impl ReplicaSet>,
+    id: PartitionId,
+    unreachable: impl Iterator<Item = NodeId>,
+) -> (usize, usize) {
+    let is_member = |node| {
+        view.replicas.find(id).is_some_and(|replica| replica.configuration().member(node).is_some())
+            || view.map.and_then(|map| map.move_request(id)).is_some_and(|request| request.to.contains(node))
+    };
+    unreachable.fold((0, 0), |(members, all), node| (members + usize::from(is_member(node)), all + 1))
 }
 
 /// Whether a voter could keep the leadership: according to the partition map, it remains a voter and is not log-only.
@@ -330,7 +389,8 @@ mod tests {
     }
 
     fn check(balancer: &mut LeaderBalancer, ms: u64, replicas: &impl ReplicaSet) -> Vec<LeaderTransfer> {
-        let view = BalancerView { replicas, map: None, is_disk_healthy: true };
+        let view =
+            BalancerView { replicas, map: None, is_disk_healthy: true, links: &LinkMonitor::default() };
         let transfers = balancer.check(clock(ms), &view);
         transfers.iter().for_each(|transfer| balancer.record_started(*transfer));
         transfers
@@ -346,6 +406,48 @@ mod tests {
         assert_eq!(check(&mut balancer, 100, &while_leading), [(P, NodeId(3))]);
         let after_transfer = replicas([FakeReplica { leader: NodeId(3), ..FakeReplica::leader(&[1, 2, 3]) }]);
         assert_eq!((check(&mut balancer, 300, &after_transfer), balancer.deadline()), (vec![], Some(NEVER)));
+    }
+
+    /// Node 1 leads a partition with the voters 1, 2 and 3, and cannot reach one running node.
+    #[test]
+    fn leadership_moves_only_to_better_connected_voter() {
+        let target = |unreachable, reports: &[_]| {
+            let links = LinkMonitor::with_reports(at(5000), &[unreachable], reports);
+            let replicas = replicas([FakeReplica::leader(&[1, 2, 3])]);
+            let mut balancer = LeaderBalancer::new(NodeId(1), Duration::ZERO);
+            balancer.record_cut_link(at(5000), true);
+            assert_eq!(balancer.deadline(), Some(at(5000)), "although balancing is off");
+            let view = BalancerView { replicas: &replicas, map: None, is_disk_healthy: true, links: &links };
+            balancer.check(clock(5000), &view).first().map(|(_, to)| to.0)
+        };
+        assert_eq!(target(4, &[(2, 4, false), (3, 4, true)]), Some(3));
+        assert_eq!(
+            target(4, &[(2, 4, false), (3, 4, true), (3, 5, false)]),
+            None,
+            "nobody reaches more nodes"
+        );
+        assert_eq!(
+            target(2, &[(3, 2, true), (3, 5, false)]),
+            Some(3),
+            "a member matters more than another node"
+        );
+    }
+
+    #[test]
+    fn balancing_avoids_preferred_leader_with_cut_link() {
+        let (cluster, replicas) =
+            (Cluster::new(4, &[&[2, 1, 3]]), replicas([FakeReplica::leader(&[1, 2, 3])]));
+        let transfers = |reports: &[_]| {
+            let links = LinkMonitor::with_reports(at(0), &[], reports);
+            let view = BalancerView {
+                replicas: &replicas,
+                map: Some(cluster.map()),
+                is_disk_healthy: true,
+                links: &links,
+            };
+            LeaderBalancer::new(NodeId(1), Duration::from_secs(1)).check(clock(0), &view)
+        };
+        assert_eq!([transfers(&[(2, 4, false)]), transfers(&[(2, 4, true)])], [vec![], vec![(P, NodeId(2))]]);
     }
 
     /// The preferred leaders of the four partitions are nodes 1, 2, 3 and 3, so node 1 should lead only one partition.
@@ -364,8 +466,12 @@ mod tests {
                 led_replica.clone(),
                 led_replica,
             ]);
-            let view =
-                BalancerView { replicas: &all_replicas, map: Some(cluster.map()), is_disk_healthy: true };
+            let view = BalancerView {
+                replicas: &all_replicas,
+                map: Some(cluster.map()),
+                is_disk_healthy: true,
+                links: &cluster.links,
+            };
             let transfers = LeaderBalancer::new(NodeId(1), Duration::from_secs(1)).check(clock(0), &view);
             Vec::from_iter(transfers.into_iter().map(|(_, to)| to.0))
         };

@@ -1,6 +1,6 @@
 //! In-memory fakes of a cluster and its replicas, for the tests of the control plane. The local node is node 1.
 
-use super::{ClusterNodes, PeerDirectories, ReplicaSet, ReplicaView};
+use super::{ClusterNodes, LinkMonitor, PeerDirectories, ReplicaSet, ReplicaView};
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::{BootstrapRecord, Member};
 use std::collections::BTreeMap;
@@ -47,6 +47,7 @@ pub(super) fn registration_of(node: u64) -> DirectoryRegistration {
 pub(super) struct Cluster {
     pub(super) core: Core,
     pub(super) peers: PeerDirectories,
+    pub(super) links: LinkMonitor,
     applied_index: u64,
     bootstrapped: BootstrapRecord,
     addresses: AddressBook,
@@ -65,6 +66,7 @@ impl Cluster {
         Cluster {
             core: Core::bootstrap(placement.iter().map(|voters| ids(voters)), REPLICATION_FACTOR),
             peers,
+            links: LinkMonitor::default(),
             applied_index: 0,
             bootstrapped: BootstrapRecord { cluster: ClusterId(1), members },
             addresses: AddressBook::new(

@@ -13,8 +13,10 @@
 //! | `reports` | for the controller: the reports to the core, and their retries |
 //! | `disk_usage` | for the controller: the reports of replica sizes and of disk usage |
 //! | `absences` | for the planner: the nodes that were offline in each interval, which triggers re-replication |
+//! | `failure_history` | for the planner: whether a node that keeps failing and returning counts as absent |
 //! | `stalls` | for the controller: changes that cannot be planned, and move requests that nobody executes |
 //! | [`LeaderBalancer`] | which leaderships are transferred to other nodes |
+//! | [`LinkMonitor`] | for the planner and the balancer: whether a node is down, or only a link to it is cut |
 //! | [`Admission`] | the admission of a node to the cluster |
 //! | [`PeerDirectories`] | whether peers' reports of a replaced or rolled-back data directory exclude this node |
 //! | [`FeatureUpgrade`] | whether the feature level (the version of the formats in use) may be raised |
@@ -29,10 +31,12 @@ mod balancer;
 mod controller;
 mod directories;
 mod disk_usage;
+mod failure_history;
 mod feature_upgrade;
 #[cfg(test)]
 mod fixtures;
 mod lease_manager;
+mod links;
 mod moves;
 mod planner;
 mod reconciler;
@@ -47,6 +51,7 @@ pub(crate) use controller::Controller;
 pub(crate) use directories::PeerDirectories;
 pub(crate) use disk_usage::ReplicaSizes;
 pub(crate) use feature_upgrade::FeatureUpgrade;
+pub(crate) use links::{LinkMonitor, LinkReport};
 pub(crate) use moves::MemberChange;
 pub(crate) use planner::{CoreView, placement_nodes};
 pub(crate) use routes::{RouteCache, RouteTarget};
@@ -70,6 +75,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct ControlPlane {
     pub(crate) controller: Controller,
     pub(crate) balancer: LeaderBalancer,
+    pub(crate) links: LinkMonitor,
     pub(crate) admission: Admission,
     pub(crate) directories: PeerDirectories,
     pub(crate) feature_upgrade: FeatureUpgrade,
@@ -83,6 +89,7 @@ impl ControlPlane {
         ControlPlane {
             controller: Controller::new(options.node, options.owns_partition(PartitionId::CORE)),
             balancer: LeaderBalancer::new(options.node, options.replication.balance_after),
+            links: LinkMonitor::default(),
             admission: Admission::default(),
             directories: PeerDirectories::default(),
             feature_upgrade: FeatureUpgrade::default(),

@@ -1,6 +1,7 @@
 //! The decisions that the leader of the consistent core makes about the cluster: the core's own membership, the
 //! registration of nodes (their addresses and topologies), and the next move requests (reassignments of a partition's
-//! replicas). The placement rules are in `tidelog-metadata`; this module tells them which nodes are up.
+//! replicas). The placement rules are in `tidelog-metadata`; this module tells them which nodes are up. The leader
+//! never concludes from its own connection alone that a node is down, if other nodes report that they reach it.
 //!
 //! The *initial members* are the nodes that bootstrapped the cluster. A *directory tag* is a short identifier of a
 //! node's data directory, which shows whether a node still runs on the directory with which it became a member. A
@@ -8,9 +9,10 @@
 //! log.
 
 use super::absences::AbsenceCounter;
+use super::failure_history::{ABSENT_AFTER, FailureHistory, NodeSample};
 use super::stalls::StallTracker;
 use super::view::joined_node_in;
-use super::{ClusterNodes, ControlActions, MemberChange, NEVER, RETRY_INTERVAL, ReplicaView};
+use super::{ClusterNodes, ControlActions, LinkMonitor, MemberChange, NEVER, RETRY_INTERVAL, ReplicaView};
 use crate::request::WaitStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,8 +23,6 @@ use tidelog_metadata::{
 };
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
-/// A node that has been offline for this long gets no new replicas, and counts as absent for re-replication.
-const ABSENT_AFTER: Duration = Duration::from_secs(10);
 /// A voter of the core that has been offline for this long is replaced by another node.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(300);
 /// Planning scans every partition, and every new log changes the map, so planning is rate-limited. After a plan, the
@@ -43,13 +43,27 @@ pub(crate) struct CoreView<'a, R> {
     pub(crate) initial_members: &'a [NodeId],
     /// Returns the age of the oldest pending write on a node's disk.
     pub(crate) disk_delay: &'a dyn Fn(NodeId) -> Duration,
+    /// Returns the WAL epoch in a connected node's last heartbeat.
+    pub(crate) wal_epoch: &'a dyn Fn(NodeId) -> Option<u64>,
+    pub(crate) links: &'a LinkMonitor,
+}
+
+/// The state of a node at one check.
+#[derive(Clone, Copy, Debug)]
+struct NodeState {
+    presence: Presence,
+    /// Whether the node can host new replicas, because it has not been offline or hung for [`ABSENT_AFTER`] without
+    /// interruption.
+    is_available: bool,
+    /// Whether the node counts as absent for re-replication.
+    is_absent: bool,
 }
 
 /// The state that the core's leader retains between checks.
 #[derive(Debug, Default)]
 pub(super) struct Planner {
-    /// The last time at which each node was connected during the current leadership.
-    last_seen: BTreeMap<NodeId, Monotonic>,
+    /// For each node, the last time at which it was online during the current leadership, and its recent failures.
+    observed: BTreeMap<NodeId, (Monotonic, FailureHistory)>,
     /// The inputs of the last plan (map version, nodes that are up, nodes that are not connected), and the time at
     /// which that plan is repeated.
     last_plan: Option<(u64, [Vec<NodeId>; 2], Monotonic)>,
@@ -92,71 +106,78 @@ impl Planner {
         core: &CoreView<'_, impl ReplicaView>,
     ) -> ControlActions {
         self.is_postponed = false;
-        let presence = self.observe_nodes(now, map, members, core);
-        let changes = Vec::from_iter(next_core_change(map, members, core, &presence));
+        let states = self.observe_nodes(now, map, members, core);
+        let changes = Vec::from_iter(next_core_change(map, members, core, &states));
         let mut commands = Vec::from_iter(register_nodes(map, members, core.nodes));
-        let is_absent = |node: &NodeId| {
-            presence.get(node).is_some_and(|(_, unavailable_for)| *unavailable_for >= ABSENT_AFTER)
-        };
+        let is_absent = |node: &NodeId| states.get(node).is_some_and(|state| state.is_absent);
         commands.extend(self.absences.check(core.wall, map, members.all().filter(is_absent)));
         if let Some(command) = complete_join_or_removal(map, members, core.initial_members) {
             commands.push(command);
         } else {
-            let placement_node = |(node, (state, unavailable_for)): (NodeId, (Presence, Duration))| {
+            let placement_node = |(node, state): (NodeId, NodeState)| {
                 // A node gets no replicas until its topology (zone, host and shard count) is known.
                 let is_registered = map.registry().get(node).is_some();
                 (
                     node,
                     PlacementNode {
-                        is_up: is_registered && state != Presence::Lost && unavailable_for < ABSENT_AFTER,
+                        is_up: is_registered && state.presence != Presence::Lost && state.is_available,
                     },
                 )
             };
-            let disconnected_nodes = presence.iter().filter(|(_, (state, _))| *state != Presence::Connected);
+            let disconnected_nodes = states.iter().filter(|(_, state)| state.presence != Presence::Connected);
             let disconnected_nodes: Vec<NodeId> = disconnected_nodes.map(|(node, _)| *node).collect();
-            let placement_nodes = presence
-                .into_iter()
-                .filter(|(node, _)| members.contains(*node))
-                .map(placement_node)
-                .collect();
+            let placement_nodes =
+                states.into_iter().filter(|(node, _)| members.contains(*node)).map(placement_node).collect();
             commands.extend(self.plan_moves(now, map, &placement_nodes, &disconnected_nodes));
         }
         ControlActions { changes, commands, copy_checks: Vec::new() }
     }
 
-    /// Returns the presence of each current or initial member, and how long it has been unable to host a replica.
+    /// Returns the state of each current or initial member.
     fn observe_nodes(
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
         members: &Members,
         core: &CoreView<'_, impl ReplicaView>,
-    ) -> BTreeMap<NodeId, (Presence, Duration)> {
+    ) -> BTreeMap<NodeId, NodeState> {
         let nodes: BTreeSet<NodeId> = members.all().chain(core.initial_members.iter().copied()).collect();
-        self.last_seen.retain(|node, _| nodes.contains(node));
-        let mut presence = BTreeMap::new();
+        self.observed.retain(|node, _| nodes.contains(node));
+        let (local_node, mut states) = (core.nodes.local_node, BTreeMap::new());
         for node in nodes {
             let (connected_tag, is_lost) =
                 (core.nodes.connected_directory_tag(node), map.is_lost(members, node));
-            let is_connected =
-                !is_lost && (node == core.nodes.local_node || connected_tag == Some(members.directory(node)));
+            let has_channel = node == local_node || connected_tag.is_some();
+            // A node that runs on another data directory has said so itself, so that needs no second observer.
+            let is_online = node == local_node
+                || connected_tag.is_none_or(|tag| tag == members.directory(node))
+                    && core.links.is_online(node, &members.voters, (local_node, has_channel));
             // A node's timeout restarts after an election, and when its data directory was lost and replaced by a new
             // one.
-            let last_seen = self.last_seen.entry(node).or_insert(now);
-            if is_connected || is_lost {
+            let (last_seen, failures) = self.observed.entry(node).or_insert((now, FailureHistory::default()));
+            if is_online || is_lost {
                 *last_seen = now;
             }
-            let unavailable_for = now.since(*last_seen);
-            let state = match is_connected {
+            if is_lost {
+                *failures = FailureHistory::default();
+            }
+            let offline_for = now.since(*last_seen);
+            let presence = match is_online && has_channel {
+                _ if is_lost => Presence::Lost,
                 true => Presence::Connected,
-                false if is_lost => Presence::Lost,
-                false if unavailable_for >= UNREACHABLE_AFTER => Presence::Unreachable,
+                false if offline_for >= UNREACHABLE_AFTER => Presence::Unreachable,
                 false => Presence::Offline,
             };
             // A node whose disk hangs is as unsuitable for a replica as a node that is offline.
-            presence.insert(node, (state, unavailable_for.max((core.disk_delay)(node))));
+            let unavailable_for = offline_for.max((core.disk_delay)(node));
+            let sample = NodeSample { unavailable_for, wal_epoch: (core.wal_epoch)(node) };
+            let is_absent = failures.observe(now, sample, map.settings());
+            states.insert(
+                node,
+                NodeState { presence, is_available: unavailable_for < ABSENT_AFTER, is_absent },
+            );
         }
-        presence
+        states
     }
 
     /// Plans the next move requests or, if there are none, the preferred leaders. A plan is not made twice from the
@@ -247,10 +268,10 @@ fn next_core_change(
     map: &PartitionMap,
     current: &Members,
     core: &CoreView<'_, impl ReplicaView>,
-    presence: &BTreeMap<NodeId, (Presence, Duration)>,
+    states: &BTreeMap<NodeId, NodeState>,
 ) -> Option<MemberChange> {
-    let states: BTreeMap<NodeId, Presence> =
-        presence.iter().map(|(node, (state, _))| (*node, *state)).collect();
+    let presence: BTreeMap<NodeId, Presence> =
+        states.iter().map(|(node, state)| (*node, state.presence)).collect();
     let implicit_members = implicitly_admitted(current.position, core.initial_members);
     // An admitted data directory starts as a learner. If it replaces a lost directory, the node must first give up its
     // vote.
@@ -267,7 +288,7 @@ fn next_core_change(
     let CoreMembers { voters, learners } = if admitted_node.is_some() {
         core_members
     } else {
-        next_core_members(map, &core_members, implicit_members, &states)?
+        next_core_members(map, &core_members, implicit_members, &presence)?
     };
     let joined_nodes = Vec::from_iter(admitted_node.and_then(|node| joined_node_in(map, node)));
     Some(MemberChange::new(
@@ -327,6 +348,8 @@ mod tests {
             nodes: cluster.nodes(),
             initial_members: &replica.configuration.members(),
             disk_delay: &|_| Duration::ZERO,
+            wal_epoch: &|_| None,
+            links: &cluster.links,
         };
         planner.check(at(ms), cluster.map(), &replica.members_if_leader().unwrap(), &core)
     }
@@ -366,6 +389,24 @@ mod tests {
         };
         let second = (0..3600).find(is_rereplicated).expect("the node's replicas are re-replicated");
         assert!((15 * 60..30 * 60).contains(&second), "{second}");
+    }
+
+    /// The core's leader has no channel to node 3 for an hour. The other voters, nodes 2 and 4, report theirs.
+    #[test]
+    fn node_is_given_up_only_if_most_voters_cannot_reach_it() {
+        let is_given_up = |reports: &[_]| {
+            let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
+            cluster.peers.on_disconnected(NodeId(3));
+            cluster.links = LinkMonitor::with_reports(at(0), &[3], reports);
+            let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 4]).with_learner(3));
+            for minute in 0..60 {
+                let commands = check(&mut planner, minute * 60_000, &cluster, &core).commands;
+                cluster.apply(commands);
+            }
+            cluster.map().is_auto_drained(NodeId(3))
+        };
+        assert!(!is_given_up(&[(2, 3, true), (4, 3, true)]));
+        assert!(is_given_up(&[(2, 3, true), (4, 3, false)]));
     }
 
     #[test]

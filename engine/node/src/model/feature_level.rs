@@ -7,7 +7,7 @@
 //! | Level | Version | What it allows |
 //! |---|---|---|
 //! | 1 | 0.2 | the formats of that version |
-//! | 2 | 0.3 | logs that retain their records until they are snapshotted |
+//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels |
 //!
 //! Tests set [`Options::feature_level`](crate::internal::Options::feature_level) to a level that no release has yet.
 //!
@@ -20,6 +20,8 @@ pub const SUPPORTED: u32 = 2;
 /// The level that a log with `LogSettings::until_snapshotted` needs. A leader of an earlier version would not remove its
 /// records.
 pub(crate) const UNTIL_SNAPSHOTTED: u32 = 2;
+/// The level that reports of missing channels (`PeerBody::Link`) need.
+pub(crate) const LINK_REPORTS: u32 = 2;
 /// The level of a directory before its cluster is bootstrapped.
 pub(crate) const INITIAL_LEVEL: u32 = 1;
 

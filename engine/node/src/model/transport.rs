@@ -90,6 +90,14 @@ pub enum PeerBody {
         /// Whether this is the response.
         is_response: bool,
     },
+    /// A report on whether the sender has a channel to a third node. It needs feature level 2, and its partition only
+    /// selects the receiving shard.
+    Link {
+        /// The third node.
+        node: NodeId,
+        /// Whether there is a channel. If not, a receiver that has one responds with a report of its own.
+        is_up: bool,
+    },
 }
 
 /// The status that a replica reports for its copy of the state machine's state.

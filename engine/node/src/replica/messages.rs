@@ -98,7 +98,7 @@ impl PartitionReplica {
                     _ = self.handle_requests(cx, &mut [QueuedRequest::new(ReplyTo::Node, self.id, append)]);
                 }
             }
-            PeerBody::Raft(_) | PeerBody::Repair(_) | PeerBody::Deleted { .. } => {}
+            PeerBody::Raft(_) | PeerBody::Repair(_) | PeerBody::Deleted { .. } | PeerBody::Link { .. } => {}
         }
     }
 

@@ -271,6 +271,11 @@ impl Liveness {
         self.peers[self.find_partition_peer(node, partition)?].1.last_acked.as_ref()
     }
 
+    /// The WAL epoch that the node's shard for this partition last reported on the current channel.
+    pub(crate) fn wal_epoch(&self, node: NodeId, partition: PartitionId) -> Option<u64> {
+        self.peers[self.find_partition_peer(node, partition)?].1.wal_epoch
+    }
+
     /// The last acknowledged heartbeat of the node's slowest connected shard, or `None` if any of these shards is not
     /// acknowledging.
     pub(crate) fn slowest_ack(&self, node: NodeId) -> Option<&AckedHeartbeat> {

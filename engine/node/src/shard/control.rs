@@ -92,6 +92,7 @@ impl ControlHost<'_> {
         let view = BalancerView {
             replicas: &open.replicas.partitions,
             map: self.node.map.as_deref(),
+            links: &self.control.links,
             is_disk_healthy: open.disk.health == DiskHealth::Steady,
         };
         let transfers = self.control.balancer.check(clock, &view);
@@ -200,6 +201,7 @@ impl ControlHost<'_> {
             let heartbeat = open.liveness.last_acked(node, CORE);
             Duration::from_millis(heartbeat.map_or(0, |heartbeat| heartbeat.disk.oldest_write_age_ms))
         };
+        let wal_epoch = |node: NodeId| open.liveness.wal_epoch(node, CORE);
         let view = open.replicas.partitions.find_leader(CORE).map(|replica| {
             let watermarks = replica.watermarks();
             let is_fresh = replica.replica().fresh_since(clock).is_some();
@@ -217,6 +219,8 @@ impl ControlHost<'_> {
                 ),
                 initial_members: open.initial_placement.initial_members(),
                 disk_delay: &disk_delay,
+                wal_epoch: &wal_epoch,
+                links: &self.control.links,
             }
         });
         let needs_bootstrap = |view: &&CoreView<'_, PartitionReplica>| {

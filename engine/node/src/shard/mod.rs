@@ -30,6 +30,7 @@
 //! | `stop` | the phases of a graceful shutdown |
 //! | `status` | reports for operators: the status, counters, alarms |
 //! | `network` | the transport, the connected peers and their addresses |
+//! | `link_reports` | exchanges reports of missing channels with the peers |
 //! | `disk_watch` | disk stalls and free space |
 //! | `files` | the small files next to the WAL, and the steady clock, which persists its time in one of them |
 //! | `control` | executes the control plane's decisions |
@@ -48,6 +49,7 @@ mod disk_watch;
 pub(crate) mod files;
 mod housekeeping;
 mod lifecycle;
+mod link_reports;
 mod network;
 mod offline;
 mod open_wal;

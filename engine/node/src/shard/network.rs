@@ -8,7 +8,7 @@ use crate::model::transport::{PeerShard, Transport, TransportEvent};
 use crate::request::Response;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use tidelog_types::NodeId;
+use tidelog_types::{NodeId, ShardId};
 
 /// The transport and the connected peers.
 pub(crate) struct Network {
@@ -44,6 +44,12 @@ impl Network {
     /// Whether a channel to any peer is established.
     pub(crate) fn is_connected(&self) -> bool {
         !self.connected.is_empty()
+    }
+
+    /// The first shard of `node` to which a channel is established.
+    pub(super) fn channel_to(&self, node: NodeId) -> Option<PeerShard> {
+        let first = PeerShard { node, shard: ShardId(0), shards: 0 };
+        self.connected.range(first..).next().copied().filter(|peer| peer.node == node)
     }
 
     /// Sends a response to the sender of a request.

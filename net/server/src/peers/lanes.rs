@@ -163,6 +163,7 @@ impl Lanes {
             | PeerBody::Snapshot(_)
             | PeerBody::Command
             | PeerBody::Deleted { .. }
+            | PeerBody::Link { .. }
             | PeerBody::Copy { .. } => FrameKind::Fetched,
             PeerBody::Raft(_) => FrameKind::Append,
         };

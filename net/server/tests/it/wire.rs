@@ -77,7 +77,7 @@ fn rare_messages_match_documented_encoding() {
     let (generation, first, other_generation) = (Generation(20), Index(21), Generation(22));
     let (last, requested_at) = (Position::new(first, other_generation), tidelog_types::Monotonic(20));
     let vote_reply = AssertingMessage::VoteReply { generation, granted: true, wall: WallMs(23) };
-    let messages: [(PeerBody, &[u8]); 17] = [
+    let messages: [(PeerBody, &[u8]); 18] = [
         (immediate(ImmediateMessage::PreVote { generation, last }), &[0, 0, 0, 20, 21, 22]),
         (immediate(ImmediateMessage::PreVoteReply { generation, granted: true }), &[0, 0, 1, 20, 1]),
         (immediate(ImmediateMessage::SnapshotPoint { generation, round: 23 }), &[0, 0, 3, 20, 23]),
@@ -105,6 +105,7 @@ fn rare_messages_match_documented_encoding() {
         (PeerBody::Snapshot(SnapshotMessage::Unavailable), &[2, 2]),
         (PeerBody::Command, &[3]),
         (PeerBody::Deleted { is_response: true }, &[5, 1]),
+        (PeerBody::Link { node: tidelog_types::NodeId(23), is_up: true }, &[6, 23, 1]),
         (PeerBody::Copy { requested_at, copy: Some(StateCopy::Usable(first)) }, &[4, 20, 1, 3, 21]),
     ];
     for (message, body) in messages {
@@ -235,6 +236,7 @@ fn all_messages(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bo
         PeerBody::Snapshot(S::Chunk { covered: last, offset: a, file_bytes: b }),
         PeerBody::Snapshot(S::Unavailable),
         PeerBody::Command,
+        PeerBody::Link { node: tidelog_types::NodeId(a), is_up: flag },
         PeerBody::Copy {
             requested_at: tidelog_types::Monotonic(a),
             copy: copies.get(b as usize % 5).copied(),
@@ -342,7 +344,7 @@ proptest! {
                 PeerBody::Repair(repair) => matches!(repair, RepairMessage::Fetched { .. } | RepairMessage::SnapshotPoint),
                 PeerBody::Snapshot(message) => matches!(message, SnapshotMessage::Chunk { .. }),
                 PeerBody::Command => true,
-                PeerBody::Raft(_) | PeerBody::Copy { .. } | PeerBody::Deleted { .. } => false,
+                PeerBody::Raft(_) | PeerBody::Copy { .. } | PeerBody::Deleted { .. } | PeerBody::Link { .. } => false,
             };
             prop_assert_eq!(result.is_ok(), has_payload);
         }

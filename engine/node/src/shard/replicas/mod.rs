@@ -402,10 +402,9 @@ impl Replicas {
 
     /// Queues a peer's message for [`Self::deliver`].
     pub(super) fn receive(&mut self, from: NodeId, message: PeerMessage) {
-        // Queries about deleted partitions, and their responses, are handled by the shard and not by a replica.
-        let is_deletion_probe = matches!(message.message, PeerBody::Deleted { .. });
-        if is_deletion_probe { &mut self.unrouted_messages } else { &mut self.messages }
-            .push((from, message));
+        // Messages about deleted partitions and about links are handled by the shard and not by a replica.
+        let is_for_shard = matches!(message.message, PeerBody::Deleted { .. } | PeerBody::Link { .. });
+        if is_for_shard { &mut self.unrouted_messages } else { &mut self.messages }.push((from, message));
     }
 
     /// Queues a shard heartbeat for [`Self::process_heartbeats`].

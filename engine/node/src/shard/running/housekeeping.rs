@@ -7,6 +7,7 @@ use super::RunningShard;
 use crate::model::transport::{ClientRef, TransportEvent};
 use crate::model::view::ShardEvent;
 use crate::shard::disk_watch::SPACE_QUERY_ID;
+use crate::shard::link_reports;
 use crate::shard::wal_state::WalView;
 use tidelog_consensus::Observation;
 use tidelog_io::{Completion, Io, IoClass, IoTag, Waker};
@@ -89,6 +90,7 @@ impl RunningShard<'_> {
             replicas.deletion_probe.run(cx, &replicas.partitions, &mut replicas.unrouted_messages);
         });
         let RunningShard { base, open } = self;
+        link_reports::exchange(&mut base.control_host(), &mut open.replicas.unrouted_messages);
         let is_disk_nearly_full =
             open.wal.free_bytes().is_some_and(|free_bytes| base.services.node.is_disk_space_low(free_bytes));
         open.replicas.delete_expired_logs(&mut open.wal, base.clock.now, is_disk_nearly_full);

@@ -341,6 +341,7 @@ impl ElectionChecker {
             | PeerBody::Snapshot(_)
             | PeerBody::Command
             | PeerBody::Deleted { .. }
+            | PeerBody::Link { .. }
             | PeerBody::Copy { .. } => {
                 return Ok(());
             }

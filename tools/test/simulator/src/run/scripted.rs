@@ -113,6 +113,7 @@ impl ScriptedRun {
                         | PeerBody::Raft(_)
                         | PeerBody::Command
                         | PeerBody::Deleted { .. }
+                        | PeerBody::Link { .. }
                         | PeerBody::Copy { .. } => {}
                     }
                 }
