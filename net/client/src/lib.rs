@@ -56,7 +56,8 @@ mod route;
 mod watch;
 mod worker;
 
-/// Parts of the client that the simulator and Tidelog's own tools need. They are unstable, and may change or disappear in any version.
+/// Parts of the client that the simulator and Tidelog's own tools need. They are unstable, and may change or
+/// disappear in any version.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::driver::Driver;

@@ -226,8 +226,8 @@ fn far_reader_fills_link_whatever_the_entries() {
         node.expect(&mut reader, 0..end);
         assert!(node.next(&mut reader).is_none());
         let (percent, model) = (node.link_percent(), node.model());
-        // In the last shape, the size of the records jumps by a factor of 40, so the estimate is wrong for a while. That
-        // costs some time, and leads to many small reads.
+        // In the last shape, the size of the records jumps by a factor of 40, so the estimate is wrong for a while.
+        // That costs some time, and leads to many small reads.
         let (percent_min, reads_max) = if number == 5 { (80, 64) } else { (85, 40) };
         assert!(percent >= percent_min, "shape {number} uses {percent}% of the link");
         assert!(model.sent_bytes * 100 <= model.log_bytes() * 105, "shape {number} is sent twice");

@@ -413,8 +413,8 @@ impl WriterCore {
             && !self.needs_wider_window()
     }
 
-    /// Whether a wider window is permitted and useful, either because sends cannot be packed and more of them are queued
-    /// than the window allows, or because the network path is long.
+    /// Whether a wider window is permitted and useful, either because sends cannot be packed and more of them are
+    /// queued than the window allows, or because the network path is long.
     fn needs_wider_window(&self) -> bool {
         match self.has_state_machine {
             Some(true) => {
