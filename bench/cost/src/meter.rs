@@ -99,6 +99,14 @@ impl<I: Io> Io for UncountedIo<I> {
         call_via(uncounted, || self.0.is_peer_closed(conn))
     }
 
+    fn limit_unsent(&self, conn: ConnId, bytes: u32) {
+        call_via(uncounted, || self.0.limit_unsent(conn, bytes));
+    }
+
+    fn congestion_window(&self, conn: ConnId) -> Option<tidelog_io::CongestionWindow> {
+        call_via(uncounted, || self.0.congestion_window(conn))
+    }
+
     fn random(&mut self) -> u64 {
         call_via(uncounted, || self.0.random())
     }

@@ -33,6 +33,7 @@ mod backend;
 pub mod blocking;
 mod buffer;
 mod capabilities;
+mod congestion;
 mod cores;
 mod directory;
 mod files;
@@ -66,6 +67,7 @@ pub use backend::{BackEndError, open_back_end};
 pub use blocking::BlockingIo;
 pub use buffer::{AlignedBuf, BufferPool};
 pub use capabilities::{Capabilities, DisabledFeature, RingFeatures};
+pub use congestion::CongestionWindow;
 pub use cores::{cores, pin_to_core, unpin};
 #[doc(hidden)]
 pub use files::simulated_hang;
@@ -127,8 +129,14 @@ pub trait Io {
     fn is_peer_closed(&self, conn: ConnId) -> bool;
 
     /// Limits the unsent bytes that the kernel buffers for a connection (`TCP_NOTSENT_LOWAT`) to about `bytes`, instead
-    /// of several megabytes. A larger send then waits for the receiver. The simulated backend ignores this.
+    /// of several megabytes. A larger send then waits for the network or the receiver.
     fn limit_unsent(&self, _conn: ConnId, _bytes: u32) {}
+
+    /// Returns the congestion window of a connection (`TCP_INFO`), or `None` if no limit to its rate is known. This
+    /// costs a system call.
+    fn congestion_window(&self, _conn: ConnId) -> Option<CongestionWindow> {
+        None
+    }
 
     /// Returns 64 random bits, for ids and jitter. In simulation they are derived from the seed.
     fn random(&mut self) -> u64;

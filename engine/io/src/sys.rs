@@ -278,8 +278,32 @@ pub(crate) fn prepare_accepted(socket: &TcpStream) -> Option<SocketAddr> {
 
 /// See [`Io::limit_unsent`](crate::Io::limit_unsent). A failure is ignored, because the system's `tcp_wmem` setting
 /// then still limits the send buffer.
-pub(crate) fn limit_unsent(fd: RawFd, bytes: u32) {
+///
+/// Returns the flags that the connection's sends need from now on. The kernel checks the limit only when it begins a
+/// new buffer, and first fills the previous one up to 64 KiB. That would defeat a small limit, so `MSG_EOR` then makes
+/// each send begin a new buffer.
+pub(crate) fn limit_unsent(fd: RawFd, bytes: u32) -> libc::c_int {
+    const SMALL_LIMIT_BYTES: u32 = 16 << 10;
     _ = set_option(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, bytes);
+    if bytes < SMALL_LIMIT_BYTES { libc::MSG_EOR } else { 0 }
+}
+
+/// See [`Io::congestion_window`](crate::Io::congestion_window). Sandboxes that emulate TCP may report zeros.
+pub(crate) fn congestion_window(fd: RawFd) -> Option<crate::CongestionWindow> {
+    // SAFETY: an all-zero `tcp_info` is a valid value.
+    let mut info: libc::tcp_info = unsafe { mem::zeroed() };
+    let mut bytes = mem::size_of_val(&info) as libc::socklen_t;
+    // SAFETY: `info` is valid for writing `bytes` bytes during the call.
+    check(unsafe {
+        libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut bytes)
+    })
+    .ok()?;
+    let window = crate::CongestionWindow {
+        bytes: u64::from(info.tcpi_snd_cwnd) * u64::from(info.tcpi_snd_mss),
+        segment_bytes: info.tcpi_snd_mss,
+        round_trip: core::time::Duration::from_micros(info.tcpi_rtt.into()),
+    };
+    (window.bytes > 0).then_some(window)
 }
 
 /// Creates a close-on-exec TCP socket of the address's family. `flags` is 0 or `SOCK_NONBLOCK`.

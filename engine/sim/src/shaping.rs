@@ -10,6 +10,7 @@
 use crate::random::Rate;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tidelog_io::CongestionWindow;
 
 /// The queue that connections with a backlog keep in front of a bottleneck. Each adds up to one packet to it.
 const QUEUE_NS: u64 = 20_000_000;
@@ -85,6 +86,19 @@ impl Path {
     pub(crate) fn packet_bytes_max(&self) -> u64 {
         self.bandwidth().map_or(u64::MAX, |bandwidth| {
             (bandwidth.bytes_per_second * PACKET_NS / 1_000_000_000).max(SEGMENT_BYTES)
+        })
+    }
+
+    /// Returns the congestion window of a connection that fills the path and its queue, or `None` if the bandwidth has
+    /// no limit. The sender's card is shared by `card_users` connections.
+    pub(crate) fn congestion_window(&self, card_users: u64) -> Option<CongestionWindow> {
+        let round_trip_ns = 2 * self.delay_ns + QUEUE_NS;
+        let [(_, card), ..] = self.bottlenecks;
+        let card_share = card.map_or(u64::MAX, |card| card.bytes_per_second / card_users);
+        Some(CongestionWindow {
+            bytes: self.bandwidth()?.bytes_per_second.min(card_share) * (round_trip_ns / 1000) / 1_000_000,
+            segment_bytes: SEGMENT_BYTES as u32,
+            round_trip: Duration::from_nanos(round_trip_ns),
         })
     }
 

@@ -77,6 +77,14 @@ impl Io for SimIo {
         self.world.state.borrow().is_peer_closed(self.node, conn)
     }
 
+    fn limit_unsent(&self, conn: ConnId, bytes: u32) {
+        self.world.state.borrow_mut().limit_unsent(self.node, conn, bytes);
+    }
+
+    fn congestion_window(&self, conn: ConnId) -> Option<tidelog_io::CongestionWindow> {
+        self.world.state.borrow_mut().congestion_window(self.node, conn)
+    }
+
     fn random(&mut self) -> u64 {
         let mut state = self.world.state.borrow_mut();
         state.node_mut(self.node).random.bits()

@@ -68,6 +68,8 @@ pub(crate) struct Endpoint {
     pub(crate) outbox: VecDeque<SendAction>,
     /// The number of bytes in `outbox`.
     pub(crate) unsent: usize,
+    /// The limit that the process has set with `Io::limit_unsent`.
+    pub(crate) unsent_limit: Option<usize>,
     /// The time from which the next packet may join the queue of a shaped path.
     pub(crate) next_packet_at: u64,
     /// Whether an event is scheduled that sends the next packet.

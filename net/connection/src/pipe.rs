@@ -6,7 +6,9 @@
 
 use crate::{ByteLayer, Inbound, KEY_BITS, SlabKey, VerifiedIdentity};
 use bytes::{Bytes, BytesMut};
-use tidelog_io::{BufferList, Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output, RecvBuffer};
+use tidelog_io::{
+    BufferList, Completion, CongestionWindow, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output, RecvBuffer,
+};
 use tidelog_types::Monotonic;
 
 /// The maximum bytes in one send, unless a single frame is larger. This bounds how much data is sent before an urgent
@@ -181,6 +183,11 @@ impl Pipe {
     /// Limits the unsent bytes that the kernel buffers for the connection. See [`Io::limit_unsent`].
     pub fn limit_unsent(&self, io: &dyn Io, bytes: u32) {
         io.limit_unsent(self.conn, bytes);
+    }
+
+    /// Returns the kernel's estimate of how fast the connection can send. See [`Io::congestion_window`].
+    pub fn congestion_window(&self, io: &dyn Io) -> Option<CongestionWindow> {
+        io.congestion_window(self.conn)
     }
 
     /// Whether a close was started.

@@ -178,6 +178,10 @@ impl Io for BlockingIo {
         self.limit_conn_unsent(conn, bytes);
     }
 
+    fn congestion_window(&self, conn: ConnId) -> Option<crate::CongestionWindow> {
+        self.conn_congestion_window(conn)
+    }
+
     fn random(&mut self) -> u64 {
         self.entropy.next()
     }

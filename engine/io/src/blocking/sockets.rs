@@ -7,9 +7,11 @@ use super::BlockingIo;
 use crate::sys::{self, Errno, RawAddress, cancelled, check, misuse, retry_on_eintr, socket_error};
 use crate::waking::WakeFd;
 use crate::{
-    BUFFERS_MAX, BufferList, ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output, QuietPoll, RecvBuffer,
+    BUFFERS_MAX, BufferList, CongestionWindow, ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output,
+    QuietPoll, RecvBuffer,
 };
 use core::time::Duration;
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -96,6 +98,8 @@ impl Poller {
 pub(super) struct Conn {
     fd: TcpStream,
     peer: SocketAddr,
+    /// Additional flags for each send, which depend on the limit on unsent bytes.
+    send_flags: Cell<libc::c_int>,
     /// The tag of the connect, until it has completed.
     connect_tag: Option<IoTag>,
     /// The pending send: its tag, its data, the number of bytes sent so far, and the poll in which its success is
@@ -242,8 +246,12 @@ impl BlockingIo {
 
     pub(super) fn limit_conn_unsent(&self, ConnId(id): ConnId, bytes: u32) {
         if let Some(conn) = self.conns.get(id) {
-            sys::limit_unsent(conn.fd.as_raw_fd(), bytes);
+            conn.send_flags.set(sys::limit_unsent(conn.fd.as_raw_fd(), bytes));
         }
+    }
+
+    pub(super) fn conn_congestion_window(&self, ConnId(id): ConnId) -> Option<CongestionWindow> {
+        sys::congestion_window(self.conns.get(id)?.fd.as_raw_fd())
     }
 
     pub(super) fn is_conn_peer_closed(&self, ConnId(id): ConnId) -> bool {
@@ -281,6 +289,7 @@ impl BlockingIo {
         let conn = Conn {
             fd,
             peer,
+            send_flags: Cell::new(0),
             connect_tag,
             send: None,
             receive: None,
@@ -424,7 +433,7 @@ impl BlockingIo {
 impl Conn {
     /// Continues the pending send. Returns its result once it has finished.
     fn try_send(&mut self) -> Option<Result<(), Errno>> {
-        let fd = self.fd.as_raw_fd();
+        let (fd, flags) = (self.fd.as_raw_fd(), libc::MSG_NOSIGNAL | self.send_flags.get());
         let (_, data, sent_bytes, _) = self.send.as_mut()?;
         let total_bytes: usize = data.iter().map(|buffer| buffer.len()).sum();
         while self.writable && *sent_bytes < total_bytes {
@@ -436,7 +445,7 @@ impl Conn {
             header.msg_iovlen = iovecs.len() as _;
             let result = retry_on_eintr(|| {
                 // SAFETY: the header and the iovecs that it points to outlive the call.
-                sys::check_size(unsafe { libc::sendmsg(fd, &header, libc::MSG_NOSIGNAL) })
+                sys::check_size(unsafe { libc::sendmsg(fd, &header, flags) })
             });
             match result {
                 Ok(count) => *sent_bytes += count,

@@ -122,6 +122,10 @@ impl Io for GuestIo<'_> {
         self.inner.limit_unsent(conn, bytes);
     }
 
+    fn congestion_window(&self, conn: ConnId) -> Option<crate::CongestionWindow> {
+        self.inner.congestion_window(conn)
+    }
+
     fn random(&mut self) -> u64 {
         self.inner.random()
     }

@@ -12,10 +12,11 @@ use super::UringIo;
 use super::slots::SubmittedOp;
 use super::zero_copy::{REPORT_USAGE, ZeroCopyOutcome};
 use crate::sys::{self, RawAddress, cancelled, misuse, socket_error};
-use crate::{ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output};
+use crate::{CongestionWindow, ConnId, IoError, IoOptions, IoTag, ListenerId, Op, Output};
 use io_uring::opcode;
 use io_uring::squeue::Flags;
 use io_uring::types::Fd;
+use std::cell::Cell;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
@@ -28,6 +29,8 @@ const TRANSFER_BYTES_MAX: usize = 1 << 30;
 pub(super) struct Conn {
     fd: TcpStream,
     peer: SocketAddr,
+    /// Additional flags for each send, which depend on the limit on unsent bytes.
+    send_flags: Cell<libc::c_int>,
     is_sending: bool,
     is_receiving: bool,
     /// Whether large sends should try zero-copy.
@@ -156,8 +159,12 @@ impl UringIo {
     /// Limits the bytes that the kernel queues for a connection without having sent them (`Io::limit_unsent`).
     pub(super) fn limit_conn_unsent(&self, ConnId(id): ConnId, bytes: u32) {
         if let Some(conn) = self.conns.get(id) {
-            sys::limit_unsent(conn.fd.as_raw_fd(), bytes);
+            conn.send_flags.set(sys::limit_unsent(conn.fd.as_raw_fd(), bytes));
         }
+    }
+
+    pub(super) fn conn_congestion_window(&self, ConnId(id): ConnId) -> Option<CongestionWindow> {
+        sys::congestion_window(self.conns.get(id)?.fd.as_raw_fd())
     }
 
     pub(super) fn is_conn_peer_closed(&self, ConnId(id): ConnId) -> bool {
@@ -206,11 +213,14 @@ impl UringIo {
 
     /// Queues the ring entry for a slot's socket operation.
     pub(super) fn issue_socket(&mut self, slot_index: u32) {
-        const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
+        let mut send_flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
         let slot = self.slots.get(slot_index);
         let fd = match &slot.op {
             SubmittedOp::Send { conn, .. } | SubmittedOp::Recv { conn, .. } => {
-                self.conns.get(*conn).map(|conn| conn.fd.as_raw_fd())
+                self.conns.get(*conn).map(|conn| {
+                    send_flags |= conn.send_flags.get();
+                    conn.fd.as_raw_fd()
+                })
             }
             SubmittedOp::Accept { listener } => self.listeners.get(*listener).map(|it| it.fd.as_raw_fd()),
             // A connect owns its socket, so it does not use this descriptor.
@@ -233,7 +243,7 @@ impl UringIo {
                     inline_user_data = self.inline_sends.begin(slot_index, data.len(), *bytes);
                 }
                 let flags =
-                    if inline_user_data.is_some() { SEND_FLAGS | libc::MSG_DONTWAIT } else { SEND_FLAGS };
+                    if inline_user_data.is_some() { send_flags | libc::MSG_DONTWAIT } else { send_flags };
                 slot.iovecs.clear();
                 sys::gather(data, *sent, &mut slot.iovecs);
                 slot.header.msg_iov = slot.iovecs.as_mut_ptr();
@@ -411,8 +421,15 @@ impl UringIo {
         // Sockets are deliberately not registered with the ring. A registered socket stays open until a kernel worker
         // empties the ring's file table, which happens only some time after the process has died. Until then, peers and
         // clients would wait for replies on connections that look alive.
-        let conn =
-            Conn { fd, peer, is_sending: false, is_receiving: false, try_zero_copy: true, close_tag: None };
+        let conn = Conn {
+            fd,
+            peer,
+            send_flags: Cell::new(0),
+            is_sending: false,
+            is_receiving: false,
+            try_zero_copy: true,
+            close_tag: None,
+        };
         let Ok(id) = self.conns.insert(conn) else {
             return Err(misuse(operation, peer, "too many connections"));
         };

@@ -9,6 +9,7 @@ mod self_connection;
 mod short_writes;
 mod shutdown;
 mod signals;
+mod unsent_bytes;
 mod wake_ups;
 
 /// Creates an empty directory under Cargo's temporary directory for tests, which is on a real disk.

@@ -109,6 +109,7 @@ impl WorldState {
             sending_bytes: 0,
             outbox: VecDeque::new(),
             unsent: 0,
+            unsent_limit: None,
             next_packet_at: 0,
             is_transmit_scheduled: false,
             partial_frame: Vec::new(),

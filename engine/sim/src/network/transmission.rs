@@ -2,14 +2,15 @@
 //!
 //! Bytes are *unsent* while they are in the outbox, and *in flight* from then until the peer's process has read them.
 //! On an unshaped path, a send completes when nothing is unsent. On a shaped path, it completes as on Linux, as soon as
-//! the unsent bytes and those in flight fit into the socket's send buffer, so later sends can wait behind megabytes.
+//! the unsent bytes and those in flight fit into the socket's send buffer, so later sends can wait behind megabytes,
+//! unless the process has limited the unsent bytes.
 
 use crate::fault;
 use crate::node::NodeEvent;
 use crate::shaping::Path;
 use crate::socket::{PacketBody, SendAction};
 use crate::state::WorldState;
-use tidelog_io::{Completion, ConnId, Output};
+use tidelog_io::{Completion, CongestionWindow, ConnId, Output};
 
 /// The largest payload of a packet.
 const PACKET_BYTES_MAX: u64 = 64 << 10;
@@ -65,10 +66,31 @@ impl WorldState {
         }
     }
 
+    /// See `Io::limit_unsent`.
+    pub(crate) fn limit_unsent(&mut self, node_id: u64, conn: ConnId, bytes: u32) {
+        if let Some(endpoint) = self.endpoint(node_id, conn) {
+            endpoint.unsent_limit = Some(bytes as usize);
+        }
+    }
+
+    /// See `Io::congestion_window`.
+    pub(crate) fn congestion_window(&mut self, node_id: u64, conn: ConnId) -> Option<CongestionWindow> {
+        let peer = self.endpoint(node_id, conn)?.peer_node;
+        let path = self.shaping.path(node_id, peer)?;
+        let conns = self.process(node_id)?.conns.iter();
+        let card_users = conns.filter(|(other, endpoint)| **other == conn || endpoint.unsent > 0).count();
+        path.congestion_window(card_users as u64)
+    }
+
     fn try_complete_send(&mut self, at: u64, node_id: u64, conn: ConnId, is_shaped: bool) {
         let send_buffer_bytes = self.config.send_buffer_bytes;
         let Some(endpoint) = self.endpoint(node_id, conn) else { return };
-        let is_buffered = is_shaped && endpoint.unsent + endpoint.unacked <= send_buffer_bytes;
+        // Linux checks the limit on unsent bytes before it takes the last packet of a send.
+        let checked_bytes =
+            endpoint.unsent.saturating_sub(endpoint.sending_bytes.min(PACKET_BYTES_MAX as usize));
+        let is_buffered = is_shaped
+            && endpoint.unsent + endpoint.unacked <= send_buffer_bytes
+            && endpoint.unsent_limit.is_none_or(|limit| checked_bytes < limit);
         if !is_buffered && !endpoint.outbox.is_empty() {
             return;
         }

@@ -117,6 +117,12 @@ impl Io for SharedIo {
     fn is_peer_closed(&self, conn: ConnId) -> bool {
         self.mux.borrow().io.is_peer_closed(conn)
     }
+    fn limit_unsent(&self, conn: ConnId, bytes: u32) {
+        self.mux.borrow().io.limit_unsent(conn, bytes);
+    }
+    fn congestion_window(&self, conn: ConnId) -> Option<tidelog_io::CongestionWindow> {
+        self.mux.borrow().io.congestion_window(conn)
+    }
     fn random(&mut self) -> u64 {
         self.mux.borrow_mut().io.random()
     }
