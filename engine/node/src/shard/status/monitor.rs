@@ -60,6 +60,8 @@ struct AckHistory {
     missed: u32,
     /// Set if the response was late or missing.
     late: u32,
+    /// The round-trip time of the last late response.
+    late_round_trip: Option<Duration>,
 }
 
 /// The thresholds and the history from which alarms are derived.
@@ -247,11 +249,13 @@ impl Monitor {
             let history = self.ack_history.entry(peer.node).or_default();
             // The reports that an unreachable peer missed before it came back do not count towards its being slow.
             if ack.is_some() && history.missed.trailing_ones() >= MISSES_MAX {
-                history.late = 0;
+                *history = AckHistory { missed: history.missed, ..AckHistory::default() };
             }
             history.missed = history.missed << 1 | u32::from(ack.is_none());
             history.late =
                 history.late << 1 | u32::from(round_trip.is_none_or(|time| time >= self.slow_round_trip));
+            history.late_round_trip =
+                round_trip.filter(|time| *time >= self.slow_round_trip).or(history.late_round_trip);
             // The peer read its clock at some time between the heartbeat and the response, so take the smallest skew in
             // that range.
             skews.extend(ack.map(|ack| {
@@ -270,16 +274,25 @@ impl Monitor {
         let late_count = (history.late % (1 << WINDOW_REPORTS)).count_ones();
         let was_slow = self.last_report.alarms.iter().any(|alarm| alarm.peer == Some(node));
         let (kind, text) = if history.missed.trailing_ones() >= MISSES_MAX {
-            (AlarmKind::PeerUnreachable, format!("node {node} is not responding to heartbeats"))
+            (
+                AlarmKind::PeerUnreachable,
+                format!("node {node} is not responding to heartbeats: the node or the link to it is down"),
+            )
         } else if was_slow && late_count >= MISSES_MAX / 2
             || history.missed & 1 == 0 && late_count >= MISSES_MAX
         {
             // An active alarm stays until half the threshold, so that it does not flap. A new alarm needs a response at
             // the newest report, because a silent peer may be about to count as unreachable instead.
             let ms = self.slow_round_trip.as_millis();
+            let last = history.late_round_trip.map_or("got no response".to_owned(), |time| {
+                format!("had a round trip of {} ms", time.as_millis())
+            });
             (
                 AlarmKind::PeerSlow,
-                format!("node {node} is slow: {late_count} of {WINDOW_REPORTS} heartbeats took over {ms} ms"),
+                format!(
+                    "the link to node {node} is slow: {late_count} of {WINDOW_REPORTS} heartbeats took over {ms} ms, \
+                     and the last of them {last}"
+                ),
             )
         } else {
             return None;

@@ -28,6 +28,21 @@ impl Scenario {
 }
 
 #[test]
+fn slow_link_is_reported_with_its_round_trip_but_a_distant_region_is_not() {
+    scenario_with(default_settings, |s| {
+        s.shape_links(LinkShape { round_trip: ms(80), ..LinkShape::default() });
+        s.world.shape_link(1, 2, LinkShape { round_trip: ms(200), ..LinkShape::default() });
+        s.run_for(secs(7));
+        assert_eq!(s.alarms(), [(1, AlarmKind::PeerSlow, 2), (2, AlarmKind::PeerSlow, 1)]);
+        let text = s.status(1).alarms.into_iter().find(|alarm| alarm.peer.is_some()).unwrap().text;
+        assert!(
+            text.starts_with("the link to node 2 is slow") && text.contains("round trip of 20"),
+            "{text}"
+        );
+    });
+}
+
+#[test]
 fn one_way_network_partition_raises_alarm_on_both_nodes() {
     scenario_with(two_shards, |s| {
         s.world.partition_one_way(1, 2);
