@@ -321,7 +321,7 @@ configuration! {
         time_step: Duration = Node, Time(ms(10_000), TEN_YEARS), Literal("7d");
 
         /// Maximum number of unacknowledged append messages, for each partition and peer.
-        in_flight_messages: usize = Node, Count(1, 4096), Literal("64");
+        in_flight_messages: usize = Node, Count(1, 4096), Literal("256");
 
         /// Maximum bytes of unacknowledged records, for each partition and peer. A slower peer is served from disk
         /// later.

@@ -254,7 +254,7 @@ impl Connections {
     pub(crate) fn flush(
         &mut self,
         io: &mut dyn Io,
-        mut take_outgoing: impl FnMut(SlabKey, ConnectionRole) -> Outgoing,
+        mut take_outgoing: impl FnMut(SlabKey, &Connection, &dyn Io) -> Outgoing,
     ) {
         for &key in &self.dirty {
             let Some(connection) = self.table.get_mut(key) else { continue };
@@ -263,7 +263,7 @@ impl Connections {
             if connection.pipe.is_sending() {
                 self.needs_poll |= std::mem::take(&mut connection.is_quiet);
             } else if !connection.pipe.is_closing() {
-                let Outgoing { frames, is_quiet } = take_outgoing(key, connection.role);
+                let Outgoing { frames, is_quiet } = take_outgoing(key, connection, io);
                 connection.is_quiet = is_quiet;
                 connection.pipe.send_with(io, frames, is_quiet);
             }
@@ -441,9 +441,10 @@ mod tests {
             let key = harness.open();
             let flush = |harness: &mut Harness| {
                 harness.connections.mark_dirty(key);
-                harness
-                    .connections
-                    .flush(&mut harness.io, |_, _| Outgoing { frames: [Bytes::from("x")].into(), is_quiet });
+                harness.connections.flush(&mut harness.io, |_, _, _| Outgoing {
+                    frames: [Bytes::from("x")].into(),
+                    is_quiet,
+                });
             };
             flush(&mut harness);
             assert!(!harness.connections.needs_poll);

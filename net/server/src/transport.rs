@@ -25,8 +25,8 @@ use tidelog_node::EngineError;
 use tidelog_node::internal::address_book::AddressBook;
 use tidelog_node::internal::bootstrap::Hello;
 use tidelog_node::internal::transport::{
-    ClientRef, ClientTransport, MembershipTransport, PeerMessage, PeerShard, PeerTransport, QueueLevel,
-    ShardHeartbeat, Transport, TransportEvent, Work,
+    ClientRef, ClientTransport, Congestion, MembershipTransport, PeerMessage, PeerShard, PeerTransport,
+    QueueLevel, ShardHeartbeat, Transport, TransportEvent, Work,
 };
 use tidelog_node::internal::wal_epochs::PeerEpochs;
 use tidelog_protocol::{Response, Traffic};
@@ -138,10 +138,10 @@ impl NetTransport {
         // Any completed send can free memory and so resume a throttled client. While a client is waiting, every
         // completion must therefore wake the event loop, and no send may be quiet.
         let may_be_quiet = !self.clients.has_waiting();
-        self.connections.flush(io, |key, role| {
-            let mut outgoing = match role {
+        self.connections.flush(io, |key, connection, io| {
+            let mut outgoing = match connection.role() {
                 ConnectionRole::Peer => {
-                    let outgoing = self.peers.take_outgoing(key);
+                    let outgoing = self.peers.take_outgoing(io, key, &connection.pipe);
                     self.peer_sent_bytes +=
                         outgoing.frames.iter().map(|buffer| buffer.len() as u64).sum::<u64>();
                     outgoing
@@ -408,6 +408,18 @@ impl PeerTransport for NetTransport {
 
     fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
         self.peers.send_capacity(to, partition)
+    }
+
+    fn append_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
+        self.peers.append_capacity(to, partition)
+    }
+
+    fn congestion(&self, to: NodeId, partition: PartitionId) -> Option<Congestion> {
+        self.peers.congestion(&self.connections, to, partition)
+    }
+
+    fn receiving_bulk_at(&self, from: PeerShard) -> Option<Monotonic> {
+        self.peers.receiving_bulk_at(&self.connections, from)
     }
 }
 

@@ -411,7 +411,7 @@ impl<S: DerivedState> Raft<S> {
         let timeout = self.settings.election_timeout;
         leader.handle_pause(clock.now, &self.membership);
         let last_quorum_contact =
-            leader.last_quorum_contact(clock.now, &self.membership).max(leader.grace_start);
+            leader.quorum_value(&self.membership, clock.now, Progress::silent_since).max(leader.grace_start);
         if clock.now.since(last_quorum_contact) >= timeout {
             tidelog_types::Branch::QuorumUnreachable.mark();
             // Check-quorum: let a replica that can reach a quorum lead instead.

@@ -18,6 +18,11 @@ pub enum Observation<'a> {
     ChannelDown(NodeId),
     /// There is no channel to the node. A leader that was elected after the channel broke does not know that yet.
     NoChannel(NodeId),
+    /// Entries that were sent to the node still wait in its channel. They are not lost, so they are not sent again.
+    EntriesQueued(NodeId),
+    /// Bulk data delays the heartbeats to the node or their responses, but the link works: bytes from the node arrived
+    /// at the given time. This only keeps a leader from stepping down. It confirms no read and extends no lease.
+    ResponsesDelayed(NodeId, Monotonic),
     /// This node has directly observed that the other node's process exited. If that node was the leader, this replica
     /// stops withholding its vote, and campaigns within the given time unless another replica is faster.
     ProcessExited(NodeId, Duration),
@@ -64,6 +69,16 @@ impl<S: DerivedState> Raft<S> {
             Observation::NoChannel(node) => {
                 if self.progress_mut(node).is_some_and(|peer| !peer.is_down()) {
                     self.peer_down(node);
+                }
+            }
+            Observation::EntriesQueued(node) => {
+                if let Some(progress) = self.progress_mut(node) {
+                    progress.queued_at = now;
+                }
+            }
+            Observation::ResponsesDelayed(node, received_at) => {
+                if let Some(progress) = self.progress_mut(node) {
+                    progress.link_alive_at = received_at;
                 }
             }
             Observation::ProcessExited(node, within) => {

@@ -70,6 +70,11 @@ pub(super) struct Progress {
     in_flight_bytes: u64,
     /// The time at which the peer last confirmed new entries, or at which sending to it began.
     last_progress_at: Monotonic,
+    /// The last time at which entries in flight were still waiting in the channel.
+    pub(super) queued_at: Monotonic,
+    /// The last time at which bytes arrived from the peer's node while bulk data delayed its responses. Unlike
+    /// `last_contact`, this does not prove that the peer followed this leader.
+    pub(super) link_alive_at: Monotonic,
     /// The number of resends since the peer last made progress. Each resend doubles the wait for the next.
     resends: u32,
     /// Whether the peer is known to need entries that the leader has removed.
@@ -140,6 +145,8 @@ impl Progress {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             last_progress_at: now,
+            queued_at: Monotonic(0),
+            link_alive_at: Monotonic(0),
             resends: 0,
             needs_removed_entries: false,
             is_down: false,
@@ -214,6 +221,11 @@ impl Progress {
     /// entries.
     pub(super) fn counted_contact(&self) -> Monotonic {
         if self.lost_entry.is_some() { Monotonic(0) } else { self.last_contact }
+    }
+
+    /// Returns the time from which check-quorum measures the peer's silence.
+    pub(super) fn silent_since(&self) -> Monotonic {
+        if self.lost_entry.is_some() { Monotonic(0) } else { self.last_contact.max(self.link_alive_at) }
     }
 
     /// Whether the peer needs entries that the leader's log no longer has.
@@ -419,7 +431,8 @@ impl Progress {
                 self.mode = ProgressMode::Probe { sent_at: None }
             }
             ProgressMode::Pipeline
-                if !self.in_flight.is_empty() && timed_out(self.last_progress_at, resend_after) =>
+                if !self.in_flight.is_empty()
+                    && timed_out(self.last_progress_at.max(self.queued_at), resend_after) =>
             {
                 self.restart_probing()
             }
@@ -544,6 +557,25 @@ mod tests {
         progress.on_probe_sent(T0);
         progress.confirm(Index(matched), T0);
         progress
+    }
+
+    #[test]
+    fn resend_timer_starts_when_entries_leave_the_channel() {
+        let (mut progress, wait) = (pipelined(10), Duration::from_nanos(10));
+        progress.on_entries_sent(LAST, 50, T0);
+        progress.queued_at = Monotonic(100);
+        progress.retry_if_timed_out(Monotonic(109), wait, wait);
+        assert_eq!(progress.next_send(LAST, LIMITS), NextSend::Wait);
+        progress.retry_if_timed_out(Monotonic(110), wait, wait);
+        assert_eq!(progress.next_send(LAST, LIMITS), NextSend::Probe);
+    }
+
+    #[test]
+    fn live_link_postpones_check_quorum_but_proves_no_leadership() {
+        let mut progress = pipelined(10);
+        progress.link_alive_at = Monotonic(100);
+        assert_eq!(progress.silent_since(), Monotonic(100));
+        assert_eq!((progress.counted_contact(), progress.lease_promised_until()), (T0, T0));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! | Level | Version | What it allows |
 //! |---|---|---|
 //! | 1 | 0.2 | the formats of that version |
-//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels |
+//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels; fragments; pipelined snapshots |
 //!
 //! Tests set [`Options::feature_level`](crate::internal::Options::feature_level) to a level that no release has yet.
 //!
@@ -22,6 +22,11 @@ pub const SUPPORTED: u32 = 2;
 pub(crate) const UNTIL_SNAPSHOTTED: u32 = 2;
 /// The level that reports of missing channels (`PeerBody::Link`) need.
 pub(crate) const LINK_REPORTS: u32 = 2;
+/// The level from which a node may split a large frame to a peer into fragments.
+pub const FRAGMENTS: u32 = 2;
+/// The level from which a node may send chunks of a snapshot before the peer has requested them. An earlier version
+/// would drop them.
+pub(crate) const PIPELINED_SNAPSHOTS: u32 = 2;
 /// The level of a directory before its cluster is bootstrapped.
 pub(crate) const INITIAL_LEVEL: u32 = 1;
 

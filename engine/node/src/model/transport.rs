@@ -414,6 +414,15 @@ pub trait MessageTransport: PeerTransport + ClientTransport {}
 
 impl<T: PeerTransport + ClientTransport> MessageTransport for T {}
 
+/// The state of a channel on which bulk data waits for the link.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Congestion {
+    /// The time at which any bytes last arrived from the peer.
+    pub received_at: Monotonic,
+    /// Whether bulk data of the partition may not have left this node yet.
+    pub is_queued: bool,
+}
+
 /// Sends messages to the shards of other nodes.
 pub trait PeerTransport {
     /// Queues a message to the shard that hosts its partition. Returns `false` and drops the message if the channel is
@@ -423,6 +432,21 @@ pub trait PeerTransport {
     fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat);
     /// The number of bytes for a partition that can still be queued to a peer before `send` rejects bulk data.
     fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize;
+    /// The bytes of entries for a partition's next append to a peer, which are few on a slow link. A single entry may
+    /// be larger if the result is at least [`LARGE_PAYLOAD_BYTES`](tidelog_types::limits::LARGE_PAYLOAD_BYTES). A
+    /// smaller result is a strict limit, because it comes from the room that a full channel reserves for small appends.
+    fn append_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
+        self.send_capacity(to, partition)
+    }
+    /// The state of a partition's channel to a peer, if bulk data may be delaying its messages or their responses.
+    fn congestion(&self, _to: NodeId, _: PartitionId) -> Option<Congestion> {
+        None
+    }
+    /// The time at which bytes last arrived from a peer, if they belong to bulk data that is still incomplete. The
+    /// peer's heartbeats cannot arrive before the rest of that data.
+    fn receiving_bulk_at(&self, _from: PeerShard) -> Option<Monotonic> {
+        None
+    }
 }
 
 /// Responds to the requests of clients, and charges the work for them to the clients' accounts.

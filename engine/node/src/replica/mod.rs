@@ -266,6 +266,7 @@ impl PartitionReplica {
         self.read_retry_at = self.read_retry_at.filter(|at| *at > cx.clock.now);
         self.replica.environment_mut().disk = cx.storage.disk;
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
+        self.heartbeats().record_congestion(cx.network.liveness, &*cx.network.transport, cx.clock.now);
         self.machine_driver().report_status();
         let previous_target = self.replica.status().stall_transfer_target;
         self.replica.tick(cx.clock, &mut cx.scratch.effects);

@@ -276,6 +276,11 @@ impl Liveness {
         self.peers[self.find_partition_peer(node, partition)?].1.wal_epoch
     }
 
+    /// Whether the node's shard for this partition has acknowledged no heartbeat of the last half election timeout.
+    pub(crate) fn are_acks_late(&self, node: NodeId, partition: PartitionId, now: Monotonic) -> bool {
+        self.last_acked(node, partition).is_none_or(|ack| now.since(ack.sent_at) >= self.timeout / 2)
+    }
+
     /// The last acknowledged heartbeat of the node's slowest connected shard, or `None` if any of these shards is not
     /// acknowledging.
     pub(crate) fn slowest_ack(&self, node: NodeId) -> Option<&AckedHeartbeat> {
@@ -378,6 +383,20 @@ impl Liveness {
         for (_, state) in &mut self.peers {
             if !std::mem::replace(&mut state.timeout_extended, true) {
                 state.last_heard = state.last_heard.map(|_| now);
+            }
+        }
+    }
+
+    /// Restarts the expired timeouts of peers whose heartbeats are held up behind their own bulk data.
+    /// `receiving_bulk_at` returns the time at which a part of that data last arrived. This gives no lease promise.
+    pub(crate) fn excuse_delayed_heartbeats(
+        &mut self,
+        now: Monotonic,
+        receiving_bulk_at: impl Fn(PeerShard) -> Option<Monotonic>,
+    ) {
+        for (peer, state) in &mut self.peers {
+            if state.last_heard.is_some_and(|last_heard| now.since(last_heard) >= self.timeout) {
+                state.last_heard = state.last_heard.max(receiving_bulk_at(*peer));
             }
         }
     }

@@ -17,9 +17,11 @@ use super::remove::SnapshotRemover;
 use super::serve::{ChunkRequest, SnapshotSender};
 use super::stream::PeerStreams;
 use super::throttle::{SnapshotThrottle, io_bytes_max};
+use super::window::{AHEAD_BYTES_MAX, Path};
 use crate::mailbox::inbox;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::data_dir::DataDir;
+use crate::model::feature_level;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, ReceivedSnapshotMessage, SnapshotOffer, SnapshotStart};
@@ -65,6 +67,8 @@ pub(crate) struct Snapshots {
     resume_at: Option<Monotonic>,
     streams: PeerStreams,
     pub(crate) exports: Exports,
+    /// The feature level that the cluster uses. The shard keeps it current.
+    pub(crate) feature_level: u32,
     sender: SnapshotSender,
     receiver: SnapshotReceiver,
     remover: SnapshotRemover,
@@ -90,6 +94,7 @@ impl Snapshots {
             resume_at: None,
             streams: PeerStreams::default(),
             exports: Exports::default(),
+            feature_level: feature_level::INITIAL_LEVEL,
         }
     }
 
@@ -215,15 +220,26 @@ impl Snapshots {
                 continue;
             };
             let request = ChunkRequest { partition: id, to: from, covered, offset };
+            let is_pipelined = self.feature_level >= feature_level::PIPELINED_SNAPSHOTS;
+            let path = Path {
+                ahead_bytes_max: if is_pipelined { AHEAD_BYTES_MAX } else { 0 },
+                is_queued: cx
+                    .network
+                    .transport
+                    .congestion(from.node, id)
+                    .is_some_and(|channel| channel.is_queued),
+            };
             match partition.snapshots().offer(cx.clock.now, from.node, min_index) {
                 SnapshotOffer::File(file_covered) => {
                     // If the peer has part of another snapshot, it must start from the beginning.
                     let offset = if file_covered == covered { offset } else { 0 };
-                    self.sender
-                        .enqueue(cx.clock.now, ChunkRequest { covered: file_covered, offset, ..request });
+                    let request = ChunkRequest { covered: file_covered, offset, ..request };
+                    self.sender.handle_request(cx.clock.now, request, path);
                     continue;
                 }
-                SnapshotOffer::Stream if self.streams.handle_request(cx, partition, request, min_index) => {
+                SnapshotOffer::Stream
+                    if self.streams.handle_request(cx, partition, request, min_index, path) =>
+                {
                     continue;
                 }
                 // A new snapshot may cover enough for the peer.

@@ -1,7 +1,7 @@
 //! Fetches a snapshot from a peer.
 //!
-//! The snapshot comes from a single peer, chunk by chunk, and each chunk is requested while the previous one is being
-//! written. The file has the suffix `.recv` and the peer's node ID, and only parts with valid checksums are appended to
+//! The snapshot comes from a single peer, chunk by chunk. Each chunk is requested while the previous one is being
+//! written, but the peer may have sent it already (see [`super::window`]). The file has the suffix `.recv` and the peer's node ID, and only parts with valid checksums are appended to
 //! it. The transfer can therefore resume after a broken channel, an unresponsive peer, or a restart of either node. The
 //! complete file is fsynced, read back, verified in full, and renamed. The snapshot takes effect once the log starts
 //! after it ([`PartitionReplica::install_snapshot`]), which is a single durable step. Until then, WAL recovery removes
@@ -19,6 +19,7 @@
 
 use super::files::{self, META_BYTES_MAX};
 use super::format::{ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
+use super::incoming::{IncomingChunk, IncomingChunks};
 use super::io_tags::IoTags;
 use super::throttle::{SnapshotThrottle, io_bytes_max};
 use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
@@ -74,16 +75,6 @@ struct VerifiedChunk {
     is_last: bool,
 }
 
-/// A chunk as it was received from a peer, not yet verified.
-struct IncomingChunk {
-    /// The peer, and the last entry that its snapshot covers.
-    source: (NodeId, Position),
-    offset: u64,
-    /// The length of the file. The sender of a stream reports 0 until the last chunk.
-    file_bytes: u64,
-    bytes: Bytes,
-}
-
 /// A snapshot being fetched.
 struct FetchJob {
     partition: PartitionId,
@@ -101,8 +92,8 @@ struct FetchJob {
     meta: Vec<u8>,
     /// The chunk that is being written to the file.
     writing: Option<VerifiedChunk>,
-    /// The next chunk, which waits here until `writing` has been written.
-    incoming: Option<IncomingChunk>,
+    /// The next chunks, which wait here until `writing` has been written.
+    incoming: IncomingChunks,
     stage: ReceiveStage,
     /// The deadline for the peer's response.
     response_deadline: Option<Monotonic>,
@@ -225,8 +216,7 @@ impl SnapshotReceiver {
         let Some(job) = self.job.as_mut().filter(|job| job.partition == partition) else { return };
         match message {
             SnapshotMessage::Chunk { covered, offset, file_bytes } => {
-                job.incoming =
-                    Some(IncomingChunk { source: (from.node, covered), offset, file_bytes, bytes });
+                job.incoming.push(IncomingChunk { source: (from.node, covered), offset, file_bytes, bytes });
                 job.process_incoming(cx);
             }
             SnapshotMessage::Unavailable if job.response_deadline.is_some() => {
@@ -361,7 +351,7 @@ impl SnapshotReceiver {
             file_bytes: 0,
             meta: Vec::new(),
             writing: None,
-            incoming: None,
+            incoming: IncomingChunks::default(),
             stage: ReceiveStage::RunOps(ops.into(), Box::new(ReceiveStage::List)),
             response_deadline: None,
             attempts: 0,
@@ -422,11 +412,16 @@ impl FetchJob {
         matches!(self.stage, ReceiveStage::Request)
     }
 
-    /// Processes the incoming chunk, unless the previous one is still being written.
+    /// Processes the incoming chunks, until one of them has to be written.
     fn process_incoming(&mut self, cx: &Context<'_>) {
-        let Some(chunk) = self.incoming.take_if(|_| !matches!(self.stage, ReceiveStage::Write)) else {
-            return;
-        };
+        while self.writing.is_none()
+            && let Some(chunk) = self.incoming.pop()
+        {
+            self.process_chunk(cx, chunk);
+        }
+    }
+
+    fn process_chunk(&mut self, cx: &Context<'_>, chunk: IncomingChunk) {
         let (from, is_continuation) = (chunk.source.0, self.source == Some(chunk.source) && chunk.offset > 0);
         match self.accept_chunk(cx, chunk) {
             Ok(()) => {}
@@ -441,7 +436,7 @@ impl FetchJob {
     /// Accepts a chunk if it continues the current file, starts a later snapshot or a new stream, or starts another
     /// peer's file while the current peer is unresponsive.
     fn accept_chunk(&mut self, cx: &Context<'_>, chunk: IncomingChunk) -> Result<(), FormatError> {
-        let IncomingChunk { source: chunk_source, offset, file_bytes, bytes } = chunk;
+        let IncomingChunk { source: chunk_source, offset, file_bytes, bytes } = chunk.clone();
         let is_continuation = self.source == Some(chunk_source) && offset == self.verifier.offset();
         let is_later_snapshot = self.source.is_none_or(|(_, covered)| chunk_source.1.index > covered.index);
         let replaces_file = match self.source {
@@ -462,6 +457,7 @@ impl FetchJob {
         let verified_bytes = usize::try_from(verifier.offset() - offset).unwrap_or(usize::MAX);
         let mut buffer = cx.storage.io.buffers().take(verified_bytes);
         buffer.copy_from_slice(bytes.get(..verified_bytes).unwrap_or_default());
+        self.incoming.keep_remainder(chunk, verified_bytes);
         let to_chunk = |buffer: Bytes| VerifiedChunk { data: buffer, offset, is_last };
         self.writing = Some(to_chunk(buffer.freeze()));
         (self.response_deadline, self.attempts) = (None, 0);

@@ -24,6 +24,7 @@
 mod driver;
 mod export;
 mod fetch;
+mod incoming;
 mod io_tags;
 mod job;
 mod remove;
@@ -33,6 +34,7 @@ mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 mod throttle;
+mod window;
 
 use crate::model::snapshot_format as format;
 use crate::replica::snapshot_files as files;

@@ -1,23 +1,24 @@
 //! Serves this node's snapshot files to peers.
 //!
-//! A peer requests the file chunk by chunk, so the peer controls the rate. The sender keeps no state except the file
-//! that it read last, so after a broken channel or a restart of either node the peer can resume where it left off. One
-//! chunk is read at a time, and none is sent while the channel (the connection to the peer) is full of more urgent
-//! data.
+//! A peer requests the file chunk by chunk, and the sender stays at most a [window](super::window) ahead of the
+//! requests, so the peer controls the rate. The sender needs no earlier state to serve a request, so after a broken
+//! channel or a restart of either node the peer can resume where it left off. One chunk is read at a time, and none is
+//! sent while the channel (the connection to the peer) is full.
 
 use super::files;
 use super::format::CHUNK_BYTES;
 use super::io_tags::IoTags;
 use super::throttle::io_bytes_max;
+use super::window::{Path, TransferWindow};
 use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::Context;
 use crate::replica::schedule::Partitions;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_consensus::Member;
 use tidelog_io::{FileId, IoError, Op, OpenMode, Output};
-use tidelog_types::{Monotonic, PartitionId, Position};
+use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
 /// The minimum free bytes in a channel's send buffer for sending a chunk. The message takes half of that room, so it
 /// contains at least one complete chunk of the file format, wherever it starts.
@@ -39,6 +40,14 @@ pub(super) struct ChunkRequest {
     pub(super) offset: u64,
 }
 
+/// The transfer of a partition's snapshot to one peer.
+#[derive(Debug, Default)]
+struct Transfer {
+    covered: Position,
+    window: TransferWindow,
+    last_request_at: Monotonic,
+}
+
 /// The file that was read last.
 #[derive(Debug)]
 struct OpenSnapshot {
@@ -58,7 +67,11 @@ enum SenderOp {
 /// Sends this shard's snapshot files to peers.
 pub(super) struct SnapshotSender {
     data_dir: DataDir,
+    /// The transfers that may need a chunk, in the order in which they are served. The offset of that chunk is taken
+    /// from the transfer's window when its turn comes.
     requests: VecDeque<ChunkRequest>,
+    /// The most recent transfers, at most [`WAITING_MAX`].
+    transfers: BTreeMap<(PartitionId, NodeId), Transfer>,
     open_file: Option<OpenSnapshot>,
     /// The operation in flight, with its I/O tag.
     in_flight: Option<(u64, SenderOp)>,
@@ -74,6 +87,7 @@ impl SnapshotSender {
         SnapshotSender {
             data_dir,
             requests: VecDeque::new(),
+            transfers: BTreeMap::new(),
             open_file: None,
             in_flight: None,
             io_result: None,
@@ -87,9 +101,31 @@ impl SnapshotSender {
         self.requests.len()
     }
 
-    /// Queues a peer's request for a chunk, replacing any earlier request of that peer for the same partition.
-    pub(super) fn enqueue(&mut self, now: Monotonic, request: ChunkRequest) {
+    /// Handles a peer's request for a chunk.
+    pub(super) fn handle_request(&mut self, now: Monotonic, request: ChunkRequest, path: Path) {
         self.last_request_at = now;
+        let key = (request.partition, request.to.node);
+        let earlier = self.transfers.remove(&key).filter(|transfer| transfer.covered == request.covered);
+        let mut window = earlier.map(|transfer| transfer.window).unwrap_or_default();
+        window.on_request(request.offset, path);
+        if self.transfers.len() >= WAITING_MAX
+            && let Some((&oldest, _)) =
+                self.transfers.iter().min_by_key(|(_, transfer)| transfer.last_request_at)
+        {
+            self.transfers.remove(&oldest);
+        }
+        self.transfers.insert(key, Transfer { covered: request.covered, window, last_request_at: now });
+        self.enqueue(request);
+    }
+
+    /// The window of the transfer that a request belongs to, unless the peer has since moved on to another snapshot.
+    fn window_of(&mut self, request: &ChunkRequest) -> Option<&mut TransferWindow> {
+        let transfer = self.transfers.get_mut(&(request.partition, request.to.node))?;
+        (transfer.covered == request.covered).then_some(&mut transfer.window)
+    }
+
+    /// Gives a transfer a turn, replacing any earlier one of that peer for the same partition.
+    fn enqueue(&mut self, request: ChunkRequest) {
         self.requests
             .retain(|queued| (queued.partition, queued.to.node) != (request.partition, request.to.node));
         if self.requests.len() < WAITING_MAX {
@@ -144,7 +180,7 @@ impl SnapshotSender {
         if self.in_flight.is_some() || now < self.resume_at {
             return;
         }
-        let Some(request) = self.requests.pop_front() else {
+        let Some(mut request) = self.requests.pop_front() else {
             if now >= self.last_request_at.after(IDLE_TIMEOUT)
                 && let Some(open) = &self.open_file
             {
@@ -153,6 +189,9 @@ impl SnapshotSender {
             }
             return;
         };
+        let Some(window) = self.window_of(&request) else { return };
+        let (Some(offset), is_awaited) = (window.next_offset(), window.is_empty()) else { return };
+        request.offset = offset;
         let room_bytes = cx.network.transport.send_capacity(request.to.node, request.partition);
         match room_bytes {
             0 => return, // drop the request, because the peer is either offline or will retry
@@ -166,7 +205,10 @@ impl SnapshotSender {
         match &self.open_file {
             Some(open) if (open.partition, open.covered) == (request.partition, request.covered) => {
                 if request.offset >= open.bytes {
-                    return notify(cx, partitions, &request, SnapshotMessage::Unavailable);
+                    if is_awaited {
+                        notify(cx, partitions, &request, SnapshotMessage::Unavailable);
+                    }
+                    return;
                 }
                 let (file, offset) = (open.file, request.offset);
                 let read_bytes = io_bytes_max(cx.storage.load, now).min(room_bytes / ROOM_MIN * ROOM_MIN / 2);
@@ -207,6 +249,12 @@ impl SnapshotSender {
             }
             (SenderOp::Read(request), Ok(Output::Read { mut buffer, bytes })) => {
                 let file_bytes = self.open_file.as_ref().map_or(0, |open| open.bytes);
+                // The peer may have asked for another offset during the read.
+                let is_next = |window: &&mut TransferWindow| window.next_offset() == Some(request.offset);
+                let Some(window) = self.window_of(&request).filter(is_next) else { return };
+                let end = request.offset + bytes as u64;
+                window.on_sent(end);
+                let may_continue = window.next_offset().is_some() && bytes > 0 && end < file_bytes;
                 buffer.truncate(bytes);
                 let message =
                     SnapshotMessage::Chunk { covered: request.covered, offset: request.offset, file_bytes };
@@ -217,6 +265,9 @@ impl SnapshotSender {
                         message,
                         vec![buffer.freeze()],
                     );
+                }
+                if may_continue {
+                    self.enqueue(request);
                 }
             }
             (SenderOp::Close, _) => self.open_file = None,

@@ -1,16 +1,18 @@
 //! Streams the state of an on-disk state machine to peers, without writing a local snapshot file.
 //!
-//! Each peer gets its own snapshot, in the snapshot file format, and requests it chunk by chunk. The sender caches the
-//! last chunk, so the transfer can resume after a broken channel. A peer that requests any other offset gets a new
-//! snapshot from the beginning.
+//! Each peer gets its own snapshot, in the snapshot file format, and requests it chunk by chunk. The sender retains the
+//! chunks of its [window](super::window), so the transfer can resume after a broken channel. A peer that requests any
+//! other offset gets a new snapshot from the beginning.
 
 use super::format::SnapshotHeader;
 use super::serve::{ChunkRequest, ROOM_MIN};
 use super::source::{EncodedParts, SnapshotSource};
 use super::throttle::io_bytes_max;
+use super::window::{Path, TransferWindow};
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica};
+use std::collections::VecDeque;
 use std::time::Duration;
 use tidelog_consensus::Member;
 use tidelog_types::{Index, Monotonic, PartitionId, Position};
@@ -32,10 +34,13 @@ struct PeerStream {
     /// The last entry that the snapshot covers.
     covered: Position,
     source: SnapshotSource,
-    /// The chunk that the peer has not acknowledged yet. The peer acknowledges a chunk by requesting the next one.
-    chunk: Option<EncodedParts>,
-    /// The time at which that chunk should be sent, if the peer is waiting for it.
-    send_at: Option<Monotonic>,
+    /// The chunks that the peer has not acknowledged yet. The peer acknowledges a chunk by requesting the next one.
+    chunks: VecDeque<EncodedParts>,
+    /// The offset of the first byte that the peer has not acknowledged.
+    acked_offset: u64,
+    window: TransferWindow,
+    /// The time at which to check the channel again, if it had no room for the next chunk.
+    retry_at: Option<Monotonic>,
     last_request_at: Monotonic,
 }
 
@@ -48,6 +53,7 @@ impl PeerStreams {
         replica: &mut PartitionReplica,
         ChunkRequest { partition, to, covered, offset }: ChunkRequest,
         min_index: Index,
+        path: Path,
     ) -> bool {
         let now = cx.clock.now;
         let existing_stream =
@@ -57,11 +63,24 @@ impl PeerStreams {
             tracing::info!(%partition, to = %to.node, covered = %input.covered.index, "started streaming a snapshot to a peer");
             let header = SnapshotHeader { partition, covered: input.covered, cluster: cx.cluster.tag };
             let source = SnapshotSource::new(header, cx.storage.io.random(), input);
-            Some(PeerStream { partition, to, covered: header.covered, source, chunk: None, send_at: None, last_request_at: now })
+            Some(PeerStream {
+                partition,
+                to,
+                covered: header.covered,
+                source,
+                chunks: VecDeque::new(),
+                acked_offset: 0,
+                window: TransferWindow::default(),
+                retry_at: None,
+                last_request_at: now,
+            })
         });
-        let Some(stream) = stream else { return false };
+        let Some(mut stream) = stream else { return false };
+        // The streams retain their windows in memory, so they share one window's worth of it.
+        let ahead_bytes_max = path.ahead_bytes_max / (self.0.len() as u64 + 1);
+        stream.window.on_request(stream.acked_offset, Path { ahead_bytes_max, ..path });
         replica.snapshots().record_fetcher(now, to.node, stream.covered.index);
-        self.0.push(PeerStream { send_at: Some(now), last_request_at: now, ..stream });
+        self.0.push(PeerStream { last_request_at: now, ..stream });
         true
     }
 
@@ -73,12 +92,7 @@ impl PeerStreams {
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         self.0
             .iter()
-            .map(|stream| {
-                stream
-                    .send_at
-                    .filter(|_| stream.chunk.is_some())
-                    .unwrap_or(stream.last_request_at.after(IDLE_TIMEOUT))
-            })
+            .map(|stream| stream.retry_at.unwrap_or(stream.last_request_at.after(IDLE_TIMEOUT)))
             .min()
     }
 
@@ -102,34 +116,37 @@ impl PeerStream {
     /// Returns the stream if it can serve a peer that already has `offset` bytes of the snapshot up to `covered`.
     fn resume_stream(mut self, covered: Position, offset: u64) -> Option<PeerStream> {
         let offset = if covered == self.covered { offset } else { 0 };
-        match &self.chunk {
-            Some(chunk) if chunk.end == offset && chunk.totals.is_none() => self.chunk = None,
-            Some(chunk) if chunk.offset != offset && chunk.offset > 0 => return None,
-            // The peer gets the same chunk again. The first chunk also replaces any file from an earlier stream.
-            _ => {}
+        if let Some(last_acked) =
+            self.chunks.iter().position(|chunk| chunk.end == offset && chunk.totals.is_none())
+        {
+            self.chunks.drain(..=last_acked);
+            self.acked_offset = offset;
         }
-        Some(self)
+        // The first chunk suits any peer, because it replaces a file from an earlier stream.
+        (self.acked_offset == offset || self.acked_offset == 0).then_some(self)
     }
 
+    /// Sends the chunks that the window allows, as far as they are encoded and the channel has room.
     fn send(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) -> Result<(), String> {
-        let (now, room_bytes) =
-            (cx.clock.now, cx.network.transport.send_capacity(self.to.node, self.partition));
-        if self.chunk.is_none() {
-            let bytes_max = io_bytes_max(cx.storage.load, now).min(room_bytes.max(ROOM_MIN) / 2);
-            self.chunk = self.source.poll(cx.storage.io.buffers(), bytes_max)?;
+        self.retry_at = None;
+        while let Some(offset) = self.window.next_offset() {
+            let (now, room_bytes) =
+                (cx.clock.now, cx.network.transport.send_capacity(self.to.node, self.partition));
+            if self.chunks.back().is_none_or(|last| last.end == offset) {
+                let bytes_max = io_bytes_max(cx.storage.load, now).min(room_bytes.max(ROOM_MIN) / 2);
+                self.chunks.extend(self.source.poll(cx.storage.io.buffers(), bytes_max)?);
+            }
+            let Some(chunk) = self.chunks.iter().find(|chunk| chunk.offset == offset) else { break };
+            if (room_bytes as u64) < chunk.end - offset {
+                self.retry_at = Some(now.after(CHANNEL_POLL_INTERVAL));
+                break;
+            }
+            // The length of the file is unknown, and sent as 0, until the last chunk.
+            let file_bytes = chunk.totals.map_or(0, |_| chunk.end);
+            let message = SnapshotMessage::Chunk { covered: self.covered, offset, file_bytes };
+            cx.network.peers().send_snapshot(replica.replica(), self.to, message, chunk.data.clone());
+            self.window.on_sent(chunk.end);
         }
-        let Some(chunk) = self.chunk.as_ref().filter(|_| self.send_at.is_some_and(|at| at <= now)) else {
-            return Ok(());
-        };
-        if (room_bytes as u64) < chunk.end - chunk.offset {
-            self.send_at = Some(now.after(CHANNEL_POLL_INTERVAL));
-            return Ok(());
-        }
-        // The length of the file is unknown, and sent as 0, until the last chunk.
-        let file_bytes = chunk.totals.map_or(0, |_| chunk.end);
-        let message = SnapshotMessage::Chunk { covered: self.covered, offset: chunk.offset, file_bytes };
-        cx.network.peers().send_snapshot(replica.replica(), self.to, message, chunk.data.clone());
-        self.send_at = None;
         Ok(())
     }
 }

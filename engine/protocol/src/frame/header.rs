@@ -56,6 +56,8 @@ pub enum FrameKind {
     Fetched = 6,
     /// One heartbeat from a shard to a shard of another node. It covers all partitions that both of them replicate.
     ShardHeartbeat = 7,
+    /// A part of an *Append* or *Fetched* frame that is too large to be sent at once. It needs feature level 2.
+    Fragment = 8,
     /// A client's first frame.
     ClientHello = 16,
     /// The node's response to a client's first frame.
@@ -109,6 +111,7 @@ impl FrameKind {
             5 => K::Append,
             6 => K::Fetched,
             7 => K::ShardHeartbeat,
+            8 => K::Fragment,
             16 => K::ClientHello,
             17 => K::ServerHello,
             32 => K::AppendRequest,
@@ -140,7 +143,7 @@ impl FrameKind {
             K::Hello | K::Messages | K::ShardHeartbeat | K::ServerHello | K::Responses => (META_BYTES_MAX, 0),
             K::Rejected | K::ClientHello => (TEXT_BYTES_MAX, 0),
             K::Append => (META_BYTES_MAX, APPEND_BYTES_MAX as u32),
-            K::Fetched => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
+            K::Fetched | K::Fragment => (2 * HEADER_BYTES as u32, APPEND_BYTES_MAX as u32),
             K::Keepalive | K::Cancel | K::Export | K::OpenSession | K::Status | K::Routes => (0, 0),
             K::Import => (0, record_bytes(PAYLOAD_BYTES_MAX, true) as u32),
             K::Read => (0, WAIT_POLICY_BYTES as u32),

@@ -997,7 +997,7 @@ mod tests {
         let admitted = drain_requests(&mut harness);
         assert_eq!(admitted.len(), 2);
         server.respond(&mut harness.connections, admitted[0], Err(RequestError::TokenTooOld { newest: 1 }));
-        harness.connections.flush(&mut harness.io, |key, _| server.take_outgoing(key));
+        harness.connections.flush(&mut harness.io, |key, _, _| server.take_outgoing(key));
         assert!(
             matches!(harness.io.submitted.last(), Some((_, tidelog_io::Op::Send { .. }))),
             "the completion of the send must wake the event loop"

@@ -3,27 +3,39 @@
 //!
 //! Every message without records is urgent. Each takes one 64-byte *slot*, and consecutive urgent messages share a
 //! frame. *Shard heartbeats*, which cover all partitions that two shards have in common, keep their position among the
-//! urgent messages, because a heartbeat describes the state after the messages that precede it. Bulk frames follow, as
-//! many as fit into one bounded send. Each message is encoded only once, directly into its lane's slot array.
+//! urgent messages, because a heartbeat describes the state after the messages that precede it. Each message is
+//! encoded only once, directly into its lane's slot array.
+//!
+//! The bulk lane holds only the frames of the next send, whose size is the [`SendBudget`]. Further bulk messages wait
+//! in the [`FairQueue`], which serves their partitions in turn and splits large messages into fragments.
 //!
 //! Consecutive small appends share a frame, even if they belong to different partitions. A shared frame stays below the
 //! size of a large payload, for which the receiver would allocate an aligned buffer.
 
+use super::fair_queue::{BulkMessage, FairQueue, Fragment, SendLimits};
+use super::send_budget::SendBudget;
 use crate::wire::{
-    FrameKind, HEADER_BYTES, META_BYTES_MAX, SLOT_BYTES, encode_message, encode_replica_pair,
+    FragmentHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, SLOT_BYTES, encode_message, encode_replica_pair,
     encode_shard_heartbeat, set_share, shard_heartbeat_fields,
 };
 use bytes::Bytes;
 use std::collections::VecDeque;
-use tidelog_connection::{SEND_BUFFERS_MAX, SEND_BYTES_MAX, SendBuffer};
+use tidelog_connection::{SEND_BYTES_MAX, SendBuffer};
 use tidelog_io::BufferList;
 use tidelog_node::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
+use tidelog_types::PartitionId;
 use tidelog_types::limits::{APPEND_BYTES_MAX, LARGE_PAYLOAD_BYTES};
 use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 
 /// The maximum number of messages in one frame, allowing each an extra slot for its *replica pair*, which identifies
 /// the sending and the receiving replica.
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
+
+/// The appends that one partition may have queued, in send budgets. They last longer than a heartbeat interval, after
+/// which the leader adds more at the latest.
+const QUEUED_BUDGETS_MAX: usize = 64;
+/// The share of the limit on bulk data that is reserved for small appends of partitions that have nothing queued.
+const RESERVE_DIVISOR: usize = 4;
 
 /// A queued frame, described by how much of its lane's arrays it covers.
 #[derive(Clone, Copy, Debug)]
@@ -48,11 +60,6 @@ impl QueuedFrame {
             && kind != FrameKind::Fetched
             && self.messages < FRAME_MESSAGES_MAX
             && self.record_bytes + record_bytes < LARGE_PAYLOAD_BYTES
-    }
-
-    /// The size of the frame's messages in bytes, counted as if each had a frame of its own.
-    fn bytes(&self) -> usize {
-        self.messages * HEADER_BYTES + self.slots * SLOT_BYTES + self.record_bytes
     }
 }
 
@@ -97,12 +104,54 @@ impl Lane {
     }
 }
 
-/// Removes the first `count` items.
-fn drop_front<T>(items: &mut Vec<T>, count: usize) {
-    if count == items.len() {
-        items.clear();
-    } else {
-        items.drain(..count);
+/// The kind of the frame that carries a message with records.
+fn bulk_kind(message: &PeerMessage) -> FrameKind {
+    match message.message {
+        PeerBody::Repair(_)
+        | PeerBody::Snapshot(_)
+        | PeerBody::Command
+        | PeerBody::Deleted { .. }
+        | PeerBody::Link { .. }
+        | PeerBody::Copy { .. } => FrameKind::Fetched,
+        PeerBody::Raft(_) => FrameKind::Append,
+    }
+}
+
+/// The bytes that a message counts in addition to its records, as if it had a frame of its own.
+fn head_bytes(message: &PeerMessage) -> usize {
+    HEADER_BYTES + SLOT_BYTES * (1 + usize::from(message.replicas != Default::default()))
+}
+
+/// The bulk frames of the next send.
+#[derive(Debug, Default)]
+struct BulkLane {
+    lane: Lane,
+    /// The records of all frames.
+    records: Vec<Bytes>,
+    bytes: usize,
+}
+
+impl BulkLane {
+    #[inline]
+    fn push(&mut self, message: &mut PeerMessage, record_bytes: usize) {
+        self.bytes += head_bytes(message) + record_bytes;
+        self.lane.push(bulk_kind(message), message, record_bytes).buffers += message.records.len();
+        self.records.extend(message.records.iter_mut().map(std::mem::take));
+    }
+
+    /// Moves all frames into `send_buffer`, and returns the number of their messages and their bytes.
+    #[inline]
+    fn take(&mut self, send_buffer: &mut SendBuffer, [epoch, batch]: [u64; 2]) -> (usize, usize) {
+        let (mut slots, mut buffers) = (0, 0);
+        while let Some(frame) = self.lane.frames.pop_front() {
+            let meta = self.lane.slots[slots..][..frame.slots].as_flattened();
+            let records = &self.records[buffers..][..frame.buffers];
+            send_buffer.frame_with(frame.kind, [epoch, batch, 0, 0, 0], meta, records);
+            (slots, buffers) = (slots + frame.slots, buffers + frame.buffers);
+        }
+        self.lane.slots.clear();
+        self.records.clear();
+        (std::mem::take(&mut self.lane.messages), std::mem::take(&mut self.bytes))
     }
 }
 
@@ -114,12 +163,19 @@ pub(crate) struct Lanes {
     urgent: Lane,
     /// The shard heartbeats that have a frame in `urgent`.
     shard_heartbeats: VecDeque<ShardHeartbeat>,
-    bulk: Lane,
-    /// The records of all frames in `bulk`.
-    records: Vec<Bytes>,
+    bulk: BulkLane,
+    /// The bulk messages that follow those in `bulk`.
+    waiting: FairQueue,
+    pub(crate) budget: SendBudget,
+    /// Whether the peer accepts fragments.
+    pub(crate) may_fragment: bool,
+    /// The number of messages that have left in fragments.
+    fragmented_count: u64,
     send_buffer: SendBuffer,
-    /// A scratch buffer for encoding shard heartbeats.
+    /// A scratch buffer for the metadata of shard heartbeats and fragments.
     meta: Vec<u8>,
+    /// The number of messages in `bulk` and `waiting`.
+    bulk_messages: usize,
     /// Bytes of bulk frames queued or being sent.
     bulk_bytes: usize,
     /// The part of `bulk_bytes` that is being sent.
@@ -141,7 +197,7 @@ impl Lanes {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.control.is_empty() && self.urgent.frames.is_empty() && self.bulk.frames.is_empty()
+        self.control.is_empty() && self.urgent.frames.is_empty() && self.bulk_messages == 0
     }
 
     /// Queues a message. Returns `false` if its lane is full.
@@ -158,24 +214,17 @@ impl Lanes {
             }
             return has_room;
         }
-        let kind = match message.message {
-            PeerBody::Repair(_)
-            | PeerBody::Snapshot(_)
-            | PeerBody::Command
-            | PeerBody::Deleted { .. }
-            | PeerBody::Link { .. }
-            | PeerBody::Copy { .. } => FrameKind::Fetched,
-            PeerBody::Raft(_) => FrameKind::Append,
-        };
-        let slots = 1 + usize::from(message.replicas != Default::default());
-        let bytes = HEADER_BYTES + slots * SLOT_BYTES + record_bytes;
-        // A single message that is larger than the budget is still accepted when nothing else is queued.
-        let has_room = self.bulk.messages < self.messages_max
+        let bytes = head_bytes(&message) + record_bytes;
+        // A single message that is larger than the limit is still accepted when nothing else is queued.
+        let has_room = self.bulk_messages < self.messages_max
             && (self.bulk_bytes == 0 || self.bulk_bytes + bytes <= self.bytes_max);
         if has_room {
-            self.bulk_bytes += bytes;
-            self.bulk.push(kind, &message, record_bytes).buffers += message.records.len();
-            self.records.extend(message.records.iter_mut().map(std::mem::take));
+            (self.bulk_messages, self.bulk_bytes) = (self.bulk_messages + 1, self.bulk_bytes + bytes);
+            if self.waiting.is_empty() && self.bulk.bytes + bytes <= self.budget.bytes() {
+                self.bulk.push(&mut message, record_bytes);
+            } else {
+                self.waiting.push(BulkMessage { message, record_bytes });
+            }
         }
         has_room
     }
@@ -198,10 +247,45 @@ impl Lanes {
 
     /// Bytes of bulk data that may still be queued.
     pub(crate) fn remaining_capacity(&self) -> usize {
-        if self.bulk.messages >= self.messages_max {
+        if self.bulk_messages >= self.messages_max {
             0
         } else {
             self.bytes_max.saturating_sub(self.bulk_bytes)
+        }
+    }
+
+    /// Whether bulk messages wait for a later send than the next one.
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Whether a partition has messages among those of [`Self::has_backlog`].
+    pub(crate) fn has_backlog_of(&self, partition: PartitionId) -> bool {
+        self.waiting.bytes_of(partition) > 0
+    }
+
+    /// Bytes of bulk data that a partition may still queue. A partition never holds more than remains free for the
+    /// others, so the queue fills up only if many partitions have a backlog.
+    #[inline]
+    pub(crate) fn send_capacity(&self, partition: PartitionId) -> usize {
+        let unreserved = self.remaining_capacity().saturating_sub(self.bytes_max / RESERVE_DIVISOR);
+        unreserved.saturating_sub(self.waiting.bytes_of(partition))
+    }
+
+    /// The size of a partition's next append. See `PeerTransport::append_capacity`.
+    #[inline]
+    pub(crate) fn append_capacity(&self, partition: PartitionId) -> usize {
+        let (queued_bytes, budget_bytes) = (self.waiting.bytes_of(partition), self.budget.bytes());
+        let capacity = self.send_capacity(partition);
+        if capacity < LARGE_PAYLOAD_BYTES && self.bulk_bytes > 0 {
+            let reserve = self.remaining_capacity().saturating_sub(HEADER_BYTES + 2 * SLOT_BYTES);
+            if queued_bytes == 0 { reserve.min(LARGE_PAYLOAD_BYTES / 2) } else { 0 }
+        } else if self.budget.is_fast() {
+            capacity.max(LARGE_PAYLOAD_BYTES)
+        } else if queued_bytes < QUEUED_BUDGETS_MAX * budget_bytes {
+            capacity.min(budget_bytes).max(LARGE_PAYLOAD_BYTES)
+        } else {
+            0
         }
     }
 
@@ -215,7 +299,7 @@ impl Lanes {
         if established && !self.urgent.frames.is_empty() {
             self.take_urgent(durable_position);
         }
-        if established && !self.bulk.frames.is_empty() {
+        if established && self.bulk_messages > 0 {
             self.take_bulk(durable_position);
         }
         self.send_buffer.finish()
@@ -243,32 +327,59 @@ impl Lanes {
                 );
             }
         }
-        drop_front(&mut self.urgent.slots, slots);
+        if self.urgent.frames.is_empty() {
+            self.urgent.slots.clear();
+        } else {
+            self.urgent.slots.drain(..slots);
+        }
     }
 
-    fn take_bulk(&mut self, [epoch, batch]: [u64; 2]) {
-        let fits = |frame: &QueuedFrame, send: &SendBuffer| {
-            send.bytes() + frame.bytes() <= SEND_BYTES_MAX
-                && send.buffer_count() + frame.buffers < SEND_BUFFERS_MAX
-        };
-        let (mut slots, mut buffers) = (0, 0);
-        // The first frame is always sent, whatever its size.
-        while let Some(frame) =
-            self.bulk.frames.pop_front_if(|next| slots == 0 || fits(next, &self.send_buffer))
-        {
-            let meta = self.bulk.slots[slots..][..frame.slots].as_flattened();
-            self.send_buffer.frame_with(
-                frame.kind,
-                [epoch, batch, 0, 0, 0],
-                meta,
-                &self.records[buffers..][..frame.buffers],
-            );
-            (slots, buffers) = (slots + frame.slots, buffers + frame.buffers);
-            self.bulk.messages -= frame.messages;
-            self.sending_bytes += frame.bytes();
+    fn take_bulk(&mut self, durable_position: [u64; 2]) {
+        // Messages that went straight into the bulk lane have used up this send.
+        let fragment = if self.has_backlog() && self.bulk.bytes == 0 { self.refill_bulk() } else { None };
+        let (messages, bytes) = self.bulk.take(&mut self.send_buffer, durable_position);
+        self.bulk_messages -= messages;
+        self.sending_bytes += bytes;
+        if let Some(fragment) = fragment {
+            self.put_fragment(&fragment, durable_position);
         }
-        drop_front(&mut self.bulk.slots, slots);
-        drop_front(&mut self.records, buffers);
+    }
+
+    /// Moves the waiting messages whose turn it is into the bulk lane, and returns the fragment that follows them.
+    fn refill_bulk(&mut self) -> Option<Fragment> {
+        let budget_bytes = self.budget.bytes();
+        // The receiver has to copy fragments, so a message that is only a little too large is sent whole.
+        let whole_bytes_max =
+            if self.may_fragment && !self.budget.is_fast() { 2 * budget_bytes } else { usize::MAX };
+        let used_bytes = self.send_buffer.bytes();
+        self.waiting.take(SendLimits { budget_bytes, used_bytes, whole_bytes_max }, |mut bulk| {
+            self.bulk.push(&mut bulk.message, bulk.record_bytes);
+        })
+    }
+
+    fn put_fragment(&mut self, Fragment { part, range }: &Fragment, durable_position: [u64; 2]) {
+        let BulkMessage { message, record_bytes: total_bytes } = part;
+        let header = FragmentHeader {
+            kind: bulk_kind(message),
+            frame_number: self.fragmented_count,
+            offset: range.start,
+            total_bytes: *total_bytes,
+        };
+        self.meta.clear();
+        self.sending_bytes += range.len();
+        if range.end == *total_bytes {
+            self.meta.extend(encode_replica_pair(message.partition, message.replicas).iter().flatten());
+            self.meta.extend(encode_message(message.partition, &message.message));
+            self.sending_bytes += head_bytes(message);
+            self.bulk_messages -= 1;
+            self.fragmented_count += 1;
+        }
+        self.send_buffer.frame_with(
+            FrameKind::Fragment,
+            header.fields(durable_position),
+            &self.meta,
+            &message.records,
+        );
     }
 
     /// Releases the bytes of the completed send, which the kernel has now accepted.
@@ -277,8 +388,8 @@ impl Lanes {
         self.send_count = self.send_count.wrapping_add(1);
         if self.send_count == 0 {
             self.urgent.shrink();
-            self.bulk.shrink();
-            self.records.shrink_to(RETAINED_QUEUE_CAPACITY);
+            self.bulk.lane.shrink();
+            self.bulk.records.shrink_to(RETAINED_QUEUE_CAPACITY);
         }
     }
 }
@@ -286,9 +397,115 @@ impl Lanes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{FrameHeader, decode_appends};
+    use crate::wire::{FrameHeader, Reassembly, decode_appends};
+    use core::time::Duration;
+    use tidelog_connection::SEND_BUFFERS_MAX;
     use tidelog_consensus::{Append, ImmediateMessage, Message};
-    use tidelog_types::{Generation, Index, PartitionId, Position};
+    use tidelog_io::{BufferPool, CongestionWindow};
+    use tidelog_types::{Generation, Index, Monotonic, Position};
+
+    fn fast_lanes(bytes_max: usize, messages_max: usize) -> Lanes {
+        let mut lanes = Lanes::new(bytes_max, messages_max);
+        lanes.budget.measure(None, Monotonic(0));
+        lanes
+    }
+
+    /// The send budget of [`slow_lanes`].
+    const BUDGET: usize = (32 << 10) - 64;
+
+    /// Returns the lanes of a link with about 50 Mbit/s, to a peer that accepts fragments.
+    fn slow_lanes(bytes_max: usize) -> Lanes {
+        let mut lanes = Lanes { may_fragment: true, ..Lanes::new(bytes_max, 1000) };
+        let window =
+            CongestionWindow { bytes: 512 << 10, segment_bytes: 1024, round_trip: Duration::from_millis(80) };
+        lanes.budget.measure(Some(window), Monotonic(0));
+        lanes
+    }
+
+    /// Completes one send. Returns its size, and the partition and the records of each append that it completes.
+    fn transfer(lanes: &mut Lanes, reassembly: &mut Reassembly) -> (usize, Vec<(u64, Bytes)>) {
+        let mut sent = Bytes::from(lanes.take_send(true, [0; 2]).concat());
+        lanes.on_sent();
+        let (bytes, mut appends) = (sent.len(), Vec::new());
+        while let Some(header) = FrameHeader::decode(&sent).unwrap() {
+            let mut frame = sent.split_to(header.frame_bytes()).split_off(HEADER_BYTES);
+            let (meta, payload) =
+                (frame.split_to(header.meta_padded()), frame.split_to(header.payload_len as usize));
+            let payload = match header.kind {
+                FrameKind::Fragment => {
+                    reassembly.push(&BufferPool::new(0), &header, &payload).unwrap().map(|it| it.1)
+                }
+                _ => Some(payload),
+            };
+            let messages = payload.into_iter().flat_map(|payload| decode_appends(&meta, payload));
+            appends.extend(
+                messages.map(Result::unwrap).map(|((partition, ..), records)| (partition.0, records)),
+            );
+        }
+        (bytes, appends)
+    }
+
+    #[test]
+    fn large_messages_leave_in_fragments_and_arrive_intact_in_order() {
+        let (mut lanes, mut reassembly) = (slow_lanes(16 << 20), Reassembly::default());
+        let mut queued = Vec::new();
+        for (partition, bytes) in
+            [(1, 100), (1, 300_001), (2, 200_000), (1, 64), (3, 40_000), (2, 70_000), (3, 9)]
+        {
+            let records: Bytes = (0..bytes).map(|i| (i % 251) as u8).collect();
+            let buffers = records.chunks(7000).map(|chunk| records.slice_ref(chunk)).collect();
+            assert!(lanes.push(PeerMessage { records: buffers, ..append(partition, 0) }));
+            queued.push((partition, records));
+        }
+        let mut arrived = Vec::new();
+        while !lanes.is_empty() {
+            let (bytes, appends) = transfer(&mut lanes, &mut reassembly);
+            assert!((1..=2 * BUDGET).contains(&bytes), "a send of {bytes} bytes");
+            arrived.extend(appends);
+        }
+        [&mut queued, &mut arrived]
+            .into_iter()
+            .for_each(|list| list.sort_by_key(|(partition, _)| *partition));
+        assert!(arrived == queued && lanes.bulk_bytes() == 0);
+    }
+
+    #[test]
+    fn peer_of_earlier_version_gets_whole_frames_and_short_appends() {
+        let mut lanes = Lanes { may_fragment: false, ..slow_lanes(16 << 20) };
+        assert_eq!(lanes.append_capacity(PartitionId(1)), BUDGET);
+        assert!(lanes.push(append(1, 300_000)) && lanes.push(append(1, 300_000)));
+        assert_eq!(kinds(&lanes.take_send(true, [0; 2])), [FrameKind::Append]);
+    }
+
+    #[test]
+    fn partitions_with_a_backlog_take_turns() {
+        let (mut lanes, mut reassembly) = (slow_lanes(16 << 20), Reassembly::default());
+        [1, 1, 1, 2, 2, 3].into_iter().for_each(|partition| assert!(lanes.push(append(partition, BUDGET))));
+        let order = [(); 6].map(|()| transfer(&mut lanes, &mut reassembly).1[0].0);
+        assert_eq!(order, [1, 2, 3, 1, 2, 1]);
+    }
+
+    #[test]
+    fn small_append_is_accepted_and_sent_next_although_many_partitions_fill_the_queue() {
+        let (mut lanes, mut reassembly) = (slow_lanes(1 << 20), Reassembly::default());
+        for partition in 1..100 {
+            while lanes.append_capacity(PartitionId(partition)) >= LARGE_PAYLOAD_BYTES {
+                assert!(lanes.push(append(partition, 100_000)));
+            }
+        }
+        assert!(transfer(&mut lanes, &mut reassembly).1.is_empty(), "the first fragment completes no append");
+        assert!(lanes.append_capacity(PartitionId(0)) >= 100 && lanes.push(append(0, 100)));
+        assert_eq!(transfer(&mut lanes, &mut reassembly).1, [(0, Bytes::from(vec![0; 100]))]);
+    }
+
+    #[test]
+    fn backlog_of_one_partition_is_bounded_by_time() {
+        let mut lanes = slow_lanes(16 << 20);
+        while let bytes @ 1.. = lanes.append_capacity(PartitionId(1)) {
+            assert!(lanes.push(append(1, bytes)));
+        }
+        assert_eq!(lanes.bulk_bytes() / BUDGET, QUEUED_BUDGETS_MAX);
+    }
 
     fn append(partition: u64, bytes: usize) -> PeerMessage {
         let append = Append {
@@ -332,7 +549,7 @@ mod tests {
 
     #[test]
     fn heartbeats_overtake_bulk_after_at_most_one_send() {
-        let mut lanes = Lanes::new(64 << 20, 1000);
+        let mut lanes = fast_lanes(64 << 20, 1000);
         for _ in 0..10 {
             assert!(lanes.push(append(1, 300 << 10)));
         }
@@ -362,7 +579,7 @@ mod tests {
 
     #[test]
     fn small_appends_share_frames_and_large_appends_do_not() {
-        let mut lanes = Lanes::new(64 << 20, 1000);
+        let mut lanes = fast_lanes(64 << 20, 1000);
         let (half, large) = (LARGE_PAYLOAD_BYTES / 2, LARGE_PAYLOAD_BYTES);
         let frames = [vec![(1, 64), (2, 192), (1, half)], vec![(3, half)], vec![(4, large)], vec![(5, 64)]];
         frames.iter().flatten().for_each(|&(partition, bytes)| assert!(lanes.push(append(partition, bytes))));
@@ -374,7 +591,7 @@ mod tests {
     #[test]
     fn shared_frames_respect_send_limits_and_order() {
         for bytes in [64, 4096] {
-            let mut lanes = Lanes::new(64 << 20, 3000);
+            let mut lanes = fast_lanes(64 << 20, 3000);
             let queued: Vec<_> = (0..3000).map(|partition| (partition, bytes)).collect();
             queued.iter().for_each(|&(partition, bytes)| assert!(lanes.push(append(partition, bytes))));
             let mut arrived = Vec::new();
@@ -401,7 +618,7 @@ mod tests {
             watermarks: vec![],
             lease_promise: Default::default(),
         };
-        let mut lanes = Lanes::new(64 << 20, 2);
+        let mut lanes = fast_lanes(64 << 20, 2);
         assert!(lanes.push(heartbeat(1)));
         lanes.push_shard_heartbeat(shard_heartbeat(1));
         assert!(lanes.push(heartbeat(2)), "shard heartbeats do not count against the message limit");
@@ -416,7 +633,7 @@ mod tests {
 
     #[test]
     fn full_lane_rejects_without_blocking_other_lane() {
-        let mut lanes = Lanes::new(1 << 20, 100);
+        let mut lanes = fast_lanes(1 << 20, 100);
         let accepted = (0..1000).filter(|_| lanes.push(append(1, 100 << 10))).count();
         assert_eq!(accepted, 10);
         assert!(lanes.remaining_capacity() < 100 << 10);
@@ -431,7 +648,7 @@ mod tests {
 
     #[test]
     fn only_control_frames_are_sent_before_channel_is_up() {
-        let mut lanes = Lanes::new(1 << 20, 100);
+        let mut lanes = fast_lanes(1 << 20, 100);
         lanes.push(heartbeat(1));
         crate::wire::put_frame(lanes.control_buffer(), FrameKind::Keepalive, [0; 5], &[]);
         assert_eq!(kinds(&lanes.take_send(false, [0; 2])), [FrameKind::Keepalive]);

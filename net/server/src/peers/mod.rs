@@ -21,29 +21,33 @@
 //! - **Out of scope.** Retransmission, because the replicas know what to resend. This module also knows nothing about
 //!   clients or the meaning of messages.
 
+mod fair_queue;
 mod lanes;
 mod peer;
 mod probes;
+mod send_budget;
 mod trust;
 
 use crate::connections::{Connection, ConnectionRole, Connections, NetContext, Outgoing};
 use crate::options::{CHANNEL_TIMEOUT_HEARTBEATS, NetOptions};
 use crate::wire::{self, FrameKind, NODES_MAX, PeerHello, Rejection, RejectionCode, WireError};
+use bytes::Bytes;
 use core::time::Duration;
 use peer::{Channel, LIVENESS_CHECKS_MAX, Peer, PeerEndpoint};
 use probes::{PROBE_INTERVAL, PROBE_INTERVAL_CONNECTED, ProbePurpose, Probes, on_probe_failed};
 use std::collections::BTreeMap;
+
 use std::iter::once_with;
 use std::ops::Bound;
-use tidelog_connection::{Inbound, KeyMap, NetOp, SlabKey, VerifiedIdentity, close_stray, io_tag};
+use tidelog_connection::{KeyMap, NetOp, Pipe, SlabKey, VerifiedIdentity, close_stray, io_tag};
 use tidelog_io::{BufferList, Io, IoError, IoErrorKind, Op, Output};
 use tidelog_node::internal::address_book::AddressBook;
 use tidelog_node::internal::bootstrap::{
     Hello, HelloOutcome, HelloRejected, validate_hello, validate_introduction,
 };
 use tidelog_node::internal::transport::{
-    AddressUpdate, DiscoveredNode, NotFound, PeerMessage, PeerShard, QueueLevel, ReportedExclusion,
-    ShardHeartbeat, TransportEvent, owner, share_partition,
+    AddressUpdate, Congestion, DiscoveredNode, NotFound, PeerMessage, PeerShard, QueueLevel,
+    ReportedExclusion, ShardHeartbeat, TransportEvent, owner, share_partition,
 };
 use tidelog_node::internal::wal_epochs::{Contradiction, PeerEpochs};
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -193,7 +197,41 @@ impl PeerNetwork {
     /// The bytes of bulk data for a partition that may still be queued to a node.
     pub(crate) fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
         let channel = self.channel_to(self.endpoint_for(to, partition));
-        channel.filter(|channel| channel.established).map_or(0, |channel| channel.lanes.remaining_capacity())
+        channel
+            .filter(|channel| channel.established)
+            .map_or(0, |channel| channel.lanes.send_capacity(partition))
+    }
+
+    /// The size of a partition's next append to a node.
+    pub(crate) fn append_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
+        let channel = self.channel_to(self.endpoint_for(to, partition));
+        channel
+            .filter(|channel| channel.established)
+            .map_or(0, |channel| channel.lanes.append_capacity(partition))
+    }
+
+    /// The state of a partition's channel to a node, if bulk data in either direction may be delaying its messages.
+    pub(crate) fn congestion(
+        &self,
+        connections: &Connections,
+        to: NodeId,
+        partition: PartitionId,
+    ) -> Option<Congestion> {
+        let key = self.channel_key(self.endpoint_for(to, partition))?;
+        let (channel, pipe) = (self.channels.get(key)?, &connections.get(key)?.pipe);
+        (channel.congested_at.is_some() || is_receiving_bulk(pipe)).then(|| {
+            // The lanes do not know the partitions of the send in flight, so a blocked send counts for all of them.
+            let is_blocked = pipe.is_sending()
+                && channel.congested_at.is_some_and(|at| at.since(pipe.last_sent) >= self.options.heartbeat);
+            let is_queued = is_blocked || channel.lanes.has_backlog_of(partition);
+            Congestion { received_at: pipe.last_received, is_queued }
+        })
+    }
+
+    /// The time at which bytes last arrived from a peer, if they belong to a bulk frame that is still incomplete.
+    pub(crate) fn receiving_bulk_at(&self, connections: &Connections, from: PeerShard) -> Option<Monotonic> {
+        let pipe = &connections.get(self.channel_key((from.node, from.shard))?)?.pipe;
+        is_receiving_bulk(pipe).then_some(pipe.last_received)
     }
 
     /// The key of the connection that is registered as the channel to a peer.
@@ -206,8 +244,11 @@ impl PeerNetwork {
     }
 
     /// Takes the frames of a connection's next send.
-    pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Outgoing {
+    pub(crate) fn take_outgoing(&mut self, io: &dyn Io, key: SlabKey, pipe: &Pipe) -> Outgoing {
         let Some(channel) = self.channels.get_mut(key) else { return Outgoing::default() };
+        if channel.lanes.bulk_bytes() > 0 {
+            channel.update_budget(io, pipe, self.hello.as_ref());
+        }
         // If the queue has no room for the largest append, a replica may be waiting for the bytes that this send
         // releases. The send must then not be quiet, so that its completion wakes the event loop.
         let has_room = channel.lanes.remaining_capacity() >= APPEND_BYTES_MAX;
@@ -235,7 +276,9 @@ impl PeerNetwork {
     }
 
     fn process_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
-        while let (Some(channel), Some(connection)) = (self.channels.get(key), cx.connections.get_mut(key)) {
+        while let (Some(channel), Some(connection)) =
+            (self.channels.get_mut(key), cx.connections.get_mut(key))
+        {
             let inbound = &mut connection.pipe.inbound;
             let Some(header) = inbound.frame()? else {
                 connection.pipe.receive(cx.io);
@@ -243,7 +286,11 @@ impl PeerNetwork {
             };
             let [epoch, batch, ..] = header.fields;
             match header.kind {
-                FrameKind::Messages | FrameKind::Append | FrameKind::Fetched | FrameKind::ShardHeartbeat
+                FrameKind::Messages
+                | FrameKind::Append
+                | FrameKind::Fetched
+                | FrameKind::ShardHeartbeat
+                | FrameKind::Fragment
                     if !channel.established =>
                 {
                     // The peer considers the channel established but this node does not, so a hello was lost.
@@ -257,7 +304,17 @@ impl PeerNetwork {
                 kind @ (FrameKind::Messages | FrameKind::Append | FrameKind::Fetched) => {
                     if let Some(from) = channel.peer() {
                         self.peer_epochs.record_durable((from.node, from.shard), epoch, batch);
-                        deliver_messages(channel, from, kind, inbound, cx.events)?;
+                        let payload = inbound.payload();
+                        deliver_messages(channel, from, kind, inbound.meta(), payload, cx.events)?;
+                    }
+                }
+                FrameKind::Fragment => {
+                    if let Some(from) = channel.peer()
+                        && let Some((kind, payload)) =
+                            channel.reassembly.push(&cx.io.buffers(), &header, &inbound.payload())?
+                    {
+                        self.peer_epochs.record_durable((from.node, from.shard), epoch, batch);
+                        deliver_messages(channel, from, kind, inbound.meta(), payload, cx.events)?;
                     }
                 }
                 FrameKind::ShardHeartbeat => {
@@ -1011,6 +1068,7 @@ impl PeerNetwork {
         if channel.lanes.shard_heartbeat_count() > SHARD_HEARTBEATS_MAX {
             return Some("the peer is not reading its messages");
         }
+        channel.observe_link(cx.io, pipe, self.options.heartbeat);
         if !channel.established
             && channel.hello.is_some()
             && now.since(channel.hello_sent_at) >= timeout
@@ -1286,12 +1344,18 @@ impl PeerNetwork {
     }
 }
 
-/// Passes the messages of the current frame to the shard.
+/// Whether a frame with bulk data has arrived only in part.
+fn is_receiving_bulk(pipe: &Pipe) -> bool {
+    matches!(pipe.inbound.arriving_kind(), Some(FrameKind::Append | FrameKind::Fetched | FrameKind::Fragment))
+}
+
+/// Passes the messages of a frame to the shard.
 fn deliver_messages(
     channel: &Channel,
     from: PeerShard,
     kind: FrameKind,
-    inbound: &mut Inbound,
+    meta: &[u8],
+    payload: Bytes,
     events: &mut Vec<TransportEvent>,
 ) -> Result<(), WireError> {
     let event = |(partition, replicas, message), records| TransportEvent::Peer {
@@ -1299,22 +1363,21 @@ fn deliver_messages(
         message: PeerMessage { partition, replicas, message, records },
     };
     if kind == FrameKind::Messages {
-        for addressed in wire::decode_messages(inbound.meta()) {
+        for addressed in wire::decode_messages(meta) {
             let addressed = addressed?;
             channel.check_sender(addressed.0, addressed.1)?;
             events.extend(once_with(|| event(addressed, BufferList::new())));
         }
     } else if kind == FrameKind::Append {
-        let payload = inbound.payload();
-        for append in wire::decode_appends(inbound.meta(), payload) {
+        for append in wire::decode_appends(meta, payload) {
             let (addressed, records) = append?;
             channel.check_sender(addressed.0, addressed.1)?;
             events.extend(once_with(|| event(addressed, BufferList::from_buf([records]))));
         }
     } else {
-        let addressed = wire::decode_fetched(inbound.meta())?;
+        let addressed = wire::decode_fetched(meta)?;
         channel.check_sender(addressed.0, addressed.1)?;
-        events.push(event(addressed, BufferList::from_buf([inbound.payload()])));
+        events.push(event(addressed, BufferList::from_buf([payload])));
     }
     Ok(())
 }
@@ -1364,7 +1427,9 @@ mod tests {
         harness.take_op(NetOp::Connect, SlabKey(1)).expect("the node with the lower id dials at once");
         peers.on_connect(&mut harness.cx(), 1, Ok(connected_output()));
         let key = harness.connections.keys()[0];
-        harness.connections.flush(&mut harness.io, |key, _| peers.take_outgoing(key));
+        harness
+            .connections
+            .flush(&mut harness.io, |key, connection, io| peers.take_outgoing(io, key, &connection.pipe));
         assert_eq!(harness.complete_send(key), FrameKind::Hello);
         (harness, peers, key)
     }

@@ -7,12 +7,14 @@
 use super::lanes::Lanes;
 use super::probes::ProbePurpose;
 use crate::options::Limits;
-use crate::wire::{PeerHello, WireError};
+use crate::wire::{PeerHello, Reassembly, WireError};
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog_connection::{SlabKey, jittered};
+use tidelog_connection::{Pipe, SlabKey, jittered};
+use tidelog_io::Io;
 use tidelog_node::internal::address_book::AddressBook;
 use tidelog_node::internal::bootstrap::Hello;
+use tidelog_node::internal::feature_level;
 use tidelog_node::internal::transport::{PeerShard, ReplicaPair};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, Position, ShardId};
 
@@ -28,6 +30,8 @@ pub(crate) const LIVENESS_CHECKS_MAX: u32 = 8;
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// The maximum number of times that the backoff doubles.
 const DOUBLINGS_MAX: u32 = 6;
+/// How long a channel counts as congested after its queue has emptied, because the last bytes are still on their way.
+const CONGESTION_DURATION: Duration = Duration::from_secs(1);
 
 /// The endpoint of a connection: a shard of a node.
 pub(crate) type PeerEndpoint = (NodeId, ShardId);
@@ -188,6 +192,10 @@ pub(crate) struct Channel {
     /// Whether both nodes are bootstrapped and accept each other, so that messages may flow.
     pub(crate) established: bool,
     pub(crate) lanes: Lanes,
+    /// The frame that is arriving in fragments.
+    pub(crate) reassembly: Reassembly,
+    /// The last time at which bulk data was found waiting for the link.
+    pub(crate) congested_at: Option<Monotonic>,
 }
 
 impl Channel {
@@ -233,6 +241,41 @@ impl Channel {
             allowlist,
         }
         .put(self.lanes.control_buffer());
+    }
+
+    /// Adapts the send budget to the speed of the link, before a send with bulk data. `local` is this node's hello.
+    #[inline]
+    pub(crate) fn update_budget(&mut self, io: &dyn Io, pipe: &Pipe, local: Option<&Hello>) {
+        let now = io.clock().now;
+        if self.lanes.budget.is_measurement_due(self.lanes.bulk_bytes(), now) {
+            self.lanes.budget.measure(pipe.congestion_window(io), now);
+            self.lanes.may_fragment = local.zip(self.hello.as_ref()).is_some_and(|(local, peer)| {
+                local.feature_level_used.min(peer.feature_level) >= feature_level::FRAGMENTS
+            });
+            if !self.lanes.budget.is_fast() && self.lanes.has_backlog() {
+                self.congested_at = Some(now);
+            }
+            self.limit_unsent(io, pipe);
+        }
+    }
+
+    /// Notices a send that the link has held up for `blocked_after`, and expires what was observed long ago. Call it
+    /// periodically.
+    pub(crate) fn observe_link(&mut self, io: &dyn Io, pipe: &Pipe, blocked_after: Duration) {
+        let now = io.clock().now;
+        if self.lanes.bulk_bytes() > 0 && pipe.is_sending() && now.since(pipe.last_sent) >= blocked_after {
+            self.congested_at = Some(now);
+        } else {
+            self.congested_at.take_if(|at| now.since(*at) >= CONGESTION_DURATION);
+            self.lanes.budget.expire(now);
+        }
+        self.limit_unsent(io, pipe);
+    }
+
+    fn limit_unsent(&mut self, io: &dyn Io, pipe: &Pipe) {
+        if let Some(bytes) = self.lanes.budget.take_unsent_limit() {
+            pipe.limit_unsent(io, bytes);
+        }
     }
 
     /// The node at the other end.
@@ -361,7 +404,7 @@ mod tests {
             has_sent_stale_hello: false,
             hello_sent_at: Monotonic(0),
             established: true,
-            lanes: Lanes::new(1, 1),
+            ..Channel::default()
         }
     }
 

@@ -5,10 +5,12 @@
 //! error: they never panic, and never allocate more than the input size justifies. This module knows nothing about
 //! connections or time.
 
+mod fragment;
 mod hello;
 mod message;
 mod shard_heartbeat;
 
+pub use fragment::{FragmentHeader, Reassembly};
 pub use hello::PeerHello;
 pub use message::{
     AddressedMessage, SLOT_BYTES, decode_appends, decode_fetched, decode_messages, encode_message,

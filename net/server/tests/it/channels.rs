@@ -334,6 +334,8 @@ fn stalled_peer_uses_bounded_memory_and_heartbeats_overtake_bulk() {
     cluster.world.pause(2, Duration::from_secs(20));
     let (mut accepted_count, mut accepted_bytes) = (0u64, 0);
     let budget = cluster.limits.peer_bytes_max;
+    // A quarter of the budget is reserved for small appends.
+    let unreserved = budget / 4 * 3;
     for round in 0..10_000u64 {
         if cluster.send(1, 2, append(round, 256 << 10)) {
             accepted_count += 1;
@@ -349,7 +351,7 @@ fn stalled_peer_uses_bounded_memory_and_heartbeats_overtake_bulk() {
     );
     assert!(cluster.node(1).net.send_capacity(NodeId(2), PartitionId(0)) < 256 << 10);
     assert!(
-        cluster.node(1).net.send_capacity(NodeId(3), PartitionId(0)) == budget,
+        cluster.node(1).net.send_capacity(NodeId(3), PartitionId(0)) == unreserved,
         "the other peer is not affected"
     );
     const HEARTBEAT_ROUND: u64 = 77_777;
@@ -366,7 +368,7 @@ fn stalled_peer_uses_bounded_memory_and_heartbeats_overtake_bulk() {
     cluster.tick(1); // let node 1 process the completion of its last send
     assert_eq!(
         cluster.node(1).net.send_capacity(NodeId(2), PartitionId(0)),
-        budget,
+        unreserved,
         "the whole budget is released"
     );
 }

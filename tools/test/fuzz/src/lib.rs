@@ -122,6 +122,7 @@ pub fn frame(data: &[u8]) {
         let _ = wire::decode_status(&header, meta);
         wire::decode_appends(meta, payload.clone()).for_each(drop);
         let _ = wire::decode_fetched(meta);
+        let _ = wire::FragmentHeader::decode(&header);
         let _ = wire::decode_shard_heartbeat(&header, meta);
         let _ = wire::decode_client_hello(&header, meta);
         let _ = wire::PeerHello::decode(&header, meta);

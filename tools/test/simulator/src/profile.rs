@@ -143,6 +143,8 @@ pub(crate) struct Profile {
     /// The number of resources whose fencing tokens a partition remembers. A resource is anything that applications
     /// lock, such as a device or a role.
     fences_retained: usize,
+    /// The highest feature level that the nodes support.
+    pub(crate) feature_level: u32,
     /// Whether clients write into each other's sessions, which deduplicate the retried appends of a producer.
     pub(crate) shared_sessions: bool,
     /// The maximum number of sessions that a connection may open.
@@ -243,6 +245,7 @@ impl Profile {
             // Long enough for crashes, checkpoints and segment rewrites to encounter the log of a removed replica.
             removed_age: Duration::from_secs(2),
             fences_retained: 0,
+            feature_level: tidelog::internal::feature_level::SUPPORTED,
             failing_cores: Vec::new(),
             core_fault: panic_on_poison,
             follower_lag_limit: Profile::draw_follower_lag_limit(random, replication),
@@ -494,6 +497,7 @@ impl Profile {
             scrub_every: Duration::from_secs(3600),
             session_expiry: Duration::from_secs(3600),
             fences_retained: 1024,
+            feature_level: tidelog::internal::feature_level::SUPPORTED,
             failing_cores: Vec::new(),
             core_fault: panic_on_poison,
             shared_sessions: false,
@@ -788,7 +792,7 @@ impl Profile {
             settings: Default::default(),
             lease_drift_ppm: self.lease_drift_ppm,
             fences_retained: self.fences_retained,
-            feature_level: tidelog::internal::feature_level::SUPPORTED,
+            feature_level: self.feature_level,
             call_delay_max: self.state_machine_profile.delay_max,
             core_fault: self.failing_cores.contains(&node).then_some(self.core_fault),
             retention,

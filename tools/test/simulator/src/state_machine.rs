@@ -97,6 +97,8 @@ struct JournalState {
     disk: BTreeMap<PartitionId, (StateMachineState, StateMachineState)>,
     /// The partitions whose snapshots fail.
     failing_snapshots: Vec<PartitionId>,
+    /// The size of every snapshot, if a test needs a larger one than usual.
+    snapshot_bytes: Option<usize>,
     /// Whether state machines fail with `StopPartition` instead of opening or applying.
     stops_partition: bool,
     /// How often each fault has occurred, by its name in reports.
@@ -131,6 +133,7 @@ impl Journal {
             steps,
             disk,
             failing_snapshots,
+            snapshot_bytes: None,
             stops_partition: false,
             counts,
         })))
@@ -166,6 +169,12 @@ impl Journal {
     #[cfg(test)]
     pub(crate) fn fail_snapshots(&self, partition: PartitionId) {
         self.lock().failing_snapshots.push(partition);
+    }
+
+    /// Pads all further snapshots to this size.
+    #[cfg(test)]
+    pub(crate) fn set_snapshot_bytes(&self, bytes: usize) {
+        self.lock().snapshot_bytes = Some(bytes);
     }
 
     /// Sets whether every state machine fails with `StopPartition` instead of opening or applying.
@@ -320,7 +329,8 @@ impl StateMachine for RecordingStateMachine {
         // Pad the snapshot, so that its transfer takes more than one chunk.
         let mut bytes = self.state.at.map_or(0, |at| at.end.0).to_le_bytes().to_vec();
         bytes.extend_from_slice(&self.state.hash.to_le_bytes());
-        bytes.resize(if self.on_disk { 700_000 } else { 300_000 }, self.state.hash as u8);
+        let usual_bytes = if self.on_disk { 700_000 } else { 300_000 };
+        bytes.resize(self.journal.lock().snapshot_bytes.unwrap_or(usual_bytes), self.state.hash as u8);
         Ok(Box::new(std::io::Cursor::new(bytes)))
     }
 

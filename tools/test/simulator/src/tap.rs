@@ -12,8 +12,8 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::request::Response;
 use tidelog::internal::transport::{
-    ClientRef, ClientTransport, MembershipTransport, PeerBody, PeerMessage, PeerShard, PeerTransport,
-    QueueLevel, ShardHeartbeat, Transport, TransportEvent,
+    ClientRef, ClientTransport, Congestion, MembershipTransport, PeerBody, PeerMessage, PeerShard,
+    PeerTransport, QueueLevel, ShardHeartbeat, Transport, TransportEvent,
 };
 use tidelog::internal::wal_epochs::PeerEpochs;
 use tidelog::internal::{Node, TickOutcome};
@@ -167,6 +167,12 @@ impl Io for TapIo {
     fn is_peer_closed(&self, conn: ConnId) -> bool {
         self.inner.is_peer_closed(conn)
     }
+    fn limit_unsent(&self, conn: ConnId, bytes: u32) {
+        self.inner.limit_unsent(conn, bytes);
+    }
+    fn congestion_window(&self, conn: ConnId) -> Option<tidelog_io::CongestionWindow> {
+        self.inner.congestion_window(conn)
+    }
     fn random(&mut self) -> u64 {
         self.inner.random()
     }
@@ -309,6 +315,15 @@ impl PeerTransport for TapTransport {
     }
     fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
         self.inner.send_capacity(to, partition)
+    }
+    fn append_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
+        self.inner.append_capacity(to, partition)
+    }
+    fn congestion(&self, to: NodeId, partition: PartitionId) -> Option<Congestion> {
+        self.inner.congestion(to, partition)
+    }
+    fn receiving_bulk_at(&self, from: PeerShard) -> Option<Monotonic> {
+        self.inner.receiving_bulk_at(from)
     }
 }
 

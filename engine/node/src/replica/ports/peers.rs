@@ -23,6 +23,12 @@ impl<'a> Peers<'a> {
         self.transport.send_capacity(to, partition)
     }
 
+    /// See [`PeerTransport::append_capacity`].
+    #[inline]
+    pub(crate) fn append_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
+        self.transport.append_capacity(to, partition)
+    }
+
     /// Sends a message from `replica` to another replica of its partition. Returns `false` if the message was dropped.
     #[inline]
     pub(crate) fn send(

@@ -7,7 +7,7 @@
 //! - **Guarantees.** A peer that relies on this replica as its leader or follower is notified when that role ends.
 //! - **Out of scope.** The heartbeats themselves and their timing, which belong to [`Liveness`].
 
-use crate::model::transport::LeaderWatermarks;
+use crate::model::transport::{LeaderWatermarks, PeerTransport};
 use crate::services::Liveness;
 use tidelog_consensus::{Observation, Replica};
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId};
@@ -70,6 +70,30 @@ impl Heartbeats<'_> {
                     self.replica.observe(clock.now, Observation::NoChannel(node))
                 }
                 None => {}
+            }
+        }
+    }
+
+    /// On a leader, records which channels are congested, so that the timers do not mistake a message that waits behind
+    /// bulk data for a lost one. Call this before the timers run.
+    pub(crate) fn record_congestion(
+        &mut self,
+        liveness: &Liveness,
+        transport: &dyn PeerTransport,
+        now: Monotonic,
+    ) {
+        if !self.replica.is_leader() {
+            return;
+        }
+        for i in 0..self.replica.peers().len() {
+            let Some(&node) = self.replica.peers().get(i) else { break };
+            let Some(congestion) = transport.congestion(node, self.id) else { continue };
+            if congestion.is_queued {
+                self.replica.observe(now, Observation::EntriesQueued(node));
+            }
+            // If the peer's shard responds in time, the channel is not the reason for a silent replica.
+            if liveness.are_acks_late(node, self.id, now) {
+                self.replica.observe(now, Observation::ResponsesDelayed(node, congestion.received_at));
             }
         }
     }

@@ -14,7 +14,7 @@ use crate::replica::write::leads_to_deletion;
 use crate::services::Liveness;
 use tidelog_consensus::{ImmediateMessage, Member, Message, Observation, Replica, SnapshotPoint};
 use tidelog_io::BufferList;
-use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::limits::{APPEND_BYTES_MAX, LARGE_PAYLOAD_BYTES};
 use tidelog_types::{Clock, Index, NodeId, PartitionId};
 use tidelog_wal::RecordRange;
 
@@ -93,15 +93,23 @@ impl EntrySender<'_> {
             let mut payload = None;
             let append = self.replica.take_append(self.clock, peer, &mut |first, last, budget_bytes| {
                 let last = last.min(last_sendable_intact);
-                let bytes_max = APPEND_BYTES_MAX
-                    .min(self.peers.send_capacity(peer, id))
-                    .min(usize::try_from(budget_bytes).unwrap_or(usize::MAX));
+                let capacity = self.peers.append_capacity(peer, id);
+                let bytes_max =
+                    APPEND_BYTES_MAX.min(capacity).min(usize::try_from(budget_bytes).unwrap_or(usize::MAX));
                 if first > last || bytes_max == 0 {
                     return None;
                 }
                 payload = shared_range
                     .take((first, last), bytes_max)
                     .or_else(|| self.log.wal().cached(id, first, last, bytes_max));
+                // The channel is full, except for the room that it reserves for small appends. A large entry or a
+                // lagging peer must wait.
+                if capacity < LARGE_PAYLOAD_BYTES
+                    && payload.as_ref().is_none_or(|range| range.bytes > capacity)
+                {
+                    payload = None;
+                    return None;
+                }
                 match &payload {
                     Some(range) if has_more_peers => shared_range.offer(range),
                     Some(_) => {}

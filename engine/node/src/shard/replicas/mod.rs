@@ -513,6 +513,9 @@ impl Replicas {
             });
             cx.network.liveness.requeue_reading_partitions(reading_partitions);
         }
+        cx.network
+            .liveness
+            .excuse_delayed_heartbeats(now, |peer| cx.network.transport.receiving_bulk_at(peer));
         while let Some((peer, last_heard)) = cx.network.liveness.take_heartbeat_timeout(now) {
             tracing::info!(%peer, "no shard heartbeat received for an election timeout");
             self.touch_shared(peer, |local_replica| {

@@ -195,7 +195,7 @@ pub(super) fn decode_frame(kind: FrameKind, meta: &[u8], payload: Bytes) -> Vec<
 /// Returns random bytes, a partial frame, or a frame of an unexpected kind.
 pub(super) fn garbage(random: &mut Random) -> Bytes {
     // The wire codes of frame kinds.
-    let kinds = [1, 2, 3, 4, 5, 6, 7, 16, 17, 32, 33, 34, 35, 46, 48, 49, 50, 51, 52, 57];
+    let kinds = [1, 2, 3, 4, 5, 6, 7, 8, 16, 17, 32, 33, 34, 35, 46, 48, 49, 50, 51, 52, 57];
     let kind =
         random.pick(&kinds).and_then(|code| FrameKind::from_code(*code)).unwrap_or(FrameKind::Keepalive);
     let mut header = FrameHeader::new(kind, [0; 5]).encode();

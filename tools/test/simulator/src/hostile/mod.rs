@@ -295,6 +295,10 @@ impl HostileMember {
                     let payload = Bytes::copy_from_slice(&frame[FRAME_HEADER_BYTES + header.meta_padded()..]);
                     self.respond(key, forger::decode_frame(header.kind, meta, payload), cluster);
                 }
+                // The last fragment of an append has its message, which is all that a response needs.
+                FrameKind::Fragment if !meta.is_empty() => {
+                    self.respond(key, forger::decode_frame(FrameKind::Messages, meta, Bytes::new()), cluster);
+                }
                 FrameKind::Rejected => return self.close(key),
                 FrameKind::ClientHello => {
                     // Clients get garbage.

@@ -217,7 +217,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "heartbeats still wait behind bulk data"]
     fn burst_of_large_entries_on_narrow_links_causes_no_election() {
         for seed in 1..=2 * crate::run::test_rounds() {
             let adjust = |profile: &mut Profile| {

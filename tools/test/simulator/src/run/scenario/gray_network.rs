@@ -63,7 +63,6 @@ fn two_partitions(profile: &mut Profile) {
 }
 
 #[test]
-#[ignore = "heartbeats still wait behind bulk data"]
 fn bulk_appends_fill_a_long_narrow_link_without_an_election() {
     scenario_with(two_partitions, |s| {
         let bytes_per_second = burst(s, WIDE_AREA, ProbeOptions::bulk(P0, BULK_IN_FLIGHT), ms(500));
@@ -81,7 +80,6 @@ fn bulk_writer_fills_a_long_narrow_link_without_an_election() {
 }
 
 #[test]
-#[ignore = "heartbeats still wait behind bulk data"]
 fn bulk_appends_cause_no_election_on_a_link_that_loses_packets() {
     scenario_with(two_partitions, |s| {
         let shape = LinkShape { bandwidth: Some(Bandwidth::mbit(10)), loss: Rate::percent(1), ..WIDE_AREA };
@@ -89,9 +87,54 @@ fn bulk_appends_cause_no_election_on_a_link_that_loses_packets() {
     });
 }
 
+/// The record occupies the link for more than three election timeouts. At feature level 1 it travels in one frame, which
+/// holds up all heartbeats, so only the arriving bytes show that the leader is alive.
+#[test]
+fn largest_record_crosses_a_narrow_link_once_and_without_an_election() {
+    for feature_level in [1, 2] {
+        let configure = |profile: &mut Profile| {
+            two_partitions(profile);
+            profile.feature_level = feature_level;
+        };
+        scenario_with(configure, |s| {
+            let other = PartitionId(1);
+            s.make_leader(s.leader(P0), other);
+            s.shape_links(LinkShape { bandwidth: Some(Bandwidth::mbit(10)), ..WIDE_AREA });
+            let (small, elections, start) = (s.probe(other, ms(200)), s.elections(), s.now());
+            let options = ProbeOptions { record_bytes: 2 << 20, ..ProbeOptions::bulk(P0, 1) };
+            let bulk = Probe::start(&s.client(), &s.world, options);
+            s.run_for(ms(100));
+            bulk.stop();
+            s.figures(&bulk, start..s.now()).assert_all_acknowledged();
+            let beside_record = s.figures(&small, start..s.now());
+            beside_record.assert_all_acknowledged();
+            assert!(feature_level == 1 || beside_record.max <= ms(200), "{beside_record:?}");
+            // A second copy of the record would still be ahead of this partition's next appends.
+            let (next_at, client) = (s.now(), s.client());
+            s.wait(client.append(P0)).unwrap();
+            assert!(s.now() - next_at <= ms(300), "{:?}", s.now() - next_at);
+            assert_eq!(s.elections(), elections);
+        });
+    }
+}
+
+/// Bytes from the followers keep a congested leader in office, but only until they close their silent channels.
+#[test]
+fn congested_leader_that_nobody_hears_steps_down() {
+    scenario_with(default_settings, |s| {
+        let leader = s.leader(P0);
+        s.shape_links(LinkShape { bandwidth: Some(Bandwidth::mbit(10)), ..WIDE_AREA });
+        let client = s.client();
+        s.probe_with(&client, ProbeOptions::bulk(P0, 16));
+        s.others(leader).into_iter().for_each(|follower| s.world.partition_one_way(leader, follower));
+        s.wait_until(ms(1300), "the leader steps down", || !s.replica(leader, P0).unwrap().is_leader());
+        s.kill(client.id());
+        s.heal();
+    });
+}
+
 /// All traffic of the leader passes its card, so each follower can get half of the bandwidth.
 #[test]
-#[ignore = "small appends still wait behind all bulk data"]
 fn small_appends_overtake_bulk_appends_of_another_partition() {
     const CARD: Bandwidth = Bandwidth::mbit(100);
     scenario_with(two_partitions, |s| {
@@ -100,8 +143,11 @@ fn small_appends_overtake_bulk_appends_of_another_partition() {
         s.shape_links(LinkShape { round_trip: ms(1), ..LinkShape::default() });
         s.world.shape_card(leader, CARD);
         let (small, bulk_client, elections) = (s.probe(other, ms(50)), s.client(), s.elections());
-        let bulk = s.probe_with(&bulk_client, ProbeOptions::bulk(P0, BULK_IN_FLIGHT));
-        s.run_for(ms(500));
+        // Until the writer has uploaded its first window, it saturates the card's other direction too, and the card's
+        // own queues delay a small append four times. A window of 4 MiB ends that phase early, and would still delay
+        // the small appends by 0.7 s if they waited behind it.
+        let bulk = s.probe_with(&bulk_client, ProbeOptions::bulk(P0, 64));
+        s.run_for(ms(600));
         let start = s.now();
         s.run_for(secs(1));
         let period = start..s.now();

@@ -47,6 +47,45 @@ fn restart_and_catch_up(s: &Scenario, partition: PartitionId) {
     s.wait_until(WAIT_TIMEOUT, "node 3 gets a snapshot", || has_caught_up(s, partition));
 }
 
+/// A chunk has at most 1 MiB, so one chunk for each round trip would take at least six round trips.
+#[test]
+fn snapshot_transfer_sends_many_chunks_in_each_round_trip() {
+    const ROUND_TRIP: Duration = ms(100);
+    const BYTES: usize = 8 << 20;
+    for on_disk in [0, 4] {
+        let configure = |profile: &mut Profile| {
+            (profile.heartbeat, profile.election_timeout) = (ms(100), secs(1));
+            profile.use_large_batches();
+            profile.limit_follower_lag();
+            (profile.state_machines, profile.state_machine_profile.on_disk) = (true, on_disk);
+        };
+        scenario_with(configure, |s| {
+            for node in [1, 2] {
+                s.run.borrow().cluster.nodes[&node].journal.set_snapshot_bytes(BYTES);
+            }
+            make_node_3_need_snapshot(s, &[P0]);
+            s.run_for(secs(2));
+            s.shape_links(LinkShape { round_trip: ROUND_TRIP, ..LinkShape::default() });
+            s.start(3);
+            let [first_chunk_at, nearly_done_at] = [1, BYTES as u64 - (1 << 20)].map(|bytes| {
+                s.wait_until(WAIT_TIMEOUT, "node 3 receives the snapshot", || {
+                    let status = s.status(3).partitions.into_iter().find(|status| status.partition == P0);
+                    status
+                        .and_then(|status| status.receives_snapshot)
+                        .is_some_and(|it| it.received_bytes >= bytes)
+                });
+                s.now()
+            });
+            assert!(
+                nearly_done_at - first_chunk_at < 5 * ROUND_TRIP,
+                "{:?}",
+                nearly_done_at - first_chunk_at
+            );
+            s.wait_until(WAIT_TIMEOUT, "node 3 installs the snapshot", || has_caught_up(s, P0));
+        });
+    }
+}
+
 /// Regression test (seed 304825204): two partitions alternated forever and starved the third, because the lowest id
 /// always came first.
 #[test]
