@@ -71,9 +71,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(RECORDS_MAX)))]
     pub(crate) batch: u32,
     /// Maximum number of batches that are sent but not yet acknowledged. Fewer are sent if the network would need more
-    /// than about a second for them. Default: 256, or up to 4096 if the leader is far away
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Advanced")]
-    pub(crate) in_flight: Option<u32>,
+    /// than about a second for them. Raise it if the leader is far away
+    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Advanced")]
+    pub(crate) in_flight: u32,
     /// Append idempotently in the session with this name, so that each sequence number is appended at most once. A
     /// session expires when it has been idle for limits.session_expiry (1h by default). After that, the name refers to
     /// a new session, whose sequence numbers begin at 1
@@ -221,10 +221,10 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         None => Box::new(std::io::stdin()),
     };
     // With `--expect`, each append's expected offset comes from the previous response.
-    let mut window =
-        AppendWindow::new(if args.expect.is_some() { Some(1) } else { args.in_flight }, args.timeout);
+    let in_flight_max = if args.expect.is_some() { 1 } else { args.in_flight as usize };
+    let mut window = AppendWindow::new(in_flight_max, args.timeout);
     // One extra request may be in flight for the probe of `OutageDetector`.
-    let options = args.cluster.options()?.timeout(args.timeout).in_flight_max(window.batches_max() + 1);
+    let options = args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1);
     // The default log needs no lookup, so scripts written for version 0.2 expect a line of JSON for each record even if
     // no node is reachable.
     let client = match args.output.output == Output::Json && args.records.partition.is_default_log_of_0_2() {

@@ -1,7 +1,7 @@
 //! [`AppendWindow`]: decides how many batches `tidelog append` keeps in flight.
 //!
-//! Too few batches leave a long network path idle. Too many queue up on a narrow path until they time out, and their
-//! outcome is then unknown.
+//! On a narrow network path, as many batches as `--in-flight` permits would queue up until they time out, and their
+//! outcome would then be unknown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +10,6 @@ use tidelog::writes::Completed;
 use tidelog_net::client::internal::{Departure, Window};
 use tidelog_types::{Generation, Monotonic};
 
-/// The number of batches in flight without `--in-flight`, on a short and on a long path. The second number is as many
-/// as a node accepts on a connection by default, and as many retries as a session recognises.
-const BATCHES_DEFAULT: usize = 256;
-const LONG_PATH_BATCHES: usize = 4096;
 /// The bytes in flight from which batches wait on any path, so that the client's own limit of 64 MiB rejects none.
 const BYTES_MAX: usize = 32 << 20;
 /// The approximate size of an append's frame without its payload.
@@ -22,7 +18,7 @@ const OVERHEAD_BYTES: usize = 64;
 /// The batches in flight, and the capacity of the path to the leader.
 pub(super) struct AppendWindow {
     /// The limit that the user has chosen.
-    in_flight_max: Option<usize>,
+    in_flight_max: usize,
     window: Window,
     /// The size and the departure of each batch in flight, by sequence number.
     batches: BTreeMap<u64, (usize, Departure)>,
@@ -32,8 +28,7 @@ pub(super) struct AppendWindow {
 }
 
 impl AppendWindow {
-    pub(super) fn new(in_flight_max: Option<u32>, timeout: Duration) -> AppendWindow {
-        let in_flight_max = in_flight_max.map(|batches| batches as usize);
+    pub(super) fn new(in_flight_max: usize, timeout: Duration) -> AppendWindow {
         AppendWindow {
             in_flight_max,
             window: Window::for_timeout(timeout),
@@ -43,18 +38,9 @@ impl AppendWindow {
         }
     }
 
-    /// The most batches that are ever in flight.
-    pub(super) fn batches_max(&self) -> usize {
-        self.in_flight_max.unwrap_or(LONG_PATH_BATCHES)
-    }
-
     /// Whether another batch may be sent now.
     pub(super) fn has_room(&self) -> bool {
-        let is_needed = self.batches.len() < self.in_flight_max.unwrap_or(BATCHES_DEFAULT)
-            || self.bytes < self.window.target();
-        is_needed
-            && self.batches.len() < self.batches_max()
-            && self.bytes < self.window.limit().min(BYTES_MAX)
+        self.batches.len() < self.in_flight_max && self.bytes < self.window.limit().min(BYTES_MAX)
     }
 
     pub(super) fn on_send(&mut self, sequence: u64, payload_bytes: usize, now: Monotonic) {
@@ -92,7 +78,7 @@ mod tests {
 
     /// Returns the number of batches in flight after several round trips, in each of which the window is filled.
     fn batches_in_flight(
-        in_flight_max: Option<u32>,
+        in_flight_max: usize,
         batch_bytes: usize,
         round_trip_ms: u64,
         bytes_per_ms: usize,
@@ -116,14 +102,14 @@ mod tests {
     }
 
     #[test]
-    fn default_grows_only_on_long_path() {
+    fn wide_path_gets_as_many_batches_as_the_user_permits() {
         let batches =
             |in_flight_max, round_trip_ms| batches_in_flight(in_flight_max, 100, round_trip_ms, 50_000);
-        assert_eq!([batches(None, 1), batches(None, 80), batches(Some(300), 80)], [256, 4096, 300]);
+        assert_eq!([batches(256, 1), batches(4096, 80), batches(300, 80)], [256, 4096, 300]);
     }
 
     #[test]
     fn narrow_path_gets_about_one_second_of_batches() {
-        assert!((10..=20).contains(&batches_in_flight(Some(4096), 100_000, 20, 1000)));
+        assert!((10..=20).contains(&batches_in_flight(4096, 100_000, 20, 1000)));
     }
 }
