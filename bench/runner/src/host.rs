@@ -19,6 +19,8 @@ pub struct Host {
     pub cpu_governor: Option<String>,
     /// Bytes of memory.
     pub memory_bytes: u64,
+    /// The memory limit of the process's cgroup in bytes, if it is lower than the host's memory.
+    pub memory_limit_bytes: Option<u64>,
     /// The kernel's release.
     pub kernel: String,
     /// Name of the device that holds the directory.
@@ -48,6 +50,7 @@ impl Host {
             cores: machine.cores,
             cpu_governor: machine.cpu_governor,
             memory_bytes: machine.memory_bytes,
+            memory_limit_bytes: machine.memory_limit_bytes,
             kernel: machine.kernel,
             device: device.map(|device| device.name.clone()),
             device_model: device.and_then(|device| device.model.clone()),
