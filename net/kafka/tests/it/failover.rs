@@ -217,7 +217,10 @@ fn broker_cut_off_from_core_leader_keeps_serving_even_after_restart() {
     harness.cluster.partition(node(broker), core_leader);
     harness.wait(5 * SECOND);
     let response = harness.run(connection.call(&metadata_request(TOPIC))).unwrap();
-    assert_eq!((response.brokers.len(), node(response.topics[0].partitions[0].leader)), (3, core_leader));
+    // The leadership has moved to the third node, which reaches both ends of the cut link.
+    let leader = harness.cluster.leader(log.id());
+    assert!(![core_leader, node(broker)].contains(&leader));
+    assert_eq!(node(response.topics[0].partitions[0].leader), leader);
     harness.lose_power(broker);
     harness.start(broker);
     assert!(partitions_at(harness, broker).is_some());
