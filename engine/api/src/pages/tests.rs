@@ -227,10 +227,12 @@ fn far_reader_fills_link_whatever_the_entries() {
         assert!(node.next(&mut reader).is_none());
         let (percent, model) = (node.link_percent(), node.model());
         // In the last shape, the size of the records jumps by a factor of 40, so the estimate is wrong for a while.
-        // That costs some time, and leads to many small reads.
-        let (percent_min, reads_max) = if number == 5 { (80, 64) } else { (85, 40) };
+        // That costs some time, leads to many small reads, and makes the reader discard pages that lie too far ahead.
+        let (percent_min, reads_max, sent_percent_max) =
+            if number == 5 { (80, 64, 115) } else { (85, 40, 105) };
         assert!(percent >= percent_min, "shape {number} uses {percent}% of the link");
-        assert!(model.sent_bytes * 100 <= model.log_bytes() * 105, "shape {number} is sent twice");
+        let sent_percent = model.sent_bytes * 100 / model.log_bytes();
+        assert!(sent_percent < sent_percent_max, "{sent_percent}% of shape {number} are sent");
         assert!(model.reads_in_flight_max <= reads_max, "shape {number}: {}", model.reads_in_flight_max);
     }
 }
