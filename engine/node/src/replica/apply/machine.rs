@@ -131,6 +131,8 @@ enum MachineCall {
     Import(CallHandle<Result<(Index, Offset)>>),
     Apply {
         last: Index,
+        /// The position of `last`, if the WAL was closed before that entry was durable.
+        unverified: Option<Position>,
         bytes: usize,
         started_at: Monotonic,
         task: CallHandle<Result<(Offset, Results)>>,
@@ -399,10 +401,11 @@ impl Machine {
                 self.slot.return_to_shard();
                 ("install", result.map(|progress| self.on_import_progress(progress)).err())
             }
-            &MachineCall::Apply { last, bytes, ref task, .. } => match task.take()? {
+            &MachineCall::Apply { last, unverified, bytes, ref task, .. } => match task.take()? {
                 Ok((end, results)) => {
                     (self.call, self.deferred_since, self.applied, self.end_offset) = (None, None, last, end);
                     self.bytes_since_snapshot += bytes as u64;
+                    unverified.into_iter().for_each(|position| self.require_verification(position));
                     return Some(results);
                 }
                 Err(error) => ("apply", Some(error)),
@@ -469,15 +472,26 @@ impl Machine {
     /// Prepares for the reopening of the WAL. The reopened log may lack applied entries that were not durable, so a
     /// state with such entries is verified against it, like a state that was opened from disk.
     pub(crate) fn on_wal_closed(&mut self, replica: &Replica) {
-        let (log, last) = (replica.log(), self.next_snapshot_index(SnapshotPurpose::Peer));
-        if last > replica.watermarks().durable
-            && self.unverified_entry.is_none()
-            && let Some((generation, end)) = log.generation_at(last).zip(log.end_after(last))
-        {
-            let (cluster, partition, position) =
-                (self.cluster, self.partition, Position::new(last, generation));
-            self.unverified_entry = Some(Applied { cluster, partition, position, end });
+        let position_unless_durable = |index: Index| {
+            let generation =
+                replica.log().generation_at(index).filter(|_| index > replica.watermarks().durable);
+            generation.map(|generation| Position::new(index, generation))
+        };
+        if let Some(MachineCall::Apply { last, unverified: unverified @ None, .. }) = &mut self.call {
+            *unverified = position_unless_durable(*last);
         }
+        if self.unverified_entry.is_none()
+            && let Some(position) = position_unless_durable(self.applied)
+        {
+            self.require_verification(position);
+        }
+    }
+
+    /// Makes the state unavailable until its last entry, which is at `position`, has been verified against the log.
+    fn require_verification(&mut self, position: Position) {
+        // The end offset comes from the state, because the log forgets those of older committed entries.
+        let (cluster, partition, end) = (self.cluster, self.partition, self.end_offset);
+        self.unverified_entry = Some(Applied { cluster, partition, position, end });
     }
 
     /// Verifies the last entry of an opened state against the log, once the log is committed that far.
@@ -717,7 +731,7 @@ impl Machine {
                 .for_each(|entry| cache_result(&lane, entry, &results));
             Ok((end, results))
         });
-        self.call = Some(MachineCall::Apply { last, bytes, started_at: now, task });
+        self.call = Some(MachineCall::Apply { last, unverified: None, bytes, started_at: now, task });
     }
 
     /// Applies the next entry on the shard. Returns whether further entries may follow. Afterwards, `results` has the
@@ -789,9 +803,11 @@ impl Machine {
         }
     }
 
-    /// Returns whether a flush must wait, because it would make the state durable ahead of the log.
+    /// Returns whether a flush must wait, because it would make the state durable ahead of the log. The flush would run
+    /// after the batch in flight, so that batch counts too.
     pub(crate) fn defer_flush(&mut self, replica: &Replica, now: Monotonic) -> bool {
-        let is_ahead = self.is_on_disk() && self.applied > replica.watermarks().durable;
+        let last_flushed = self.next_snapshot_index(SnapshotPurpose::Peer);
+        let is_ahead = self.is_on_disk() && last_flushed > replica.watermarks().durable;
         self.flush_deferred_since = is_ahead.then(|| self.flush_deferred_since.unwrap_or(now));
         is_ahead
     }

@@ -135,7 +135,12 @@ impl Retainer {
     ) -> Option<Monotonic> {
         let (applied_index, low_water) =
             (view.applier.applied_or_floor(), view.replica.watermarks().low_water);
-        if applied_index < view.replica.applicable_after(applied_index) || view.applier.is_unavailable() {
+        // A leader whose disk is late also applies entries that are not durable here, and may have to retry those.
+        let last_applicable = match machine.retry_at() {
+            Some(_) if view.replica.is_leader() => view.replica.committed_after(applied_index),
+            _ => view.replica.applicable_after(applied_index),
+        };
+        if applied_index < last_applicable || view.applier.is_unavailable() {
             return Some(machine.retry_at().map_or(next_maintenance, |at| at.min(next_maintenance)));
         }
         // An on-disk state must be flushed before entries below a new log start are removed, and a periodic snapshot is

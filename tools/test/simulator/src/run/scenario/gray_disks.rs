@@ -159,6 +159,33 @@ fn state_is_not_flushed_ahead_of_the_log() {
     });
 }
 
+/// Regression test: the flush ran after a batch that was still being applied, and that was not durable in the log.
+#[test]
+fn state_is_not_flushed_after_a_batch_that_is_ahead_of_the_log() {
+    let slow_states_on_disk = |profile: &mut Profile| {
+        with_state_machines(profile);
+        let states = &mut profile.state_machine_profile;
+        (states.on_disk, states.on_shard, states.delay_max) = (4, 0, ms(30));
+    };
+    scenario_with(slow_states_on_disk, |s| {
+        lead_all_from_node_1(s);
+        let flushed_index = || s.run.borrow().cluster.nodes[&1].journal.flushed_index(P0);
+        let client = s.client();
+        for delay in [4, 6, 8, 10, 12, 16].map(ms) {
+            let durable = s.wait(client.append(P0)).unwrap().index;
+            s.run_for(ms(100));
+            s.hang_disk(1);
+            let append = client.append(P0);
+            s.run_for(delay);
+            let snapshot = client.request(ClientRequest::snapshot(P0, Target::Node(NodeId(1))));
+            s.assert_throughout(ms(90), "the flush waits for the log", || flushed_index() <= durable.0);
+            s.world.resume_disk(1);
+            s.wait(append).unwrap();
+            s.wait(snapshot).unwrap();
+        }
+    });
+}
+
 #[test]
 fn appends_continue_while_follower_disk_hangs() {
     scenario_with(default_settings, |s| {
