@@ -37,8 +37,10 @@ use crate::raft::transfer_error::TransferError;
 use core::cmp::Reverse;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
-/// The final stage begins once the target finishes a catch-up round within the election timeout divided by this.
-const CATCH_UP_DIVISOR: u32 = 4;
+/// The final stage begins once the target finishes a catch-up round within the election timeout divided by this. That
+/// stage needs one more round and one more round trip, so it then fits into its own timeout. A stricter limit would
+/// keep a leader under load from ever leaving a node whose network has become slow.
+const CATCH_UP_DIVISOR: u32 = 2;
 /// A peer's disk counts as healthy while its oldest pending write is younger than the stall timeout divided by this.
 /// If a disk counted as healthy until it stalls, leadership would rotate among nodes whose disks are shared or equally
 /// slow.

@@ -118,6 +118,27 @@ fn largest_record_crosses_a_narrow_link_once_and_without_an_election() {
     }
 }
 
+/// Regression test: no catch-up round could be shorter than the round trip, so the transfer never began its final stage.
+#[test]
+fn busy_leader_with_a_slow_network_can_be_drained() {
+    scenario_with(default_settings, |s| {
+        let leader = s.leader(P0);
+        for follower in s.others(leader) {
+            s.world.shape_link(leader, follower, LinkShape { round_trip: ms(200), ..LinkShape::default() });
+        }
+        let (probe, start) = (s.probe(P0, ms(20)), s.now());
+        s.run_for(secs(1));
+        s.wait(s.client().request(ClientRequest::drain(NodeId(leader), true))).unwrap();
+        s.wait_until(secs(2), "another node leads", || {
+            s.current_leader(P0).is_some_and(|node| node != leader)
+        });
+        s.run_for(secs(1));
+        let figures = s.measure(&probe, secs(1));
+        assert!(figures.p90 <= ms(10), "{figures:?}");
+        s.figures(&probe, start..s.now()).assert_all_acknowledged();
+    });
+}
+
 /// Bytes from the followers keep a congested leader in office, but only until they close their silent channels.
 #[test]
 fn congested_leader_that_nobody_hears_steps_down() {
