@@ -180,30 +180,32 @@ impl Health {
                 .map(|wait| wait.waited_ms)
                 .max();
             let nodes = non_working_voters(&unserved);
-            let all_reachable =
-                !nodes.is_empty() && nodes.iter().all(|node| view.reachable.contains_key(node));
+            let (unable, missing): (BTreeSet<_>, BTreeSet<_>) =
+                nodes.iter().partition(|node| view.reachable.contains_key(node));
             let text = format_partitions(
                 partitions - served.len(),
                 &unserved,
                 "without a leader or without a quorum",
-            ) + &format_affected_nodes(
-                if all_reachable { "unable to accept appends" } else { "missing" },
-                &nodes,
-            );
+            ) + &format_affected_nodes("missing", &missing)
+                + &format_affected_nodes("unable to accept appends", &unable);
             let finding =
                 Finding::new(Severity::Error, "unavailable", nodes, text, max_waited_ms.unwrap_or(0));
             let unreachable = Vec::from_iter(reports.iter().filter(|report| !report.reachable));
             // The voters of a partition that no node has reported are unknown, so any unreachable node may be one.
-            let is_node_missing = finding.nodes.iter().any(|node| !view.reachable.contains_key(node))
-                || view.unreported_partitions() > 0 && !unreachable.is_empty();
+            let is_node_missing =
+                !missing.is_empty() || view.unreported_partitions() > 0 && !unreachable.is_empty();
+            let has_disk_problem = unable.iter().any(|node| !can_write(view.reachable[node]));
             let advice = match () {
                 () if view.awaits_bootstrap() => bootstrap_advice(unreachable.iter().map(|report| report.status.node)),
+                () if is_node_missing && has_disk_problem => {
+                    "Bring the missing nodes back, or repair the reachable nodes as the other findings describe.".into()
+                }
                 () if is_node_missing => finding.advice.clone(),
                 () if is_blocked_by_corruption => "See the findings above for the cause.".into(),
                 () if view.replicas().any(|(_, replica)| replica.awaits_recovery) => {
                     "A recovery was begun but not completed. Run `tidelog recover plan`.".into()
                 }
-                () if all_reachable => {
+                () if !unable.is_empty() => {
                     "These nodes are reachable, so do not run `tidelog recover`. See the other findings for the cause.".into()
                 }
                 () => "No node is missing, and leaders are being elected. Run `tidelog health --wait 30s`, and \
@@ -952,6 +954,17 @@ pub(crate) mod tests {
         assert_eq!(findings(&reports), ["torn_entries nodes 1, 2", "unavailable nodes 1, 2"]);
         let text = Health::from_reports(&reports).finding_lines(8).concat();
         assert!(text.contains("(orders/0)") && text.contains("recover plan") && !text.contains("do not run"));
+    }
+
+    /// Regression test: the node with the slow disk was called missing, and the advice was to plan a recovery.
+    #[test]
+    fn reachable_node_with_stalled_disk_is_not_called_missing() {
+        let mut reports = cluster();
+        stop_node(&mut reports[1]);
+        reports[2].status.stalled_ms = 1500;
+        let finding = &Health::from_reports(&reports).finding_lines(8)[0];
+        assert!(finding.contains("; missing: node 2; unable to accept appends: node 3."), "{finding}");
+        assert!(!finding.contains("recover"), "{finding}");
     }
 
     #[test]
