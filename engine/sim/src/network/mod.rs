@@ -81,8 +81,8 @@ impl WorldState {
         let Some(endpoint) = self.endpoint(node_id, conn) else { return };
         let (to, to_conn, last_arrival) = (endpoint.peer_node, endpoint.peer_conn, endpoint.last_arrival);
         let bytes = if let PacketBody::Data(data) = &body { data.len() as u64 } else { 0 };
-        let arrival =
-            last_arrival.max(at + self.latency(node_id, to)) + bytes / self.config.network_bytes_per_us;
+        let transmission_ns = bytes * 1000 / self.config.network_bytes_per_us;
+        let arrival = last_arrival.max(at + self.latency(node_id, to)) + transmission_ns;
         if let Some(endpoint) = self.endpoint(node_id, conn) {
             endpoint.last_arrival = arrival;
         }
