@@ -72,8 +72,9 @@ impl Partition {
     }
 
     /// Returns a handle with this timeout. It applies to requests over the network, including retries, and to the time
-    /// that a read waits at an embedded node. A read does not time out while its records are arriving.
-    /// [`Pending::wait_timeout`] bounds any wait.
+    /// that a read waits at an embedded node. It does not apply to a write that an embedded node has received as the
+    /// leader, even if the node then forwards it to its successor. A read does not time out while its records are
+    /// arriving. [`Pending::wait_timeout`] bounds any wait.
     #[must_use]
     pub fn within(&self, timeout: Duration) -> Partition {
         self.with_send_options(SendOptions { timeout: Some(timeout), ..self.send_options.clone() })

@@ -22,7 +22,8 @@ use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 /// error. Dropping it cancels its requests.
 ///
 /// A reader near its node fetches the next page only when all buffered records have been consumed. A distant reader
-/// reads ahead as far as it needs to fill the network path, up to 32 MiB.
+/// reads ahead as far as it needs to fill the network path, up to 32 MiB. An entry that is larger than a page
+/// counts as one page towards that limit.
 ///
 /// # Examples
 /// ```

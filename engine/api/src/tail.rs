@@ -131,8 +131,8 @@ impl Tail {
     }
 
     /// Lowers the memory for the pages that the tail requests and buffers, which helps an application that follows many
-    /// partitions. The default and the maximum is 32 MiB. A batch that is larger than a page still arrives, as a page
-    /// of its own.
+    /// partitions. The default and the maximum is 32 MiB. A batch that is larger than a page still arrives, and counts
+    /// as one page towards this limit. At most 64 pages are buffered.
     pub fn buffer_bytes(mut self, bytes: u32) -> Tail {
         self.fetcher.buffer_bytes = bytes.max(1);
         self

@@ -279,9 +279,9 @@ configuration! {
         };
 
         /// A disk counts as stalled when the oldest record that waits for it is older than this, even if the disk
-        /// reports no error. A node with a stalled disk neither helps to elect a leader nor starts an election. It
-        /// transfers the leadership of each partition in which a majority of the other replicas have responsive disks.
-        /// Should be longer than any write takes on a healthy disk.
+        /// reports no error. A node with a stalled disk still votes, but starts an election only after all other nodes
+        /// have had their turn. It transfers the leadership of each partition in which the other replicas with
+        /// responsive disks form a majority. Should be longer than any write takes on a healthy disk.
         stall_timeout: Duration = Node, Time(ms(20), ms(1_000_000)), Derived {
             rule: "2 x replication.election_timeout",
             derive: |config| {

@@ -2,7 +2,7 @@
 //!
 //! A *page* is the response to one read. Readers, tails, `tidelog read` and backups all ask for one page after the
 //! other, and decide from each page what to ask for next. On a short path the fetcher sends exactly those requests. On
-//! a long path that would yield only one page per round trip, so while the stream is behind the end of the log, the
+//! a long path that would yield only one page per round trip, so while the log has further committed records, the
 //! fetcher [reads ahead](read_ahead), and returns the next page from there.
 
 mod distance;
@@ -31,7 +31,7 @@ pub struct PageFetcher {
     /// The memory that the pages may take together.
     pub(crate) buffer_bytes: u32,
     in_flight: Option<SentRead>,
-    /// Exists from the first page that leaves the stream behind the end of the log, until the next error.
+    /// Exists from the first page that stops before the end of the log, until the next error.
     read_ahead: Option<Box<ReadAhead>>,
 }
 

@@ -18,7 +18,7 @@ pub struct PageRead {
     pub bytes_max: u32,
     /// How fresh the serving replica must be.
     pub consistency: ConsistencyLevel,
-    /// What the read waits for at the node.
+    /// The condition for which the read waits at the node.
     pub wait_policy: WaitPolicy,
     /// The timeout, if it differs from that of the partition's handle.
     pub timeout: Option<Duration>,

@@ -4,7 +4,8 @@
 //! A write goes to the local replica if that replica is the leader, and a read goes to the local replica if one exists.
 //! Every other request is forwarded through a network client. A forwarded write keeps its session (which deduplicates
 //! retries) and its fencing token. If the leadership moves before the local replica has accepted a write, the shard
-//! forwards it. A write with an unknown outcome is never retried here, because only the caller knows whether a retry is
+//! forwards it. Like any append around a leader change, it may then be overtaken by a later one unless it is in a
+//! session. A write with an unknown outcome is never retried here, because only the caller knows whether a retry is
 //! safe.
 //!
 //! While the local disk keeps a replica from following its leader, reads of records are forwarded too. Reads that

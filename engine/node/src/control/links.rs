@@ -37,7 +37,7 @@ struct MissingChannel {
     witnessed_since: Option<Monotonic>,
 }
 
-/// What a shard knows about the missing channels of the cluster.
+/// Tracks this shard's missing channels, and those that its peers have reported.
 #[derive(Debug, Default)]
 pub(crate) struct LinkMonitor {
     missing: BTreeMap<NodeId, MissingChannel>,

@@ -41,7 +41,7 @@ through. It then compares every replica with the records that were acknowledged,
 
 With --hang-disk, the disk of a leader also hangs for a while, and the report shows the latency of the appends \
 meanwhile. Hanging a real device would need root, so the hang is simulated: the node's I/O layer holds back all its \
-file operations before they reach the kernel. The rest of the node is not told.
+file operations before they reach the kernel. The node has to detect the hang by itself.
 
 It exits with 1 if an acknowledged record is missing, changed, duplicated or out of order on any node, if the \
 cluster does not recover, or if less than 90% of the records sent outside the failover were acknowledged.";
