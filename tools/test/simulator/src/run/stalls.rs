@@ -147,14 +147,15 @@ mod tests {
     }
 
     /// Disks that hang occasionally cause no leader change, if each hang is shorter than half the stall timeout, and
-    /// shorter than the 150 ms after which a leader's disk lags. With `TIDELOG_TEST_ROUNDS=10` the test covers ten
-    /// minutes of simulated time.
+    /// shorter than the 150 ms after which a leader's disk lags. The batches have their default size, because a leader
+    /// that runs out of room hands over sooner. With `TIDELOG_TEST_ROUNDS=10` the test covers ten minutes of simulated
+    /// time.
     #[test]
     #[ignore = "a search: `.ci/long` runs it"]
     fn short_stalls_cause_no_leader_change() {
         let (mut stalls, mut clusters) = (0, 0);
         for seed in 1..=2 * crate::run::test_rounds() {
-            let mut run = Run::warmed_up(seed, |_| {});
+            let mut run = Run::warmed_up(seed, crate::profile::Profile::use_default_settings);
             let stall_max_ns = (nanos(run.profile.stall_timeout()) / 2).min(120_000_000);
             let stall_min_ns = 50_000_000;
             if stall_max_ns <= stall_min_ns {
