@@ -79,6 +79,9 @@ pub struct Options {
     /// consistent core has granted are evicted, because the core knows them. A resource is anything that applications
     /// lock, such as a device or a role.
     pub fences_retained: usize,
+    /// The maximum number of a shard's replicas that campaign at once. Without this limit, thousands of simultaneous
+    /// elections would exceed their timeouts and start over. Simulations lower it.
+    pub campaigns_max: usize,
     /// The maximum artificial delay of a state machine call on a node without threads. Simulations set it.
     pub call_delay_max: Duration,
     /// The highest [feature level](crate::internal::feature_level) that the node supports, normally that of this
@@ -224,6 +227,7 @@ impl From<&Config> for Options {
             ),
             lease_drift_ppm: (replication.lease_reads == Switch::On).then_some(replication.clock_drift),
             fences_retained: FENCES_MAX / 4 * 3,
+            campaigns_max: 512,
             feature_level: crate::model::feature_level::SUPPORTED
                 + u32::from(Options::HAS_TEST_HOOKS && config.as_later_version),
             core_fault: None,

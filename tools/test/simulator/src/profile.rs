@@ -143,6 +143,7 @@ pub(crate) struct Profile {
     /// The number of resources whose fencing tokens a partition remembers. A resource is anything that applications
     /// lock, such as a device or a role.
     fences_retained: usize,
+    pub(crate) campaigns_max: usize,
     /// The highest feature level that the nodes support.
     pub(crate) feature_level: u32,
     /// Whether clients write into each other's sessions, which deduplicate the retried appends of a producer.
@@ -245,6 +246,7 @@ impl Profile {
             // Long enough for crashes, checkpoints and segment rewrites to encounter the log of a removed replica.
             removed_age: Duration::from_secs(2),
             fences_retained: 0,
+            campaigns_max: 512,
             feature_level: tidelog::internal::feature_level::SUPPORTED,
             failing_cores: Vec::new(),
             core_fault: panic_on_poison,
@@ -792,6 +794,7 @@ impl Profile {
             settings: Default::default(),
             lease_drift_ppm: self.lease_drift_ppm,
             fences_retained: self.fences_retained,
+            campaigns_max: self.campaigns_max,
             feature_level: self.feature_level,
             call_delay_max: self.state_machine_profile.delay_max,
             core_fault: self.failing_cores.contains(&node).then_some(self.core_fault),

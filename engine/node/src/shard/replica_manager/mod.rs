@@ -85,7 +85,7 @@ impl ReplicaManager {
             .chain(origins.keys().copied())
             .collect();
         let catalog = CatalogFollower::new(local_node, mark, found_partitions.clone());
-        let mut replicas = Replicas::new(incarnation, options.limits.peer_bytes, origins);
+        let mut replicas = Replicas::new(incarnation, options, origins);
         let mut builder = ReplicaBuilder {
             options,
             state_machines: &mut self.state_machines,

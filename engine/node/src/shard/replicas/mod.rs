@@ -26,6 +26,7 @@ use super::recovery::origins::{Origins, PartitionOrigin};
 use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::mailbox::watermarks::Leadership;
+use crate::model::options::Options;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
 use crate::replica::schedule::{IdleTracker, Partitions, TickQueue, TouchedPartitions, WatermarkSenders};
 use crate::replica::{BATCH_BYTES_TARGET, Blocked, Context, Machine, Outbox, PartitionReplica};
@@ -51,10 +52,7 @@ use tidelog_types::{
 use tidelog_wal::{ReadError, ReadId, RecordRange, Wal, WalError, WalEvent};
 use write_queue::{HoldReason, WriteQueue};
 
-/// The maximum number of a shard's replicas that campaign at once. Without this limit, thousands of simultaneous
-/// elections would exceed their timeouts and start over.
-const CAMPAIGNS_MAX: usize = 512;
-/// The delay between two consecutive groups of `CAMPAIGNS_MAX` campaigns.
+/// The delay between two consecutive groups of [`Options::campaigns_max`] campaigns.
 const CAMPAIGN_GROUP_INTERVAL: Duration = Duration::from_millis(20);
 /// The time, per partition, over which elections are spread after a peer's process has exited.
 const CAMPAIGN_SPREAD: Duration = Duration::from_micros(20);
@@ -69,8 +67,9 @@ pub(super) struct Replicas {
     ticks: TickQueue,
     /// Leaders that were touched since the last shard heartbeat, so their watermarks may have advanced.
     touched_leaders: WatermarkSenders,
-    /// The campaigning replicas that count against [`CAMPAIGNS_MAX`].
+    /// The campaigning replicas that count against `campaigns_max`.
     candidates: BTreeSet<PartitionId>,
+    campaigns_max: usize,
     /// Replicas that were touched in this tick and must be polled to publish watermarks, reschedule timers and send
     /// entries.
     touched: TouchedPartitions,
@@ -121,8 +120,9 @@ pub(super) enum ReplicaChange<'a> {
 
 impl Replicas {
     /// `peer_bytes_max` limits the bytes of peer messages that wait for room in the WAL.
-    pub(super) fn new(directory: Incarnation, peer_bytes_max: usize, origins: Origins) -> Replicas {
-        Replicas { backlog: PeerBacklog::new(peer_bytes_max), directory, origins, ..Replicas::default() }
+    pub(super) fn new(directory: Incarnation, options: &Options, origins: Origins) -> Replicas {
+        let (backlog, campaigns_max) = (PeerBacklog::new(options.limits.peer_bytes), options.campaigns_max);
+        Replicas { backlog, campaigns_max, directory, origins, ..Replicas::default() }
     }
 
     pub(super) fn directory(&self) -> Incarnation {
@@ -853,11 +853,12 @@ impl Replicas {
             // A campaign that has outlasted its timer waits for a slow disk or for a missing quorum. It gives up its
             // slot, because it would otherwise keep the remaining partitions from electing their leaders.
             if is_campaign_due(local_replica) && !self.candidates.remove(&id) {
-                if self.candidates.len() < CAMPAIGNS_MAX {
+                if self.candidates.len() < self.campaigns_max {
                     self.candidates.insert(id);
                 } else {
                     postponed_count += 1;
-                    let groups_ahead = u32::try_from(postponed_count / CAMPAIGNS_MAX).unwrap_or(u32::MAX);
+                    let groups_ahead =
+                        u32::try_from(postponed_count / self.campaigns_max).unwrap_or(u32::MAX);
                     local_replica.observe(
                         now,
                         Observation::DeferCampaign(CAMPAIGN_GROUP_INTERVAL * (groups_ahead + 1)),
@@ -1049,7 +1050,7 @@ impl Replicas {
     /// campaigning.
     pub(super) fn campaign(&mut self, cx: &mut Context<'_>, id: PartitionId) {
         if let Some(local_replica) =
-            self.partitions.get_mut(id).filter(|_| self.candidates.len() < CAMPAIGNS_MAX)
+            self.partitions.get_mut(id).filter(|_| self.candidates.len() < self.campaigns_max)
         {
             self.candidates.insert(id);
             local_replica.set_disk_state(cx.storage.disk);

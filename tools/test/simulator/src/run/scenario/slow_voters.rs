@@ -3,12 +3,13 @@
 use super::*;
 
 /// Kills node 1, which leads everything, while each of the `slow_nodes` needs `flush_time` for a flush. Within ten flush
-/// times, every partition must have a leader that has committed an entry. These leaders must then stay.
+/// times, every partition must have a leader that has committed an entry. These leaders must then stay. Only two
+/// replicas of a node may campaign at once, so a few partitions stand for thousands.
 fn assert_survivors_elect_leaders(nodes: u64, partitions: u64, slow_nodes: &[u64], flush_time: Duration) {
     let configure = |profile: &mut Profile| {
         profile.use_default_settings();
         (profile.nodes, profile.replication) = ((1..=nodes).collect(), nodes as usize);
-        profile.partitions = partitions;
+        (profile.partitions, profile.campaigns_max) = (partitions, 2);
     };
     scenario_with(configure, |s| {
         let partitions = s.partitions();
@@ -70,9 +71,7 @@ fn three_survivors_of_five_wait_for_the_slowest_vote() {
     assert_survivors_elect_leaders(5, 2, &[5], secs(3));
 }
 
-/// There are more partitions than may campaign at once.
 #[test]
-#[ignore = "a thousand partitions"]
-fn slow_survivors_elect_leaders_of_a_thousand_partitions() {
-    assert_survivors_elect_leaders(3, 1000, &[2, 3], ms(800));
+fn slow_campaigns_do_not_keep_other_partitions_from_campaigning() {
+    assert_survivors_elect_leaders(3, 16, &[2, 3], ms(800));
 }
