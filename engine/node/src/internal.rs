@@ -36,6 +36,7 @@ pub mod engine {
     pub use crate::api::service::Service;
     pub use crate::mailbox::forwarder::Connect;
     pub use crate::mailbox::lifecycle::CatalogView;
+    pub use crate::mailbox::watermarks::Watch;
     pub use crate::runtime::checks::startup_errors;
     pub use crate::runtime::{MakeTransport, fit_to_host_memory};
 }

@@ -20,6 +20,7 @@ use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::lifecycle::CatalogView;
 use crate::mailbox::node_thread;
 use crate::mailbox::shared_view::SharedView;
+use crate::mailbox::watermarks::Watch;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
 use crate::request::{Metrics, NodeStatus, Read, Reply, Request, ShardReport};
@@ -320,6 +321,16 @@ impl Handles {
     /// As [`Engine::replica`].
     pub fn replica(&self, id: PartitionId) -> LocalReplica {
         LocalReplica::new(&self.shared, id)
+    }
+
+    /// Wakes `waker` whenever the local replica of a partition commits entries, which includes trims, and whenever its
+    /// leadership changes or it is removed. A commit wakes the waker before any of its entries is acknowledged.
+    ///
+    /// A commit that races with this call may be missed, so read from the replica afterwards: every commit that the
+    /// response does not reflect wakes the waker. It runs on the shard's thread, so it must return quickly, and must
+    /// neither create nor drop a watch.
+    pub fn watch(&self, id: PartitionId, waker: std::task::Waker) -> Watch {
+        Watch::new(self.shared.inboxes.for_partition(id).lifecycle().replicas.watermarks(id), waker)
     }
 
     /// As [`Engine::shard_of`].

@@ -16,6 +16,7 @@ pub(crate) mod inboxes;
 pub(crate) mod lifecycle;
 pub(crate) mod metrics;
 pub(crate) mod reply_to;
+pub(crate) mod watchers;
 pub(crate) mod watermarks;
 /// Detection of the node's own threads, which must never block on the node.
 pub(crate) mod node_thread {

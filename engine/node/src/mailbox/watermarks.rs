@@ -1,7 +1,9 @@
 //! A partition's watermarks (commit index, first readable index and others), which any thread can read.
 
+use crate::mailbox::watchers::Watchers;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Waker;
 use tidelog_consensus::Role;
 use tidelog_types::{Generation, Index, NodeId};
 
@@ -52,6 +54,8 @@ pub(crate) struct SharedWatermarks {
     applied: AtomicU64,
     durable: AtomicU64,
     high_water: AtomicU64,
+    /// Woken when the high-water mark rises or the leadership changes.
+    watchers: Watchers,
     /// Whether the replica cannot follow its leader until its disk completes a write.
     is_held_back: AtomicBool,
     /// The cluster tag (a 32-bit digest of the cluster id) shifted left by one. The low bit is set once the tag is
@@ -68,6 +72,7 @@ impl SharedWatermarks {
         // The shard is the only writer, so a separate load and store cannot race.
         if self.high_water.load(Ordering::Relaxed) < commit_index.0 {
             self.high_water.store(commit_index.0, Ordering::Release);
+            self.watchers.wake();
         }
     }
 
@@ -84,6 +89,7 @@ impl SharedWatermarks {
 
     pub(crate) fn set_leadership(&self, leadership: Option<Leadership>) {
         *self.leadership.lock().unwrap_or_else(PoisonError::into_inner) = leadership;
+        self.watchers.wake();
     }
 
     pub(crate) fn leadership(&self) -> Option<Leadership> {
@@ -116,5 +122,60 @@ impl SharedWatermarks {
             durable: Index(self.durable.load(Ordering::Acquire)),
             high_water: Index(self.high_water.load(Ordering::Acquire)),
         }
+    }
+}
+
+/// Wakes a waker whenever a partition commits entries or its leadership changes on this node, until it is dropped. See
+/// [`Handles::watch`](crate::api::engine::Handles::watch).
+#[derive(Debug)]
+#[must_use = "dropping a watch ends it"]
+pub struct Watch {
+    watermarks: Arc<SharedWatermarks>,
+    waker: Arc<Waker>,
+}
+
+impl Watch {
+    pub(crate) fn new(watermarks: Arc<SharedWatermarks>, waker: Waker) -> Watch {
+        let waker = Arc::new(waker);
+        watermarks.watchers.add(&waker);
+        Watch { watermarks, waker }
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.watermarks.watchers.remove(&self.waker);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::task::Wake;
+
+    #[derive(Default)]
+    struct WakeCount(AtomicU64);
+
+    impl Wake for WakeCount {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn watch_reports_commits_and_leadership_changes_until_dropped() {
+        let (shared, counts) =
+            (Arc::<SharedWatermarks>::default(), [(); 2].map(|()| Arc::<WakeCount>::default()));
+        let [first, _second] =
+            counts.each_ref().map(|count| Watch::new(Arc::clone(&shared), Arc::clone(count).into()));
+        let take_counts = || counts.each_ref().map(|count| count.0.swap(0, Ordering::Relaxed));
+        shared.raise_high_water(Index(1));
+        assert_eq!(take_counts(), [1, 1]);
+        // The shard publishes the watermarks in every tick that touches the replica.
+        shared.publish(Watermarks { durable: Index(2), ..shared.load() });
+        assert_eq!(take_counts(), [0, 0]);
+        drop(first);
+        shared.set_leadership(None);
+        assert_eq!(take_counts(), [0, 1]);
     }
 }
