@@ -227,9 +227,13 @@ impl Frame<'_> {
     /// accounts for whatever it retains of the request.
     fn decode_and_release<C: ApiRequest>(&mut self) -> Result<C, CloseReason> {
         let request = self.decode();
+        self.release();
+        request
+    }
+
+    fn release(&mut self) {
         self.body = Decoder::new(Bytes::new());
         self.memory.iter_mut().for_each(|memory| memory.set(0));
-        request
     }
 
     fn encode(&self, response: &impl Wire) -> Vec<Bytes> {
@@ -239,7 +243,7 @@ impl Frame<'_> {
     }
 
     /// Handles any request except Produce, and returns the encoded response.
-    async fn handle(mut self, fetcher: &mut Fetcher) -> Result<Vec<Bytes>, CloseReason> {
+    async fn handle(mut self, fetcher: &mut Fetcher<'_>) -> Result<Vec<Bytes>, CloseReason> {
         let (client, version) = (self.client, self.version);
         macro_rules! call {
             ($handler:path $(, $more:expr)*) => {{
@@ -250,7 +254,8 @@ impl Frame<'_> {
         Ok(match self.api.key {
             m::fetch::KEY => {
                 let request = self.decode()?;
-                self.encode(&fetcher.fetch(client, request).await)
+                let response = fetcher.fetch(request, || self.release()).await;
+                self.encode(&response)
             }
             m::list_offsets::KEY => call!(offsets::list),
             m::delete_records::KEY => call!(offsets::trim),
@@ -351,7 +356,7 @@ async fn serve_requests<'a>(
     buffer: &mut BytesMut,
 ) -> Result<(), CloseReason> {
     let (mut producer, mut fetcher, mut in_flight) =
-        (Producer::default(), Fetcher::default(), InFlightProduces::new());
+        (Producer::default(), Fetcher::new(client), InFlightProduces::new());
     loop {
         let mut receiving = pin!(async {
             let frame = channel.receive(client, buffer).await?;

@@ -5,6 +5,7 @@ use crate::coordinator::Coordinators;
 use crate::failed_batches::FailedBatches;
 use crate::lock;
 use crate::node::{LocalNode, Time};
+use crate::subscriptions::Subscriptions;
 use futures_util::future::{LocalBoxFuture, join};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -14,7 +15,12 @@ use tidelog_node::Cluster;
 use tidelog_node::config::Config;
 use tidelog_node::internal::engine::Handles;
 
-/// The Kafka broker of one node. Call [`Self::run`] once, and [`Self::serve`] for each connection, on any threads.
+/// The subscriptions of consumers get `kafka.memory` divided by this number. They last as long as their connections, so
+/// they must not share a pool with requests and responses, which wait for their memory.
+const SUBSCRIPTIONS_MEMORY_DIVISOR: usize = 5;
+
+/// The Kafka broker of one node. Call [`Self::run`] and [`Self::wake_fetches`] once, and [`Self::serve`] for each
+/// connection, on any threads.
 pub struct Gateway {
     pub(crate) node: LocalNode,
     pub(crate) tls: Option<Arc<dyn LayerFactory>>,
@@ -26,6 +32,7 @@ pub struct Gateway {
     pub(crate) brokers: Brokers,
     pub(crate) failed_batches: Mutex<FailedBatches>,
     pub(crate) coordinators: Coordinators,
+    pub(crate) subscriptions: Subscriptions,
     gate: Mutex<PortGate>,
 }
 
@@ -38,6 +45,7 @@ impl Gateway {
         tls: Option<Arc<dyn LayerFactory>>,
         time: Box<dyn Time>,
     ) -> Gateway {
+        let subscription_bytes = config.kafka.memory / SUBSCRIPTIONS_MEMORY_DIVISOR;
         Gateway {
             node: LocalNode::new(config, handles, cluster, time),
             tls,
@@ -47,7 +55,11 @@ impl Gateway {
             brokers: Brokers::new(config.node.id, config.replication.election_timeout),
             failed_batches: Mutex::default(),
             coordinators: Coordinators::default(),
-            gate: Mutex::new(PortGate::new(config.security.admins.clone(), config.kafka.memory)),
+            subscriptions: Subscriptions::new(subscription_bytes),
+            gate: Mutex::new(PortGate::new(
+                config.security.admins.clone(),
+                config.kafka.memory - subscription_bytes,
+            )),
         }
     }
 
@@ -56,6 +68,12 @@ impl Gateway {
         Box::pin(async {
             _ = join(self.brokers.run(&self.node, &self.connections), self.coordinators.run(&self.node)).await
         })
+    }
+
+    /// Wakes the Fetch requests that wait for partitions which have changed. The future never completes. On a thread
+    /// that also serves connections, it saves their records the wake-up of a second thread.
+    pub fn wake_fetches(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.subscriptions.run())
     }
 
     /// Locks the gate, which stores each client's permissions and its usage of memory and CPU time. The gate is first

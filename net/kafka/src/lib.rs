@@ -13,7 +13,7 @@
 //! | Connections | `port`, `connection` |
 //! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups` |
 //! | Authorization and accounting for one connection | `client` |
-//! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator` and `failed_batches` |
+//! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator`, `failed_batches` and `subscriptions` |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
 //! | Formats | [`wire`], `batches`, `topic_config` |
 //!
@@ -37,6 +37,7 @@ mod port;
 mod produce;
 mod reads;
 mod shard_set;
+mod subscriptions;
 mod topic_config;
 mod topics;
 pub mod wire;

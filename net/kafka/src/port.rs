@@ -57,13 +57,17 @@ impl Port {
 
     fn spawn_threads(&self, gateway: Arc<Gateway>, engine: Engine) -> io::Result<()> {
         let mut thread_queues = Vec::new();
-        for _ in 0..self.config.kafka.threads {
+        for thread_index in 0..self.config.kafka.threads {
             let (gateway, (sender, connections)) = (Arc::clone(&gateway), futures_channel::mpsc::channel(16));
             thread_queues.push(sender);
             spawn(
                 "kafka",
                 &engine,
                 Box::new(move || {
+                    if thread_index == 0 {
+                        let gateway = Arc::clone(&gateway);
+                        tokio::task::spawn_local(async move { gateway.wake_fetches().await });
+                    }
                     Box::pin(connections.for_each(move |(socket, remote)| {
                         tokio::task::spawn_local(serve(Arc::clone(&gateway), socket, remote));
                         std::future::ready(())
@@ -119,7 +123,8 @@ fn spawn(
     let (serving, ended) = (engine.wait_serving(|_| {}), engine.ended());
     let run = move || {
         if serving.wait().is_ok() {
-            drop(tokio::task::LocalSet::new().block_on(&runtime, select(ended, main())));
+            // `main` is called inside the runtime, so that it can spawn tasks.
+            tokio::task::LocalSet::new().block_on(&runtime, async { drop(select(ended, main()).await) });
         }
     };
     std::thread::Builder::new().name(name.into()).spawn(run).map(drop)

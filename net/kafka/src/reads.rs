@@ -6,7 +6,7 @@ use tidelog_node::{ConsistencyLevel, Error, Partition, Pending};
 use tidelog_protocol::{Read, Records, Reply, Request, Start, WaitPolicy};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 
-/// The timeout of a read that does not wait for new records.
+/// The timeout of a read, which may have to wait for a quorum or for the disk.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the records that exist now, without waiting for new ones.
@@ -16,17 +16,6 @@ pub(crate) fn read(
     bytes_max: usize,
     consistency: ConsistencyLevel,
 ) -> Pending<Box<Records>> {
-    read_with(partition, from, bytes_max, consistency, WaitPolicy::of(READ_TIMEOUT))
-}
-
-/// Reads records, and waits for new ones as `wait_policy` says.
-pub(crate) fn read_with(
-    partition: &Partition,
-    from: Start,
-    bytes_max: usize,
-    consistency: ConsistencyLevel,
-    wait_policy: WaitPolicy,
-) -> Pending<Box<Records>> {
     let bytes_max = bytes_max.clamp(1, APPEND_BYTES_MAX) as u32;
     let request = Request::Read(Read::Records {
         partition: partition.id(),
@@ -34,7 +23,7 @@ pub(crate) fn read_with(
         to: None,
         bytes_max,
         consistency,
-        wait_policy,
+        wait_policy: WaitPolicy::of(READ_TIMEOUT),
     });
     partition.request(request, |reply| match reply {
         Reply::Records(records) => Ok(records),

@@ -50,6 +50,7 @@ impl Code {
     pub const NON_EMPTY_GROUP: Code = Code(68);
     pub const GROUP_ID_NOT_FOUND: Code = Code(69);
     pub const FETCH_SESSION_ID_NOT_FOUND: Code = Code(70);
+    pub const INVALID_FETCH_SESSION_EPOCH: Code = Code(71);
     pub const UNSUPPORTED_COMPRESSION_TYPE: Code = Code(76);
     pub const MEMBER_ID_REQUIRED: Code = Code(79);
     pub const GROUP_MAX_SIZE_REACHED: Code = Code(81);

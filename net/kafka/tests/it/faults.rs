@@ -93,17 +93,20 @@ async fn consume(net: &Network, history: &History, member_id: &mut String) -> Op
         (history.committed_offset.get(), fetch_committed_offset(coordinator).await?.ok()?.max(0));
     assert!(next_offset >= last_known_commit, "the committed offset went backwards");
     let partition_leader = &mut net.connect(net.leader().await);
+    let (mut session, mut session_epoch) = (0, 0);
     loop {
         net.pause().await;
         to_result(coordinator.call(&heartbeat_request(&join_response)).await?.code, ()).ok()?;
         if join_response.leader != *member_id {
             continue;
         }
-        for (offset, value) in
-            fetched_records(partition_leader.call(&fetch_request(next_offset, 1 << 20)).await?)
-                .inspect_err(|code| assert_eq!(*code, Code::NOT_LEADER))
-                .ok()?
-        {
+        let request = fetch::Request { session, session_epoch, ..fetch_request(next_offset, 1 << 20) };
+        let response = partition_leader.call(&request).await?;
+        assert!(response.session != 0, "the fetch session has ended with {:?}", response.code);
+        (session, session_epoch) = (response.session, session_epoch + 1);
+        // A session omits a partition that has not changed.
+        let records = if response.topics.is_empty() { Ok(Vec::new()) } else { fetched_records(response) };
+        for (offset, value) in records.inspect_err(|code| assert_eq!(*code, Code::NOT_LEADER)).ok()? {
             // Offsets are consecutive, and a record that is consumed again has the same value as before.
             assert!(
                 offset == next_offset

@@ -205,7 +205,9 @@ impl Harness {
             broker,
             only_when_woken(async move {
                 let serve = async |socket| gateway.serve(&socket, ([127, 0, 0, 1], 1).into()).await;
-                join(only_when_woken(gateway.run()), new_connections.for_each_concurrent(None, serve)).await;
+                let background =
+                    join(only_when_woken(gateway.run()), only_when_woken(gateway.wake_fetches()));
+                join(background, new_connections.for_each_concurrent(None, serve)).await;
             }),
         );
     }

@@ -3,6 +3,7 @@
 
 mod failover;
 mod faults;
+mod fetches;
 mod groups;
 mod harness;
 mod hostile;
