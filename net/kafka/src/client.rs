@@ -2,23 +2,29 @@
 //! and bytes that the client uses, so that one client cannot starve the others.
 //!
 //! The gateway's *gate* (`PortGate`) stores the accounts and permissions of all clients. Memory is divided into
-//! *pools*, for example for requests and for responses, and a [`Reservation`] is a client's use of one pool.
+//! *pools*, for example for requests and for responses, and a [`Reservation`] is a client's use of one pool. The
+//! gateway's [`Ledger`](crate::memory::Ledger) decides which of the waiting connections gets memory next.
 
 use crate::catalog::Catalog;
 use crate::gateway::Gateway;
+use crate::memory::{Claim, ConnectionId, Direction, Purpose, RECLAIM_INTERVAL, Transfer};
 use crate::wire::{Code, Rejection};
+use futures_channel::oneshot;
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 use tidelog_connection::VerifiedIdentity;
 use tidelog_metadata::{LogInfo, PermissionKind};
 use tidelog_net::internal::{Pool, PortClient};
 use tidelog_node::{Error, PartitionId, RequestError};
-use tidelog_protocol::Request;
+use tidelog_protocol::{Cost, Request};
 use tidelog_types::{Monotonic, PrincipalId};
 
-/// The initial and the maximum backoff while a client waits for capacity in its account.
+/// The initial and the maximum backoff while a client is throttled.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 /// The CPU time after which a connection yields to the other connections on its thread.
 const TIME_SLICE: Duration = Duration::from_millis(1);
@@ -32,17 +38,19 @@ pub(crate) struct Client<'a> {
     pub(crate) remote: SocketAddr,
     /// The gate's handle for this connection, which identifies the client and its account.
     port_client: RefCell<PortClient>,
+    connection: ConnectionId,
     /// CPU time that has been used but not yet charged to the account.
     uncharged_time: Cell<Duration>,
 }
 
 impl<'a> Client<'a> {
-    /// Admits a new connection. Returns the reason if it is rejected.
+    /// Admits a new connection, or returns the reason why it is rejected. The returned receiver completes when the
+    /// connection must be closed for its memory.
     pub(crate) fn connect(
         gateway: &'a Gateway,
         identity: Option<VerifiedIdentity>,
         remote: SocketAddr,
-    ) -> Result<Client<'a>, String> {
+    ) -> Result<(Client<'a>, oneshot::Receiver<()>), String> {
         let mut gate = gateway.gate();
         let free_connections =
             gateway.node.options.connections.saturating_sub(gateway.connections.load(Ordering::Relaxed));
@@ -51,7 +59,11 @@ impl<'a> Client<'a> {
             .ok_or("the Kafka port has reached its connection limit: raise kafka.connections")?;
         let port_client = RefCell::new(gate.connect(identity, remote, free_after_connect as u64)?);
         gateway.connections.fetch_add(1, Ordering::Relaxed);
-        Ok(Client { gateway, remote, port_client, uncharged_time: Cell::default() })
+        let (connection, memory_reclaimed) = gateway.ledger().connect(port_client.borrow().id());
+        Ok((
+            Client { gateway, remote, port_client, connection, uncharged_time: Cell::default() },
+            memory_reclaimed,
+        ))
     }
 
     /// The client's principal. It is `PrincipalId::NONE` for a plaintext client, which has all permissions.
@@ -131,32 +143,48 @@ impl<'a> Client<'a> {
     }
 
     async fn wait_while_throttled(&self) {
-        self.wait_until(&mut || !self.gateway.gate().is_throttled(&self.port_client.borrow())).await;
-    }
-
-    /// Waits until the account admits another request. The client must not hold resources that only its own progress
-    /// would free, or it would wait forever.
-    pub(crate) async fn await_admission(&self) {
-        self.wait_until(&mut || self.gateway.gate().admits_request(&self.port_client.borrow())).await;
-    }
-
-    async fn wait_until(&self, condition: &mut dyn FnMut() -> bool) {
         let mut backoff = BACKOFF_RANGE.0;
-        while !condition() {
+        while self.gateway.gate().is_throttled(&self.port_client.borrow()) {
             self.gateway.node.time.sleep(backoff).await;
             backoff = (2 * backoff).min(BACKOFF_RANGE.1);
         }
     }
 
-    /// Returns an empty reservation in a memory pool.
+    /// Waits until the account admits another request. The client must not hold resources that only its own progress
+    /// would free, or it would wait forever.
+    pub(crate) async fn await_admission(&self) {
+        while !self.gateway.gate().admits_request(&self.port_client.borrow()) {
+            self.gateway.node.time.sleep(BACKOFF_RANGE.0).await;
+            self.wait_while_throttled().await;
+            // If memory is missing, queue for it, so that it is reclaimed from slow connections.
+            self.reservation_for(Purpose::Admission).grow(Cost::CALL_BYTES).await;
+        }
+    }
+
+    /// Returns an empty reservation in the pool of responses, or in that of decoded requests.
     pub(crate) fn new_reservation(&self, pool: Pool) -> Reservation<'_> {
-        Reservation { client: self, pool, bytes: 0 }
+        self.reservation_for(if pool == Pool::Responses { Purpose::Response } else { Purpose::Request })
+    }
+
+    pub(crate) fn reservation_for(&self, purpose: Purpose) -> Reservation<'_> {
+        Reservation { client: self, claim: Claim::new(self.connection, purpose) }
+    }
+
+    /// Whether a long poll should end early, because other connections wait for the memory that this one holds.
+    pub(crate) fn is_memory_wanted(&self) -> bool {
+        self.gateway.ledger().is_wanted(self.connection)
+    }
+
+    /// Begins a transfer of `total_bytes`.
+    pub(crate) fn pace(&self, direction: Direction, total_bytes: usize) -> Pace<'_> {
+        Pace { client: self, direction, total_bytes, transfer: None }
     }
 }
 
 impl Drop for Client<'_> {
     fn drop(&mut self) {
         self.gateway.gate().disconnect(self.port_client.get_mut());
+        self.gateway.ledger().disconnect(self.connection);
         self.gateway.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -164,37 +192,62 @@ impl Drop for Client<'_> {
 /// Memory that counts against a client's account until this value is dropped.
 pub(crate) struct Reservation<'a> {
     client: &'a Client<'a>,
-    pool: Pool,
-    bytes: usize,
+    claim: Claim,
 }
 
 impl Reservation<'_> {
-    /// Grows the reservation if the pool has room for this client. Returns whether it has grown.
-    pub(crate) fn try_grow(&mut self, additional_bytes: usize) -> bool {
-        let (mut gate, port_client) = (self.client.gateway.gate(), &*self.client.port_client.borrow());
-        let has_room = gate.has_room(port_client, self.pool, additional_bytes);
-        if has_room {
-            gate.update_usage(port_client, self.pool, [0, additional_bytes]);
-            self.bytes += additional_bytes;
-        }
-        has_room
+    pub(crate) fn bytes(&self) -> usize {
+        self.claim.bytes()
     }
 
-    /// Waits until the pool has room, and then grows. The wait ends eventually, because an empty pool admits any amount
-    /// and every other reservation has a deadline.
+    /// Grows the reservation if the pool has room for this client, and none of the client's connections is waiting for
+    /// that room. Returns whether it has grown.
+    pub(crate) fn try_grow(&mut self, additional_bytes: usize) -> bool {
+        self.grow_or_queue(additional_bytes, None)
+    }
+
+    /// Waits for its turn and for room in the pool, and then grows. The wait ends eventually, because the connections
+    /// that hold the memory either make progress or are closed.
     pub(crate) async fn grow(&mut self, additional_bytes: usize) {
-        self.client.wait_until(&mut || self.try_grow(additional_bytes)).await;
+        /// Leaves the queue if the wait is cancelled.
+        struct Queued<'r, 'a> {
+            reservation: &'r mut Reservation<'a>,
+            has_grown: bool,
+        }
+        impl Drop for Queued<'_, '_> {
+            fn drop(&mut self) {
+                if !self.has_grown {
+                    self.reservation.client.gateway.ledger().give_up(&mut self.reservation.claim);
+                }
+            }
+        }
+        let (node, mut queued) = (&self.client.gateway.node, Queued { reservation: self, has_grown: false });
+        let mut grown = poll_fn(|cx| {
+            queued.has_grown = queued.reservation.grow_or_queue(additional_bytes, Some(cx.waker()));
+            if queued.has_grown { Poll::Ready(()) } else { Poll::Pending }
+        });
+        while node.with_timeout(RECLAIM_INTERVAL, &mut grown).await.is_none() {}
+    }
+
+    /// Grows the reservation if possible. Otherwise it joins the queue if there is a `waker`.
+    fn grow_or_queue(&mut self, bytes: usize, waker: Option<&Waker>) -> bool {
+        let (gateway, port_client) = (self.client.gateway, &*self.client.port_client.borrow());
+        let (mut gate, mut ledger, pool) = (gateway.gate(), gateway.ledger(), self.claim.purpose.pool());
+        let has_grown = ledger.try_grow(&mut self.claim, bytes, gate.has_room(port_client, pool, bytes));
+        if has_grown {
+            gate.update_usage(port_client, pool, [0, bytes]);
+        } else if let Some(waker) = waker {
+            ledger.wait(&mut self.claim, bytes, waker, gateway.node.now());
+        }
+        has_grown
     }
 
     /// Sets the size without checking for room, to account for memory that is already allocated.
     pub(crate) fn set(&mut self, bytes: usize) {
-        if bytes != self.bytes {
-            let old_and_new_bytes = [std::mem::replace(&mut self.bytes, bytes), bytes];
-            self.client.gateway.gate().update_usage(
-                &self.client.port_client.borrow(),
-                self.pool,
-                old_and_new_bytes,
-            );
+        if bytes != self.bytes() {
+            let (mut gate, pool) = (self.client.gateway.gate(), self.claim.purpose.pool());
+            gate.update_usage(&self.client.port_client.borrow(), pool, [self.bytes(), bytes]);
+            self.client.gateway.ledger().set(&mut self.claim, bytes);
         }
     }
 }
@@ -202,5 +255,37 @@ impl Reservation<'_> {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.set(0);
+    }
+}
+
+/// Reports the progress of a [`Transfer`] to the ledger, until this value is dropped.
+pub(crate) struct Pace<'a> {
+    client: &'a Client<'a>,
+    direction: Direction,
+    total_bytes: usize,
+    /// `None` until the first wait, so a transfer that never waits costs nothing.
+    transfer: Option<Transfer>,
+}
+
+impl Pace<'_> {
+    /// Waits for the step that follows the first `done_bytes`. Returns `None` if the transfer expires first.
+    pub(crate) async fn wait<T>(&mut self, done_bytes: usize, step: impl Future<Output = T>) -> Option<T> {
+        let (gateway, mut step) = (self.client.gateway, pin!(step));
+        if let Poll::Ready(output) = poll_fn(|cx| Poll::Ready(step.as_mut().poll(cx))).await {
+            return Some(output);
+        }
+        let now = gateway.node.now();
+        let transfer = self.transfer.get_or_insert(Transfer::new(self.total_bytes, now));
+        transfer.advance(done_bytes, now);
+        gateway.ledger().set_transfer(self.client.connection, self.direction, Some(*transfer));
+        gateway.node.with_timeout(transfer.expires_at().since(now), step).await
+    }
+}
+
+impl Drop for Pace<'_> {
+    fn drop(&mut self) {
+        if self.transfer.is_some() {
+            self.client.gateway.ledger().set_transfer(self.client.connection, self.direction, None);
+        }
     }
 }

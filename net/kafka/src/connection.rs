@@ -4,11 +4,14 @@
 //! request order.
 //!
 //! Each client has an *account* that limits its memory and CPU time (see `client`). Requests and responses are charged
-//! to the account, and a connection reads no further request while the account is exhausted.
+//! to the account, and a connection reads no further request while the account is exhausted. A connection that
+//! is too slow is closed when another one needs its memory (see `memory`).
 
+use crate::channel::{Channel, CloseReason, Socket};
 use crate::client::{Client, Reservation};
 use crate::fetch::Fetcher;
 use crate::gateway::Gateway;
+use crate::memory::{BUFFER_BYTES, Direction, SMALL_REQUEST_BYTES_MAX, upload_buffer_bytes, upload_purpose};
 use crate::produce::Producer;
 use crate::wire::messages::{self as m, APIS};
 use crate::wire::{Api, ApiRequest, Code, Decoder, Encoder, Wire};
@@ -18,13 +21,9 @@ use futures_channel::oneshot;
 use futures_util::future::{Either, LocalBoxFuture, select};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
-use std::cell::RefCell;
-use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
-use tidelog_connection::{ByteLayer, VerifiedIdentity, is_tls_handshake};
 use tidelog_net::internal::Pool;
 use tidelog_node::config::KafkaSection;
 
@@ -33,165 +32,69 @@ const PRODUCE_BYTES_MAX: usize = 100 << 20;
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 /// The size of a request header's API key, version and correlation ID, which follow the length of the frame.
 const FIXED_HEADER_BYTES: usize = 8;
-/// The buffer size that a connection may use without charging its account.
-const BUFFER_BYTES: usize = 32 << 10;
 /// Estimates of the memory and CPU time for one array element of a request, such as a partition, including its part of
 /// the response.
 const ELEMENT_BYTES: usize = 512;
 const ELEMENT_CPU_TIME: Duration = Duration::from_micros(2);
 /// The maximum number of pipelined Produce requests on one connection.
 const IN_FLIGHT_MAX: usize = 16;
-/// The timeouts for a handshake, for transferring the rest of a frame, and for the wait between requests.
+/// The timeouts for a handshake and for the wait between requests.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A bidirectional byte stream, such as a TCP connection.
-pub trait Socket {
-    /// Reads into the spare capacity of `buffer`, and returns the number of bytes read. Returns 0 at the end of the
-    /// stream.
-    fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>>;
-    /// Writes a prefix of `buffers`, and returns the number of bytes written.
-    fn poll_write(&self, cx: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
+/// Receives the next request.
+async fn receive<'c>(
+    channel: &Channel<'_>,
+    client: &'c Client<'c>,
+    buffer: &mut BytesMut,
+) -> Result<Frame<'c>, CloseReason> {
+    let node = &channel.gateway.node;
+    node.with_timeout(IDLE_TIMEOUT, channel.fill(buffer, size_of::<u32>() + FIXED_HEADER_BYTES, None))
+        .await
+        .ok_or(CloseReason::Closed)??;
+    let (length, key, version, correlation_id) =
+        (buffer.get_u32() as usize, buffer.get_i16(), buffer.get_i16(), buffer.get_i32());
+    // ApiVersions is accepted in any version, because its response tells the client which versions to use.
+    let api = APIS
+        .iter()
+        .find(|api| api.key == key && (api.versions.contains(&version) || key == m::api_versions::KEY));
+    let api = api.ok_or_else(|| format!("unsupported Kafka request: API key {key}, version {version}"))?;
+    let bytes_max = if key == m::produce::KEY { PRODUCE_BYTES_MAX } else { REQUEST_BYTES_MAX };
+    let length = length
+        .checked_sub(FIXED_HEADER_BYTES)
+        .filter(|body_bytes| *body_bytes <= bytes_max)
+        .ok_or_else(|| format!("a Kafka request has {length} bytes, but the limit is {bytes_max}"))?;
+    check_memory(channel.gateway, length)?;
+    client.await_admission().await;
+    // Memory is charged only once the connection's own buffer is full, so the length in a header reserves nothing.
+    channel.fill(buffer, length.min(BUFFER_BYTES), Some(client)).await?;
+    let mut upload = client.reservation_for(upload_purpose(length));
+    while length > BUFFER_BYTES && upload.bytes() < length {
+        let buffer_bytes = upload_buffer_bytes(length, buffer.len());
+        upload.grow(buffer_bytes - upload.bytes()).await;
+        channel.fill(buffer, buffer_bytes, Some(client)).await?;
+    }
+    client.charge_traffic(length)?;
+    let mut body = Decoder::new(buffer.split_to(length).freeze());
+    if length > BUFFER_BYTES {
+        // Copy the bytes that follow the frame, so that the connection does not keep the large allocation alive.
+        *buffer = BytesMut::from(&buffer[..]);
+    }
+    let client_id = Option::<String>::read(&mut body).ok_or_else(|| malformed(api))?.unwrap_or_default();
+    let decoded = client.new_reservation(Pool::Requests);
+    let uncharged_bytes = length - upload.bytes();
+    Ok(Frame { client, api, version, correlation_id, client_id, body, uncharged_bytes, upload, decoded })
 }
 
-/// The reason why a connection ends.
-enum CloseReason {
-    /// The client disconnected or timed out, or the gateway closes the connection without an audit record.
-    Closed,
-    /// The gateway rejected the client or its request, for this reason, which is written to the audit log.
-    Rejected(String),
-}
-
-impl From<String> for CloseReason {
-    fn from(reason: String) -> CloseReason {
-        CloseReason::Rejected(reason)
+/// Rejects a request that needs more memory than it could ever get.
+fn check_memory(gateway: &Gateway, bytes: usize) -> Result<(), String> {
+    let bytes_max = gateway.request_bytes_max;
+    if bytes > bytes_max {
+        return Err(format!(
+            "a Kafka request needs {bytes} bytes of memory, but the limit is {bytes_max}: raise kafka.memory"
+        ));
     }
-}
-
-/// A socket with its optional TLS session.
-struct Channel<'a> {
-    gateway: &'a Gateway,
-    socket: &'a dyn Socket,
-    tls: Option<RefCell<Box<dyn ByteLayer>>>,
-}
-
-impl Channel<'_> {
-    /// Runs the TLS handshake if the first bytes show that the client speaks TLS. Returns the client's identity, or
-    /// `None` for a plaintext connection.
-    async fn handshake(&mut self, buffer: &mut BytesMut) -> Result<Option<VerifiedIdentity>, CloseReason> {
-        let Some(credentials) = &self.gateway.tls else { return Ok(None) };
-        self.fill(buffer, 2).await?;
-        if !is_tls_handshake(buffer) {
-            let reason =
-                || CloseReason::Rejected("the Kafka port requires TLS: set security.protocol=SSL".into());
-            return self.gateway.accepts_plaintext.then_some(None).ok_or_else(reason);
-        }
-        let (mut tls, mut ciphertext) = (credentials.server_layer(), buffer.split());
-        loop {
-            let decoded =
-                tls.decode(&ciphertext.split(), &mut |plaintext| buffer.extend_from_slice(plaintext));
-            // Send the TLS layer's output before checking for an error, so that the client receives the alert.
-            self.send(&[tls.encode(&[]).into()]).await?;
-            decoded?;
-            if let Some(identity) = tls.verified_identity().cloned() {
-                self.tls = Some(RefCell::new(tls));
-                return Ok(Some(identity));
-            }
-            self.fill(&mut ciphertext, 1).await?;
-        }
-    }
-
-    /// Reads until `buffer` holds at least `bytes` bytes.
-    async fn fill(&self, buffer: &mut BytesMut, bytes: usize) -> Result<(), CloseReason> {
-        if buffer.capacity() < bytes {
-            // A frame keeps its entire buffer alive, so allocate little more than is needed.
-            let old_buffer = std::mem::replace(buffer, BytesMut::with_capacity(bytes + BUFFER_BYTES));
-            buffer.extend_from_slice(&old_buffer);
-        }
-        let mut ciphertext = BytesMut::with_capacity(if self.tls.is_some() { BUFFER_BYTES / 2 } else { 0 });
-        while buffer.len() < bytes {
-            let target = if self.tls.is_some() { &mut ciphertext } else { &mut *buffer };
-            let Ok(1..) = std::future::poll_fn(|cx| self.socket.poll_read(cx, target)).await else {
-                return Err(CloseReason::Closed);
-            };
-            if let Some(tls) = &self.tls {
-                tls.borrow_mut().decode(&ciphertext, &mut |plaintext| buffer.extend_from_slice(plaintext))?;
-                ciphertext.clear();
-            }
-        }
-        Ok(())
-    }
-
-    async fn send(&self, buffers: &[Bytes]) -> Result<(), CloseReason> {
-        let mut slices = Vec::from_iter(
-            buffers.iter().filter(|buffer| !buffer.is_empty()).map(|buffer| IoSlice::new(buffer)),
-        );
-        let mut unsent = &mut slices[..];
-        while !unsent.is_empty() {
-            let Ok(sent_bytes @ 1..) = std::future::poll_fn(|cx| self.socket.poll_write(cx, unsent)).await
-            else {
-                return Err(CloseReason::Closed);
-            };
-            IoSlice::advance_slices(&mut unsent, sent_bytes);
-        }
-        Ok(())
-    }
-
-    async fn send_response(&self, client: &Client<'_>, mut frame: Vec<Bytes>) -> Result<(), CloseReason> {
-        let (bytes, mut memory) =
-            (frame.iter().map(Bytes::len).sum(), client.new_reservation(Pool::Responses));
-        memory.set(if bytes > BUFFER_BYTES { bytes } else { 0 });
-        client.charge_traffic(bytes)?;
-        if let Some(tls) = &self.tls {
-            frame = vec![tls.borrow_mut().encode(&frame).into()];
-        }
-        self.gateway.node.with_timeout(FRAME_TIMEOUT, self.send(&frame)).await.ok_or(CloseReason::Closed)?
-    }
-
-    /// Receives the next request. Memory for a large request is reserved before its body is read.
-    async fn receive<'c>(
-        &self,
-        client: &'c Client<'c>,
-        buffer: &mut BytesMut,
-    ) -> Result<Frame<'c>, CloseReason> {
-        self.gateway
-            .node
-            .with_timeout(IDLE_TIMEOUT, self.fill(buffer, size_of::<u32>() + FIXED_HEADER_BYTES))
-            .await
-            .ok_or(CloseReason::Closed)??;
-        let (length, key, version, correlation_id) =
-            (buffer.get_u32() as usize, buffer.get_i16(), buffer.get_i16(), buffer.get_i32());
-        // ApiVersions is accepted in any version, because its response tells the client which versions to use.
-        let api = APIS
-            .iter()
-            .find(|api| api.key == key && (api.versions.contains(&version) || key == m::api_versions::KEY));
-        let api =
-            api.ok_or_else(|| format!("unsupported Kafka request: API key {key}, version {version}"))?;
-        let bytes_max = if key == m::produce::KEY { PRODUCE_BYTES_MAX } else { REQUEST_BYTES_MAX };
-        let length = length
-            .checked_sub(FIXED_HEADER_BYTES)
-            .filter(|body_bytes| *body_bytes <= bytes_max)
-            .ok_or_else(|| format!("a Kafka request has {length} bytes, but the limit is {bytes_max}"))?;
-        client.await_admission().await;
-        let mut memory = [Pool::Uploads, Pool::Requests].map(|pool| client.new_reservation(pool));
-        if length > BUFFER_BYTES {
-            memory[0].grow(length).await;
-        }
-        self.gateway
-            .node
-            .with_timeout(FRAME_TIMEOUT, self.fill(buffer, length))
-            .await
-            .ok_or(CloseReason::Closed)??;
-        client.charge_traffic(length)?;
-        let mut body = Decoder::new(buffer.split_to(length).freeze());
-        if length > BUFFER_BYTES {
-            // Copy the bytes that follow the frame, so that the connection does not keep the large allocation alive.
-            *buffer = BytesMut::from(&buffer[..]);
-        }
-        let client_id = Option::<String>::read(&mut body).ok_or_else(|| malformed(api))?.unwrap_or_default();
-        Ok(Frame { client, api, version, correlation_id, client_id, body, memory })
-    }
+    Ok(())
 }
 
 fn malformed(api: &Api) -> String {
@@ -206,34 +109,67 @@ struct Frame<'a> {
     correlation_id: i32,
     client_id: String,
     body: Decoder,
+    /// The size of a frame that is too small to be an upload. It is charged together with the decoded elements.
+    uncharged_bytes: usize,
     /// The reservations for the frame's bytes and for its decoded elements.
-    memory: [Reservation<'a>; 2],
+    upload: Reservation<'a>,
+    decoded: Reservation<'a>,
 }
 
 impl Frame<'_> {
-    /// Decodes the body. The memory for its elements is charged without waiting, because it is already allocated. If
-    /// that exceeds the client's share, the client's next request waits.
-    fn decode<C: ApiRequest>(&mut self) -> Result<C, CloseReason> {
-        let request = self.body.body(self.api, self.version);
+    /// Decodes the body, and waits for the memory of its elements if necessary.
+    async fn decode<C: ApiRequest>(&mut self) -> Result<C, CloseReason> {
+        loop {
+            match self.try_decode()? {
+                Ok(request) => return Ok(request),
+                Err(needed_bytes) => self.reserve_decoded(needed_bytes).await?,
+            }
+        }
+    }
+
+    /// Decodes the body. The number of elements is known only afterwards, so if there is no memory for them, the result
+    /// is discarded, and the inner error is the memory that they need.
+    fn try_decode<C: ApiRequest>(&mut self) -> Result<Result<C, usize>, CloseReason> {
+        let mut body = self.body.clone();
+        let request = body.body(self.api, self.version);
         // The request itself counts as four elements. The count is capped at the decoder's limit, because a rejected
         // request may claim any number.
-        self.client.charge_cpu(ELEMENT_CPU_TIME * (4 + self.body.elements.min(1 << 18) as u32));
+        self.client.charge_cpu(ELEMENT_CPU_TIME * (4 + body.elements.min(1 << 18) as u32));
         let request = request.ok_or_else(|| malformed(self.api))?;
-        self.memory[1].set(self.body.elements * ELEMENT_BYTES);
-        Ok(request)
+        let bytes = body.elements * ELEMENT_BYTES + self.uncharged_bytes;
+        check_memory(self.client.gateway, self.upload.bytes() + bytes)?;
+        if bytes <= SMALL_REQUEST_BYTES_MAX {
+            self.decoded.set(bytes);
+        }
+        Ok(if self.decoded.bytes() == bytes || self.decoded.try_grow(bytes) {
+            Ok(request)
+        } else {
+            Err(bytes)
+        })
+    }
+
+    /// Waits for the memory of the decoded elements. The frame holds memory meanwhile, so the wait counts as a stalled
+    /// transfer. Otherwise such frames could wait for each other forever.
+    async fn reserve_decoded(&mut self, bytes: usize) -> Result<(), CloseReason> {
+        self.client
+            .pace(Direction::Inbound, bytes)
+            .wait(0, self.decoded.grow(bytes))
+            .await
+            .ok_or(CloseReason::Closed)
     }
 
     /// Decodes the body and releases the frame's memory, for a request that may wait for an entire rebalance. The group
     /// accounts for whatever it retains of the request.
-    fn decode_and_release<C: ApiRequest>(&mut self) -> Result<C, CloseReason> {
-        let request = self.decode();
+    async fn decode_and_release<C: ApiRequest>(&mut self) -> Result<C, CloseReason> {
+        let request = self.decode().await;
         self.release();
         request
     }
 
     fn release(&mut self) {
         self.body = Decoder::new(Bytes::new());
-        self.memory.iter_mut().for_each(|memory| memory.set(0));
+        self.upload.set(0);
+        self.decoded.set(0);
     }
 
     fn encode(&self, response: &impl Wire) -> Vec<Bytes> {
@@ -247,13 +183,13 @@ impl Frame<'_> {
         let (client, version) = (self.client, self.version);
         macro_rules! call {
             ($handler:path $(, $more:expr)*) => {{
-                let response = Box::pin($handler(client, self.decode()? $(, $more)*)).await;
+                let response = Box::pin($handler(client, self.decode().await? $(, $more)*)).await;
                 self.encode(&response)
             }};
         }
         Ok(match self.api.key {
             m::fetch::KEY => {
-                let request = self.decode()?;
+                let request = self.decode().await?;
                 let response = fetcher.fetch(request, || self.release()).await;
                 self.encode(&response)
             }
@@ -269,11 +205,11 @@ impl Frame<'_> {
             m::incremental_alter_configs::KEY => call!(configs::alter),
             m::find_coordinator::KEY => call!(groups::find_coordinator),
             m::join_group::KEY => {
-                let request = self.decode_and_release()?;
+                let request = self.decode_and_release().await?;
                 self.encode(&Box::pin(groups::join(client, request, version, &self.client_id)).await)
             }
             m::sync_group::KEY => {
-                let request = self.decode_and_release()?;
+                let request = self.decode_and_release().await?;
                 self.encode(&Box::pin(groups::sync(client, request)).await)
             }
             m::heartbeat::KEY => call!(groups::heartbeat),
@@ -311,7 +247,7 @@ impl Gateway {
     /// Serves a connection until it ends.
     pub fn serve<'a>(&'a self, socket: &'a dyn Socket, remote: SocketAddr) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let result = run_connection(Channel { gateway: self, socket, tls: None }, remote).await;
+            let result = run_connection(Channel::new(self, socket), remote).await;
             if let Err(CloseReason::Rejected(reason)) = result {
                 self.gate().audit_rejection(None, remote, &reason);
             }
@@ -341,11 +277,16 @@ async fn run_connection(mut channel: Channel<'_>, remote: SocketAddr) -> Result<
         Either::Left((Some(identity), _)) => identity?,
         _ => return Err(CloseReason::Closed),
     };
-    let client = &Client::connect(gateway, identity, remote)?;
+    let (client, memory_reclaimed) = Client::connect(gateway, identity, remote)?;
     // Kafka has no error code that sends a client to another broker for its metadata, but a closed connection does.
     let must_close = gateway.brokers.admit(&gateway.node).await.ok_or(CloseReason::Closed)?;
-    match select(must_close, pin!(serve_requests(&channel, client, buffer))).await {
-        Either::Left(_) => Err(CloseReason::Closed),
+    match select(select(must_close, memory_reclaimed), pin!(serve_requests(&channel, &client, buffer))).await
+    {
+        Either::Left((Either::Left(_), _)) => Err(CloseReason::Closed),
+        Either::Left((Either::Right(_), _)) => Err(CloseReason::Rejected(
+            "a Kafka client sends or reads too slowly, and other clients need its part of kafka.memory"
+                .into(),
+        )),
         Either::Right((result, _)) => result,
     }
 }
@@ -359,7 +300,7 @@ async fn serve_requests<'a>(
         (Producer::default(), Fetcher::new(client), InFlightProduces::new());
     loop {
         let mut receiving = pin!(async {
-            let frame = channel.receive(client, buffer).await?;
+            let frame = receive(channel, client, buffer).await?;
             // Check admission again, because many connections may have been admitted together and only now have
             // received their frames.
             client.await_admission().await;
@@ -381,7 +322,16 @@ async fn serve_requests<'a>(
         }
         let mut frame = frame?;
         if is_produce {
-            let request: m::produce::Request = frame.decode()?;
+            let request: m::produce::Request = match frame.try_decode()? {
+                Ok(request) => request,
+                // The earlier requests may hold the memory, and they make no progress while this one waits.
+                Err(_) => {
+                    while let Some(response) = in_flight.next().await {
+                        channel.send_response(client, response?).await?;
+                    }
+                    frame.decode().await?
+                }
+            };
             let expects_response = request.acks != 0;
             let append_future = producer.begin(client, request, frame.version).await;
             in_flight.push_back(Box::pin(append_future.map(move |response| {

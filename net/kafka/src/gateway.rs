@@ -4,6 +4,7 @@ use crate::brokers::Brokers;
 use crate::coordinator::Coordinators;
 use crate::failed_batches::FailedBatches;
 use crate::lock;
+use crate::memory::Ledger;
 use crate::node::{LocalNode, Time};
 use crate::subscriptions::Subscriptions;
 use futures_util::future::{LocalBoxFuture, join};
@@ -33,7 +34,10 @@ pub struct Gateway {
     pub(crate) failed_batches: Mutex<FailedBatches>,
     pub(crate) coordinators: Coordinators,
     pub(crate) subscriptions: Subscriptions,
+    /// The memory that one request may need. It must fit beside a full pool of partly received requests.
+    pub(crate) request_bytes_max: usize,
     gate: Mutex<PortGate>,
+    ledger: Mutex<Ledger>,
 }
 
 impl Gateway {
@@ -46,6 +50,7 @@ impl Gateway {
         time: Box<dyn Time>,
     ) -> Gateway {
         let subscription_bytes = config.kafka.memory / SUBSCRIPTIONS_MEMORY_DIVISOR;
+        let pooled_bytes = config.kafka.memory - subscription_bytes;
         Gateway {
             node: LocalNode::new(config, handles, cluster, time),
             tls,
@@ -56,10 +61,9 @@ impl Gateway {
             failed_batches: Mutex::default(),
             coordinators: Coordinators::default(),
             subscriptions: Subscriptions::new(subscription_bytes),
-            gate: Mutex::new(PortGate::new(
-                config.security.admins.clone(),
-                config.kafka.memory - subscription_bytes,
-            )),
+            request_bytes_max: pooled_bytes / 2,
+            gate: Mutex::new(PortGate::new(config.security.admins.clone(), pooled_bytes)),
+            ledger: Mutex::new(Ledger::new(pooled_bytes)),
         }
     }
 
@@ -82,5 +86,10 @@ impl Gateway {
         let mut gate = lock(&self.gate);
         gate.update(self.node.now(), self.node.handles.catalog());
         gate
+    }
+
+    /// Locks the record of each connection's memory. A caller that also needs the gate must lock the gate first.
+    pub(crate) fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        lock(&self.ledger)
     }
 }

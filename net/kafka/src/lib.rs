@@ -10,10 +10,10 @@
 //!
 //! | Layer | Modules |
 //! |---|---|
-//! | Connections | `port`, `connection` |
+//! | Connections | `port`, `connection`, `channel` |
 //! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups` |
 //! | Authorization and accounting for one connection | `client` |
-//! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator`, `failed_batches` and `subscriptions` |
+//! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator`, `failed_batches`, `memory` and `subscriptions` |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
 //! | Formats | [`wire`], `batches`, `topic_config` |
 //!
@@ -23,6 +23,7 @@
 mod batches;
 mod brokers;
 mod catalog;
+mod channel;
 mod client;
 mod configs;
 mod connection;
@@ -31,6 +32,7 @@ mod failed_batches;
 mod fetch;
 mod gateway;
 mod groups;
+mod memory;
 mod node;
 mod offsets;
 mod port;
@@ -42,7 +44,7 @@ mod topic_config;
 mod topics;
 pub mod wire;
 
-pub use connection::Socket;
+pub use channel::Socket;
 pub use coordinator::records::{
     Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups,
 };

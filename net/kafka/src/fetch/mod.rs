@@ -18,12 +18,15 @@ use crate::wire::messages::fetch;
 use draft::{Draft, Step};
 use reader::Reader;
 use session::Session;
+use std::time::Duration;
 use tidelog_metadata::PermissionKind;
 use tidelog_net::internal::Pool;
 use tidelog_node::Pending;
 use tidelog_protocol::Records;
 use tidelog_types::limits::APPEND_BYTES_MAX;
 
+/// The interval at which a request that is still charged checks whether other connections wait for memory.
+const REQUEST_MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CONCURRENT_READS_MAX: usize = 16;
 /// The number of visits after which their CPU time is charged, and other connections may run. A request of a few bytes
 /// can make all partitions of a large session due.
@@ -58,9 +61,11 @@ impl<'a> Fetcher<'a> {
         }
         let mut draft = Draft::new(&request, node.now());
         drop(request);
-        if self.session.is_retained() {
+        let holds_request = !self.session.is_retained();
+        if !holds_request {
             release_request();
         }
+        let wait_max = if holds_request { REQUEST_MEMORY_CHECK_INTERVAL } else { Duration::MAX };
         let mut memory = self.client.new_reservation(Pool::Responses);
         let mut catalog = Some(self.catalog().await);
         while !self.session.is_empty() {
@@ -73,8 +78,11 @@ impl<'a> Fetcher<'a> {
                 Step::Respond => break,
                 Step::RetryAfter(delay) => node.time.sleep(delay).await,
                 Step::AwaitChange(timeout) => {
-                    _ = node.with_timeout(timeout, self.subscriber.await_mark()).await
+                    _ = node.with_timeout(timeout.min(wait_max), self.subscriber.await_mark()).await
                 }
+            }
+            if holds_request && self.client.is_memory_wanted() {
+                break;
             }
         }
         self.session.finish(draft.into_outcomes())

@@ -7,11 +7,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures_util::future::{LocalBoxFuture, join};
 use futures_util::{FutureExt, StreamExt, ready};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::{Cluster, NodeId, Partition, state_machine as machine};
 pub(crate) use tidelog_kafka::wire::messages::*;
@@ -36,15 +36,45 @@ impl Time for SimulatedTime {
     }
 }
 
+/// The flow control of an in-memory connection, and the memory that the gateway visibly holds for it.
+#[derive(Default)]
+pub(crate) struct Link {
+    /// The number of bytes that the gateway may still write, or `None` if there is no limit.
+    window: Cell<Option<usize>>,
+    blocked_writer: Cell<Option<Waker>>,
+    /// The capacity of the buffer into which the gateway has last read, and the bytes that it could not write yet.
+    held_bytes: [Cell<usize>; 2],
+}
+
+impl Link {
+    /// Lets the gateway write `bytes` from now on, until the next call.
+    pub(crate) fn set_window(&self, bytes: usize) {
+        self.window.set(Some(bytes));
+        self.blocked_writer.take().into_iter().for_each(Waker::wake);
+    }
+
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.held_bytes.iter().map(Cell::get).sum()
+    }
+}
+
 /// The gateway's end of an in-memory connection.
 struct ServerEnd {
     /// The unread rest of the current chunk, and the further chunks that the client has sent.
     received: RefCell<(Bytes, UnboundedReceiver<Bytes>)>,
     responses: UnboundedSender<Bytes>,
+    link: Rc<Link>,
+}
+
+impl Drop for ServerEnd {
+    fn drop(&mut self) {
+        self.link.held_bytes.iter().for_each(|bytes| bytes.set(0));
+    }
 }
 
 impl Socket for ServerEnd {
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>> {
+        self.link.held_bytes[0].set(buffer.capacity());
         let (unread, incoming) = &mut *self.received.borrow_mut();
         if unread.is_empty() {
             *unread = ready!(incoming.poll_next_unpin(cx)).unwrap_or_default();
@@ -54,9 +84,17 @@ impl Socket for ServerEnd {
         Poll::Ready(Ok(byte_count))
     }
 
-    fn poll_write(&self, _: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        let frame = Vec::from_iter(buffers.iter().map(|it| &**it)).concat();
-        let byte_count = frame.len();
+    fn poll_write(&self, cx: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let (link, unsent_bytes) = (&self.link, buffers.iter().map(|it| it.len()).sum::<usize>());
+        let byte_count = unsent_bytes.min(link.window.get().unwrap_or(usize::MAX));
+        link.window.update(|window| window.map(|bytes| bytes - byte_count));
+        link.held_bytes[1].set(unsent_bytes - byte_count);
+        if byte_count == 0 {
+            link.blocked_writer.set(Some(cx.waker().clone()));
+            return Poll::Pending;
+        }
+        let mut frame = Vec::with_capacity(byte_count);
+        buffers.iter().for_each(|it| frame.extend_from_slice(&it[..it.len().min(byte_count - frame.len())]));
         Poll::Ready(
             self.responses.unbounded_send(frame.into()).map(|()| byte_count).map_err(io::Error::other),
         )
@@ -108,11 +146,17 @@ pub(crate) struct Network {
 impl Network {
     /// Connects to a broker. If the broker is not running, the connection is already closed.
     pub(crate) fn connect(&self, broker: i32) -> Connection {
+        self.connect_over(broker, Rc::default())
+    }
+
+    /// Like [`Self::connect`]. If the link has a window, a response may arrive in several chunks.
+    pub(crate) fn connect_over(&self, broker: i32, link: Rc<Link>) -> Connection {
         let ((requests, request_receiver), (response_sender, responses)) = (unbounded(), unbounded());
         if let Some(listener) = self.listeners.borrow().get(&broker) {
             _ = listener.unbounded_send(ServerEnd {
                 received: RefCell::new((Bytes::new(), request_receiver)),
                 responses: response_sender,
+                link,
             });
         }
         Connection { requests, responses }

@@ -7,5 +7,6 @@ mod fetches;
 mod groups;
 mod harness;
 mod hostile;
+mod memory;
 mod records;
 mod topics;

@@ -1,0 +1,148 @@
+//! [`Channel`] moves the bytes of one connection, through TLS if the client uses it. It closes a connection that is too
+//! slow, but knows nothing about requests.
+
+use crate::client::{Client, Pace};
+use crate::gateway::Gateway;
+use crate::memory::{BUFFER_BYTES, Direction};
+use bytes::{Bytes, BytesMut};
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::task::{Context, Poll};
+use tidelog_connection::{ByteLayer, VerifiedIdentity, is_tls_handshake};
+use tidelog_net::internal::Pool;
+
+/// A bidirectional byte stream, such as a TCP connection.
+pub trait Socket {
+    /// Reads into the spare capacity of `buffer`, and returns the number of bytes read. Returns 0 at the end of the
+    /// stream.
+    fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<usize>>;
+    /// Writes a prefix of `buffers`, and returns the number of bytes written.
+    fn poll_write(&self, cx: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
+}
+
+/// The reason why a connection ends.
+pub(crate) enum CloseReason {
+    /// The client disconnected or timed out, or the gateway closes the connection without an audit record.
+    Closed,
+    /// The gateway rejected the client or its request, for this reason, which is written to the audit log.
+    Rejected(String),
+}
+
+impl From<String> for CloseReason {
+    fn from(reason: String) -> CloseReason {
+        CloseReason::Rejected(reason)
+    }
+}
+
+/// A socket with its optional TLS session.
+pub(crate) struct Channel<'a> {
+    pub(crate) gateway: &'a Gateway,
+    socket: &'a dyn Socket,
+    tls: Option<RefCell<Box<dyn ByteLayer>>>,
+}
+
+impl<'a> Channel<'a> {
+    pub(crate) fn new(gateway: &'a Gateway, socket: &'a dyn Socket) -> Channel<'a> {
+        Channel { gateway, socket, tls: None }
+    }
+
+    /// Runs the TLS handshake if the first bytes show that the client speaks TLS. Returns the client's identity, or
+    /// `None` for a plaintext connection.
+    pub(crate) async fn handshake(
+        &mut self,
+        buffer: &mut BytesMut,
+    ) -> Result<Option<VerifiedIdentity>, CloseReason> {
+        let Some(credentials) = &self.gateway.tls else { return Ok(None) };
+        self.fill(buffer, 2, None).await?;
+        if !is_tls_handshake(buffer) {
+            let reason =
+                || CloseReason::Rejected("the Kafka port requires TLS: set security.protocol=SSL".into());
+            return self.gateway.accepts_plaintext.then_some(None).ok_or_else(reason);
+        }
+        let (mut tls, mut ciphertext) = (credentials.server_layer(), buffer.split());
+        loop {
+            let decoded =
+                tls.decode(&ciphertext.split(), &mut |plaintext| buffer.extend_from_slice(plaintext));
+            // Send the TLS layer's output before checking for an error, so that the client receives the alert.
+            self.send(&[tls.encode(&[]).into()], None).await?;
+            decoded?;
+            if let Some(identity) = tls.verified_identity().cloned() {
+                self.tls = Some(RefCell::new(tls));
+                return Ok(Some(identity));
+            }
+            self.fill(&mut ciphertext, 1, None).await?;
+        }
+    }
+
+    /// Reads until `buffer` holds at least `bytes` bytes. Without a `client` whose pace is checked, the caller must
+    /// set a timeout.
+    pub(crate) async fn fill(
+        &self,
+        buffer: &mut BytesMut,
+        bytes: usize,
+        client: Option<&Client<'_>>,
+    ) -> Result<(), CloseReason> {
+        if buffer.capacity() < bytes {
+            // A frame keeps its entire buffer alive, so allocate little more than is needed.
+            let old_buffer = std::mem::replace(buffer, BytesMut::with_capacity(bytes + BUFFER_BYTES));
+            buffer.extend_from_slice(&old_buffer);
+        }
+        let mut ciphertext = BytesMut::with_capacity(if self.tls.is_some() { BUFFER_BYTES / 2 } else { 0 });
+        let mut pace = client.map(|client| client.pace(Direction::Inbound, bytes));
+        while buffer.len() < bytes {
+            let done_bytes = buffer.len();
+            let target = if self.tls.is_some() { &mut ciphertext } else { &mut *buffer };
+            transferred(&mut pace, done_bytes, poll_fn(|cx| self.socket.poll_read(cx, target))).await?;
+            if let Some(tls) = &self.tls {
+                tls.borrow_mut().decode(&ciphertext, &mut |plaintext| buffer.extend_from_slice(plaintext))?;
+                ciphertext.clear();
+            }
+        }
+        Ok(())
+    }
+
+    async fn send(&self, buffers: &[Bytes], client: Option<&Client<'_>>) -> Result<(), CloseReason> {
+        let mut slices = Vec::from_iter(
+            buffers.iter().filter(|buffer| !buffer.is_empty()).map(|buffer| IoSlice::new(buffer)),
+        );
+        let (mut unsent, mut done_bytes) = (&mut slices[..], 0);
+        let mut pace =
+            client.map(|client| client.pace(Direction::Outbound, buffers.iter().map(Bytes::len).sum()));
+        while !unsent.is_empty() {
+            let sent_bytes =
+                transferred(&mut pace, done_bytes, poll_fn(|cx| self.socket.poll_write(cx, unsent))).await?;
+            done_bytes += sent_bytes;
+            IoSlice::advance_slices(&mut unsent, sent_bytes);
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn send_response(
+        &self,
+        client: &Client<'_>,
+        mut frame: Vec<Bytes>,
+    ) -> Result<(), CloseReason> {
+        let (bytes, mut memory) =
+            (frame.iter().map(Bytes::len).sum(), client.new_reservation(Pool::Responses));
+        memory.set(if bytes > BUFFER_BYTES { bytes } else { 0 });
+        client.charge_traffic(bytes)?;
+        if let Some(tls) = &self.tls {
+            frame = vec![tls.borrow_mut().encode(&frame).into()];
+        }
+        self.send(&frame, Some(client)).await
+    }
+}
+
+/// Waits for a read or a write that continues a transfer after `done_bytes`, and returns the bytes that it has moved.
+async fn transferred(
+    pace: &mut Option<Pace<'_>>,
+    done_bytes: usize,
+    operation: impl Future<Output = io::Result<usize>>,
+) -> Result<usize, CloseReason> {
+    let result = match pace {
+        Some(pace) => pace.wait(done_bytes, operation).await,
+        None => Some(operation.await),
+    };
+    result.and_then(Result::ok).filter(|bytes| *bytes > 0).ok_or(CloseReason::Closed)
+}
