@@ -25,6 +25,11 @@ impl Catalog {
         self.map.log_named(name).filter(|log| log.state != LogState::Deleting)
     }
 
+    /// Returns the log of a topic whose deletion still waits for some partitions. It keeps its name until then.
+    pub(crate) fn deleting_topic(&self, name: &str) -> Option<&LogInfo> {
+        self.map.log_named(name).filter(|log| log.state == LogState::Deleting)
+    }
+
     pub(crate) fn partition(&self, name: &str, index: i32) -> Option<(&LogInfo, PartitionId)> {
         self.topic(name).and_then(|log| Some((log, log.partitions.get(index.try_into().ok()?)?)))
     }

@@ -198,7 +198,8 @@ impl TopicConfig {
             let value = match name {
                 // Records are never compacted, whichever lag was set.
                 COMPACTION_LAG => UNLIMITED.into(),
-                MIN_INSYNC_REPLICAS if source == SOURCE_DEFAULT => (self.replicas / 2 + 1).to_string(),
+                // An append waits for a majority, whichever minimum was set.
+                MIN_INSYNC_REPLICAS => (self.replicas / 2 + 1).to_string(),
                 _ => self.get(name).into(),
             };
             Config { name: name.into(), value: Some(value), source, ..Default::default() }

@@ -17,6 +17,7 @@ use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_metadata::{Command, LogInfo, LogSpec, PartitionMap, PermissionKind};
+use tidelog_node::errors::LogRejection;
 use tidelog_node::logs::LogChange;
 use tidelog_node::{Cluster, Error};
 use tidelog_protocol::{Request, Write};
@@ -146,7 +147,7 @@ pub(crate) async fn metadata(
     for name in names.iter().filter(|_| request.allow_auto_topic_creation && gateway.node.options.auto_create)
     {
         if catalog.is_fresh
-            && catalog.topic(name).is_none()
+            && catalog.map.log_named(name).is_none()
             && client.has_permission(&[PermissionKind::OwnLogs], Some(name))
         {
             let requested = create_topics::CreatableTopic { name: name.clone(), ..Default::default() };
@@ -181,6 +182,10 @@ pub(crate) async fn metadata(
                 };
             }
             _ if name.parse::<LogName>().is_err() => Code::INVALID_TOPIC,
+            // A client would conclude from an unknown topic that the name is free.
+            Err(Code::UNKNOWN_TOPIC_OR_PARTITION) if catalog.deleting_topic(name).is_some() => {
+                Code::LEADER_NOT_AVAILABLE
+            }
             Err(code)
                 if code == Code::NOT_LEADER
                     || creation_errors.get(name).is_some_and(|code| code.is_retriable()) =>
@@ -367,13 +372,8 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_topics::Request)
         let name =
             name.or_else(|| names_by_id.get(&id).copied().filter(|name| is_visible(client, name)).cloned());
         let delete = async {
-            let log = owned_topic(
-                client,
-                &catalog,
-                name.as_ref().ok_or(catalog.code_for_missing(Code::UNKNOWN_TOPIC_ID))?,
-            )?
-            .id;
-            execute(client, Command::DeleteLog { log, force: false }, request.timeout_ms).await
+            let name = name.as_ref().ok_or(catalog.code_for_missing(Code::UNKNOWN_TOPIC_ID))?;
+            delete_one(client, &catalog, name, request.timeout_ms).await
         };
         let Rejection { code, message } = delete.await.err().unwrap_or_default();
         delete_topics::DeletableTopicResult { name, id, code, message }
@@ -381,6 +381,28 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_topics::Request)
     delete_topics::Response {
         topics: responses.buffered(CONCURRENT_TOPICS_MAX).collect().await,
         throttle_ms: 0,
+    }
+}
+
+/// Deletes a topic, or waits again for a deletion that has begun. Success means that the name is free, so unlike other
+/// changes, a deletion times out if a partition has not committed it.
+async fn delete_one(
+    client: &Client<'_>,
+    catalog: &Catalog,
+    name: &str,
+    timeout_ms: i32,
+) -> Result<(), Rejection> {
+    let log = match catalog.deleting_topic(name) {
+        Some(log) => client.require(&[PermissionKind::OwnLogs], name).map(|()| log.id)?,
+        None => owned_topic(client, catalog, name)?.id,
+    };
+    let command = Command::DeleteLog { log, force: false };
+    let result = authorize(client, &command, timeout_ms).await?.execute_log_command(command).await;
+    client.gateway.node.fresh_catalog().await;
+    match result {
+        // `NotFound` means that an earlier deletion has finished in the meantime.
+        Ok(_) | Err(Error::Log(LogRejection::NotFound)) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -178,3 +178,54 @@ fn duplicate_topics_in_one_request_are_created_once() {
         [20; 2]
     );
 }
+
+#[test]
+fn deletion_times_out_and_topic_stays_known_while_partition_has_no_leader() {
+    let mut harness = Harness::new(1, 3, &[]);
+    let topics = vec![create_topics::CreatableTopic {
+        name: "t".into(),
+        partitions: 6,
+        replicas: 1,
+        ..Default::default()
+    }];
+    let create = create_topics::Request { topics, ..Default::default() };
+    let delete = delete_topics::Request {
+        topics: vec![delete_topics::DeletableTopic { name: Some("t".into()), id: 0 }],
+        ..Default::default()
+    };
+    let lookup = metadata::Request { allow_auto_topic_creation: false, ..metadata_request("t") };
+    assert_eq!(harness.call(1, &create).topics[0].code, Code::NONE);
+    harness.lose_power(3);
+    harness.wait(5 * SECOND);
+    // A second request must not report the topic as unknown either.
+    for _ in 0..2 {
+        assert_eq!(harness.call(1, &delete).topics[0].code, Code::REQUEST_TIMED_OUT);
+    }
+    assert_eq!(harness.call(2, &lookup).topics[0].code, Code::LEADER_NOT_AVAILABLE);
+    assert_eq!(harness.call(2, &create).topics[0].code, Code::TOPIC_ALREADY_EXISTS);
+    harness.start(3);
+    harness.wait(10 * SECOND);
+    assert_eq!(harness.call(2, &lookup).topics[0].code, Code::UNKNOWN_TOPIC_OR_PARTITION);
+    // After a successful deletion, the name is free at once.
+    assert_eq!(harness.call(2, &create).topics[0].code, Code::NONE);
+    assert_eq!(harness.call(1, &delete).topics[0].code, Code::NONE);
+    assert_eq!(harness.call(2, &create).topics[0].code, Code::NONE);
+}
+
+#[test]
+fn min_insync_replicas_is_reported_as_majority() {
+    let mut harness = Harness::new(1, 3, &[]);
+    let name = "min.insync.replicas";
+    let configs = vec![create_topics::Setting { name: name.into(), value: Some("1".into()) }];
+    let topics =
+        vec![create_topics::CreatableTopic { name: "t".into(), replicas: 2, configs, ..Default::default() }];
+    let created = harness.call(1, &create_topics::Request { topics, ..Default::default() }).topics.remove(0);
+    let resources = vec![describe_configs::Resource {
+        kind: TOPIC_RESOURCE,
+        name: "t".into(),
+        keys: Some(vec![name.into()]),
+    }];
+    let described = harness.call(1, &describe_configs::Request { resources, ..Default::default() });
+    assert_eq!(created.configs.iter().find(|it| it.name == name).unwrap().value.as_deref(), Some("2"));
+    assert_eq!(described.resources[0].configs[0].value.as_deref(), Some("2"));
+}
