@@ -5,6 +5,7 @@
 //! based on a count in the input.
 
 use bytes::{Buf, Bytes};
+use tidelog_types::ReplicatedMs;
 use tidelog_types::limits::KAFKA_RECORDS_MAX;
 
 /// Maximum size of a batch's records after decompression.
@@ -131,6 +132,19 @@ impl KafkaBatch {
                 body,
             }),
         }
+    }
+
+    /// Decodes the header of a batch that is stored in an entry with the timestamp `appended_at`. If the batch has
+    /// [`Self::APPEND_TIME`], that is the timestamp of its records, because the log is indexed by it.
+    ///
+    /// # Errors
+    /// As for [`Self::parse`].
+    pub fn parse_stored(body: Bytes, appended_at: ReplicatedMs) -> Result<KafkaBatch, KafkaBatchError> {
+        let mut batch = KafkaBatch::parse(body)?;
+        if batch.attributes & Self::APPEND_TIME != 0 {
+            batch.max_timestamp_ms = appended_at.0.cast_signed();
+        }
+        Ok(batch)
     }
 
     /// Decompresses the records, and calls `visit` with each record and its index in the batch. Returns their

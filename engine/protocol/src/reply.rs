@@ -219,20 +219,21 @@ impl Records {
         decoded: &mut Vec<Record>,
     ) -> Result<usize, KafkaBatchError> {
         let RecordHeader { index, generation, timestamp, .. } = *header;
-        let decompressed_bytes = KafkaBatch::parse(payload)?.visit(|offset_delta, view| {
-            let offset = header.offset.plus(offset_delta.into());
-            if offset == self.offsets.start.plus(decoded.len() as u64) && offset < self.offsets.end {
-                let kafka = Box::new(KafkaRecord::from(view));
-                decoded.push(Record {
-                    offset,
-                    index,
-                    generation,
-                    timestamp,
-                    payload: kafka.value.clone().unwrap_or_default(),
-                    kafka: Some(kafka),
-                });
-            }
-        })?;
+        let decompressed_bytes =
+            KafkaBatch::parse_stored(payload, timestamp)?.visit(|offset_delta, view| {
+                let offset = header.offset.plus(offset_delta.into());
+                if offset == self.offsets.start.plus(decoded.len() as u64) && offset < self.offsets.end {
+                    let kafka = Box::new(KafkaRecord::from(view));
+                    decoded.push(Record {
+                        offset,
+                        index,
+                        generation,
+                        timestamp,
+                        payload: kafka.value.clone().unwrap_or_default(),
+                        kafka: Some(kafka),
+                    });
+                }
+            })?;
         Ok(decompressed_bytes + header.batch.count as usize * size_of::<(Record, KafkaRecord)>())
     }
 

@@ -28,7 +28,8 @@ pub(crate) fn is_zstd(payload: &[u8]) -> bool {
 }
 
 /// Validates one partition's records in a Produce request, and returns them as a batch to append. If `append_ms` is
-/// set, the batch is stamped with that log append time.
+/// set, the batch is marked as `LogAppendTime`. Its time is then the timestamp of its entry, which is not known yet.
+/// `append_ms` is stored as an estimate of it, because version 0.2 reads the time from the batch.
 ///
 /// Pass `keyless_records` if the topic requires keys. It collects the records without a key, using no more memory than
 /// the batch itself.
@@ -87,12 +88,24 @@ pub(crate) fn validate(
         return Err(invalid("every record in a compacted topic must have a key"));
     }
     if let Some(append_time_ms) = append_ms {
-        let mut stamped = bytes.to_vec();
-        stamped[1] |= KafkaBatch::APPEND_TIME as u8;
-        stamped[MAX_TIMESTAMP_RANGE].copy_from_slice(&append_time_ms.to_be_bytes());
-        bytes = stamped.into();
+        bytes = with_append_time(&bytes, append_time_ms).into();
     }
     Ok(Batch::from_parts(BatchHead { format: BatchHead::KAFKA, count: batch.count }, bytes))
+}
+
+/// Returns a copy of a valid payload, in which all records have the log append time `append_ms`.
+fn with_append_time(payload: &[u8], append_ms: i64) -> Vec<u8> {
+    let mut stamped = payload.to_vec();
+    stamped[1] |= KafkaBatch::APPEND_TIME as u8;
+    stamped[MAX_TIMESTAMP_RANGE].copy_from_slice(&append_ms.to_be_bytes());
+    stamped
+}
+
+/// Whether a stored payload has `LogAppendTime`, and an estimate of that time that differs from `append_ms`.
+fn has_other_append_time(payload: &[u8], append_ms: i64) -> bool {
+    payload.get(MAX_TIMESTAMP_RANGE).is_some_and(|stored_ms| {
+        payload[1] & KafkaBatch::APPEND_TIME as u8 != 0 && stored_ms != append_ms.to_be_bytes()
+    })
 }
 
 /// Returns the header and payload of each entry in a read response that holds requested records. Internal entries, such
@@ -109,14 +122,16 @@ pub(crate) fn data_entries(response: &Records) -> Result<Vec<(RecordHeader, Byte
 }
 
 /// Appends an entry to `out` as one Kafka record batch. An entry in Kafka's format keeps its producer's CRC, which the
-/// consumer verifies.
+/// consumer verifies, unless its log append time has to be corrected.
 pub(crate) fn encode_entry(out: &mut Vec<u8>, header: &RecordHeader, payload: &[u8]) -> Result<(), Code> {
     let converted;
-    let (payload, crc) = if header.batch.format == BatchHead::KAFKA {
+    let (is_kafka, append_ms) = (header.batch.format == BatchHead::KAFKA, header.timestamp.0.cast_signed());
+    let (payload, crc) = if is_kafka && !has_other_append_time(payload, append_ms) {
         (payload, header.payload_crc)
     } else {
         header.verify_payload(payload).or(Err(Code::STORAGE_ERROR))?;
-        converted = convert_native(header, payload);
+        converted =
+            if is_kafka { with_append_time(payload, append_ms) } else { convert_native(header, payload) };
         (&converted[..], checksum(&converted))
     };
     out.put_u64(header.offset.0);

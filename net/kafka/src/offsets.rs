@@ -106,7 +106,7 @@ async fn find_offset(
             };
             scanned_bytes += header.record_bytes();
             if header.batch.format == BatchHead::KAFKA {
-                let decoded_bytes = KafkaBatch::parse(payload).and_then(|batch| {
+                let decoded_bytes = KafkaBatch::parse_stored(payload, header.timestamp).and_then(|batch| {
                     batch.visit(|offset_delta, record| {
                         check_record(header.offset.plus(offset_delta.into()), record.timestamp_ms)
                     })

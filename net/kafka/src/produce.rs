@@ -9,6 +9,7 @@ use crate::catalog::Catalog;
 use crate::client::Client;
 use crate::failed_batches::hash_partition;
 use crate::gateway::Gateway;
+use crate::reads::read;
 use crate::topic_config::{has_append_time, needs_keys};
 use crate::wire::messages::{init_producer_id, produce};
 use crate::wire::{Code, Rejection, flatten, regroup};
@@ -20,11 +21,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tidelog_metadata::PermissionKind;
+use tidelog_net::internal::Pool;
 use tidelog_node::errors::BusyReason;
-use tidelog_node::{Appended, Batch, Error, LocalReplica, Offset, PartitionId, Pending, RequestError};
+use tidelog_node::{
+    Appended, Batch, ConsistencyLevel, Error, LocalReplica, Offset, PartitionId, Pending, RequestError,
+};
 use tidelog_protocol::kafka::KafkaBatch;
 use tidelog_protocol::{Reply, Request, Write};
-use tidelog_types::{LogName, Monotonic, ProducerSequence, SessionId, SessionKey, SessionRef, SessionTerms};
+use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::{
+    Index, LogName, Monotonic, ProducerSequence, SessionId, SessionKey, SessionRef, SessionTerms,
+};
 
 /// The range to which a request's timeout is clamped.
 const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
@@ -161,12 +168,12 @@ impl Producer {
         let (queue, (_done_sender, done_receiver)) =
             (Rc::clone(self.queues.entry(id).or_insert_with(new_queue)), oneshot::channel());
         let mut queued = QueuedBatch {
+            append_time_after: append_ms.map(|_| queue.replica.watermarks().high_water),
             previous_done: queue.last_batch_done.replace(Some(done_receiver)),
             queue,
             batch,
             partition_hash,
             producer_sequence,
-            append_ms,
             early_attempt: None,
             _done_sender,
         };
@@ -183,7 +190,8 @@ struct QueuedBatch {
     batch: Batch,
     partition_hash: u64,
     producer_sequence: Option<(SessionKey, u32)>,
-    append_ms: Option<i64>,
+    /// If the response reports the log append time, the high-water mark from before the batch was submitted.
+    append_time_after: Option<Index>,
     /// An optimistic append that was started without waiting for the previous batch.
     early_attempt: Option<Pending<Appended>>,
     /// Completes when the previous batch has its outcome.
@@ -194,7 +202,7 @@ struct QueuedBatch {
 
 impl QueuedBatch {
     /// Waits for the previous batch, and then appends this one. Returns its base offset and log append time, which is
-    /// -1 unless the topic uses `LogAppendTime`.
+    /// -1 unless the topic uses `LogAppendTime` and the entry can still be read.
     async fn store(mut self, client: &Client<'_>, deadline: Monotonic) -> Result<(Offset, i64), Rejection> {
         let gateway = client.gateway;
         if let Some(previous_done) = self.previous_done.take() {
@@ -215,12 +223,21 @@ impl QueuedBatch {
                 gateway.node.now(),
             );
         }
-        Ok((append_result?, self.append_ms.unwrap_or(-1)))
+        let (appended, append_time_after) = (append_result?, self.append_time_after);
+        // The next batch need not wait for the read.
+        drop(self);
+        let mut append_ms = None;
+        if let Some(high_water) = append_time_after {
+            let read = Box::pin(read_append_time(client, &queue.replica, &appended, high_water));
+            let timeout = deadline.since(gateway.node.now());
+            append_ms = gateway.node.while_leader(&queue.replica, timeout, read).await.flatten();
+        }
+        Ok((appended.offsets.start, append_ms.unwrap_or(-1)))
     }
 
-    /// Appends the batch and returns its base offset. Opens the producer's session if necessary, and retries after
+    /// Appends the batch. Opens the producer's session if necessary, and retries after
     /// temporary rejections.
-    async fn append(&mut self, client: &Client<'_>) -> Result<Offset, Rejection> {
+    async fn append(&mut self, client: &Client<'_>) -> Result<Appended, Rejection> {
         loop {
             let (is_early, follows_failure) =
                 (self.early_attempt.is_some(), self.follows_failed_batch(client.gateway));
@@ -232,7 +249,7 @@ impl QueuedBatch {
                 (_, Some((key, _)), None) => self.open_session(client, key).await.map(|()| None),
             };
             match result {
-                Ok(Some(appended)) => return Ok(appended.offsets.start),
+                Ok(Some(appended)) => return Ok(appended),
                 Ok(None) => {}
                 Err(Error::Rejected(RequestError::Busy { retry_after, reason }))
                     if reason != BusyReason::DiskFull =>
@@ -294,6 +311,24 @@ impl QueuedBatch {
         });
         pending_session.await.map(|session| self.queue.session.set(Some((key, session))))
     }
+}
+
+/// Returns the timestamp of the entry that holds an appended batch, which for a retry is that of the first attempt.
+/// `high_water` is the high-water mark from before the append.
+async fn read_append_time(
+    client: &Client<'_>,
+    replica: &LocalReplica,
+    appended: &Appended,
+    high_water: Index,
+) -> Option<i64> {
+    // A new entry shares its buffer with the shard's cache. An older one may come from the disk, and have any size.
+    let mut memory = client.new_reservation(Pool::Responses);
+    if appended.position.index <= high_water {
+        memory.grow(APPEND_BYTES_MAX).await;
+    }
+    let page = read(replica, appended.offsets.start.into(), 1, ConsistencyLevel::Local).await.ok()?;
+    let (header, _) = batches::data_entries(&page).ok()?.into_iter().next()?;
+    Some(header.timestamp.0.cast_signed())
 }
 
 /// Handles InitProducerId. A producer ID is 63 random bits, so allocating one needs no coordinator.

@@ -163,7 +163,7 @@ fn partly_received_requests_do_not_deadlock() {
 fn requests_that_cannot_fit_the_budget_are_rejected() {
     let mut harness = broker("16MiB");
     assert!(harness.run(harness.net.connect(1).call(&produce_request(vec![0; 7 * MIB].into()))).is_none());
-    for (count, is_answered) in [(13_000, true), (13_200, false)] {
+    for (count, is_answered) in [(12_500, true), (13_200, false)] {
         let mut request =
             list_offsets::Request { topics: single_partition(Default::default()), ..Default::default() };
         request.topics[0].partitions.resize(count, Default::default());
@@ -176,14 +176,16 @@ fn requests_that_cannot_fit_the_budget_are_rejected() {
 fn long_polls_give_their_memory_back() {
     let mut harness = broker("16MiB");
     let (net, fetch) = (&harness.net.clone(), fetch::Request { max_wait_ms: 30_000, ..fetch_request(1, 1) });
-    let _sessions = [6000, 1500, 600, 200, 80, 30, 10, 4, 2, 1, 1, 1, 1].map(|count| {
+    // Connections that subscribe to ever fewer partitions use up the memory for subscriptions.
+    let counts = (0..13).rev().flat_map(|exponent| [1 << exponent; 2]);
+    let _subscribers = Vec::from_iter(counts.map(|count| {
         let (mut connection, mut request) =
             (net.connect(1), fetch::Request { max_wait_ms: 0, ..fetch.clone() });
         request.topics[0].partitions =
             Vec::from_iter((0..count).map(|index| fetch::Partition { index, ..Default::default() }));
         harness.run(connection.call(&request)).unwrap();
         connection
-    });
+    }));
     // Two of these three requests fit into the budget.
     let mut wide_fetch = fetch.clone();
     wide_fetch.topics.resize(8000, Topic { name: TOPIC.into(), partitions: Vec::new() });

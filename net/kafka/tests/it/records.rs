@@ -7,6 +7,7 @@
 use crate::harness::*;
 use std::io::Write;
 use tidelog::{Batch, NodeId, Offset};
+use tidelog_protocol::kafka::KafkaBatch;
 use tidelog_types::BatchHead;
 
 fn gzip_batch(values: &[&str]) -> bytes::Bytes {
@@ -124,6 +125,67 @@ fn producer_sequence_and_epoch_checks_survive_failover() {
         harness.wait(3 * SECOND);
         harness.start(leader);
         harness.wait(3 * SECOND);
+    }
+}
+
+#[test]
+fn new_epoch_of_known_producer_starts_at_sequence_0() {
+    let mut harness = Harness::new(1, 3, &[]);
+    let (leader, out_of_order) = (harness.leader(), Err(Code::OUT_OF_ORDER_SEQUENCE));
+    assert_eq!(
+        [(7, 0, 0), (7, 1, 1)].map(|fields| harness.produce(leader, batch(fields, &["a"]))),
+        [Ok(0), out_of_order]
+    );
+    harness.lose_power(leader);
+    harness.wait(5 * SECOND);
+    // Producer 8 is unknown, as it would be after a long pause, so it may continue with any number.
+    let leader = harness.leader();
+    assert_eq!(
+        [(7, 1, 1), (7, 1, 0), (7, 1, 1), (8, 1, 5)]
+            .map(|fields| harness.produce(leader, batch(fields, &["a"]))),
+        [out_of_order, Ok(1), Ok(2), Ok(3)]
+    );
+}
+
+/// The gateways' wall clocks are unrelated to the nodes' replicated time, and the leader's host is stepped by an hour.
+#[test]
+fn log_append_time_is_replicated_time_for_producers_consumers_and_lookups() {
+    let mut harness = Harness::new(1, 3, &[]);
+    let value = Some("LogAppendTime".into());
+    let changes = vec![incremental_alter_configs::Change {
+        name: "message.timestamp.type".into(),
+        operation: 0,
+        value,
+    }];
+    let resources = vec![incremental_alter_configs::Resource { kind: 2, name: TOPIC.into(), changes }];
+    let (leader, log) = (harness.leader(), harness.log());
+    harness.call(leader, &incremental_alter_configs::Request { resources, validate_only: false });
+    let produce = |harness: &mut Harness, sequence| {
+        harness.wait(SECOND);
+        let leader = harness.leader();
+        harness.call(leader, &produce_request(batch((7, 0, sequence), &["a"]))).topics[0].partitions[0]
+            .append_time_ms
+    };
+    let first_ms = produce(&mut harness, 0);
+    harness.cluster.world().jump_wall_clock(leader as u64, 3_600_000);
+    let times = [first_ms, produce(&mut harness, 1)];
+    // A retry gets the time of its first attempt, also from another leader.
+    harness.lose_power(leader);
+    harness.wait(5 * SECOND);
+    assert_eq!([0, 1].map(|sequence| produce(&mut harness, sequence)), times);
+    let (leader, native_records) = (harness.leader(), harness.run(log.read(..).all()).unwrap());
+    for (offset, timestamp) in (0..).zip(times) {
+        let record = &native_records[offset as usize];
+        assert_eq!([record.timestamp.0 as i64, record.kafka.as_ref().unwrap().timestamp_ms], [timestamp; 2]);
+        let response = harness.call(leader, &fetch_request(offset, 1));
+        let fetched_batch = KafkaBatch::parse(response.topics[0].partitions[0].records.slice(21..)).unwrap();
+        fetched_batch.visit(|_, record| assert_eq!(record.timestamp_ms, timestamp)).unwrap();
+        // This also checks the batch's CRC.
+        assert_eq!(fetched_records(response), Ok(vec![(offset, "a".into())]));
+        let topics = single_partition(list_offsets::Partition { timestamp, ..Default::default() });
+        let response = harness.call(leader, &list_offsets::Request { topics, ..Default::default() });
+        let found = &response.topics[0].partitions[0];
+        assert_eq!((found.offset, found.timestamp), (offset, timestamp));
     }
 }
 

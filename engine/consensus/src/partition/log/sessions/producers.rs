@@ -32,6 +32,18 @@ impl Sessions {
         }
     }
 
+    /// Whether opening the session `id` ended its producer's session of an earlier epoch. The producer has then
+    /// restarted its sequence numbers at 0. Any other new session may belong to a producer that lost its session while
+    /// it was idle, and continues with its next number.
+    fn has_replaced_earlier_epoch(&self, id: SessionId) -> bool {
+        self.sessions.get(&id).and_then(|session| session.key).is_some_and(|key| {
+            self.keys.newest.range(SessionKey(key.0 & !EPOCH_MASK)..key).any(|(_, earlier_id)| {
+                let ending = self.sessions.get(earlier_id).and_then(|earlier| earlier.ended_by);
+                ending.is_some_and(|ending| ending.index.0 == id.0)
+            })
+        })
+    }
+
     /// Maps a producer's batch of `count` records to a sequence number of its session: the next number, or for a retry
     /// the number of the first attempt. Any other batch gets 0, which is rejected as a gap.
     pub(crate) fn sequence_for_batch(
@@ -48,7 +60,11 @@ impl Sessions {
                     last_digest.tag.wrapping_add(last_digest.count.get()) % (1 << 31)
                         == producer_sequence.first
                 }
-                _ => producer_sequence.may_start_session && session.next_sequence() == 1,
+                _ => {
+                    producer_sequence.may_start_session
+                        && session.next_sequence() == 1
+                        && (producer_sequence.first == 0 || !self.has_replaced_earlier_epoch(id))
+                }
             };
             let is_first_attempt = |sequence: &u64| {
                 session.digest(*sequence).is_some_and(|digest| {
