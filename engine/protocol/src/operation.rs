@@ -13,7 +13,7 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidelog_types::{
     Authority, CursorName, Fence, LogSettings, NodeId, Offset, OffsetAndEpoch, PackedName, RecoveryEpoch,
-    SessionId, SessionKey,
+    ReplicatedMs, SessionId, SessionKey,
 };
 
 /// An operation that the leader of a partition executes. The response is sent once its effect is committed.
@@ -160,6 +160,10 @@ pub struct Description {
     pub writer_token: Option<u64>,
     /// The cursors, ordered by name.
     pub cursors: Vec<Cursor>,
+    /// The partition's replicated time. It is not sent over the network, so it is `None` unless the leader runs in this
+    /// process.
+    #[serde(skip)]
+    pub time: Option<ReplicatedMs>,
 }
 
 /// A named position in a partition. Records at or after it are never trimmed or expired.

@@ -398,7 +398,9 @@ fn invalid_batch_is_rejected_and_changes_nothing() {
     }
     let oversized = Batch::from_iter([vec![0; 1 << 20], vec![0; 1 << 20]]);
     assert!(matches!(node.rejection(|log| log.append(oversized)), RequestError::TooLarge { .. }));
-    assert_eq!(node.run(|log| log.describe()), description_before);
+    let mut description = node.run(|log| log.describe());
+    description.time = description_before.time;
+    assert_eq!(description, description_before);
     node.log = node.sim.handles.replica(PartitionId::CORE);
     assert!(matches!(node.rejection(|core| core.seal()), RequestError::Invalid { .. }));
 }

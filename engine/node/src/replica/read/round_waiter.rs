@@ -75,6 +75,7 @@ impl AwaitedReply {
                     settings_version: state.settings_version().unwrap_or(0),
                     writer_token: state.writer(),
                     cursors: cursors.collect(),
+                    time: Some(now),
                 })))
             }
         }
