@@ -13,7 +13,7 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::status::{Alarm, AlarmKind, NodeStatus, PartitionStatus, ReplicaRole};
 use tidelog_net::client::admin::{PartitionPlan, RecoveryOutlook};
-use tidelog_types::{NodeId, PartitionId, is_before_recovery};
+use tidelog_types::{LogName, NodeId, PartitionId, is_before_recovery};
 
 /// The maximum number of partitions that a finding lists by name.
 const LISTED_PARTITIONS_MAX: usize = 3;
@@ -74,6 +74,9 @@ impl std::fmt::Display for Finding {
 fn advice_for(kind: &str) -> &'static str {
     match kind {
         "no_kafka_gateway" => "Set kafka.listen on these nodes, and restart them.",
+        "groups_at_risk" => {
+            "On three or more hosts, run `tidelog log alter __consumer_offsets --replicas 3`. Otherwise add a host."
+        }
         "two_logs" => "Stop this node. `tidelog recover plan` lists every node that must be stopped.",
         "unavailable" => {
             "Bring the missing nodes back. If they are permanently lost, run `tidelog recover plan`."
@@ -254,6 +257,7 @@ impl Health {
 
             findings.push(Finding::new(Severity::Warning, "no_kafka_gateway", without_gateway, text, 0));
         }
+        findings.extend(view.groups_at_risk());
         findings.extend(view.undeclared_shared_hosts());
         findings.sort_by_key(|finding| finding.severity);
         Health {
@@ -646,6 +650,21 @@ impl<'a> ClusterView<'a> {
         Some(Finding::new(severity, "state_missing", nodes, text, 0))
     }
 
+    /// Reports that Kafka's consumer groups would not survive the loss of one node, in a cluster with several. It is
+    /// only a note, because an operator may have chosen so few replicas.
+    fn groups_at_risk(&self) -> Option<Finding> {
+        let status =
+            self.partitions.values().find(|partition| partition.status.log == LogName::GROUPS)?.status;
+        ((status.replicas as usize) < self.reachable.len().min(3)).then(|| {
+            let text = format!(
+                "the log {} has only {}, so Kafka consumer groups stop if one node fails",
+                LogName::GROUPS,
+                count(status.replicas.into(), "replica")
+            );
+            Finding::new(Severity::Note, "groups_at_risk", [], text, 0)
+        })
+    }
+
     /// Returns the reason why a node is not serving requests, if there is one.
     fn node_finding(&self, NodeReport { status, error, .. }: &NodeReport) -> Option<Finding> {
         let NodeStatus { node, address, .. } = status;
@@ -889,6 +908,19 @@ pub(crate) mod tests {
         );
         stop_node(&mut reports[0]);
         assert!(Health::from_reports(&reports).findings[0].text.contains("2 with no reachable replica"));
+    }
+
+    #[test]
+    fn consumer_groups_with_too_few_replicas_are_reported() {
+        let is_reported = |(log, replicas): (&str, u32)| {
+            let mut reports = cluster();
+            for replica in reports.iter_mut().filter_map(|report| report.status.partitions.first_mut()) {
+                (replica.log, replica.replicas) = (log.into(), replicas);
+            }
+            Health::from_reports(&reports).findings.iter().any(|finding| finding.kind == "groups_at_risk")
+        };
+        let logs = [(LogName::GROUPS, 1), (LogName::GROUPS, 2), (LogName::GROUPS, 3), ("orders", 1)];
+        assert_eq!(logs.map(is_reported), [true, true, false, false]);
     }
 
     #[test]
