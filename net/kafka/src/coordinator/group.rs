@@ -1,9 +1,17 @@
-//! [`Group`] implements Kafka's classic rebalance protocol with static membership (KIP-345), without any I/O.
+//! [`Group`] implements Kafka's classic rebalance protocol with static membership (KIP-345 and KIP-814), without any
+//! I/O.
 //!
 //! A change that must be persisted adds a record to [`Group::unwritten`]. The caller makes these records durable before
-//! it returns an assignment or acknowledges a commit.
+//! it acknowledges a commit, and [undoes](Group::undo) them if they cannot be stored.
+//!
+//! A membership that cannot be stored stays in effect as *unsaved*. It is written before the group's next offset, so the
+//! log never has a commit without the generation that made it. If the coordinator changes first, the members that the
+//! next one does not know simply join again.
 
-use super::records::{GroupRecord, Membership, StoredGroup, StoredMember};
+use super::memory::{Room, Usage};
+use super::records::{
+    Commit, GroupRecord, Membership, StoredGroup, StoredMember, TopicPartition, Undo, commit_bytes,
+};
 use crate::millis;
 use crate::wire::Code;
 use crate::wire::messages::{describe_groups, join_group, sync_group};
@@ -17,13 +25,26 @@ use tidelog_types::Monotonic;
 const MEMBER_BYTES_MAX: usize = 1900 << 10;
 /// The memory charged for a pending member, whose ID has been handed out but has not joined yet.
 const PENDING_MEMBER_BYTES: usize = 512;
+/// The memory charged for a group itself, including its name.
+const GROUP_BYTES: usize = 1024;
+/// The error for a request that exceeds the coordinator's memory. Clients retry after it, and eviction may make room.
+pub(super) const NO_ROOM: Code = Code::COORDINATOR_NOT_AVAILABLE;
+/// The end of a *provisional* member ID, which a static member gets while the log cannot be written.
+const PROVISIONAL_SUFFIX: &str = "-provisional";
 
-/// The current time, and the number of bytes by which a group may still grow.
+/// Whether a static member may use this ID although the log has another one for its instance.
+pub(crate) fn is_provisional(member_id: &str) -> bool {
+    member_id.ends_with(PROVISIONAL_SUFFIX)
+}
+
+/// The state of the coordinator during one operation on a group.
 #[derive(Clone, Copy)]
 pub(crate) struct Context {
     pub(super) now: Monotonic,
-    pub(crate) wall_ms: u64,
-    pub(crate) available_bytes: usize,
+    /// The replicated time to store in records.
+    pub(crate) time_ms: u64,
+    pub(super) is_log_writable: bool,
+    pub(super) room: Room,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +80,11 @@ fn register_waiter<T>(waiter: &mut Waiter<T>) -> ResponseReceiver<T> {
 struct Member {
     info: StoredMember,
     last_heartbeat: Monotonic,
+    /// Whether the member is known only from the log, and has not contacted this coordinator yet.
+    is_unconfirmed: bool,
+    /// Whether the current generation began without this static member. It may still know the generation's number,
+    /// from a previous coordinator that could not save it.
+    has_missed_generation: bool,
     join_waiter: Waiter<join_group::Response>,
     sync_waiter: Waiter<sync_group::Response>,
 }
@@ -71,6 +97,8 @@ pub(crate) struct JoinRequest {
     /// Whether a new member must first learn its ID and then join again, so that a lost response leaves no orphaned
     /// member (KIP-394).
     pub(crate) requires_member_id: bool,
+    /// Whether the member can be told that it leads the group, but must not compute an assignment (KIP-814).
+    pub(crate) can_skip_assignment: bool,
     pub(crate) protocol_type: String,
     pub(crate) info: StoredMember,
 }
@@ -80,7 +108,9 @@ pub(crate) struct Group {
     /// rebalance.
     pub(crate) stored: StoredGroup,
     /// The records that have been applied to `stored`, but not yet appended to the log.
-    pub(super) unwritten: Vec<GroupRecord>,
+    pub(super) unwritten: Vec<(GroupRecord, Undo)>,
+    /// Whether the record for `stored.membership` could not be stored, and must be written again.
+    has_unsaved_membership: bool,
     phase: Phase,
     /// The current generation. Its `members` field is unused, because the live members are in `Group::members`.
     current: Membership,
@@ -92,12 +122,13 @@ pub(crate) struct Group {
 impl Group {
     pub(super) fn new(stored: StoredGroup, now: Monotonic) -> Group {
         let mut current = stored.membership.clone();
-        let members = std::mem::take(&mut current.members)
-            .into_iter()
-            .map(|(id, info)| (id, Member { info, last_heartbeat: now, ..Default::default() }));
+        let members = std::mem::take(&mut current.members).into_iter().map(|(id, info)| {
+            (id, Member { info, last_heartbeat: now, is_unconfirmed: true, ..Default::default() })
+        });
         Group {
             stored,
             unwritten: Vec::new(),
+            has_unsaved_membership: false,
             phase: Phase::Stable,
             current,
             members: members.collect(),
@@ -109,13 +140,19 @@ impl Group {
         self.members.is_empty()
     }
 
+    /// Whether the group has no members, and nobody is about to join it.
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_empty() && self.pending_members.is_empty()
+    }
+
+    pub(super) fn has_unsaved_membership(&self) -> bool {
+        self.has_unsaved_membership
+    }
+
     /// Whether the group has no state worth retaining, which is Kafka's `Dead` state. A membership time of 0 means that
     /// no membership has been written.
     pub(crate) fn is_dead(&self) -> bool {
-        self.is_empty()
-            && self.pending_members.is_empty()
-            && self.stored.offsets.is_empty()
-            && self.stored.membership.time_ms == 0
+        self.is_idle() && self.stored.offsets.is_empty() && self.stored.membership.time_ms == 0
     }
 
     pub(crate) fn state(&self) -> &'static str {
@@ -137,35 +174,115 @@ impl Group {
             + PENDING_MEMBER_BYTES * self.pending_members.len()
     }
 
-    /// Estimates the group's memory, including a fixed overhead of 1 KiB.
-    pub(crate) fn bytes(&self) -> usize {
-        let stored_bytes = self.stored.membership.members.values().map(StoredMember::bytes).sum();
+    pub(super) fn usage(&self) -> Usage {
         if self.is_dead() {
-            0
-        } else {
-            1024 + self.member_bytes().max(stored_bytes) + self.stored.offset_bytes
+            return Usage::default();
+        }
+        let stored_bytes = self.stored.membership.members.values().map(StoredMember::bytes).sum();
+        Usage {
+            members: self.member_bytes().max(stored_bytes),
+            offsets: GROUP_BYTES + self.stored.offset_bytes,
         }
     }
 
+    /// Checks that the members may grow by `additional_bytes`.
     fn check_capacity(&self, cx: Context, additional_bytes: usize) -> Result<(), Code> {
-        (additional_bytes <= cx.available_bytes && self.member_bytes() + additional_bytes <= MEMBER_BYTES_MAX)
-            .then_some(())
-            .ok_or(Code::GROUP_MAX_SIZE_REACHED)
+        if self.member_bytes() + additional_bytes > MEMBER_BYTES_MAX {
+            Err(Code::GROUP_MAX_SIZE_REACHED)
+        } else if additional_bytes > cx.room.members || self.is_dead() && GROUP_BYTES > cx.room.live_offsets {
+            Err(NO_ROOM)
+        } else {
+            Ok(())
+        }
     }
 
     /// Applies a record to the stored state, and queues it for the log.
     pub(crate) fn write(&mut self, record: GroupRecord) {
-        self.unwritten.push(record.clone());
-        self.stored.apply(record);
+        let undo = match &record {
+            GroupRecord::Membership(membership) => {
+                self.has_unsaved_membership = false;
+                let previous = std::mem::replace(&mut self.stored.membership, membership.clone());
+                Undo::Membership { is_first: previous.time_ms == 0 }
+            }
+            GroupRecord::Offset(key, commit) => {
+                self.save_membership();
+                Undo::Offset(key.clone(), self.stored.set_offset(key.clone(), commit.clone()))
+            }
+            GroupRecord::Deleted => Undo::Deletion {
+                group: Box::new(std::mem::take(&mut self.stored)),
+                had_unsaved_membership: std::mem::take(&mut self.has_unsaved_membership),
+            },
+        };
+        self.unwritten.push((record, undo));
     }
 
-    pub(crate) fn write_membership(&mut self, cx: Context) {
+    /// Takes back the newest record that has not been taken back yet.
+    pub(super) fn undo(&mut self, undo: Undo) {
+        match undo {
+            // The record has created a group that nobody uses, as a rejected commit does.
+            Undo::Membership { is_first: true } if self.is_empty() => {
+                (self.stored.membership.time_ms, self.has_unsaved_membership) = (0, false);
+            }
+            Undo::Membership { .. } => self.has_unsaved_membership = true,
+            Undo::Offset(key, commit) => _ = self.stored.set_offset(key, commit),
+            Undo::Deletion { group, had_unsaved_membership } => {
+                // Members may have joined since the deletion. They stay, and find the old offsets.
+                let newer_membership = std::mem::replace(&mut self.stored, *group).membership;
+                if newer_membership.time_ms > 0 {
+                    self.stored.membership = newer_membership;
+                }
+                self.has_unsaved_membership |= had_unsaved_membership;
+                if self.is_empty() {
+                    self.current = Membership { members: BTreeMap::new(), ..self.stored.membership.clone() };
+                }
+            }
+        }
+    }
+
+    fn write_membership(&mut self, cx: Context) {
         let members = self.members.iter().map(|(id, member)| (id.clone(), member.info.clone())).collect();
         self.write(GroupRecord::Membership(Membership {
             members,
-            time_ms: cx.wall_ms,
+            time_ms: cx.time_ms,
             ..self.current.clone()
         }));
+    }
+
+    /// Writes the membership again if it is unsaved.
+    pub(super) fn save_membership(&mut self) {
+        if self.has_unsaved_membership {
+            self.write(GroupRecord::Membership(self.stored.membership.clone()));
+        }
+    }
+
+    /// Restarts the retention period of the group and its offsets.
+    pub(super) fn renew(&mut self, cx: Context) {
+        self.write(GroupRecord::Membership(Membership {
+            time_ms: cx.time_ms,
+            ..self.stored.membership.clone()
+        }));
+    }
+
+    /// Stores offsets for distinct partitions, or none of them if they do not fit into the coordinator's memory.
+    pub(crate) fn commit(&mut self, cx: Context, commits: Vec<(TopicPartition, Commit)>) -> Result<(), Code> {
+        if commits.is_empty() {
+            return Ok(());
+        }
+        let mut added_bytes = if self.is_dead() { GROUP_BYTES } else { 0 };
+        let mut room = if self.is_empty() { cx.room.offsets } else { cx.room.live_offsets };
+        for (key, commit) in &commits {
+            added_bytes += commit_bytes(&key.0, commit);
+            room += self.stored.offsets.get(key).map_or(0, |replaced| commit_bytes(&key.0, replaced));
+        }
+        if added_bytes > room {
+            return Err(NO_ROOM);
+        }
+        // This commit creates the group. The membership record stores the group's owner.
+        if self.is_empty() && self.stored.membership.time_ms == 0 {
+            self.write_membership(cx);
+        }
+        commits.into_iter().for_each(|(key, commit)| self.write(GroupRecord::Offset(key, Some(commit))));
+        Ok(())
     }
 
     /// Removes a group without members.
@@ -181,8 +298,14 @@ impl Group {
     }
 
     fn member(&mut self, id: &str, instance: Option<&str>) -> Result<&mut Member, Code> {
-        if instance.is_some() && self.static_member_id(instance).ok_or(Code::UNKNOWN_MEMBER_ID)? != id {
-            return Err(Code::FENCED_INSTANCE_ID);
+        if instance.is_some()
+            && let holder = self.static_member_id(instance).ok_or(Code::UNKNOWN_MEMBER_ID)?
+            && holder != id
+        {
+            // The previous coordinator may have replaced the holder with this member, without being able to save that.
+            // Fencing would stop the consumer for good, whereas an unknown member joins again.
+            let may_be_successor = is_provisional(id) && self.members[holder].is_unconfirmed;
+            return Err(if may_be_successor { Code::UNKNOWN_MEMBER_ID } else { Code::FENCED_INSTANCE_ID });
         }
         self.members.get_mut(id).ok_or(Code::UNKNOWN_MEMBER_ID)
     }
@@ -197,7 +320,11 @@ impl Group {
     ) -> Result<(), Code> {
         let is_current = generation == self.current.generation;
         let member = self.member(id, instance)?;
-        is_current.then(|| member.last_heartbeat = cx.now).ok_or(Code::ILLEGAL_GENERATION)
+        if !is_current || member.has_missed_generation {
+            return Err(Code::ILLEGAL_GENERATION);
+        }
+        (member.last_heartbeat, member.is_unconfirmed) = (cx.now, false);
+        Ok(())
     }
 
     pub(crate) fn heartbeat(
@@ -242,7 +369,11 @@ impl Group {
         request: JoinRequest,
         delay: Duration,
     ) -> Result<ResponseReceiver<join_group::Response>, Code> {
-        let JoinRequest { id, is_new, requires_member_id, protocol_type, mut info } = request;
+        let JoinRequest { mut id, is_new, requires_member_id, can_skip_assignment, protocol_type, mut info } =
+            request;
+        if is_new && info.instance.is_some() && !cx.is_log_writable {
+            id += PROVISIONAL_SUFFIX;
+        }
         // The member that this request replaces: the same member if it is rejoining, or the previous holder of its
         // static instance ID.
         let existing_id = if is_new || self.pending_members.contains_key(&id) {
@@ -301,19 +432,18 @@ impl Group {
                 .join_waiter,
         );
         self.current.protocol_type = protocol_type;
-        // Persist the new member ID now, because the next coordinator would fence an ID that it does not know.
-        if let Some(old_id) = existing_id.as_ref().filter(|_| replaces_static_member && !keeps_generation) {
-            let mut stored = self.stored.membership.clone();
-            if let Some(info) = stored.members.remove(old_id) {
-                stored.members.insert(id.clone(), info);
-                self.write(GroupRecord::Membership(stored));
-            }
-        }
         if keeps_generation {
-            // A member that replaces the leader receives the old ID as the leader's ID, so that it does not compute an
-            // assignment.
-            self.respond_to_join(cx, &id);
-            if existing_id.as_ref() == Some(&self.current.leader) {
+            // A leader watches the metadata of all subscribed topics, and starts a rebalance when they get new
+            // partitions. So a member that replaces the leader must learn that it leads. An older client would then
+            // compute an assignment that nobody receives, so it is told the old ID as the leader's ID instead.
+            let replaces_leader =
+                replaces_static_member && existing_id.as_ref() == Some(&self.current.leader);
+            let skip_assignment = replaces_leader && can_skip_assignment;
+            if skip_assignment {
+                self.current.leader.clone_from(&id);
+            }
+            self.respond_to_join(cx, &id, skip_assignment);
+            if replaces_leader {
                 self.current.leader = id;
             }
             if replaces_static_member {
@@ -321,6 +451,7 @@ impl Group {
             }
             return Ok(receiver);
         }
+        self.write_static_member_id(&id);
         self.start_rebalance(cx);
         if let Phase::PreparingRebalance { not_before, .. } = &mut self.phase
             && (was_empty || existing_id.is_none() && cx.now < *not_before)
@@ -329,6 +460,22 @@ impl Group {
         }
         self.try_complete_join(cx);
         Ok(receiver)
+    }
+
+    /// Persists the ID of a static member before the rebalance ends, if the log has another ID for its instance. The
+    /// next coordinator would otherwise fence the member.
+    fn write_static_member_id(&mut self, id: &str) {
+        let instance = &self.members[id].info.instance;
+        let mut stored_members = self.stored.membership.members.iter();
+        let holder = stored_members.find(|(_, info)| instance.is_some() && info.instance == *instance);
+        let Some((old_id, info)) = holder.filter(|(old_id, _)| *old_id != id) else { return };
+        let mut membership = self.stored.membership.clone();
+        membership.members.remove(old_id);
+        membership.members.insert(id.into(), info.clone());
+        if membership.leader == *old_id {
+            membership.leader = id.into();
+        }
+        self.write(GroupRecord::Membership(membership));
     }
 
     fn remove(&mut self, id: &str, code: Code) {
@@ -378,8 +525,12 @@ impl Group {
         (self.current.generation, self.current.protocol) =
             (self.current.generation.checked_add(1).unwrap_or(1), self.elect_protocol());
         self.phase = Phase::CompletingRebalance { deadline: self.rebalance_deadline(cx) };
-        self.members.values_mut().for_each(|member| member.info.assignment = Vec::new());
-        joined_ids.iter().for_each(|id| self.respond_to_join(cx, id));
+        for member in self.members.values_mut() {
+            (member.info.assignment, member.has_missed_generation) =
+                (Vec::new(), member.join_waiter.is_none());
+        }
+        let skip_assignment = false;
+        joined_ids.iter().for_each(|id| self.respond_to_join(cx, id, skip_assignment));
         if self.is_empty() {
             self.phase = Phase::Stable;
             self.write_membership(cx);
@@ -404,7 +555,7 @@ impl Group {
             .unwrap_or_default()
     }
 
-    fn respond_to_join(&mut self, cx: Context, id: &str) {
+    fn respond_to_join(&mut self, cx: Context, id: &str, skip_assignment: bool) {
         let Membership { generation, protocol_type, protocol, leader, .. } = self.current.clone();
         // Only the leader receives the list of members.
         let members = self.members.iter().take_while(|_| id == leader).map(|(id, Member { info, .. })| {
@@ -420,6 +571,7 @@ impl Group {
             protocol_type: Some(protocol_type),
             protocol,
             leader,
+            skip_assignment,
             member: id.into(),
             ..Default::default()
         };

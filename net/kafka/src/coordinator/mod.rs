@@ -1,41 +1,43 @@
 //! The group coordinators of a node: one for each partition of `__consumer_offsets` that the node leads.
 //!
-//! A coordinator acquires its partition's exclusive writer, which fences any previous coordinator, and then replays the
-//! partition. Its in-memory state is ahead of the log by the records in flight, so after any failure of the writer, the
-//! coordinator is dropped and loaded again.
+//! A coordinator replays its partition, and acquires the partition's exclusive writer before its first append, which
+//! fences any previous coordinator. It needs no append to serve, so it also starts on a full disk. If the outcome of an
+//! append is unknown, or somebody else has written to the partition, the coordinator is dropped and loaded again.
+//!
+//! The decisions are made by [`GroupTable`], which does no I/O. This module passes it the time, and appends its records.
 
+mod expiry;
 pub(crate) mod group;
+mod journal;
+mod memory;
 pub(crate) mod records;
+mod replication;
+mod table;
 
-use crate::catalog::Catalog;
 use crate::lock;
 use crate::node::LocalNode;
+use crate::reads::read;
 use crate::wire::Code;
-use futures_util::future::join_all;
+use expiry::{Expiry, Reading};
+use futures_util::future::{join, join_all, try_join3};
+use futures_util::task::AtomicWaker;
 use group::{Context, Group};
-use records::{GroupRecord, PARTITIONS, StoredGroup, partition_of_group, read_groups};
+pub(crate) use journal::NOT_STORED;
+use records::{Commit, PARTITIONS, TopicPartition, partition_of_group, read_groups};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
+use std::task::Poll;
 use std::time::Duration;
-use tidelog_node::writes::WriterOptions;
-use tidelog_node::{Error, LocalReplica, Offset, Writer};
-use tidelog_types::{Generation, LogName, PrincipalId};
+use table::GroupTable;
+use tidelog_node::errors::BusyReason;
+use tidelog_node::{Batch, ConsistencyLevel, Error, Fence, LocalReplica, Offset, RequestError};
+use tidelog_protocol::{Bounds, Operation, Reply, Request, Start};
+use tidelog_types::{AppendOptions, Generation, LogName, PrincipalId, SessionKey};
 
 /// The interval at which a coordinator expires sessions, and at which a node checks which partitions it leads.
 const TICK: Duration = Duration::from_millis(100);
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum total size of a coordinator's groups. The groups of a client with a certificate may use no more than the
-/// memory that remains free, so that one client cannot use all of it.
-const BYTES_MAX: usize = 32 << 20;
-/// The log is not compacted by key. Instead, the live records are appended again and the older records are trimmed.
-/// This rewrite happens when the obsolete records outnumber the live records by this many, or when the log has grown by
-/// `BYTES_MAX` bytes.
-const REWRITE_AFTER_RECORDS: u64 = 16 << 10;
-/// How long an empty group without offsets is retained. This is also the longest interval between two *sweeps*, the
-/// scans of all groups for expired offsets.
-const EMPTY_GROUP_RETENTION_MS: u64 = 600_000;
-/// How long after its commit an offset is retained even if its topic has been deleted or recreated.
-const ORPHANED_OFFSET_RETENTION_MS: u64 = 600_000;
+/// The pause before a load is retried after a permanent error.
+const LOAD_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The loaded coordinator, if any, for each partition of `__consumer_offsets`.
 #[derive(Default)]
@@ -79,21 +81,22 @@ impl Coordinators {
         let run = async |(index, slot)| loop {
             node.time.sleep(TICK).await;
             let Some((replica, generation)) = leader_replica(node, index) else { continue };
-            match Coordinator::load(node, replica, generation).await {
-                Ok(coordinator) => {
+            let load = Coordinator::load(node, replica.clone(), generation);
+            match node.while_leader(&replica, Duration::MAX, load).await {
+                Some(Ok(coordinator)) => {
                     *lock(slot) = Arc::downgrade(&coordinator);
-                    _ = coordinator.serve(node).await;
-                    // Dropping the groups wakes the waiting members, which then get `NOT_COORDINATOR`.
+                    coordinator.serve(node).await;
+                    // Dropping the groups wakes the waiting requests, which then get `NOT_COORDINATOR`.
                     *lock(&coordinator.table) = None;
                 }
-                Err(error) if error.retry() == tidelog_node::Retry::No => {
+                Some(Err(error)) if error.retry() == tidelog_node::Retry::No => {
                     tracing::warn!(partition = index, %error, "the consumer groups cannot be loaded");
-                    node.time.sleep(WRITE_TIMEOUT).await;
+                    node.time.sleep(LOAD_BACKOFF).await;
                 }
-                Err(_) => {}
+                _ => {}
             }
         };
-        join_all((0..).zip(&self.0).map(run)).await;
+        join(join_all((0..).zip(&self.0).map(run)), replication::run(node)).await;
     }
 }
 
@@ -103,33 +106,16 @@ pub(crate) struct Coordinator {
     generation: Generation,
     /// The groups, or `None` once the coordinator has failed or lost its leadership.
     table: Mutex<Option<GroupTable>>,
+    /// Wakes [`Self::append_batches`].
+    appender: AtomicWaker,
 }
 
-struct GroupTable {
-    groups: BTreeMap<String, Group>,
-    /// The bytes that the groups use, by the client that created them.
-    usage: BTreeMap<PrincipalId, usize>,
-    log: GroupLog,
-}
-
-/// The partition's writer, and the partition's bounds once all records in flight are appended.
-struct GroupLog {
-    writer: Writer,
-    start: Offset,
-    end: Offset,
-    /// The bytes appended since the last rewrite or load.
-    appended_bytes: usize,
-}
-
-impl GroupLog {
-    fn append(&mut self, group: &str, records: &mut dyn Iterator<Item = GroupRecord>) -> Result<(), Error> {
-        for record in records.map(|record| record.encode(group)) {
-            (self.end, self.appended_bytes) = (self.end.next(), self.appended_bytes + record.len());
-            // The result of the append is not awaited here, because `flush` reports any failure.
-            drop(self.writer.try_send(record)?);
-        }
-        Ok(())
-    }
+/// Returns the bounds and the replicated time of a partition. This waits until its whole log is committed.
+async fn read_time(node: &LocalNode, replica: &LocalReplica) -> Result<(Bounds, Reading), Error> {
+    let requested_at = node.now();
+    let description = replica.describe().await?;
+    let time = description.time.ok_or_else(Error::unexpected_reply)?;
+    Ok((description.bounds, Reading::new(requested_at, node.now(), time)))
 }
 
 impl Coordinator {
@@ -138,200 +124,171 @@ impl Coordinator {
         replica: LocalReplica,
         generation: Generation,
     ) -> Result<Arc<Coordinator>, Error> {
-        let writer = replica
-            .writer_with(WriterOptions::exclusive().timeout(WRITE_TIMEOUT).buffer_bytes(8 * BYTES_MAX))
-            .await?;
-        let log = GroupLog {
-            start: replica.describe().await?.bounds.start,
-            end: writer.end(),
-            writer,
-            appended_bytes: 0,
-        };
-        let groups = read_groups(&replica)
-            .await?
-            .into_iter()
-            .map(|(name, stored)| (name, Group::new(stored, node.now())));
-        let table = GroupTable { groups: groups.collect(), usage: BTreeMap::new(), log };
-        Ok(Arc::new(Coordinator { replica, generation, table: Mutex::new(Some(table)) }))
+        let (bounds, reading) = read_time(node, &replica).await?;
+        let groups = read_groups(&replica).await?;
+        let expiry = Expiry::new(node.options.offsets_retention, reading);
+        let table = Mutex::new(Some(GroupTable::new(node.now(), groups, bounds, expiry)));
+        Ok(Arc::new(Coordinator { replica, generation, table, appender: AtomicWaker::new() }))
     }
 
     fn is_active(&self, node: &LocalNode) -> bool {
         node.leader_generation(&self.replica) == Some(self.generation) && lock(&self.table).is_some()
     }
 
-    /// Calls `f` with the group table. A failure deactivates the coordinator, because its memory may then hold changes
-    /// that are missing from its log.
-    fn with_table<T>(&self, f: impl FnOnce(&mut GroupTable) -> Result<T, Error>) -> Result<T, Code> {
-        let mut table = lock(&self.table);
-        f(table.as_mut().ok_or(Code::NOT_COORDINATOR)?)
-            .inspect_err(|_| *table = None)
-            .or(Err(Code::NOT_COORDINATOR))
+    /// Calls `f` with the group table, and has the records appended that it produces.
+    fn with_table<T>(&self, f: impl FnOnce(&mut GroupTable) -> T) -> Result<T, Code> {
+        let (result, has_batch) = lock(&self.table)
+            .as_mut()
+            .map(|table| (f(table), table.journal.has_batch()))
+            .ok_or(Code::NOT_COORDINATOR)?;
+        if has_batch {
+            self.appender.wake();
+        }
+        Ok(result)
     }
 
-    /// Runs the periodic work until the coordinator is deactivated: expires sessions and offsets, and shrinks the log.
-    async fn serve(&self, node: &LocalNode) -> Result<(), Code> {
-        let mut last_sweep_ms = node.time.wall_ms();
+    /// Runs until the coordinator must be dropped. The tasks are separate, because a full disk can block an append or a
+    /// reading of the time indefinitely, and sessions must expire nevertheless.
+    async fn serve(&self, node: &LocalNode) {
+        _ = try_join3(self.tick(node), self.append_batches(node), self.expire(node)).await;
+    }
+
+    async fn tick(&self, node: &LocalNode) -> Result<(), Code> {
         while self.is_active(node) {
-            let cx = Context { now: node.now(), wall_ms: node.time.wall_ms(), available_bytes: 0 };
-            let is_sweep_due = cx.wall_ms.abs_diff(last_sweep_ms)
-                >= EMPTY_GROUP_RETENTION_MS.min(node.options.offsets_retention.as_millis() as u64);
-            let catalog = if is_sweep_due {
-                last_sweep_ms = cx.wall_ms;
-                Some(node.fresh_catalog().await)
-            } else {
-                None
-            };
-            let trim_before = self.with_table(|table| {
-                catalog.iter().for_each(|catalog| {
-                    table
-                        .groups
-                        .values_mut()
-                        .for_each(|group| expire(group, cx, catalog, node.options.offsets_retention))
-                });
-                table.tick(cx)?;
-                table.rewrite()
-            })?;
-            self.flush(node).await?;
-            if let Some(first_kept_offset) = trim_before {
-                // The result is ignored, because a backup may be holding the records. The next trim then removes them.
-                drop(self.with_table(|table| Ok(table.log.writer.trim(first_kept_offset)))?);
-            }
+            self.with_table(|table| table.tick(node.now()))?;
             node.time.sleep(TICK).await;
         }
-        Ok(())
+        Err(Code::NOT_COORDINATOR)
     }
 
-    /// Calls `f` with a group, and appends the records that it produces. A group that does not exist is created in the
-    /// `Dead` state, and is retained only if `f` changes that.
+    /// Keeps the table's time up to date, and sweeps the table for expired offsets.
+    async fn expire(&self, node: &LocalNode) -> Result<(), Code> {
+        loop {
+            node.time.sleep(TICK).await;
+            if self.with_table(|table| table.is_reading_due(node.now()))?
+                && let Ok((_, reading)) = read_time(node, &self.replica).await
+                && self.with_table(|table| table.record_reading(node.now(), reading))?
+            {
+                // An offset is dropped only if an up-to-date catalog shows that its topic was deleted or recreated.
+                let catalog = node.fresh_catalog().await;
+                let is_orphaned = |topic: &str, commit: &Commit| {
+                    catalog.is_fresh && catalog.topic(topic).is_none_or(|log| log.topic_id() != commit.topic)
+                };
+                self.with_table(|table| table.sweep(node.now(), &is_orphaned))?;
+            }
+        }
+    }
+
+    /// Appends the journal's batches, and reports their outcomes to it.
+    async fn append_batches(&self, node: &LocalNode) -> Result<(), Code> {
+        let (key, mut fence) = (SessionKey(node.random()), None);
+        loop {
+            let (offset, batch) = std::future::poll_fn(|cx| {
+                self.appender.register(cx.waker());
+                let batch = self.with_table(|table| table.journal.take_batch(node.now()));
+                batch.transpose().map_or(Poll::Pending, Poll::Ready)
+            })
+            .await?;
+            let is_stored = loop {
+                match self.append(key, &mut fence, offset, batch.clone()).await {
+                    Ok(()) => break true,
+                    Err(Error::Rejected(
+                        RequestError::Busy { reason: BusyReason::DiskFull, .. }
+                        | RequestError::QuotaExceeded { .. },
+                    )) => break false,
+                    Err(error) if error.is_transient() => node.time.sleep(TICK / 10).await,
+                    Err(_) => return Err(Code::NOT_COORDINATOR),
+                }
+            };
+            if !is_stored {
+                self.with_table(|table| table.on_rejected(node.now()))?;
+            } else if let Some(start) = self.with_table(|table| table.journal.on_appended())? {
+                // The result is ignored, because a backup may be holding the records. The next trim then removes them.
+                drop(self.replica.trim_with(fence, start));
+            }
+        }
+    }
+
+    /// Appends a batch if the log ends at `offset`. Unless there is a `fence` already, acquires the writer first, with
+    /// the session key `key`.
+    async fn append(
+        &self,
+        key: SessionKey,
+        fence: &mut Option<Fence>,
+        offset: Offset,
+        batch: Batch,
+    ) -> Result<(), Error> {
+        let fence = if let Some(fence) = *fence {
+            fence
+        } else {
+            let operation = Operation::AcquireWriter { key, token: None, window: 1 };
+            let acquire = self.replica.request(Request::operate(self.replica.id(), operation), |reply| {
+                let Reply::WriterAcquired(acquired) = reply else { return Err(Error::unexpected_reply()) };
+                Ok(Fence::writer(acquired.token))
+            });
+            *fence.insert(acquire.await?)
+        };
+        self.replica.append_with(AppendOptions::new().fence(fence).expect(offset), batch).await.map(drop)
+    }
+
+    /// Calls `f` with a group: see [`GroupTable::update`].
     pub(crate) fn with_group<T>(
         &self,
         node: &LocalNode,
         name: &str,
-        principal: PrincipalId,
+        client: PrincipalId,
         f: impl FnOnce(&mut Group, Context) -> Result<T, Code>,
     ) -> Result<T, Code> {
-        let (mut f, mut result) = (Some(f), Err(Code::NOT_COORDINATOR));
-        self.with_table(|table| {
-            table.update_group(node, name, principal, &mut |group, cx| {
-                f.take().into_iter().for_each(|f| result = f(group, cx))
-            })
-        })?;
-        result
+        self.with_table(|table| table.update(node.now(), name, client, f))?
+    }
+
+    /// Calls `f` with a group, and waits until its changes are durable.
+    pub(crate) async fn write<T>(
+        &self,
+        node: &LocalNode,
+        name: &str,
+        client: PrincipalId,
+        f: impl FnOnce(&mut Group, Context) -> Result<T, Code>,
+    ) -> Result<T, Code> {
+        let (result, receipt) =
+            self.with_table(|table| table.update_durably(node.now(), name, client, f))??;
+        receipt.await.or(Err(Code::NOT_COORDINATOR))?.map(|()| result)
+    }
+
+    /// Waits until a group's membership is durable, and returns true. If it cannot be stored now, confirms instead that
+    /// this is still the group's coordinator, and returns false.
+    pub(crate) async fn await_membership(&self, node: &LocalNode, name: &str) -> Result<bool, Code> {
+        let receipt = self.with_table(|table| table.membership_receipt(name))?;
+        let is_durable = receipt.await.or(Err(Code::NOT_COORDINATOR))?.is_ok();
+        if !is_durable {
+            self.confirm(node).await?;
+        }
+        Ok(is_durable)
+    }
+
+    /// Returns the durable offsets of a group, for the partitions that `is_requested` selects. They may be outdated
+    /// unless [`Self::confirm`] succeeds afterwards.
+    pub(crate) fn durable_offsets(
+        &self,
+        name: &str,
+        is_requested: &dyn Fn(&TopicPartition) -> bool,
+    ) -> Result<BTreeMap<TopicPartition, Commit>, Code> {
+        self.with_table(|table| table.durable_offsets(name, is_requested))
     }
 
     pub(crate) fn for_each_group(&self, mut f: impl FnMut(&str, &Group)) -> Result<(), Code> {
-        self.with_table(|table| {
-            table.groups.iter().for_each(|(name, group)| f(name, group));
-            Ok(())
-        })
+        self.with_table(|table| table.groups().for_each(|(name, group)| f(name, group)))
     }
 
-    /// Waits until all records appended so far are durable, or until the replica has lost its leadership.
-    pub(crate) async fn flush(&self, node: &LocalNode) -> Result<(), Code> {
-        let flush = self.with_table(|table| Ok(table.log.writer.flush()))?;
-        // The writer has its own timeout.
-        let flushed =
-            node.while_leader(&self.replica, Duration::MAX, flush).await.ok_or(Code::NOT_COORDINATOR)?;
-        flushed.or_else(|error| self.with_table(|_| Err(error)))
-    }
-
-    /// Confirms that the state read so far is durable, and that no other coordinator has acquired the writer.
+    /// Confirms that no other coordinator has written to the partition. A linearizable read shows this without waiting
+    /// for the batch in flight.
     pub(crate) async fn confirm(&self, node: &LocalNode) -> Result<(), Code> {
-        self.flush(node).await?;
-        let current_token = node
-            .while_leader(&self.replica, WRITE_TIMEOUT, self.replica.describe())
-            .await
-            .and_then(Result::ok)
-            .ok_or(Code::NOT_COORDINATOR)?
-            .writer_token;
-        self.with_table(|table| {
-            (table.log.writer.fence().map(|fence| fence.token) == current_token)
-                .then_some(())
-                .ok_or(tidelog_node::RequestError::FenceRequired.into())
-        })
+        let from = Start::At(self.with_table(|table| table.journal.durable_end())?.into());
+        let records = read(&self.replica, from, 1, ConsistencyLevel::Linearizable);
+        // The read has its own timeout.
+        let records = node.while_leader(&self.replica, Duration::MAX, records).await.and_then(Result::ok);
+        let end = records.ok_or(Code::NOT_COORDINATOR)?.bounds.end;
+        lock(&self.table).take_if(|table| end > table.journal.sent_end());
+        self.is_active(node).then_some(()).ok_or(Code::NOT_COORDINATOR)
     }
-}
-
-impl GroupTable {
-    fn update_group(
-        &mut self,
-        node: &LocalNode,
-        name: &str,
-        principal: PrincipalId,
-        f: &mut dyn FnMut(&mut Group, Context),
-    ) -> Result<(), Error> {
-        let group = self.groups.entry(name.into()).or_insert_with(|| {
-            let mut stored = StoredGroup::default();
-            stored.membership.owner = principal;
-            Group::new(stored, node.now())
-        });
-        let (owner, old_bytes, free_bytes) = (
-            group.stored.membership.owner,
-            group.bytes(),
-            BYTES_MAX.saturating_sub(self.usage.values().sum()),
-        );
-        let owner_bytes = self.usage.entry(owner).or_default();
-        // Growing by half of the difference makes the owner's usage equal to the memory that remains free. Plaintext
-        // clients have no identity, so they have no such limit.
-        let available_bytes =
-            if owner == PrincipalId::NONE { free_bytes } else { free_bytes.saturating_sub(*owner_bytes) / 2 };
-        f(group, Context { now: node.now(), wall_ms: node.time.wall_ms(), available_bytes });
-        *owner_bytes = (*owner_bytes + group.bytes()).saturating_sub(old_bytes);
-        self.log.append(name, &mut std::mem::take(&mut group.unwritten).into_iter())?;
-        if group.is_dead() {
-            self.groups.remove(name);
-        }
-        Ok(())
-    }
-
-    fn tick(&mut self, cx: Context) -> Result<(), Error> {
-        self.usage.clear();
-        for (name, group) in &mut self.groups {
-            group.tick(cx);
-            self.log.append(name, &mut std::mem::take(&mut group.unwritten).into_iter())?;
-            *self.usage.entry(group.stored.membership.owner).or_default() += group.bytes();
-        }
-        self.groups.retain(|_, group| !group.is_dead());
-        Ok(())
-    }
-
-    /// Appends all live records again if the log is mostly garbage. Returns the offset of the first rewritten record,
-    /// before which the log can be trimmed.
-    fn rewrite(&mut self) -> Result<Option<Offset>, Error> {
-        let live_records: u64 = self.groups.values().map(|group| 1 + group.stored.offsets.len() as u64).sum();
-        if self.log.end.0 - self.log.start.0 < 2 * live_records + REWRITE_AFTER_RECORDS
-            && self.log.appended_bytes < BYTES_MAX
-        {
-            return Ok(None);
-        }
-        self.log.start = self.log.end;
-        for (name, group) in &self.groups {
-            self.log.append(name, &mut group.stored.records())?;
-        }
-        self.log.appended_bytes = 0;
-        Ok(Some(self.log.start))
-    }
-}
-
-/// Deletes the group if it has had no members and no commits for `retention`, or for `EMPTY_GROUP_RETENTION_MS` if it
-/// has no offsets either. Otherwise drops its offsets of deleted topics.
-fn expire(group: &mut Group, cx: Context, catalog: &Catalog, retention: Duration) {
-    let (age_ms, stored) = (|time_ms| cx.wall_ms.saturating_sub(time_ms), &group.stored);
-    let last_used_ms =
-        stored.offsets.values().map(|commit| commit.time_ms).fold(stored.membership.time_ms, u64::max);
-    if group.is_empty()
-        && age_ms(last_used_ms)
-            >= if stored.offsets.is_empty() { EMPTY_GROUP_RETENTION_MS } else { retention.as_millis() as u64 }
-    {
-        return group.delete();
-    }
-    // An offset is dropped only if an up-to-date catalog shows that its topic was deleted or recreated.
-    let orphaned_offsets = stored.offsets.iter().filter(|((topic, _), commit)| {
-        catalog.is_fresh
-            && age_ms(commit.time_ms) >= ORPHANED_OFFSET_RETENTION_MS
-            && catalog.topic(topic).is_none_or(|log| log.topic_id() != commit.topic)
-    });
-    Vec::from_iter(orphaned_offsets.map(|(key, _)| GroupRecord::Offset(key.clone(), None)))
-        .into_iter()
-        .for_each(|record| group.write(record));
 }

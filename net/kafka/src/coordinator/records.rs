@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use tidelog_node::errors::InvalidReason;
 use tidelog_node::{ConsistencyLevel, Partition, RequestError};
 use tidelog_protocol::Start;
-use tidelog_types::{LogId, PrincipalId, ReplicatedMs};
+use tidelog_types::{LogId, PrincipalId, RecoveryEpoch, ReplicatedMs};
 
 /// The number of partitions of `__consumer_offsets`. Any additional partitions stay unused.
 pub(crate) const PARTITIONS: u32 = 16;
@@ -37,6 +37,29 @@ impl GroupRecord {
     pub(super) fn encode(&self, group: &str) -> Vec<u8> {
         postcard::to_allocvec(&(group, self)).expect("group records contain only numbers, strings and lists")
     }
+
+    /// Lowers the record's time to the timestamp of its log entry. The coordinator stores an estimate that is slightly
+    /// ahead, and version 0.2 stored its wall clock, which may have been far ahead.
+    fn cap_time(&mut self, appended_at: ReplicatedMs) {
+        if let GroupRecord::Membership(Membership { time_ms, .. })
+        | GroupRecord::Offset(_, Some(Commit { time_ms, .. })) = self
+        {
+            *time_ms = appended_at.0.min(*time_ms);
+        }
+    }
+}
+
+/// The information that is needed to take a record back if it cannot be stored.
+pub(super) enum Undo {
+    Membership {
+        is_first: bool,
+    },
+    /// The previous commit of a partition.
+    Offset(TopicPartition, Option<Commit>),
+    Deletion {
+        group: Box<StoredGroup>,
+        had_unsaved_membership: bool,
+    },
 }
 
 /// A committed offset.
@@ -52,7 +75,7 @@ pub struct Commit {
     pub leader_epoch: i32,
     /// The consumer's free-form metadata.
     pub metadata: String,
-    /// The time of the commit, in milliseconds since the Unix epoch.
+    /// The replicated time of the commit, in milliseconds since the Unix epoch.
     pub time_ms: u64,
 }
 
@@ -77,7 +100,7 @@ pub struct Membership {
     pub owner: PrincipalId,
     /// The group's generation ID, which each rebalance increments.
     pub generation: i32,
-    /// The time when this membership was written, in milliseconds since the Unix epoch.
+    /// The replicated time when this membership was written, in milliseconds since the Unix epoch.
     pub time_ms: u64,
     /// The protocol type, such as `consumer`.
     pub protocol_type: String,
@@ -146,25 +169,28 @@ pub struct StoredGroup {
     pub offsets: BTreeMap<(String, i32), Commit>,
     /// The sum of `commit_bytes` over `offsets`.
     pub(crate) offset_bytes: usize,
+    /// The recovery epoch of the last record that was read from the log.
+    pub(super) recovery_epoch: RecoveryEpoch,
 }
 
 /// Estimates the memory for a committed offset, including a fixed overhead.
-pub(crate) fn commit_bytes(topic: &str, commit: &Commit) -> usize {
+pub(super) fn commit_bytes(topic: &str, commit: &Commit) -> usize {
     128 + topic.len() + commit.metadata.len()
 }
 
 impl StoredGroup {
-    pub(super) fn apply(&mut self, record: GroupRecord) {
-        match record {
-            GroupRecord::Membership(membership) => self.membership = membership,
-            GroupRecord::Offset(key, commit) => {
-                self.offset_bytes -=
-                    self.offsets.remove(&key).map_or(0, |commit| commit_bytes(&key.0, &commit));
-                self.offset_bytes += commit.as_ref().map_or(0, |commit| commit_bytes(&key.0, commit));
-                self.offsets.extend(commit.map(|commit| (key, commit)));
-            }
-            GroupRecord::Deleted => *self = StoredGroup::default(),
-        }
+    /// Sets or removes the offset of a partition, and returns the previous one.
+    pub(super) fn set_offset(&mut self, key: TopicPartition, commit: Option<Commit>) -> Option<Commit> {
+        let previous = self.offsets.remove(&key);
+        self.offset_bytes -= previous.as_ref().map_or(0, |previous| commit_bytes(&key.0, previous));
+        self.offset_bytes += commit.as_ref().map_or(0, |commit| commit_bytes(&key.0, commit));
+        self.offsets.extend(commit.map(|commit| (key, commit)));
+        previous
+    }
+
+    /// The time of the last commit or change of the membership.
+    pub(super) fn last_used_ms(&self) -> u64 {
+        self.offsets.values().map(|commit| commit.time_ms).fold(self.membership.time_ms, u64::max)
     }
 
     /// Returns the live records, from which this state can be rebuilt.
@@ -175,6 +201,25 @@ impl StoredGroup {
     }
 }
 
+/// Applies a record of the log to `groups`. Returns `None` if it cannot be decoded.
+pub(super) fn replay(
+    groups: &mut BTreeMap<String, StoredGroup>,
+    payload: &[u8],
+    appended_at: ReplicatedMs,
+    recovery_epoch: RecoveryEpoch,
+) -> Option<()> {
+    let (name, mut record) = postcard::from_bytes::<(String, GroupRecord)>(payload).ok()?;
+    record.cap_time(appended_at);
+    let mut group = groups.remove(&name).unwrap_or_default();
+    match record {
+        GroupRecord::Membership(membership) => group.membership = membership,
+        GroupRecord::Offset(key, commit) => _ = group.set_offset(key, commit),
+        GroupRecord::Deleted => return Some(()),
+    }
+    groups.insert(name, StoredGroup { recovery_epoch, ..group });
+    Some(())
+}
+
 /// Reads the groups from one partition of `__consumer_offsets`.
 ///
 /// # Errors
@@ -183,17 +228,14 @@ pub fn read_groups(partition: &Partition) -> tidelog_node::Pending<BTreeMap<Stri
     let (mut groups, mut reader) = (BTreeMap::<String, StoredGroup>::new(), partition.read(..));
     tidelog_node::Pending::from_future(async move {
         while let Some(record) = reader.next().await.transpose()? {
-            match postcard::from_bytes::<(String, GroupRecord)>(&record.payload) {
-                Ok((group, GroupRecord::Deleted)) => drop(groups.remove(&group)),
-                Ok((group, change)) => groups.entry(group).or_default().apply(change),
-                Err(_) => {
-                    let reason = format!(
-                        "the record at offset {} of the consumer groups log has an unknown format: upgrade Tidelog on \
-                         this node",
-                        record.offset
-                    );
-                    return Err(RequestError::invalid(InvalidReason::Batch, reason).into());
-                }
+            let recovery_epoch = record.generation.recovery_epoch();
+            if replay(&mut groups, &record.payload, record.timestamp, recovery_epoch).is_none() {
+                let reason = format!(
+                    "the record at offset {} of the consumer groups log has an unknown format: upgrade Tidelog on this \
+                     node",
+                    record.offset
+                );
+                return Err(RequestError::invalid(InvalidReason::Batch, reason).into());
             }
         }
         Ok(groups)

@@ -4,7 +4,8 @@
 use super::{DESCRIBE_GROUP, GroupHandle, WRITE_GROUP};
 use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
-use crate::coordinator::records::{Commit, GroupRecord, TopicPartition, commit_bytes};
+use crate::coordinator::group::{Context, Group};
+use crate::coordinator::records::{Commit, GroupRecord, TopicPartition};
 use crate::wire::messages::{offset_commit, offset_delete, offset_fetch};
 use crate::wire::{Code, Topic, flatten, regroup};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,46 +38,31 @@ pub(crate) async fn store(client: &Client<'_>, request: offset_commit::Request) 
             .node
             .catalog_with(flatten(&request.topics).map(|(name, partition)| (name, partition.index)))
             .await;
-        let codes = handle.with_group(|group, cx| {
+        let commit = |group: &mut Group, cx: Context| {
             group.validate_commit(cx, &request.member, request.instance.as_deref(), request.generation)?;
-            let mut seen = BTreeSet::new();
-            let (offset_bytes_max, is_new) =
-                (group.stored.offset_bytes + cx.available_bytes, group.is_dead());
+            let (mut seen, mut commits) = (BTreeSet::new(), Vec::new());
             let codes = Vec::from_iter(flatten(&request.topics).map(|(name, requested)| {
-                let (log, key) = (
-                    readable_topic(client, &catalog, name, requested.index)?,
-                    (name.into(), requested.index),
-                );
-                let metadata = requested.metadata.clone().unwrap_or_default();
+                let log = readable_topic(client, &catalog, name, requested.index)?;
+                let metadata = requested.metadata.as_deref().unwrap_or_default();
+                if !seen.insert((name, requested.index)) {
+                    return Err(Code::INVALID_REQUEST);
+                } else if metadata.len() > METADATA_BYTES_MAX {
+                    return Err(Code::OFFSET_METADATA_TOO_LARGE);
+                }
                 let commit = Commit {
                     topic: log.topic_id(),
                     log: log.id,
                     offset: requested.offset,
                     leader_epoch: requested.leader_epoch,
-                    metadata,
-                    time_ms: cx.wall_ms,
+                    metadata: metadata.into(),
+                    time_ms: cx.time_ms,
                 };
-                let freed_bytes =
-                    group.stored.offsets.get(&key).map_or(0, |replaced| commit_bytes(name, replaced));
-                if !seen.insert((name, requested.index)) {
-                    return Err(Code::INVALID_REQUEST);
-                } else if commit.metadata.len() > METADATA_BYTES_MAX {
-                    return Err(Code::OFFSET_METADATA_TOO_LARGE);
-                } else if group.stored.offset_bytes + commit_bytes(name, &commit)
-                    > offset_bytes_max + freed_bytes
-                {
-                    return Err(Code::INVALID_COMMIT_OFFSET_SIZE);
-                }
-                group.write(GroupRecord::Offset(key, Some(commit)));
+                commits.push(((name.into(), requested.index), commit));
                 Ok(())
             }));
-            // This commit has created the group. The membership record stores the group's owner.
-            if is_new && !group.is_dead() {
-                group.write_membership(cx);
-            }
-            Ok(codes)
-        })?;
-        handle.flush().await.map(|()| codes)
+            group.commit(cx, commits).map(|()| codes)
+        };
+        handle.write(commit).await
     };
     let codes = store.await.unwrap_or_else(|code| flatten(&request.topics).map(|_| Err(code)).collect());
     let responses = flatten(&request.topics).zip(codes).map(|((_, partition), code)| {
@@ -129,11 +115,8 @@ async fn committed_offsets(
         .topics
         .as_deref()
         .map(|topics| BTreeSet::from_iter(flatten(topics).map(|(name, index)| (name, *index))));
-    let mut commits = handle.with_group(|group, _| {
-        let matching_offsets = group.stored.offsets.iter().filter(|((name, index), _)| {
-            requested_partitions.as_ref().is_none_or(|partitions| partitions.contains(&(name, *index)))
-        });
-        Ok(BTreeMap::from_iter(matching_offsets.map(|(key, commit)| (key.clone(), commit.clone()))))
+    let mut commits = handle.coordinator.durable_offsets(&request.group, &|(name, index)| {
+        requested_partitions.as_ref().is_none_or(|partitions| partitions.contains(&(name, *index)))
     })?;
     handle.coordinator.confirm(node).await?;
     let (catalog, commit_count_before) = (node.fresh_catalog().await, commits.len());
@@ -162,7 +145,7 @@ pub(crate) async fn delete(client: &Client<'_>, request: offset_delete::Request)
             GroupHandle::open(client, &request.group, WRITE_GROUP).await?,
             client.gateway.node.fresh_catalog().await,
         );
-        let topics = handle.with_group(|group, cx| {
+        let delete = |group: &mut Group, cx| {
             group.tick(cx);
             if group.is_dead() {
                 return Err(Code::GROUP_ID_NOT_FOUND);
@@ -178,8 +161,8 @@ pub(crate) async fn delete(client: &Client<'_>, request: offset_delete::Request)
                 offset_commit::CommitResult { index, code: code.unwrap_or_default() }
             });
             Ok(regroup(&request.topics, responses))
-        })?;
-        handle.flush().await.map(|()| offset_delete::Response { topics, ..Default::default() })
+        };
+        handle.write(delete).await.map(|topics| offset_delete::Response { topics, ..Default::default() })
     };
     delete.await.unwrap_or_else(|code| offset_delete::Response { code, ..Default::default() })
 }

@@ -4,9 +4,9 @@
 pub(crate) mod commits;
 
 use crate::client::Client;
-use crate::coordinator::Coordinator;
-use crate::coordinator::group::{Context, Group, JoinRequest, ResponseReceiver};
+use crate::coordinator::group::{Context, Group, JoinRequest, ResponseReceiver, is_provisional};
 use crate::coordinator::records::{PARTITIONS, StoredMember, partition_of_group};
+use crate::coordinator::{Coordinator, NOT_STORED};
 use crate::topics::authorized_operations;
 use crate::wire::messages::{
     self as m, delete_groups, describe_groups, join_group, leave_group, list_groups, sync_group,
@@ -65,15 +65,16 @@ impl<'a> GroupHandle<'a> {
         self.coordinator.with_group(&self.client.gateway.node, self.name, self.client.id(), f)
     }
 
-    /// Waits until the changes so far are durable.
-    async fn flush(&self) -> Result<(), Code> {
-        self.coordinator.flush(&self.client.gateway.node).await
+    /// Like [`Self::with_group`], but succeeds only once the changes are durable.
+    async fn write<T>(&self, f: impl FnOnce(&mut Group, Context) -> Result<T, Code>) -> Result<T, Code> {
+        self.coordinator.write(&self.client.gateway.node, self.name, self.client.id(), f).await
     }
 
-    /// Waits for a response, and then until the records that it depends on are durable.
-    async fn await_durable<T>(&self, receiver: ResponseReceiver<T>) -> Result<T, Code> {
+    /// Waits for a response, and then for the attempt to store the membership that it depends on. Returns the response,
+    /// and whether the membership is durable.
+    async fn await_response<T>(&self, receiver: ResponseReceiver<T>) -> Result<(T, bool), Code> {
         let response = receiver.await.or(Err(Code::NOT_COORDINATOR))??;
-        self.flush().await.map(|()| response)
+        Ok((response, self.coordinator.await_membership(&self.client.gateway.node, self.name).await?))
     }
 }
 
@@ -145,8 +146,9 @@ pub(crate) async fn join(
         instance,
         protocol_type,
         protocols,
+        reason: _,
     } = request;
-    let is_new = member.is_empty();
+    let (is_new, is_static) = (member.is_empty(), instance.is_some());
     let id = if is_new {
         format!("{:.100}-{:032x}", instance.as_deref().unwrap_or(client_id), client.gateway.node.random())
     } else {
@@ -176,13 +178,23 @@ pub(crate) async fn join(
                 .collect(),
             assignment: Vec::new(),
         };
-        let join_request =
-            JoinRequest { id: id.clone(), is_new, requires_member_id: version >= 4, protocol_type, info };
-        handle
-            .await_durable(handle.with_group(|group, cx| {
-                group.join(cx, join_request, client.gateway.node.options.rebalance_delay)
-            })?)
-            .await
+        let join_request = JoinRequest {
+            id: id.clone(),
+            is_new,
+            requires_member_id: version >= 4,
+            can_skip_assignment: version >= 9,
+            protocol_type,
+            info,
+        };
+        let delay = client.gateway.node.options.rebalance_delay;
+        let receiver = handle.with_group(|group, cx| group.join(cx, join_request, delay))?;
+        let (response, is_durable) = handle.await_response(receiver).await?;
+        // The next coordinator would fence a static member whose new ID is neither stored nor provisional. The retry
+        // gets a provisional ID, because the coordinator now knows that it cannot write.
+        if is_new && is_static && !is_durable && !is_provisional(&response.member) {
+            return Err(NOT_STORED);
+        }
+        Ok(response)
     };
     let join_result = join.await;
     join_result.unwrap_or_else(|code| join_group::Response {
@@ -196,7 +208,8 @@ pub(crate) async fn sync(client: &Client<'_>, request: sync_group::Request) -> s
     let sync = async {
         let name = request.group.clone();
         let handle = GroupHandle::open(client, &name, WRITE_GROUP).await?;
-        handle.await_durable(handle.with_group(move |group, cx| group.sync(cx, &request))?).await
+        let receiver = handle.with_group(move |group, cx| group.sync(cx, &request))?;
+        handle.await_response(receiver).await.map(|(response, _)| response)
     };
     // Clients do not expect `COORDINATOR_LOADING` in a SyncGroup response.
     let map_code = |code| if code == Code::COORDINATOR_LOADING { Code::REBALANCE_IN_PROGRESS } else { code };
@@ -306,7 +319,7 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_groups::Request)
     for name in request.groups {
         let delete = async {
             let handle = GroupHandle::open(client, &name, WRITE_GROUP).await?;
-            handle.with_group(|group, cx| {
+            let delete = |group: &mut Group, cx| {
                 // A session may have expired since the last tick.
                 group.tick(cx);
                 if group.is_dead() {
@@ -314,8 +327,8 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_groups::Request)
                 } else {
                     group.is_empty().then(|| group.delete()).ok_or(Code::NON_EMPTY_GROUP)
                 }
-            })?;
-            handle.flush().await
+            };
+            handle.write(delete).await
         };
         let code = delete.await.err().unwrap_or_default();
         groups.push(delete_groups::GroupResult { code, group: name });

@@ -31,7 +31,6 @@ impl Code {
     pub const UNKNOWN_MEMBER_ID: Code = Code(25);
     pub const INVALID_SESSION_TIMEOUT: Code = Code(26);
     pub const REBALANCE_IN_PROGRESS: Code = Code(27);
-    pub const INVALID_COMMIT_OFFSET_SIZE: Code = Code(28);
     pub const TOPIC_AUTHORIZATION_FAILED: Code = Code(29);
     pub const GROUP_AUTHORIZATION_FAILED: Code = Code(30);
     pub const CLUSTER_AUTHORIZATION_FAILED: Code = Code(31);

@@ -277,7 +277,7 @@ messages! {
         }
     }
 
-    join_group = 11, versions 0..=7, flexible from 6 {
+    join_group = 11, versions 0..=9, flexible from 6 {
         Request {
             group: String,
             session_timeout_ms: i32,
@@ -286,6 +286,7 @@ messages! {
             instance: Option<String> [5..],
             protocol_type: String,
             protocols: Vec<Protocol>,
+            reason: Option<String> [8..],
         }
         Protocol {
             name: String,
@@ -298,6 +299,7 @@ messages! {
             protocol_type: Option<String> [7..],
             protocol: String,
             leader: String,
+            skip_assignment: bool [9..],
             member: String,
             members: Vec<Member>,
         }

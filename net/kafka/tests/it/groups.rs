@@ -4,7 +4,9 @@
 //! `Harness::call`, `commit` and `fetch_offset` after the harness is the ID of the broker that gets the request.
 
 use crate::harness::*;
+use futures_util::StreamExt;
 use tidelog::{NodeId, Partition};
+use tidelog_kafka::wire::Decoder;
 use tidelog_types::LogName;
 
 /// Starts a cluster with only broker 1, and waits until that broker is the group's coordinator.
@@ -17,12 +19,12 @@ fn single_broker(settings: &[(&str, &str)]) -> Harness {
 
 /// Commits `offset` for the member and generation in `joined`. With a default `joined`, the commit comes from a
 /// consumer that is not a group member.
-fn commit(harness: &mut Harness, broker: i32, joined: &join_group::Response, offset: i64) -> Code {
+pub(crate) fn commit(harness: &mut Harness, broker: i32, joined: &join_group::Response, offset: i64) -> Code {
     harness.call(broker, &commit_request(joined, offset)).topics[0].partitions[0].code
 }
 
 /// Returns the group's committed offset, or -1 if it has none.
-fn fetch_offset(harness: &mut Harness, broker: i32) -> Result<i64, Code> {
+pub(crate) fn fetch_offset(harness: &mut Harness, broker: i32) -> Result<i64, Code> {
     harness.run(fetch_committed_offset(&mut harness.net.connect(broker))).unwrap()
 }
 
@@ -34,7 +36,7 @@ fn restart(harness: &mut Harness) {
 }
 
 /// Returns the partition of `__consumer_offsets` that stores the test's group.
-fn group_partition(harness: &mut Harness) -> Partition {
+pub(crate) fn group_partition(harness: &mut Harness) -> Partition {
     harness
         .run(harness.net.cluster.open_log(LogName::GROUPS))
         .unwrap()
@@ -83,6 +85,27 @@ fn static_member_rejoins_without_rebalance_and_fences_predecessor() {
             .code,
         Code::FENCED_INSTANCE_ID
     );
+}
+
+#[test]
+fn restarted_static_leader_learns_that_it_leads_if_it_can_skip_the_assignment() {
+    let harness = &mut single_broker(&[]);
+    let request = join_request("", Some("pod"));
+    let first = harness.call(1, &request);
+    harness.call(1, &sync_request(&first));
+    let second = harness.call(1, &request);
+    assert_eq!((first.skip_assignment, second.skip_assignment), (false, true));
+    assert_eq!((second.generation, &second.leader), (first.generation, &second.member));
+    // The leader needs the subscriptions in order to watch their topics.
+    assert_eq!(second.members[0].metadata, request.protocols[0].metadata);
+
+    // Version 8 cannot skip the assignment, so the member is told that its predecessor leads.
+    let mut connection = harness.net.connect(1);
+    connection.requests.unbounded_send(encode_request(&request, 8).into()).unwrap();
+    // Skip the length and the correlation ID.
+    let body = harness.run(connection.responses.next()).unwrap().slice(8..);
+    let third: join_group::Response = Decoder::new(body).body(&join_group::Request::API, 8).unwrap();
+    assert_eq!((third.generation, third.leader, third.members.len()), (first.generation, second.member, 0));
 }
 
 #[test]

@@ -470,6 +470,7 @@ pub(crate) fn join_request(member: &str, instance: Option<&str>) -> join_group::
         instance: instance.map(String::from),
         protocol_type: "consumer".into(),
         protocols,
+        reason: None,
     }
 }
 

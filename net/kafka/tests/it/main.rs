@@ -4,6 +4,7 @@
 mod failover;
 mod faults;
 mod fetches;
+mod group_faults;
 mod groups;
 mod harness;
 mod hostile;

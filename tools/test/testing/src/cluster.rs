@@ -262,6 +262,20 @@ impl TestCluster {
         self.run(replacement).map(drop)
     }
 
+    /// Starts a new node with the settings of node 1, and requests that the cluster admit it.
+    #[doc(hidden)]
+    pub fn begin_addition(
+        &mut self,
+        node: NodeId,
+    ) -> tidelog::Pending<tidelog_client::placement::NodeProgress> {
+        let address = self.world.address(node.0, PORT);
+        let mut config = self.configs[&1].clone().join([self.world.address(1, PORT).into()]);
+        (config.node.id, config.node.listen) = (node, Some(address.into()));
+        self.configs.insert(node.0, config);
+        self.start(node);
+        Admin::new(self.client()).add(node, address.into())
+    }
+
     /// Restarts a stopped node with an empty disk, and requests that the cluster admit it as a replacement.
     pub(crate) fn begin_replacement(
         &mut self,
