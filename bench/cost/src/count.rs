@@ -10,15 +10,11 @@ use crate::case::{AppendFeature, CostCase};
 use crate::meter::{COUNTED, UNCOUNTED};
 use crate::ring::ROUND_MARKER;
 use crate::simulated::STEADY_ROUNDS;
+use crate::subprocess::{parse_total, run};
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-
-/// Valgrind counts each byte of `rep movsb` and `rep stosb` as an instruction. These settings keep glibc on
-/// its vector loops.
-const GLIBC_TUNABLES: &str =
-    "glibc.cpu.x86_rep_movsb_threshold=0x40000000:glibc.cpu.x86_rep_stosb_threshold=0x40000000";
 
 const MISSING_MARKER_SYMBOLS: &str = "valgrind counted nothing, or also counted the simulator. It needs the symbols of \
                         `counted` and `uncounted`: build without stripping them";
@@ -133,26 +129,6 @@ impl Tool {
     }
 }
 
-/// Runs this program under the tool, without the caller's environment. Returns its standard output.
-fn run(tool: &mut Command, arguments: &[&str], dir: &Path) -> Result<String> {
-    tool.arg(std::env::current_exe()?).args(arguments).current_dir(dir);
-    tool.env_clear()
-        .env("GLIBC_TUNABLES", GLIBC_TUNABLES)
-        .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-    let name = tool.get_program().display().to_string();
-    let output =
-        tool.output().map_err(|error| format!("cannot run {name}: {error}. Install the package {name}"))?;
-    if !output.status.success() {
-        return Err(format!(
-            "{tool:?} failed ({}):\n{}",
-            output.status,
-            String::from_utf8_lossy(&output.stderr)
-        )
-        .into());
-    }
-    Ok(String::from_utf8(output.stdout)?)
-}
-
 /// Runs this program under the given callgrind command, and returns the number of counted instructions.
 pub(crate) fn callgrind_total(valgrind: &mut Command, arguments: &[&str], dir: &Path) -> Result<u64> {
     let file = format!("{}.callgrind", arguments.join("-"));
@@ -169,12 +145,6 @@ fn instructions(profile: &str) -> Result<u64> {
         return Err(MISSING_MARKER_SYMBOLS.into());
     }
     parse_total(profile)
-}
-
-fn parse_total(profile: &str) -> Result<u64> {
-    let total =
-        profile.lines().find_map(|line| line.strip_prefix("totals:")).ok_or("the profile has no total")?;
-    Ok(total.trim().parse()?)
 }
 
 /// Returns the counted bytes of a DHAT profile, which lists each stack that called `memcpy` or a similar function.

@@ -9,8 +9,9 @@ use crate::Result;
 use crate::case::CostCase;
 use crate::count::callgrind_total;
 use crate::meter::{self, COUNTED, UNCOUNTED, UncountedIo};
+use crate::subprocess::set_instrumentation;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use tidelog::LogOptions;
 use tidelog::config::Config;
 use tidelog::internal::{InboxReceiver, Options};
@@ -79,17 +80,6 @@ pub(crate) fn check(dir: &Path) -> Result<bool> {
     Ok(many_shards / one_shard <= SHARDS_RATIO_MAX && extrapolated <= IDLE_INSTRUCTIONS_MAX)
 }
 
-/// Turns the instrumentation of the valgrind that runs this process on or off. Valgrind polls for such commands only
-/// while the process executes, so this function spins instead of blocking.
-fn set_instrumentation(state: &str) {
-    let mut vgdb = Command::new("vgdb");
-    vgdb.args([&format!("--pid={}", std::process::id()), "instrumentation", state]).stderr(Stdio::null());
-    let mut vgdb = vgdb.spawn().expect("vgdb, which is part of valgrind, is installed");
-    while vgdb.try_wait().expect("the status of the vgdb process can be read").is_none() {
-        (0..10_000).for_each(|step| _ = std::hint::black_box(step));
-    }
-}
-
 /// Appends equal batches to the shards of a real node, round-robin. The entire process is counted, including the timers
 /// of idle shards.
 pub(crate) fn run_shards(shards: u32) -> Result<()> {
@@ -127,7 +117,7 @@ pub(crate) fn run_shards(shards: u32) -> Result<()> {
 pub(crate) fn run_idle(node_count: u64) {
     const SEED: u64 = 1;
     const PORT: u16 = 7100;
-    let world = World::with_config(SEED, crate::simulated::fixed_latencies());
+    let world = World::with_config(SEED, meter::fixed_latencies());
     let mut nodes = SimNodes::new(&world);
     let run_for = |nodes: &mut SimNodes, time_ns: u64| {
         let limit_ns = world.now() + time_ns;

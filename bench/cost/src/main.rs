@@ -18,6 +18,7 @@ mod meter;
 mod ring;
 mod simulated;
 mod state_machine;
+mod subprocess;
 
 use case::CostCase;
 use count::{Count, Tool};

@@ -4,13 +4,17 @@
 //! This module itself counts the allocations and the bytes written to disk.
 
 use std::cell::Cell;
+use tidelog::EngineError;
+use tidelog::internal::{Node, TickOutcome};
 use tidelog_io::testing::allocations;
 use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Wait, Waker};
+use tidelog_sim::{SimIo, WorldConfig};
+use tidelog_testing::internal::ShardIo;
 use tidelog_types::{Clock, Monotonic};
 
 /// The symbol names under which valgrind knows the two functions.
-pub(crate) const COUNTED: &str = "tidelog_cost::meter::counted";
-pub(crate) const UNCOUNTED: &str = "tidelog_cost::meter::uncounted";
+pub(crate) const COUNTED: &str = concat!(module_path!(), "::counted");
+pub(crate) const UNCOUNTED: &str = concat!(module_path!(), "::uncounted");
 
 thread_local! {
     static COUNTING: Cell<bool> = const { Cell::new(false) };
@@ -127,5 +131,27 @@ impl<I: Io> Io for UncountedIo<I> {
 
     fn waker(&self) -> Waker {
         self.0.waker()
+    }
+}
+
+/// Counts only the node's tick, and nothing of the driver around it.
+impl ShardIo for UncountedIo<SimIo> {
+    fn tick(&mut self, node: &mut Node) -> Result<TickOutcome, EngineError> {
+        measure(|| node.tick(self, Wait::No))
+    }
+}
+
+/// Returns fixed latencies and a uniform network, so that the seed has little influence on which events share a tick.
+pub(crate) fn fixed_latencies() -> WorldConfig {
+    // Each latency is a (minimum, maximum) range.
+    WorldConfig {
+        read_ns: (80_000, 80_000),
+        write_ns: (30_000, 30_000),
+        sync_ns: (300_000, 300_000),
+        metadata_ns: (20_000, 20_000),
+        network_ns: (50_000, 50_000),
+        uneven_network: false,
+        poll_ns: (2_000, 2_000),
+        ..WorldConfig::default()
     }
 }

@@ -6,15 +6,14 @@
 
 use crate::case::{CostCase, options};
 use crate::load::{EmbeddedLoad, RemoteLoad, RemoteNodes};
-use crate::meter::{self, UncountedIo};
+use crate::meter::{self, UncountedIo, fixed_latencies};
 use std::net::SocketAddr;
 use std::path::Path;
-use tidelog::EngineError;
-use tidelog::internal::{InboxReceiver, Node, Options, TickOutcome};
+use tidelog::internal::{InboxReceiver, Options};
 use tidelog_io::Wait;
 use tidelog_net::internal::NetTransport;
-use tidelog_sim::{SimIo, World, WorldConfig};
-use tidelog_testing::internal::{BareClient, ShardIo, SimNodes, SimProcess, net_options};
+use tidelog_sim::World;
+use tidelog_testing::internal::{BareClient, SimNodes, SimProcess, net_options};
 
 const SEED: u64 = 1;
 /// The port of every node. Each node has its own simulated host.
@@ -127,27 +126,5 @@ impl RemoteNodes for CountedNodes {
     fn wait_for_elections(&mut self, client: &mut BareClient) {
         let limit_ns = self.world.now() + SETUP_NS;
         while self.step(limit_ns, client) {}
-    }
-}
-
-/// Returns fixed latencies and a uniform network, so that the seed has little influence on which events share a tick.
-pub(crate) fn fixed_latencies() -> WorldConfig {
-    // Each latency is a (minimum, maximum) range.
-    WorldConfig {
-        read_ns: (80_000, 80_000),
-        write_ns: (30_000, 30_000),
-        sync_ns: (300_000, 300_000),
-        metadata_ns: (20_000, 20_000),
-        network_ns: (50_000, 50_000),
-        uneven_network: false,
-        poll_ns: (2_000, 2_000),
-        ..WorldConfig::default()
-    }
-}
-
-/// Counts only the node's tick, and nothing of the driver around it.
-impl ShardIo for UncountedIo<SimIo> {
-    fn tick(&mut self, node: &mut Node) -> Result<TickOutcome, EngineError> {
-        meter::measure(|| node.tick(self, Wait::No))
     }
 }
