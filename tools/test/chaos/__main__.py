@@ -7,6 +7,7 @@ import rig
 from backups import backup, backup_reads, pruning
 from commands import proxy, replace, tails
 from compatibility import compatibility
+from consumers import waiting_consumers
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
 from fleet import brakes, hosts
 from gray import gray
@@ -21,4 +22,4 @@ from together import together
 from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
-rig.main(__doc__, [*WITH_TLS, compatibility, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, together], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, compatibility, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, waiting_consumers, together], WITH_TLS)
