@@ -1,10 +1,13 @@
 //! Tests of Fetch requests that wait, that have many partitions, or that belong to a fetch session. Durations are in
 //! simulated time.
 
+use crate::fake_tls::{FakeTls, connect_as};
 use crate::harness::*;
+use std::sync::Arc;
 use std::time::Duration;
 use tidelog::logs::LogChange;
 use tidelog::{LogOptions, NodeId, Offset};
+use tidelog_metadata::{AccountChange, Grant, PermissionKind};
 
 /// The longest wait that the gateway allows, which no test expects to pass.
 const LONG_WAIT_MS: i32 = 30_000;
@@ -207,6 +210,28 @@ fn waiting_session_learns_of_lost_leadership_and_resumes_when_it_returns() {
     harness.run(log.append("a")).unwrap();
     harness.run(log.transfer_leadership(Some(NodeId(leader as u64)))).unwrap();
     assert_eq!(fetched_records(consumer.call(harness, request(0, []))), Ok(vec![(0, "a".into())]));
+}
+
+#[test]
+fn session_gets_records_only_while_client_has_permission() {
+    let harness = &mut Harness::new(1, 1, &[]);
+    harness.tls = Some(Arc::new(FakeTls));
+    harness.start(1);
+    let change_account = |harness: &mut Harness, change: fn(Vec<Grant>) -> AccountChange| {
+        let change = change(vec![Grant::exact(PermissionKind::ReadLogs, TOPIC)]);
+        harness.run(harness.cluster.client().consistent_core().change_account("shop", change)).unwrap();
+        harness.wait(SECOND);
+    };
+    let mut consumer = Consumer { connection: connect_as(&harness.net, 1, "shop"), session: 0, epoch: 0 };
+    let denied = consumer.call(harness, request(0, from_start(1)));
+    assert_eq!(bounds(&denied), [(0, Err(Code::TOPIC_AUTHORIZATION_FAILED))]);
+    consumer.session = denied.session;
+    change_account(harness, AccountChange::Grant);
+    assert_eq!(bounds(&consumer.call(harness, request(0, []))), [(0, Ok((0, 0)))]);
+    consumer.send(request(LONG_WAIT_MS, []));
+    change_account(harness, AccountChange::Withdraw);
+    produce_to(harness, 1, 0, "secret");
+    assert!(harness.run(consumer.connection.receive::<fetch::Request>()).is_none());
 }
 
 #[test]

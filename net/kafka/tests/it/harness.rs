@@ -11,9 +11,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::{Cluster, NodeId, Partition, state_machine as machine};
+use tidelog_connection::LayerFactory;
 pub(crate) use tidelog_kafka::wire::messages::*;
 pub(crate) use tidelog_kafka::wire::{ApiRequest, Code, Topic};
 use tidelog_kafka::wire::{Decoder, Encoder, Wire};
@@ -207,6 +209,8 @@ impl Network {
 pub(crate) struct Harness {
     pub(crate) cluster: TestCluster,
     pub(crate) net: Network,
+    /// The TLS credentials of the gateways that start from now on.
+    pub(crate) tls: Option<Arc<dyn LayerFactory>>,
     /// The tasks of the running gateways, by broker ID.
     gateways: BTreeMap<i32, LocalBoxFuture<'static, ()>>,
 }
@@ -223,6 +227,7 @@ impl Harness {
         let mut harness = Harness {
             net: Network { listeners: Rc::default(), cluster: cluster.client().cluster() },
             cluster,
+            tls: None,
             gateways: BTreeMap::new(),
         };
         (1..=nodes).for_each(|node| harness.start(node));
@@ -236,12 +241,11 @@ impl Harness {
         let cluster = self.cluster.client_on(NodeId(broker as u64)).cluster();
         let ((config, handles), (listener, new_connections)) =
             (self.cluster.config_and_handles(NodeId(broker as u64)), unbounded::<ServerEnd>());
-        let no_tls = None;
         let gateway = Gateway::new(
             config,
             handles.clone(),
             cluster.clone(),
-            no_tls,
+            self.tls.clone(),
             Box::new(SimulatedTime(cluster.clone())),
         );
         self.net.listeners.borrow_mut().insert(broker, listener);

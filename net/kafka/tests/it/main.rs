@@ -2,6 +2,7 @@
 //! cluster.
 
 mod failover;
+mod fake_tls;
 mod faults;
 mod fetches;
 mod group_faults;
