@@ -496,7 +496,8 @@ configuration! {
         /// free, so a single client can use about half of them.
         connections: usize = Node, Count(2, 100_000), Literal("1024");
 
-        /// Memory for requests and responses. Clients wait while it is exhausted.
+        /// Memory for requests and responses. Clients wait while it is exhausted. A fifth of it is set aside for the
+        /// partitions that consumers follow between their requests.
         /// The default is lowered if the host or the cgroup has little memory.
         memory: usize = Node, Size(1 << 24, 64 * GIB, 1), Literal("512MiB");
 

@@ -1,5 +1,5 @@
-//! [`Broker`]: one simulated node with its Kafka gateway, and in-memory connections to it. The ticks of the node's shard
-//! are always counted, and the work of the clients never is.
+//! [`Broker`]: one simulated node with its Kafka gateway, and in-memory connections to it. The ticks of the node's
+//! shard are always counted, and the work of the clients never is.
 
 use crate::meter::{UncountedIo, fixed_latencies, measure};
 use bytes::{Buf, BytesMut};

@@ -2,8 +2,8 @@
 //! grows when the consumer also waits on 1,000 idle partitions. It needs valgrind.
 //!
 //! The goals are ratios, and the shard and the gateway must each meet them. The result therefore does not depend on how
-//! much each of the two is optimised, and CI runs this program from the build of the tests. For the absolute figures, use
-//! `cargo run --release -p tidelog-cost --example kafka_fetch`.
+//! much each of the two is optimised, and CI runs this program from the build of the tests. For the absolute figures,
+//! use `cargo run --release -p tidelog-cost --example kafka_fetch`.
 
 mod broker;
 #[allow(dead_code, reason = "the main program uses the rest")]
@@ -21,12 +21,12 @@ use tidelog_kafka::wire::{Code, Topic};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const IDLE_PARTITIONS: i32 = 1000;
-/// The goals for the cost beside idle partitions, as a multiple of the cost without them. Without a session, every request
-/// and response lists all partitions, so only the shard has a goal.
+/// The goals for the cost beside idle partitions, as a multiple of the cost without them. Without a session, every
+/// request and response lists all partitions, so only the shard has a goal.
 const SESSION_RATIO_MAX: f64 = 1.5;
 const SESSIONLESS_SHARD_RATIO_MAX: f64 = 3.0;
-/// The number of records in one measurement. Each is counted separately and the median is used, because the periodic work
-/// of the node coincides with some of them.
+/// The number of records in one measurement. Each is counted separately and the median is used, because the periodic
+/// work of the node coincides with some of them.
 const RECORDS: usize = 5;
 /// Callgrind writes a profile whenever this function returns. The profiles are numbered from 1.
 const PHASE: &str = concat!(module_path!(), "::run_phase");
@@ -164,8 +164,8 @@ impl Consumer {
 
 /// Returns a batch with one record, which has no key and a value of 48 bytes.
 fn record_batch() -> Bytes {
-    // The record's length, attributes, timestamp delta, offset delta, key length and value length, as zigzag varints. The
-    // value and the number of headers follow.
+    // The record's length, attributes, timestamp delta, offset delta, key length and value length, as zigzag varints.
+    // The value and the number of headers follow.
     let record = [&[2 * 54, 0, 0, 0, 1, 2 * 48][..], &[b'x'; 48], &[0]].concat();
     // The attributes, last offset delta and timestamps are 0, and the fields of the producer are -1.
     let payload = [&[0; 22][..], &[0xff; 14], &1u32.to_be_bytes(), &record].concat();

@@ -103,8 +103,8 @@ impl Draft {
         partition.next_offset == bounds.end
     }
 
-    /// Adds the batches of a read that fit, and otherwise works like [`Self::set_bounds`]. The first batch of a response
-    /// is added even if it exceeds the limits, because the consumer could otherwise never get past it.
+    /// Adds the batches of a read that fit, and otherwise works like [`Self::set_bounds`]. The first batch of a
+    /// response is added even if it exceeds the limits, because the consumer could otherwise never get past it.
     pub(super) fn add_batches(&mut self, slot: Slot, page: &Records) -> Result<bool, Code> {
         let bounds = Offsets { start: page.bounds.start, end: page.bounds.end };
         self.set_bounds(slot, bounds);
@@ -138,8 +138,8 @@ impl Draft {
 
     /// Decides the next step. `has_unread` says that a partition may have records which the draft does not have.
     ///
-    /// A request that holds records stops waiting for its minimum size once `has_spare_memory` is false. Otherwise a few
-    /// consumers with a large minimum and a long wait could hold all memory for responses.
+    /// A request that holds records stops waiting for its minimum size once `has_spare_memory` is false. Otherwise a
+    /// few consumers with a large minimum and a long wait could hold all memory for responses.
     pub(super) fn next_step(
         &self,
         now: Monotonic,

@@ -1,9 +1,9 @@
 //! The Fetch API. Only a partition's leader serves fetches, and it returns only complete batches.
 //!
 //! The decisions are made by two types without I/O: [`Session`] knows which partitions are due and in which order, and
-//! [`Draft`] knows how much fits into the response and how long to wait. [`Fetcher`] visits the due partitions, and reads
-//! those that have changed through their [`Reader`]s. A waiting request has no read pending at any shard. It waits for a
-//! mark on one of its [subscriptions](crate::subscriptions).
+//! [`Draft`] knows how much fits into the response and how long to wait. [`Fetcher`] visits the due partitions, and
+//! reads those that have changed through their [`Reader`]s. A waiting request has no read pending at any shard. It
+//! waits for a mark on one of its [subscriptions](crate::subscriptions).
 
 mod draft;
 mod reader;
@@ -47,8 +47,8 @@ impl<'a> Fetcher<'a> {
         Fetcher { client, subscriber, session: Session::new(), catalog_version: 0 }
     }
 
-    /// Handles a request. Calls `release_request` if the request's memory need not be charged during the wait, because its
-    /// partitions are charged as subscriptions.
+    /// Handles a request. Calls `release_request` if the request's memory need not be charged during the wait, because
+    /// its partitions are charged as subscriptions.
     pub(crate) async fn fetch(
         &mut self,
         request: fetch::Request,
@@ -88,8 +88,8 @@ impl<'a> Fetcher<'a> {
         self.session.finish(draft.into_outcomes())
     }
 
-    /// Returns the catalog in which to look up the due partitions. If the catalog has changed, all partitions become due,
-    /// because their topics may have been deleted or recreated, or the client's permissions may have changed.
+    /// Returns the catalog in which to look up the due partitions. If the catalog has changed, all partitions become
+    /// due, because their topics may have been deleted or recreated, or the client's permissions may have changed.
     async fn catalog(&mut self) -> Catalog {
         let node = &self.client.gateway.node;
         let version = node.catalog().map.version();
@@ -99,8 +99,8 @@ impl<'a> Fetcher<'a> {
         node.catalog_with(self.session.due()).await
     }
 
-    /// Visits the partitions that are due or marked, and returns those that must be read. Only the first call of a request
-    /// has a catalog.
+    /// Visits the partitions that are due or marked, and returns those that must be read. Only the first call of a
+    /// request has a catalog.
     async fn visit_due(&mut self, catalog: Option<Catalog>, draft: &mut Draft) -> Vec<Slot> {
         self.subscriber.take_marks().into_iter().for_each(|slot| self.session.mark(slot));
         let mut unread = Vec::new();
@@ -118,8 +118,8 @@ impl<'a> Fetcher<'a> {
         unread
     }
 
-    /// Subscribes to a partition if necessary, and arms the subscription. Returns whether the draft is known to have all
-    /// of the partition's records.
+    /// Subscribes to a partition if necessary, and arms the subscription. Returns whether the draft is known to have
+    /// all of the partition's records.
     fn visit(&mut self, slot: Slot, catalog: Option<&Catalog>, draft: &mut Draft) -> Result<bool, Code> {
         let (node, partition) = (&self.client.gateway.node, self.session.partition(slot));
         draft.add_partition(slot, partition.offset, partition.max_bytes);
@@ -156,8 +156,9 @@ impl<'a> Fetcher<'a> {
             .expect("a partition is read only after a successful visit")
     }
 
-    /// Reads partitions in the given order, several at a time. Memory is reserved before each read. If there is none for a
-    /// partition, or no room in the response, only its bounds are read. A partition with records left becomes due again.
+    /// Reads partitions in the given order, several at a time. Memory is reserved before each read. If there is none
+    /// for a partition, or no room in the response, only its bounds are read. A partition with records left becomes due
+    /// again.
     async fn read_partitions(&mut self, slots: &[Slot], draft: &mut Draft, memory: &mut Reservation<'_>) {
         let node = &self.client.gateway.node;
         let (mut slots, mut may_wait) = (slots.iter().copied().peekable(), true);

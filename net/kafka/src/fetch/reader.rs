@@ -78,8 +78,8 @@ impl<'a> Reader<'a> {
         result
     }
 
-    /// Waits for a read while the replica is the leader. A replica that is cut off would wait for a new leader until the
-    /// read times out, and the timeouts of many partitions would add up.
+    /// Waits for a read while the replica is the leader. A replica that is cut off would wait for a new leader until
+    /// the read times out, and the timeouts of many partitions would add up.
     async fn await_read(
         &self,
         node: &LocalNode,

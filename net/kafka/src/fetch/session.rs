@@ -1,14 +1,14 @@
-//! [`Session`] holds the partitions that one connection fetches, and implements Kafka's fetch sessions (KIP-227). It does
-//! no I/O.
+//! [`Session`] holds the partitions that one connection fetches, and implements Kafka's fetch sessions (KIP-227). It
+//! does no I/O.
 //!
-//! A *full* request lists all partitions, and its response reports all of them. With epoch 0 it also opens a session. An
-//! *incremental* request names that session, and lists only the partitions to add, change or forget. Its response omits
-//! the partitions about which there is nothing new to say. The partitions are kept between requests for clients without
-//! a session too, because their subscriptions are.
+//! A *full* request lists all partitions, and its response reports all of them. With epoch 0 it also opens a session.
+//! An *incremental* request names that session, and lists only the partitions to add, change or forget. Its response
+//! omits the partitions about which there is nothing new to say. The partitions are kept between requests for clients
+//! without a session too, because their subscriptions are.
 //!
-//! A partition is *due* unless it is known to be idle: its last outcome had no error, the consumer is at its end, and it
-//! has not been marked since. Only due partitions are visited, so the cost of an incremental request does not depend on
-//! the idle ones.
+//! A partition is *due* unless it is known to be idle: its last outcome had no error, the consumer is at its end, and
+//! it has not been marked since. Only due partitions are visited, so the cost of an incremental request does not depend
+//! on the idle ones.
 //!
 //! Unlike in Kafka, a session belongs to its connection. It therefore ends with the connection, and no other client can
 //! use or close it. A broker may evict a session at any time, so clients respond to that with a full request.

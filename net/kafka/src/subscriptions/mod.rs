@@ -1,5 +1,5 @@
-//! [`Subscriptions`] tells each consumer's connection which of its partitions have changed, so that idle partitions cost
-//! nothing.
+//! [`Subscriptions`] tells each consumer's connection which of its partitions have changed, so that idle partitions
+//! cost nothing.
 //!
 //! The gateway has one [`Watch`] on each partition to which any connection subscribes. A commit or a change of
 //! leadership makes the shard add the partition to a set, and wake one task. That task, or the next Fetch request,
@@ -102,8 +102,8 @@ impl Subscriptions {
         .await;
     }
 
-    /// Marks the armed subscriptions of the partitions that have changed. The registry is locked first, so that no other
-    /// thread can hold changes that it has taken but not yet marked.
+    /// Marks the armed subscriptions of the partitions that have changed. The registry is locked first, so that no
+    /// other thread can hold changes that it has taken but not yet marked.
     fn mark_changes(&self) -> MutexGuard<'_, Registry> {
         let mut registry = lock(&self.registry);
         let changed_partitions = std::mem::take(&mut *lock(&self.changes.partitions));

@@ -1,5 +1,5 @@
-//! Tests of [`Session`] against a scripted broker. A partition is named by one number, such as 12 for partition 2 of the
-//! topic "1".
+//! Tests of [`Session`] against a scripted broker. A partition is named by one number, such as 12 for partition 2 of
+//! the topic "1".
 
 use super::*;
 use tidelog_types::Offset;
