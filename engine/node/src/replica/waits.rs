@@ -55,13 +55,16 @@ pub(crate) fn wait_status(
             .uncommitted_since()
             .filter(|since| now.since(*since) >= COMMIT_STALL_THRESHOLD)?;
         let lagging = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
-        let lagging_nodes: Vec<u64> = lagging.map(|follower| follower.node.get()).collect();
+        let lagging_leader = (status.durable <= status.high_water).then_some(node);
+        let lagging_nodes = node_ids(&Vec::from_iter(
+            lagging_leader.into_iter().chain(lagging.map(|follower| follower.node)),
+        ));
         let first_uncommitted = status.high_water.next();
         let waits_for = format!(
             "a majority to write entry {first_uncommitted}. If the disks of nodes {lagging_nodes:?} are full, free \
              space or run `tidelog log trim`. Otherwise fix or stop those nodes"
         );
-        return Some(make_status("commit", now.since(since), waits_for, RECOVER_PLAN_COMMAND.into()));
+        return Some(make_status("commit", now.since(since), waits_for, "tidelog health".into()));
     }
     let (kind, waits_for, command) = match &status.corruption {
         _ if status.excluded => (

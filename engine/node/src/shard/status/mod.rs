@@ -261,7 +261,7 @@ impl<'a> StatusView<'a> {
                     waited_ms,
                     command: match kind {
                         "space" => "tidelog log trim LOG --before OFFSET".into(),
-                        _ => format!("tidelog node remove {}", status.node),
+                        _ => format!("tidelog node drain {} --keep-replicas", status.node),
                     },
                 })
             }));
