@@ -321,6 +321,23 @@ impl ReadScheduler {
         Some(purpose)
     }
 
+    /// Unregisters and returns the selected client reads of a partition that are in flight. Their completions are ignored.
+    pub(crate) fn abandon_client_reads(
+        &mut self,
+        id: PartitionId,
+        is_selected: impl Fn(&PendingRead) -> bool,
+    ) -> Vec<PendingRead> {
+        let selected = self.in_flight.iter().filter(|(_, purpose)| {
+            matches!(purpose, ReadPurpose::Client { partition, request } if *partition == id && is_selected(request))
+        });
+        let reads = Vec::from_iter(selected.map(|(read, _)| *read));
+        let take_request = |read| match self.finish(read)? {
+            ReadPurpose::Client { request, .. } => Some(request),
+            _ => None,
+        };
+        reads.into_iter().filter_map(take_request).collect()
+    }
+
     /// Drops all reads because the WAL is being reopened, and returns the client reads.
     pub(crate) fn abandon(&mut self) -> Vec<PendingRead> {
         (self.client_reads, self.client_bytes, self.repair_reads) = (0, 0, 0);

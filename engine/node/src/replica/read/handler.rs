@@ -11,7 +11,7 @@
 //! committed records, so that a reader learns if its history has diverged from the log.
 //!
 //! A follower whose disk hangs receives no entries, so it is *held back*. A client's read that would have to wait
-//! there is rejected instead, so that the client tries another node.
+//! there, for entries or for the disk, is rejected instead, so that the client tries another node.
 //!
 //! The [`ReadHandler`] writes nothing, applies nothing and sends nothing to peers. The only protocol step that it takes
 //! is to begin a read round.
@@ -63,6 +63,12 @@ pub(crate) struct ReadHandler<'a> {
 /// Whether a read comes from a network client, which retries it at another node if it is rejected.
 fn can_go_elsewhere(read: &PendingRead) -> bool {
     matches!(read.reply_to, ReplyTo::Client(_))
+}
+
+/// Whether a read is sent again after a rejection, and then to a node that is not held back. That includes the long poll
+/// of a tail in this process.
+fn is_retried(read: &PendingRead) -> bool {
+    can_go_elsewhere(read) || read.wait_condition == Until::FirstRecord
 }
 
 fn held_back_error() -> RequestError {
@@ -418,6 +424,9 @@ impl ReadHandler<'_> {
             condition == Condition::FirstRecord
                 || can_go_elsewhere(read) && condition != Condition::QueryExecuted
         });
+        for read in self.log.scheduler.abandon_client_reads(self.id, is_retried) {
+            self.clients.respond_to_readers(read, Err(held_back_error()));
+        }
     }
 
     /// Responds to the next read whose deadline has passed. Returns `false` if there is none.
@@ -589,6 +598,10 @@ impl ReadHandler<'_> {
             let bytes = range.bytes;
             self.respond_with_range(read, range);
             return Ok(bytes);
+        }
+        if self.is_held_back && is_retried(&read) {
+            self.clients.respond_to_readers(read, Err(held_back_error()));
+            return Ok(0);
         }
         read.search = SearchRange {
             first_index: self.log.wal().floor(self.id, seek),
