@@ -11,6 +11,8 @@ pub struct Environment {
     /// The sequence number of the next shard heartbeat (the heartbeat that two shards exchange for all their partitions
     /// together), which is sent after all current input. Set it before reads, and before passing messages to a leader.
     pub next_shard_heartbeat: u64,
+    /// Whether the shard has no channel to a node that other nodes reach. Set it before a tick.
+    pub has_cut_link: bool,
     /// Whether the partition has a state machine on this node, which needs every entry or a snapshot.
     pub has_state_machine: bool,
     /// Whether that state machine lags behind the log's snapshot point (the last removed entry) and is waiting for a

@@ -21,7 +21,8 @@
 //! ([`crate::Environment::disk`]). A replica with a stalled disk campaigns after all others. If it is the
 //! leader, and the other voters with healthy disks form a majority, it requests the most up-to-date of them to
 //! campaign, and remains leader until that voter's vote request arrives. The transfer writes nothing. Without such a
-//! majority the replica remains leader, because no other replica would do better.
+//! majority the replica remains leader, because no other replica would do better. Voters that the leader cannot reach
+//! count as healthy if other nodes reach them ([`crate::Environment::has_cut_link`]).
 //!
 //! If the followers commit its entries without it, the leader first tries a planned transfer, because that leaves no
 //! append with an unknown outcome.
@@ -350,7 +351,13 @@ impl<S: DerivedState> Raft<S> {
             healthy_voters.map(|(node, peer)| (health(peer), Reverse(peer.matched()), node.node)).collect();
         healthy_voters.sort_unstable();
         let is_healthy = |node: NodeId| healthy_voters.iter().any(|(_, _, peer)| *peer == node);
-        if !self.membership.configuration().has_majority(is_healthy) {
+        // A voter at the other end of a cut link is of no use to this leader, but can elect a successor.
+        let is_cut_off = |node: NodeId| {
+            self.environment.has_cut_link && leader.progress.get(node).is_some_and(Progress::is_down)
+        };
+        if healthy_voters.is_empty()
+            || !self.membership.configuration().has_majority(|node| is_healthy(node) || is_cut_off(node))
+        {
             leader.stall_transfer = StallTransfer::default();
             return;
         }

@@ -140,6 +140,10 @@ impl LeaderBalancer {
         self.next_check_at = if self.is_urgent() { now } else { now.after(self.check_interval()) };
     }
 
+    pub(crate) const fn has_cut_link(&self) -> bool {
+        self.has_cut_link
+    }
+
     /// Whether leaderships must move away without waiting for stable leaders.
     const fn is_urgent(&self) -> bool {
         self.yields_leadership() || self.has_cut_link

@@ -264,7 +264,8 @@ impl PartitionReplica {
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         self.retainer.on_tick(cx.clock.now);
         self.read_retry_at = self.read_retry_at.filter(|at| *at > cx.clock.now);
-        self.replica.environment_mut().disk = cx.storage.disk;
+        let environment = self.replica.environment_mut();
+        (environment.disk, environment.has_cut_link) = (cx.storage.disk, cx.network.liveness.has_cut_link);
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
         self.heartbeats().record_congestion(cx.network.liveness, &*cx.network.transport, cx.clock.now);
         self.machine_driver().report_status();

@@ -141,6 +141,8 @@ impl PeerLiveness {
 /// The heartbeat state of a shard with all connected peer shards.
 #[derive(Debug)]
 pub(crate) struct Liveness {
+    /// Whether this shard has no channel to a node that its peers reach.
+    pub(crate) has_cut_link: bool,
     /// The time between two heartbeats.
     interval: Duration,
     /// The time without a heartbeat, or without an ack, after which a peer counts as unreachable.
@@ -171,6 +173,7 @@ impl Liveness {
     /// Creates the state for a newly opened WAL.
     pub(crate) fn new(interval: Duration, timeout: Duration, leases: Option<LeaseSettings>) -> Liveness {
         Liveness {
+            has_cut_link: false,
             interval,
             timeout,
             peers: Vec::new(),

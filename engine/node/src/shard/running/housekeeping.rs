@@ -91,6 +91,7 @@ impl RunningShard<'_> {
         });
         let RunningShard { base, open } = self;
         link_reports::exchange(&mut base.control_host(), &mut open.replicas.unrouted_messages);
+        open.liveness.has_cut_link = base.services.control.balancer.has_cut_link();
         let is_disk_nearly_full =
             open.wal.free_bytes().is_some_and(|free_bytes| base.services.node.is_disk_space_low(free_bytes));
         open.replicas.delete_expired_logs(&mut open.wal, base.clock.now, is_disk_nearly_full);

@@ -234,6 +234,44 @@ fn tail_keeps_up_while_leader_disk_hangs() {
     });
 }
 
+/// Regression test: the leader saw no healthy majority, and kept the two healthy voters from electing another leader.
+#[test]
+fn leader_with_hung_disk_and_cut_link_hands_over() {
+    scenario_with(default_settings, |s| {
+        lead_all_from_node_1(s);
+        let probe = s.probe(P0, ms(50));
+        s.world.partition(1, 2);
+        s.hang_disk(1);
+        s.wait_until(secs(6), "node 3 leads", || s.replica(3, P0).unwrap().is_leader());
+        probe.stop();
+        s.wait_within(secs(1), s.client_of(&[3]).append(P0)).unwrap();
+        s.world.resume_disk(1);
+        s.heal();
+    });
+}
+
+/// Regression test: the disk reads stayed in flight at the former leader, and so kept the client from moving on.
+#[test]
+fn read_of_old_records_leaves_a_leader_whose_disk_hangs() {
+    scenario(|s| {
+        lead_all_from_node_1(s);
+        let options = ProbeOptions { record_bytes: 32 << 10, ..ProbeOptions::small(P0, ms(10)) };
+        let (filler, client) = (s.probe_with(&s.client(), options), s.client());
+        // These records exceed the cache.
+        s.run_for(secs(1));
+        filler.stop();
+        s.wait(client.append(P0)).unwrap();
+        s.hang_disk(1);
+        let tail = client.tail(P0, Start::First, Target::Leader);
+        s.run_for(ms(50));
+        assert_eq!(tail.successes(), 0, "the first record must not be cached");
+        let _probe = s.probe(P0, ms(20));
+        s.wait_until(secs(3), "the tail gets the old records", || tail.successes() >= 100);
+        assert_eq!(tail.take().into_iter().find_map(Result::err), None);
+        s.world.resume_disk(1);
+    });
+}
+
 /// The reads wait at the end of an idle partition, so no record wakes them when the leadership moves.
 #[test]
 fn parked_reads_leave_a_leader_whose_disk_hangs() {
