@@ -458,8 +458,19 @@ impl FaultAtlas {
         shard: NodeShard,
         batch_index: usize,
     ) -> bool {
-        let is_affected = |_, entry: &StoredEntry| entry.batch == disk.batches()[batch_index].lsn;
+        let batch = disk.batches()[batch_index].lsn;
+        let is_affected = |_, entry: &StoredEntry| entry.batch == batch;
+        // Seed 862047: until a checkpoint covers a removed entry, recovery needs its header to learn its effect. Only a
+        // peer could supply that otherwise.
+        let has_only_copy_of_effect = || {
+            disk.logs().filter(|(partition, _)| checkers.catalog.had_few_replicas(*partition)).any(
+                |(_, log)| {
+                    (1..log.low_water).filter_map(|index| log.entry(index)).any(|entry| entry.batch == batch)
+                },
+            )
+        };
         self.may_corrupt_batch(disk, shard, batch_index)
+            && (batch < FaultAtlas::recovery_start(disk) || !has_only_copy_of_effect())
             && self.is_repairable_from_peers(checkers, shard, is_affected, false)
     }
 
