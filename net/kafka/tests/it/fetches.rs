@@ -44,8 +44,11 @@ fn partitions(response: &fetch::Response) -> impl Iterator<Item = &fetch::Partit
     response.topics.iter().flat_map(|topic| &topic.partitions)
 }
 
+/// A partition's start and end offsets, or its error.
+type PartitionBounds = Result<(i64, i64), Code>;
+
 /// Returns each partition in a response with its error, or with its start and end offsets.
-fn bounds(response: &fetch::Response) -> Vec<(i32, Result<(i64, i64), Code>)> {
+fn bounds(response: &fetch::Response) -> Vec<(i32, PartitionBounds)> {
     partitions(response)
         .map(|it| (it.index, to_result(it.code, (it.start_offset, it.high_watermark))))
         .collect()
