@@ -258,6 +258,21 @@ fn link_stays_busy_while_gap_after_short_page_is_filled() {
     assert!(node.link_percent() >= 90, "{}%", node.link_percent());
 }
 
+/// The pause closes the window, so the gap after a short page has not been requested when the next page is found ready.
+#[test]
+fn paused_reader_does_not_skip_gap_after_short_page() {
+    let (node, partition) = FarNode::new(FAR, 60);
+    node.model().segment_records = 25;
+    (0..2000).for_each(|_| node.model().append(1, 1000));
+    let mut reader = partition.read(..).at_most(PAGE_BYTES);
+    node.expect(&mut reader, 0..1000);
+    let responses = std::mem::take(&mut node.model().responses);
+    assert!(responses.len() > 4);
+    node.clock.advance(node.clock.now().after(Duration::from_secs(10)));
+    responses.into_iter().for_each(|(_, responder, response)| drop(responder.finish(response)));
+    node.expect(&mut reader, 1000..2000);
+}
+
 /// Returns a far reader that has returned 1,000 of 3,000 records, and has several reads in flight.
 fn reader_in_mid_log() -> (Arc<FarNode>, crate::reads::Reader) {
     let (node, partition) = FarNode::new(FAR, 60);

@@ -156,7 +156,11 @@ fn partly_received_requests_do_not_deadlock() {
     let (net, request) = (&harness.net.clone(), upload(6 * MIB));
     let calls =
         (0..8).map(async |_| slow_call(net, &Rc::default(), request.clone(), 100 * KIB, 8 * MIB).await);
-    assert_eq!(harness.run(join_all(calls)), [true; 8]);
+    let timeout = pin!(net.cluster.backend().clock().sleep(300 * SECOND));
+    let Either::Left((results, _)) = harness.run(select(join_all(calls), timeout)) else {
+        panic!("the requests wait for each other")
+    };
+    assert_eq!(results, [true; 8]);
 }
 
 #[test]
