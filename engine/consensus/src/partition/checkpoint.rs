@@ -110,7 +110,7 @@ mod tests {
                 resource: ResourceId::numbered(1 + number % 3),
                 token: last.index.next().0,
             }),
-            timestamp: ReplicatedMs(number),
+            timestamp: ReplicatedMs(last.index.next().0 + number),
             ..crate::partition::fixtures::entry(last.index.next().0, restored.generation.0, last.generation.0)
         };
         match action {
@@ -137,8 +137,10 @@ mod tests {
                 let prev_generation = restored.log.generation_at(corrupt_index.prev()).unwrap();
                 let position = Position::new(corrupt_index, generation);
                 let offset = tidelog_types::Offset(corrupt_index.0 - 1);
+                // Replicated time never runs backwards, so no later entry may be older than the repaired one.
+                let timestamp = ReplicatedMs(corrupt_index.next().0);
                 restored.rewritten_entry(
-                    &EntryMeta { position, prev_generation, offset, fence: None, ..entry },
+                    &EntryMeta { position, prev_generation, offset, timestamp, fence: None, ..entry },
                     &[],
                 );
             }
