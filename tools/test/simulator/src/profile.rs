@@ -526,6 +526,12 @@ impl Profile {
         self.partitions = shards.into();
     }
 
+    /// Sets `replication.leader_first`, with which a leader sends only the entries that its own disk has written.
+    #[cfg(test)]
+    pub(crate) fn write_leader_first(&mut self) {
+        self.tuning.leader_first = true;
+    }
+
     /// Scrubs the WAL every second, so that a running node soon finds corruption.
     #[cfg(test)]
     pub(crate) fn scrub_often(&mut self) {

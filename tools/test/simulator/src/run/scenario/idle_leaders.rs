@@ -25,7 +25,12 @@ fn idle_leaders_survive_connection_reset_between_last_two_nodes() {
 /// never learned that its disk had stalled.
 #[test]
 fn quiesced_leader_steps_down_when_disk_hangs() {
-    scenario_with(with_partitions(2), |s| {
+    // If the followers could commit without the disk, its lag would move all leaderships before it counts as stalled.
+    let configure = |profile: &mut Profile| {
+        with_partitions(2)(profile);
+        profile.write_leader_first();
+    };
+    scenario_with(configure, |s| {
         const IDLE: PartitionId = PartitionId(1);
         let leader = s.leader(P0);
         s.make_leader(leader, IDLE);
