@@ -589,12 +589,9 @@ impl DiskChecker {
                 .truncations
                 .get(partition)
                 .map_or(old_log.last(), |last_retained| old_log.last().min(*last_retained));
-            // A snapshot point also covers entries that were lost on this disk.
-            let lost: BTreeSet<u64> = if new_log.snapshot_index > old_log.snapshot_index {
-                old_log.lost_indexes().collect()
-            } else {
-                BTreeSet::new()
-            };
+            // An entry whose bytes this disk never had may have them now, from a snapshot point or a repair that was
+            // being written at the crash (seed 862177). Its generation must still match.
+            let lost: BTreeSet<u64> = old_log.lost_indexes().collect();
             let has_required_entries = new_log.last() >= required_last
                 && new_log.hash(required_last, &lost) == old_log.hash(required_last, &lost);
             ensure(8, has_required_entries, || {
@@ -760,6 +757,16 @@ mod tests {
     }
 
     /// Regression (seed 383604129): the segment of a corrupt repaired copy was still considered necessary.
+    #[test]
+    fn repair_in_flight_at_crash_may_survive() {
+        let mut wal = TestWal::new();
+        wal.write(vec![record(kind::HARD_STATE, 0, 1, 0), entry(1, 1, 0)]).unwrap();
+        wal.open(wal.next_lsn, vec![Record { count: 1, ..record(kind::LOST, 2, 1, 1) }]).unwrap();
+        assert_eq!(wal.disk.log(0).lost_indexes().count(), 1);
+        wal.open(wal.next_lsn, vec![record(kind::MOVED, 1, 0, 0), entry(2, 1, 1)]).unwrap();
+        assert_eq!(wal.disk.log(0).lost_indexes().count(), 0);
+    }
+
     #[test]
     fn older_copy_replaces_corrupt_repair() {
         let mut wal = TestWal::new();
