@@ -148,6 +148,8 @@ fn write_torn_on_two_replicas_needs_operator_unless_leader_first() {
         harness.append_records(1, 1);
         harness.run_until(Duration::from_secs(1), |_| None::<()>);
         let (leader, _) = harness.leader().unwrap();
+        // The leader's write takes longer than those of the followers, so only the setting makes it finish first.
+        harness.world.slow_flushes(leader, Duration::from_millis(5));
         // Each follower loses power during its next write, and the second sector of that write is lost.
         NODES
             .into_iter()
