@@ -151,6 +151,8 @@ pub(crate) fn fixed_latencies() -> WorldConfig {
         metadata_ns: (20_000, 20_000),
         network_ns: (50_000, 50_000),
         uneven_network: false,
+        // The reference figures were counted on a network that takes almost no time to transmit a message.
+        network_bytes_per_us: 1_200_000,
         poll_ns: (2_000, 2_000),
         ..WorldConfig::default()
     }
