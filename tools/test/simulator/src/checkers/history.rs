@@ -130,6 +130,9 @@ pub(crate) struct HistoryChecker {
     /// The partitions and generations that log-only nodes have led. Such a leader packs several appends into one entry
     /// until it learns that another replica has a state machine.
     led_by_log_only: BTreeSet<(u64, u64)>,
+    /// The partitions and high-water marks at which a replica did not know where its log ends, because the header of
+    /// that entry was corrupt.
+    hidden_ends: BTreeSet<(u64, u64)>,
     /// The maximum clock drift in parts per million.
     drift_ppm: u64,
     /// The true time, in nanoseconds.
@@ -161,6 +164,10 @@ impl HistoryChecker {
         if self.log_only_from.is_some_and(|first| node >= first) {
             self.led_by_log_only.insert((partition, generation));
         }
+    }
+
+    pub(crate) fn record_hidden_end(&mut self, partition: u64, high_water: u64) {
+        self.hidden_ends.insert((partition, high_water));
     }
 
     /// Returns the highest index acknowledged so far.
@@ -453,7 +460,11 @@ impl HistoryChecker {
         self.check_freshness(read, page.high_water.0, page.staleness)?;
         page.records.iter().try_for_each(|record| commits.check_delivered(partition, record))?;
         let Page { next: OffsetAndEpoch { offset: next, .. }, bounds, .. } = *page;
-        self.check_bounds(partition, min_index, bounds, commits)?;
+        // While corruption hides the end of its log, a replica still serves a read that ends within its intact records,
+        // and can report only a lower bound for the end (seed 864048).
+        let is_lower_bound = to.is_some_and(|to| to <= bounds.end)
+            && self.hidden_ends.contains(&(partition, page.high_water.0));
+        self.check_bounds(partition, if is_lower_bound { 0 } else { min_index }, bounds, commits)?;
         let first_offset = page.records.first().map_or(next, |record| record.offset);
         let context = || {
             format!(

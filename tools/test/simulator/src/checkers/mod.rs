@@ -434,6 +434,9 @@ impl Checkers {
                         denials.observe(id, run_id, partition, replica, log, commits.contents())?;
                     }
                     let watermarks = replica.watermarks();
+                    if replica.log().is_corrupt() && !replica.log().is_known(watermarks.high_water) {
+                        history.record_hidden_end(partition, watermarks.high_water.0);
+                    }
                     let uncommitted = watermarks.last.0.saturating_sub(watermarks.high_water.0);
                     ensure(17, !replica.is_leader() || uncommitted <= 2 * self.uncommitted_max + 1, || {
                         format!(
