@@ -1,7 +1,7 @@
 //! [`Ledger`] records the memory that each connection holds or waits for.
 //!
 //! The gate's accounts divide the memory into pools, and each pool among the clients, exactly as on the native port.
-//! The ledger takes their verdict as an input, and adds the rules for the connections *within* an account, because all
+//! The ledger takes their decision as an input, and adds the rules for the connections *within* an account, because all
 //! plaintext connections share one account, and so do all instances of an application that have the same certificate:
 //!
 //! - Waiting connections are served in order, so a connection that reconnects goes to the back.

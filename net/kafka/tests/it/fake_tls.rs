@@ -1,4 +1,4 @@
-//! A stand-in for TLS that authenticates clients by the name which they claim, and encrypts nothing.
+//! A fake TLS layer that authenticates clients by the name which they claim, and encrypts nothing.
 
 use crate::harness::{Connection, Network};
 use bytes::Bytes;

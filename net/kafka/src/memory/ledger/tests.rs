@@ -1,7 +1,7 @@
 use super::*;
 
 const MIB: usize = 1 << 20;
-/// The verdicts of a client's account.
+/// The decisions of a client's account.
 const WITHIN_SHARE: bool = true;
 const OVER_SHARE: bool = false;
 
