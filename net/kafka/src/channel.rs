@@ -3,14 +3,13 @@
 
 use crate::client::{Client, Pace};
 use crate::gateway::Gateway;
-use crate::memory::{BUFFER_BYTES, Direction};
+use crate::memory::{BUFFER_BYTES, Direction, Purpose};
 use bytes::{Bytes, BytesMut};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::task::{Context, Poll};
 use tidelog_connection::{ByteLayer, VerifiedIdentity, is_tls_handshake};
-use tidelog_net::internal::Pool;
 
 /// A bidirectional byte stream, such as a TCP connection.
 pub trait Socket {
@@ -33,6 +32,12 @@ impl From<String> for CloseReason {
     fn from(reason: String) -> CloseReason {
         CloseReason::Rejected(reason)
     }
+}
+
+/// An encoded response, and the kind of memory that it counts as.
+pub(crate) struct Response {
+    pub(crate) frame: Vec<Bytes>,
+    pub(crate) purpose: Purpose,
 }
 
 /// A socket with its optional TLS session.
@@ -118,13 +123,13 @@ impl<'a> Channel<'a> {
         Ok(())
     }
 
+    /// Sends a response, and charges it until it is sent. Its handler has made sure that there is room for it.
     pub(crate) async fn send_response(
         &self,
         client: &Client<'_>,
-        mut frame: Vec<Bytes>,
+        Response { mut frame, purpose }: Response,
     ) -> Result<(), CloseReason> {
-        let (bytes, mut memory) =
-            (frame.iter().map(Bytes::len).sum(), client.new_reservation(Pool::Responses));
+        let (bytes, mut memory) = (frame.iter().map(Bytes::len).sum(), client.reservation_for(purpose));
         memory.set(if bytes > BUFFER_BYTES { bytes } else { 0 });
         client.charge_traffic(bytes)?;
         if let Some(tls) = &self.tls {

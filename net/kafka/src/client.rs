@@ -7,7 +7,7 @@
 
 use crate::catalog::Catalog;
 use crate::gateway::Gateway;
-use crate::memory::{Claim, ConnectionId, Direction, Purpose, RECLAIM_INTERVAL, Transfer};
+use crate::memory::{BUFFER_BYTES, Claim, ConnectionId, Direction, Purpose, RECLAIM_INTERVAL, Transfer};
 use crate::wire::{Code, Rejection};
 use futures_channel::oneshot;
 use std::cell::{Cell, RefCell};
@@ -227,6 +227,19 @@ impl Reservation<'_> {
             if queued.has_grown { Poll::Ready(()) } else { Poll::Pending }
         });
         while node.with_timeout(RECLAIM_INTERVAL, &mut grown).await.is_none() {}
+    }
+
+    /// Whether a response of `bytes`, which has just been built, may be kept. Otherwise the caller must drop it, call
+    /// [`Self::await_room`] and build it again, because a connection that waits with its response would hold memory
+    /// that nothing bounds.
+    pub(crate) fn try_cover(&mut self, bytes: usize) -> bool {
+        bytes <= BUFFER_BYTES.max(self.bytes()) || self.try_grow(bytes - self.bytes())
+    }
+
+    /// Waits for the memory of a response that had `bytes`, and may have grown a little when it is built again.
+    pub(crate) async fn await_room(&mut self, bytes: usize) {
+        self.set(0);
+        self.grow(bytes + bytes / 8).await;
     }
 
     /// Grows the reservation if possible. Otherwise it joins the queue if there is a `waker`.

@@ -7,11 +7,13 @@
 //! to the account, and a connection reads no further request while the account is exhausted. A connection that
 //! is too slow is closed when another one needs its memory (see `memory`).
 
-use crate::channel::{Channel, CloseReason, Socket};
+use crate::channel::{Channel, CloseReason, Response, Socket};
 use crate::client::{Client, Reservation};
 use crate::fetch::Fetcher;
 use crate::gateway::Gateway;
-use crate::memory::{BUFFER_BYTES, Direction, SMALL_REQUEST_BYTES_MAX, upload_buffer_bytes, upload_purpose};
+use crate::memory::{
+    BUFFER_BYTES, Direction, Purpose, SMALL_REQUEST_BYTES_MAX, upload_buffer_bytes, upload_purpose,
+};
 use crate::produce::Producer;
 use crate::wire::messages::{self as m, APIS};
 use crate::wire::{Api, ApiRequest, Code, Decoder, Encoder, Wire};
@@ -172,19 +174,39 @@ impl Frame<'_> {
         self.decoded.set(0);
     }
 
-    fn encode(&self, response: &impl Wire) -> Vec<Bytes> {
+    fn encode(&self, response: &impl Wire) -> Response {
         let mut out = Encoder::default();
         self.correlation_id.write(&mut out);
-        out.frame(self.api, self.version, response)
+        Response { frame: out.frame(self.api, self.version, response), purpose: Purpose::Response }
+    }
+
+    fn encode_description(&self, response: &impl Wire) -> Response {
+        Response { purpose: Purpose::Description, ..self.encode(response) }
     }
 
     /// Handles any request except Produce, and returns the encoded response.
-    async fn handle(mut self, fetcher: &mut Fetcher<'_>) -> Result<Vec<Bytes>, CloseReason> {
+    async fn handle(mut self, fetcher: &mut Fetcher<'_>) -> Result<Response, CloseReason> {
         let (client, version) = (self.client, self.version);
         macro_rules! call {
             ($handler:path $(, $more:expr)*) => {{
                 let response = Box::pin($handler(client, self.decode().await? $(, $more)*)).await;
                 self.encode(&response)
+            }};
+        }
+        // For a request that can be repeated, and whose response may be much larger than the request.
+        macro_rules! describe {
+            ($handler:path $(, $more:expr)*) => {{
+                let mut memory = client.reservation_for(Purpose::Description);
+                loop {
+                    let description = Box::pin($handler(client, self.decode().await? $(, $more)*)).await;
+                    let response = self.encode_description(&description);
+                    let bytes = response.frame.iter().map(Bytes::len).sum();
+                    if memory.try_cover(bytes) {
+                        break response;
+                    }
+                    drop((description, response));
+                    memory.await_room(bytes).await;
+                }
             }};
         }
         Ok(match self.api.key {
@@ -196,26 +218,28 @@ impl Frame<'_> {
             m::list_offsets::KEY => call!(offsets::list),
             m::delete_records::KEY => call!(offsets::trim),
             m::init_producer_id::KEY => call!(produce::init_producer),
-            m::metadata::KEY => call!(topics::metadata, version),
+            m::metadata::KEY => describe!(topics::metadata, version),
             m::describe_cluster::KEY => call!(topics::describe_cluster),
             m::create_topics::KEY => call!(topics::create),
             m::delete_topics::KEY => call!(topics::delete),
             m::create_partitions::KEY => call!(topics::create_partitions),
-            m::describe_configs::KEY => call!(configs::describe),
+            m::describe_configs::KEY => describe!(configs::describe),
             m::incremental_alter_configs::KEY => call!(configs::alter),
             m::find_coordinator::KEY => call!(groups::find_coordinator),
             m::join_group::KEY => {
                 let request = self.decode_and_release().await?;
-                self.encode(&Box::pin(groups::join(client, request, version, &self.client_id)).await)
+                self.encode_description(
+                    &Box::pin(groups::join(client, request, version, &self.client_id)).await,
+                )
             }
             m::sync_group::KEY => {
                 let request = self.decode_and_release().await?;
-                self.encode(&Box::pin(groups::sync(client, request)).await)
+                self.encode_description(&Box::pin(groups::sync(client, request)).await)
             }
             m::heartbeat::KEY => call!(groups::heartbeat),
             m::leave_group::KEY => call!(groups::leave, version),
-            m::describe_groups::KEY => call!(groups::describe),
-            m::list_groups::KEY => call!(groups::list),
+            m::describe_groups::KEY => describe!(groups::describe),
+            m::list_groups::KEY => describe!(groups::list),
             m::delete_groups::KEY => call!(groups::delete),
             m::offset_commit::KEY => call!(groups::commits::store),
             m::offset_fetch::KEY => call!(groups::commits::fetch),
@@ -224,7 +248,7 @@ impl Frame<'_> {
         })
     }
 
-    fn api_versions(mut self) -> Vec<Bytes> {
+    fn api_versions(mut self) -> Response {
         // Older versions of librdkafka compress only if Produce is advertised from version 0.
         let min = |api: &Api| if api.key == m::produce::KEY { 0 } else { *api.versions.start() };
         let apis = APIS.iter().map(|api| m::api_versions::Versions {
@@ -241,7 +265,7 @@ impl Frame<'_> {
 }
 
 /// The in-flight Produce requests, in request order.
-type InFlightProduces<'a> = FuturesOrdered<LocalBoxFuture<'a, Result<Vec<Bytes>, CloseReason>>>;
+type InFlightProduces<'a> = FuturesOrdered<LocalBoxFuture<'a, Result<Response, CloseReason>>>;
 
 impl Gateway {
     /// Serves a connection until it ends.
@@ -342,7 +366,7 @@ async fn serve_requests<'a>(
                             .all(|(_, partition)| partition.code == Code::NONE) =>
                     {
                         drop(frame);
-                        Ok(Vec::new())
+                        Ok(Response { frame: Vec::new(), purpose: Purpose::Response })
                     }
                     // With `acks=0` there is no response, so closing the connection is the only way to report an error.
                     // Kafka does the same.

@@ -169,7 +169,7 @@ impl Group {
         &self.current.protocol_type
     }
 
-    fn member_bytes(&self) -> usize {
+    pub(crate) fn member_bytes(&self) -> usize {
         self.members.values().map(|member| member.info.bytes()).sum::<usize>()
             + PENDING_MEMBER_BYTES * self.pending_members.len()
     }
@@ -557,16 +557,9 @@ impl Group {
 
     fn respond_to_join(&mut self, cx: Context, id: &str, skip_assignment: bool) {
         let Membership { generation, protocol_type, protocol, leader, .. } = self.current.clone();
-        // Only the leader receives the list of members.
-        let members = self.members.iter().take_while(|_| id == leader).map(|(id, Member { info, .. })| {
-            join_group::Member {
-                id: id.clone(),
-                instance: info.instance.clone(),
-                metadata: Bytes::copy_from_slice(info.metadata(&protocol).unwrap_or_default()),
-            }
-        });
         let response = join_group::Response {
-            members: members.collect(),
+            // Only the leader receives the list of members.
+            members: if id == leader { self.member_list() } else { Vec::new() },
             generation,
             protocol_type: Some(protocol_type),
             protocol,
@@ -579,6 +572,29 @@ impl Group {
             resolve(&mut member.join_waiter, Ok(response));
             member.last_heartbeat = cx.now;
         }
+    }
+
+    fn member_list(&self) -> Vec<join_group::Member> {
+        let members = self.members.iter().map(|(id, Member { info, .. })| join_group::Member {
+            id: id.clone(),
+            instance: info.instance.clone(),
+            metadata: Bytes::copy_from_slice(info.metadata(&self.current.protocol).unwrap_or_default()),
+        });
+        members.collect()
+    }
+
+    /// Returns the members in the leader's JoinGroup response again, unless another rebalance has begun since.
+    pub(crate) fn member_list_in(&self, generation: i32) -> Result<Vec<join_group::Member>, Code> {
+        let is_current =
+            self.current.generation == generation && !matches!(self.phase, Phase::PreparingRebalance { .. });
+        is_current.then(|| self.member_list()).ok_or(Code::REBALANCE_IN_PROGRESS)
+    }
+
+    /// Returns the assignment in a member's SyncGroup response again, unless another rebalance has begun since.
+    pub(crate) fn assignment_in(&self, generation: i32, id: &str) -> Result<Bytes, Code> {
+        let is_current = self.current.generation == generation && self.phase == Phase::Stable;
+        let member = self.members.get(id).filter(|_| is_current).ok_or(Code::REBALANCE_IN_PROGRESS)?;
+        Ok(Bytes::copy_from_slice(&member.info.assignment))
     }
 
     /// Handles SyncGroup. The leader's request carries the assignment, and all members get their responses once it has

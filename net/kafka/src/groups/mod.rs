@@ -3,15 +3,17 @@
 
 pub(crate) mod commits;
 
-use crate::client::Client;
-use crate::coordinator::group::{Context, Group, JoinRequest, ResponseReceiver, is_provisional};
+use crate::client::{Client, Reservation};
+use crate::coordinator::group::{Context, Group, JoinRequest, is_provisional};
 use crate::coordinator::records::{PARTITIONS, StoredMember, partition_of_group};
 use crate::coordinator::{Coordinator, NOT_STORED};
+use crate::memory::Purpose;
 use crate::topics::authorized_operations;
 use crate::wire::messages::{
     self as m, delete_groups, describe_groups, join_group, leave_group, list_groups, sync_group,
 };
 use crate::wire::{Code, Rejection};
+use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -70,11 +72,26 @@ impl<'a> GroupHandle<'a> {
         self.coordinator.write(&self.client.gateway.node, self.name, self.client.id(), f).await
     }
 
-    /// Waits for a response, and then for the attempt to store the membership that it depends on. Returns the response,
-    /// and whether the membership is durable.
-    async fn await_response<T>(&self, receiver: ResponseReceiver<T>) -> Result<(T, bool), Code> {
-        let response = receiver.await.or(Err(Code::NOT_COORDINATOR))??;
-        Ok((response, self.coordinator.await_membership(&self.client.gateway.node, self.name).await?))
+    /// Reserves the memory for the part of a response that was copied from the group. If there is no room, the part is
+    /// dropped, and copied again after the wait.
+    async fn reserve<T: Default>(
+        &self,
+        part: &mut T,
+        bytes_of: fn(&T) -> usize,
+        copy_again: impl Fn(&Group) -> Result<T, Code>,
+    ) -> Result<Reservation<'a>, Code> {
+        let mut memory = self.client.reservation_for(Purpose::Description);
+        while !memory.try_cover(bytes_of(part)) {
+            let bytes = bytes_of(&std::mem::take(part));
+            memory.await_room(bytes).await;
+            *part = self.with_group(|group, _| copy_again(group))?;
+        }
+        Ok(memory)
+    }
+
+    /// Waits for the attempt to store the membership that a response depends on. Returns whether it is durable.
+    async fn await_membership(&self) -> Result<bool, Code> {
+        self.coordinator.await_membership(&self.client.gateway.node, self.name).await
     }
 }
 
@@ -188,7 +205,18 @@ pub(crate) async fn join(
         };
         let delay = client.gateway.node.options.rebalance_delay;
         let receiver = handle.with_group(|group, cx| group.join(cx, join_request, delay))?;
-        let (response, is_durable) = handle.await_response(receiver).await?;
+        let mut response = receiver.await.or(Err(Code::NOT_COORDINATOR))??;
+        let (generation, bytes_of) = (response.generation, |members: &Vec<join_group::Member>| {
+            let instance_bytes =
+                |member: &join_group::Member| member.instance.as_ref().map_or(0, String::len);
+            members
+                .iter()
+                .map(|member| member.id.len() + instance_bytes(member) + member.metadata.len())
+                .sum()
+        });
+        let _memory =
+            handle.reserve(&mut response.members, bytes_of, |group| group.member_list_in(generation)).await?;
+        let is_durable = handle.await_membership().await?;
         // The next coordinator would fence a static member whose new ID is neither stored nor provisional. The retry
         // gets a provisional ID, because the coordinator now knows that it cannot write.
         if is_new && is_static && !is_durable && !is_provisional(&response.member) {
@@ -206,10 +234,13 @@ pub(crate) async fn join(
 
 pub(crate) async fn sync(client: &Client<'_>, request: sync_group::Request) -> sync_group::Response {
     let sync = async {
-        let name = request.group.clone();
+        let (name, member, generation) = (request.group.clone(), request.member.clone(), request.generation);
         let handle = GroupHandle::open(client, &name, WRITE_GROUP).await?;
         let receiver = handle.with_group(move |group, cx| group.sync(cx, &request))?;
-        handle.await_response(receiver).await.map(|(response, _)| response)
+        let mut response = receiver.await.or(Err(Code::NOT_COORDINATOR))??;
+        let copy_again = |group: &Group| group.assignment_in(generation, &member);
+        let _memory = handle.reserve(&mut response.assignment, Bytes::len, copy_again).await?;
+        handle.await_membership().await.map(|_| response)
     };
     // Clients do not expect `COORDINATOR_LOADING` in a SyncGroup response.
     let map_code = |code| if code == Code::COORDINATOR_LOADING { Code::REBALANCE_IN_PROGRESS } else { code };
@@ -259,15 +290,27 @@ pub(crate) async fn leave(
     }
 }
 
+/// Handles DescribeGroups. Once the response is large, the remaining groups get a retriable error, so that the client
+/// asks for them again.
 pub(crate) async fn describe(
     client: &Client<'_>,
     request: describe_groups::Request,
 ) -> describe_groups::Response {
-    let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
+    // All waits come first, because the descriptions are not charged yet.
+    let (mut handles, mut seen) = (Vec::new(), BTreeSet::new());
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
-        let result = GroupHandle::open(client, name, DESCRIBE_GROUP)
-            .await
-            .and_then(|handle| handle.with_group(|group, _| Ok(group.describe())));
+        handles.push((name, GroupHandle::open(client, name, DESCRIBE_GROUP).await));
+    }
+    let (mut groups, mut free_bytes) = (Vec::new(), client.gateway.ledger().description_reserve_bytes());
+    for (name, handle) in handles {
+        let describe = |group: &mut Group, _| {
+            if free_bytes == 0 {
+                return Err(Code::COORDINATOR_LOADING);
+            }
+            free_bytes = free_bytes.saturating_sub(group.member_bytes());
+            Ok(group.describe())
+        };
+        let result = handle.and_then(|handle| handle.with_group(describe));
         let described =
             result.unwrap_or_else(|code| describe_groups::DescribedGroup { code, ..Default::default() });
         groups.push(describe_groups::DescribedGroup {

@@ -33,20 +33,28 @@ pub(crate) enum Purpose {
     /// A decoded request.
     Request,
     Response,
+    /// A response that describes topics, groups or settings. Its size is known only once it has been built.
+    Description,
     /// The bytes of a request that gets its buffer in one step, and so never waits while it holds memory.
     Upload,
     /// The bytes of a request whose buffer grows as they arrive.
     LargeUpload,
 }
 
-const PURPOSES: [Purpose; 5] =
-    [Purpose::Admission, Purpose::Request, Purpose::Response, Purpose::Upload, Purpose::LargeUpload];
+const PURPOSES: [Purpose; 6] = [
+    Purpose::Admission,
+    Purpose::Request,
+    Purpose::Response,
+    Purpose::Description,
+    Purpose::Upload,
+    Purpose::LargeUpload,
+];
 
 impl Purpose {
     pub(crate) fn pool(self) -> Pool {
         match self {
             Purpose::Admission | Purpose::Request => Pool::Requests,
-            Purpose::Response => Pool::Responses,
+            Purpose::Response | Purpose::Description => Pool::Responses,
             Purpose::Upload | Purpose::LargeUpload => Pool::Uploads,
         }
     }
@@ -175,16 +183,17 @@ impl Ledger {
         if !claim.has_overdraft && self.waiters.range((queue, 0)..(queue, ticket)).next().is_some() {
             return false;
         }
+        let used_bytes = self.usage[claim.purpose as usize];
         let is_granted = match claim.purpose {
             Purpose::Admission => is_within_share,
             // Requests hold memory while they wait for that of their responses, so one response must always be possible.
-            Purpose::Response if self.usage[Purpose::Response as usize] == 0 => true,
+            Purpose::Response | Purpose::Description if used_bytes == 0 => true,
+            // Consumers can keep the pool of responses full, and Metadata must not wait for them.
+            Purpose::Description if used_bytes + bytes <= self.description_reserve_bytes() => true,
             _ if !self.fits(bytes) => false,
-            Purpose::Request | Purpose::Response => is_within_share,
+            Purpose::Request | Purpose::Response | Purpose::Description => is_within_share,
             // Large uploads share the pool, and can keep it full for a long time.
-            Purpose::Upload => {
-                is_within_share || self.usage[Purpose::Upload as usize] + bytes <= self.budget_bytes / 8
-            }
+            Purpose::Upload => is_within_share || used_bytes + bytes <= self.budget_bytes / 8,
             Purpose::LargeUpload => is_within_share || claim.has_overdraft || self.take_overdraft(claim),
         };
         if is_granted {
@@ -194,6 +203,11 @@ impl Ledger {
             self.set(claim, claim.bytes + bytes);
         }
         is_granted
+    }
+
+    /// The memory that descriptions can use however much the other requests and responses hold.
+    pub(crate) fn description_reserve_bytes(&self) -> usize {
+        self.budget_bytes / 16
     }
 
     /// Whether the budget has room for `bytes` more. Its last eighth is left for the small requests and responses that

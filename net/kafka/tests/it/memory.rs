@@ -137,6 +137,60 @@ fn well_behaved_clients_are_served_within_budget_beside_slow_clients() {
     }
 }
 
+/// Each request has a few bytes, and its response a megabyte. All of them arrive before the first is answered.
+#[test]
+fn unread_descriptions_of_groups_stay_within_budget() {
+    let mut harness = broker("16MiB");
+    harness.coordinator();
+    let megabyte = Bytes::from(vec![0; 900 * KIB]);
+    let mut join = join_group::Request { session_timeout_ms: 600_000, ..join_request("", Some("pod")) };
+    join.protocols[0].metadata = megabyte.clone();
+    let joined = harness.call(1, &join);
+    let mut sync = sync_request(&joined);
+    sync.assignments[0].assignment = megabyte.clone();
+    assert_eq!(harness.call(1, &sync).assignment, megabyte);
+    sync.assignments.clear();
+    let describe = describe_groups::Request { groups: vec!["billing".into()], ..Default::default() };
+    for request in [frame(&describe), frame(&sync)] {
+        let links = [(); 24].map(|()| Rc::<Link>::default());
+        let connections = links.each_ref().map(|link| {
+            link.set_window(0);
+            let connection = harness.net.connect_over(1, Rc::clone(link));
+            // The first bytes get the connection admitted while the memory is still free.
+            connection.requests.unbounded_send(request.slice(..12)).unwrap();
+            connection
+        });
+        harness.wait(SECOND / 10);
+        connections.iter().for_each(|it| it.requests.unbounded_send(request.slice(12..)).unwrap());
+        harness.wait(SECOND);
+        let held_bytes: usize = links.iter().map(|link| link.held_bytes()).sum();
+        assert!((2 * MIB..8 * MIB).contains(&held_bytes), "{held_bytes}");
+        let net = harness.net.clone();
+        let (response, time) = harness.run(timed(&net, net.connect(1).call(&metadata_request(TOPIC))));
+        assert!(response.is_some() && time < SECOND / 2, "{time:?}");
+        // The connections that have waited get complete responses as soon as the clients read.
+        links.iter().for_each(|link| link.set_window(usize::MAX));
+        for mut connection in connections {
+            assert!(harness.run(connection.responses.next()).unwrap().len() > megabyte.len());
+        }
+    }
+}
+
+#[test]
+fn large_description_of_groups_is_split_by_retriable_errors() {
+    let mut harness = broker("16MiB");
+    harness.coordinator();
+    let groups = ["first", "second", "third"].map(String::from).to_vec();
+    for group in &groups {
+        let mut join = join_group::Request { group: group.clone(), ..join_request("", Some("pod")) };
+        join.protocols[0].metadata = vec![0; 500 * KIB].into();
+        assert_eq!(harness.call(1, &join).code, Code::NONE);
+    }
+    let response = harness.call(1, &describe_groups::Request { groups, ..Default::default() });
+    let codes = Vec::from_iter(response.groups.iter().map(|group| group.code));
+    assert_eq!(codes, [Code::NONE, Code::NONE, Code::COORDINATOR_LOADING]);
+}
+
 #[test]
 fn slow_client_is_not_closed_while_nobody_needs_its_memory() {
     let mut harness = broker("16MiB");

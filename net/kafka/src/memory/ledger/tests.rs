@@ -45,6 +45,15 @@ fn at(seconds: u64) -> Monotonic {
 }
 
 #[test]
+fn descriptions_have_a_reserve_beside_full_pool_of_responses() {
+    let ledger = &mut Ledger::new(64 * MIB);
+    let _consumer = Holder::frozen(ledger, 1, 56 * MIB);
+    let mut descriptions = [(); 3].map(|()| Holder::new(ledger, 1, Purpose::Description, 0));
+    let grants = descriptions.each_mut().map(|it| it.grow(ledger, 2 * MIB, OVER_SHARE, at(0)));
+    assert_eq!(grants, [true, true, false]);
+}
+
+#[test]
 fn waiters_of_one_account_are_served_in_order_and_do_not_block_other_accounts() {
     let ledger = &mut Ledger::new(64 * MIB);
     let [mut first, mut second, mut other] =
