@@ -99,6 +99,11 @@ impl<'a> Client<'a> {
         })
     }
 
+    /// Writes to the audit log why this client's connection is closed.
+    pub(crate) fn audit_rejection(&self, reason: &str) {
+        self.gateway.gate().audit_rejection(Some(&self.port_client.borrow()), self.remote, reason);
+    }
+
     /// Looks up a partition. Permissions are checked first, so that an unauthorized client does not learn whether the
     /// partition exists.
     pub(crate) fn partition<'c>(

@@ -304,15 +304,20 @@ async fn run_connection(mut channel: Channel<'_>, remote: SocketAddr) -> Result<
     let (client, memory_reclaimed) = Client::connect(gateway, identity, remote)?;
     // Kafka has no error code that sends a client to another broker for its metadata, but a closed connection does.
     let must_close = gateway.brokers.admit(&gateway.node).await.ok_or(CloseReason::Closed)?;
-    match select(select(must_close, memory_reclaimed), pin!(serve_requests(&channel, &client, buffer))).await
-    {
+    let requests = pin!(serve_requests(&channel, &client, buffer));
+    let result = match select(select(must_close, memory_reclaimed), requests).await {
         Either::Left((Either::Left(_), _)) => Err(CloseReason::Closed),
         Either::Left((Either::Right(_), _)) => Err(CloseReason::Rejected(
             "a Kafka client sends or reads too slowly, and other clients need its part of kafka.memory"
                 .into(),
         )),
         Either::Right((result, _)) => result,
+    };
+    // The caller audits only the rejections of clients whose identity is not known.
+    if let Err(CloseReason::Rejected(reason)) = result {
+        client.audit_rejection(&reason);
     }
+    Ok(())
 }
 
 async fn serve_requests<'a>(
