@@ -43,6 +43,8 @@ struct ProbeState {
     /// The time since the first probe that was sent after the last answer.
     unanswered_for: Option<Duration>,
     report: Option<Report>,
+    /// A version of the local catalog that the shard's reports have yet to reach, and for how long they have not.
+    lag: Option<(u64, Duration)>,
 }
 
 struct Report {
@@ -51,6 +53,8 @@ struct Report {
     routes: Arc<Routes>,
     /// The nodes that the routes name. The reporting shard is in contact with them.
     contacts: BTreeSet<NodeId>,
+    /// Whether the reporting shard leads any partition of the routes.
+    leads: bool,
 }
 
 impl Report {
@@ -141,7 +145,13 @@ impl Peers {
             let Some(host) = self.host(node).filter(|_| node != self.local_node) else { continue };
             let id = ProbeId::covering(host, partition);
             self.probes.entry(id).or_insert_with(|| {
-                let new = ProbeState { partition, is_in_flight: false, unanswered_for: None, report: None };
+                let new = ProbeState {
+                    partition,
+                    is_in_flight: false,
+                    unanswered_for: None,
+                    report: None,
+                    lag: None,
+                };
                 ProbeState { partition, ..previous.remove(&id).unwrap_or(new) }
             });
         }
@@ -154,16 +164,33 @@ impl Peers {
         let Some(routes) = routes else { return };
         let contacts =
             routes.partitions.iter().filter_map(|route| Some(named_node(&routes, *route)?.0)).collect();
+        let leads =
+            routes.partitions.iter().any(|route| named_node(&routes, *route) == Some((id.node, true)));
         self.report_count += 1;
-        state.report = Some(Report { number: self.report_count, routes, contacts });
+        state.report = Some(Report { number: self.report_count, routes, contacts, leads });
         state.unanswered_for = None;
     }
 
-    pub(super) fn elapse(&mut self, time: Duration) {
-        self.probes
-            .values_mut()
-            .filter_map(|state| state.unanswered_for.as_mut())
-            .for_each(|total| *total += time);
+    /// Advances the timeouts. `local_version` is the version of the local catalog.
+    pub(super) fn elapse(&mut self, time: Duration, local_version: u64) {
+        for state in self.probes.values_mut() {
+            state.unanswered_for = state.unanswered_for.map(|total| total + time);
+            let Some(report) = &state.report else { continue };
+            let is_ahead = |(version, _): &(u64, Duration)| *version > report.routes.map_version;
+            let lag = state.lag.filter(is_ahead).map(|(version, total)| (version, total + time));
+            state.lag = lag.or(Some((local_version, Duration::ZERO)).filter(is_ahead));
+        }
+    }
+
+    /// Returns the peers that answer but lead nothing, and whose catalog has lagged for the timeout, as it does on a
+    /// full disk. Such a peer closes the connections of its clients.
+    pub(super) fn outdated_nodes(&self) -> BTreeSet<NodeId> {
+        let lagging =
+            self.answered().filter(|(_, state)| state.lag.is_some_and(|(_, time)| time >= self.timeout));
+        let mut nodes = BTreeSet::from_iter(lagging.map(|(id, _)| id.node));
+        let leading = self.answered().filter(|(_, state)| state.report.as_ref().is_some_and(|it| it.leads));
+        leading.for_each(|(id, _)| _ = nodes.remove(&id.node));
+        nodes
     }
 
     /// The probes of the shards that are not silent.

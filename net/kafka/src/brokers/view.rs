@@ -116,7 +116,7 @@ impl BrokerView {
     pub(super) fn tick(&mut self, now: Monotonic, local: &LocalState<'_>) {
         let step = self.last_tick.replace(now).map_or(Duration::ZERO, |last| now.since(last).min(STEP_MAX));
         self.uptime += step;
-        self.peers.elapse(step);
+        self.peers.elapse(step, local.map.version());
         self.shards.resize(local.shard_progress.len(), (0, self.uptime));
         for (shard, progress) in self.shards.iter_mut().zip(local.shard_progress) {
             if shard.0 != *progress {
@@ -199,9 +199,12 @@ pub(super) struct Answers<'a> {
 }
 
 impl Answers<'_> {
-    /// The nodes to list as brokers. Clients forget a broker that is not listed, so a minority lists all nodes.
+    /// The nodes to list as brokers. Admin clients wait for an answer from each of them, so a node that serves nobody is
+    /// omitted. But clients forget a broker that is not listed, so a minority lists all nodes.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &Host> {
-        self.view.peers.hosts().filter(|host| self.is_in_minority || self.is_running(host.node))
+        let outdated = self.view.peers.outdated_nodes();
+        let serves = move |node| self.is_running(node) && !outdated.contains(&node);
+        self.view.peers.hosts().filter(move |host| self.is_in_minority || serves(host.node))
     }
 
     pub(super) fn is_running(&self, node: NodeId) -> bool {

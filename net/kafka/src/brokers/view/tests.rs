@@ -20,6 +20,8 @@ struct Fixture {
     reports: BTreeMap<u64, Vec<u64>>,
     /// How far the peers' catalogs are ahead of the local one.
     peers_ahead_by: u64,
+    /// The peers whose catalog stays at a version.
+    stuck_versions: BTreeMap<u64, u64>,
     shard_progress: [u64; 2],
     stopped_shards: ShardSet,
     leading_shards: ShardSet,
@@ -42,6 +44,7 @@ impl Fixture {
             hosts,
             reports: (2..=nodes).map(|node| (node, Vec::new())).collect(),
             peers_ahead_by: 0,
+            stuck_versions: BTreeMap::new(),
             shard_progress: [0; 2],
             stopped_shards: ShardSet(0),
             leading_shards: ShardSet(0),
@@ -75,8 +78,9 @@ impl Fixture {
                     Some(host) => PartitionRoute::Leader(host as u8),
                     None => PartitionRoute::Unknown,
                 };
+                let stuck_version = self.stuck_versions.get(&probe.id.node.0).copied();
                 let routes = self.reports.get(&probe.id.node.0).map(|leaders| Routes {
-                    map_version: self.version() + self.peers_ahead_by,
+                    map_version: stuck_version.unwrap_or(self.version() + self.peers_ahead_by),
                     hosts: self.hosts.clone(),
                     first: PartitionId(0),
                     partitions: leaders.iter().map(route).collect(),
@@ -124,6 +128,21 @@ fn isolated_broker_is_unavailable_unless_it_leads_a_partition() {
     fixture.leading_shards = ShardSet(0);
     fixture.reports.insert(3, Vec::new());
     assert_eq!(fixture.run(200), SERVING);
+}
+
+#[test]
+fn peer_with_outdated_catalog_is_not_listed_unless_it_leads_a_partition() {
+    let mut fixture = Fixture::serving(3, &[&[1, 2, 3]]);
+    fixture.stuck_versions.insert(3, fixture.version());
+    fixture.advance_catalog();
+    assert_eq!((fixture.run(3000), fixture.brokers()), (SERVING, vec![1, 2, 3]));
+    assert_eq!((fixture.run(200), fixture.brokers()), (SERVING, vec![1, 2]));
+    for (leader, brokers) in [(3, vec![1, 2, 3]), (2, vec![1, 2])] {
+        fixture.reports.insert(3, vec![leader]);
+        assert_eq!((fixture.run(200), fixture.brokers()), (SERVING, brokers));
+    }
+    fixture.stuck_versions.clear();
+    assert_eq!((fixture.run(200), fixture.brokers()), (SERVING, vec![1, 2, 3]));
 }
 
 #[test]
