@@ -314,10 +314,9 @@ async def under_replicated(drill, node):
 
 @fault
 async def move_stuck(drill, node):
-    """The leader cannot reach the new replica. The core's leader can, because it would otherwise cancel the move."""
+    """The leader cannot reach the new replica. The followers cannot reach each other, because one of them would otherwise take over."""
     target = next(other for other in drill.rig.others(node) if other not in drill.followers)
-    await drill.run_admin('transfer', partition='core', node=min(ids(await drill.voters(tidelog.CORE)) - {node.id, target.id}))
-    with drill.rig.network.cut([(node.id, target.id)]):
+    with drill.rig.network.cut([(node.id, target.id), tuple(ids(drill.followers))]):
         await drill.run_admin('move', partition=0, source=drill.followers[0].id, node=target.id)
         yield Expected('move_stuck', [node], variables={'PARTITION': 0})
         await watch('the cancelled move to end', drill.prometheus.firing, lambda alerts: 'move-stuck' not in alerts)
