@@ -48,6 +48,9 @@ pub(crate) struct SegmentStats {
 pub(crate) enum Health {
     #[default]
     Intact,
+    /// Nothing is corrupt, but the segment's summary was never written, usually because the disk was full. A segment
+    /// rewrite replaces the file, because every read would otherwise have to scan it.
+    NoSummary,
     /// A record or the summary is corrupt. A segment rewrite copies the readable entries, and reports the others.
     Corrupt,
     /// The file is missing. A segment rewrite reports its entries as corrupt.

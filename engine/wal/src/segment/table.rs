@@ -302,11 +302,20 @@ impl SegmentTable {
     /// Records that a reader has found the file at `base`, or its summary, to be corrupt or missing.
     pub(crate) fn record_corruption(&mut self, base: Lsn, health: Health) {
         self.update_stats(base, |stats| {
-            if matches!(stats.health, Health::Intact | Health::Corrupt) {
+            if matches!(stats.health, Health::Intact | Health::NoSummary | Health::Corrupt) {
                 stats.health = health;
             }
         });
         self.get_mut(base).into_iter().for_each(|file| file.is_unrecyclable = true);
+    }
+
+    /// Records that a reader has had to scan the segment at `base`, because its summary was never written.
+    pub(crate) fn record_no_summary(&mut self, base: Lsn) {
+        self.update_stats(base, |stats| {
+            if stats.health == Health::Intact {
+                stats.health = Health::NoSummary;
+            }
+        });
     }
 
     /// Records that a file of another WAL has replaced the file at `base`, which is therefore missing.

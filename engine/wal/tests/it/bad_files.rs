@@ -71,6 +71,24 @@ fn unopenable_summary_is_replaced() {
     harness.crash_and_check();
 }
 
+/// Regression test: a read mistook a summary that was never written for a corrupt one, which raised the corruption
+/// alarm. A full disk leaves a segment without a summary in the same way.
+#[test]
+fn segment_without_summary_is_replaced_but_is_not_corrupt() {
+    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SEGMENT_BYTES) };
+    let mut harness = SyntheticHarness::new(1, options, |_, _| 3000);
+    let summary = harness.files(".wal").remove(0).replace(".wal", ".summary");
+    harness.create_file(&summary);
+    assert!(harness.world.set_access(NODE, &summary, FileAccess::Immutable));
+    (0..30).for_each(|_| harness.write([0; 15]));
+    harness.idle_secs(2);
+    assert_eq!(harness.stats().rewrites, 0);
+    harness.check_all_entries();
+    harness.idle_secs(2);
+    assert_eq!((harness.stats().rewrites, harness.wal.scrub_stats().rewritten), (1, 0));
+    harness.crash_and_check();
+}
+
 #[test]
 fn rewrites_skip_unopenable_file_until_it_is_fixed() {
     // The file is first encountered by a segment rewrite, by recovery or by the scrubber (which reads all files in the

@@ -372,8 +372,12 @@ impl WalReader {
         }
         job.is_shared = false;
         let scan = SegmentScan::new(&cx.core.options, base, file);
-        tracing::warn!(file = %cx.core.path_of(base).display(), "segment summary is corrupt; scanning the entire file instead");
-        cx.core.files.record_corruption(base, Health::Corrupt);
+        if file.summary.as_deref().is_some_and(<[SummaryChunk]>::is_empty) {
+            cx.core.files.record_no_summary(base);
+        } else {
+            tracing::warn!(file = %cx.core.path_of(base).display(), "segment summary is corrupt; scanning the entire file instead");
+            cx.core.files.record_corruption(base, Health::Corrupt);
+        }
         self.is_scanning = true;
         job.base = base;
         (job.extent, job.extent_bytes) = scan.next_read();

@@ -86,8 +86,11 @@ impl RewriteConditions {
         // Nothing can be copied from a missing file, so its rewrite needs no disk space.
         let missing =
             with_health(Health::Missing).map(|(base, file)| (base, SegmentStats { live_bytes: 0, ..file }));
+        let to_replace = (candidates.iter().copied()).filter(|(_, file)| {
+            matches!(file.health, Health::Corrupt | Health::NoSummary) && !self.is_tight()
+        });
         self.plan_prefix(missing, 0)
-            .or_else(|| self.plan_prefix(with_health(Health::Corrupt).filter(|_| !self.is_tight()), 0))
+            .or_else(|| self.plan_prefix(to_replace, 0))
             .or_else(|| self.plan_over_budget(candidates, totals))
             .or_else(|| self.plan_nearly_empty(candidates))
             .or_else(|| self.plan_garbage(candidates, totals))
