@@ -7,12 +7,7 @@
 
 use std::error::Error;
 use std::net::SocketAddr;
-use tidelog::{
-    LocalReplica,
-    config::Config,
-    embedded::Opening,
-    hosting::UnstartedShard,
-};
+use tidelog::{LocalReplica, config::Config, embedded::Opening, hosting::UnstartedShard};
 
 pub type ServerResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
