@@ -296,8 +296,12 @@ impl ClientCore {
             .links
             .get(link)
             .filter(|link| link.pipe.as_ref().is_some_and(|pipe| pipe.last_received <= pending.sent_at));
-        if let Some(address) = silent_link.map(|link| link.address) {
-            self.suspect(address, &LinkState::Up.describe_silence(io.clock().now.since(pending.sent_at)));
-        }
+        let Some(address) = silent_link.map(|link| link.address) else { return };
+        // The deadline may pass just after a retry was sent. The node's earlier rejection then remains the cause.
+        let reason = match self.address_states.get(&address) {
+            Some(state) if pending.rejected_by == Some(address) => state.last_outcome.clone(),
+            _ => LinkState::Up.describe_silence(io.clock().now.since(pending.sent_at)),
+        };
+        self.suspect(address, &reason);
     }
 }

@@ -361,7 +361,15 @@ fn node_stops_using_permissions_known_to_be_stale() {
     (1..=5).filter(|id| *id != stale_node).for_each(|id| cluster.crash(id));
     [1, stale_node].into_iter().for_each(|id| cluster.boot(id));
     cluster.until("the peer allowlist", |c| c.allowlist(stale_node) == c.allowlist(1));
-    assert_fails_with(cluster.request(read), "has not received the latest client permissions");
+    let reason = "has not received the latest client permissions";
+    assert_fails_with(cluster.request(read.clone()), reason);
+    // On a slow link, some of these deadlines pass while a retry is on its way. The error must still name the cause.
+    let shape = tidelog_sim::LinkShape { round_trip: Duration::from_millis(40), ..Default::default() };
+    cluster.world.shape_link(crate::logs::cluster::CLIENT, stale_node, shape);
+    let mut errors =
+        (0..500).map(|n| cluster.request(read.clone().within(Duration::from_millis(500 + 7 * n))));
+    let error = errors.find(|result| result.as_ref().unwrap_err().to_string().contains("on the last retry"));
+    assert_fails_with(error.expect("a deadline passes during a retry"), reason);
 }
 
 /// A node cannot authorize a command about a log that it does not know yet, so the core checks the permission again.
