@@ -9,7 +9,7 @@ use bytes::{Buf, BufMut, Bytes};
 use tidelog_node::Batch;
 use tidelog_protocol::Records;
 use tidelog_protocol::kafka::{KafkaBatch, KafkaBatchError};
-use tidelog_types::record::records_in_buffers;
+use tidelog_types::record::{record_bytes, records_in_buffers};
 use tidelog_types::{BatchHead, RecordHeader, RecordKind, checksum};
 
 /// The size of the batch fields before the payload: base offset, length, partition leader epoch, magic and CRC.
@@ -22,6 +22,23 @@ const ZSTD: u8 = 4;
 const LOG_OVERHEAD_BYTES: usize = 12;
 /// The only supported version of the record batch format.
 const MAGIC: u8 = 2;
+
+/// The facts about some batches that a lookup by time needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Summary {
+    /// No record has a higher timestamp.
+    pub(crate) max_ms: i64,
+    /// The cost of searching the batches: for each, its stored or its decompressed size, whichever is larger.
+    pub(crate) bytes: u64,
+}
+
+impl Summary {
+    pub(crate) const EMPTY: Summary = Summary { max_ms: i64::MIN, bytes: 0 };
+
+    pub(crate) fn merge(self, other: Summary) -> Summary {
+        Summary { max_ms: self.max_ms.max(other.max_ms), bytes: self.bytes + other.bytes }
+    }
+}
 
 pub(crate) fn is_zstd(payload: &[u8]) -> bool {
     payload.get(1).is_some_and(|attributes| attributes & 7 == ZSTD)
@@ -38,7 +55,7 @@ pub(crate) fn validate(
     bytes_max: usize,
     mut keyless_records: Option<&mut Vec<RecordError>>,
     append_ms: Option<i64>,
-) -> Result<Batch, Rejection> {
+) -> Result<(Batch, Summary), Rejection> {
     let (total_bytes, invalid) = (bytes.len(), |reason: &str| Code::INVALID_RECORD.with_message(reason));
     let too_large = || {
         Code::MESSAGE_TOO_LARGE
@@ -71,9 +88,10 @@ pub(crate) fn validate(
     } else if batch.producer_id >= 0 && (batch.producer_epoch < 0 || batch.first_sequence < 0) {
         return Err(invalid("a batch with a producer ID must have a producer epoch and a sequence number"));
     }
-    let mut largest_value_bytes = 0;
-    batch
+    let (mut largest_value_bytes, mut max_ms) = (0, i64::MIN);
+    let decoded_bytes = batch
         .visit(|index, record| {
+            max_ms = max_ms.max(record.timestamp_ms);
             largest_value_bytes = largest_value_bytes.max(record.value.map_or(0, <[u8]>::len));
             if let (None, Some(errors)) = (record.key, &mut keyless_records)
                 && errors.len() < total_bytes / size_of::<RecordError>()
@@ -90,7 +108,8 @@ pub(crate) fn validate(
     if let Some(append_time_ms) = append_ms {
         bytes = with_append_time(&bytes, append_time_ms).into();
     }
-    Ok(Batch::from_parts(BatchHead { format: BatchHead::KAFKA, count: batch.count }, bytes))
+    let summary = Summary { max_ms, bytes: decoded_bytes.max(record_bytes(bytes.len(), true)) as u64 };
+    Ok((Batch::from_parts(BatchHead { format: BatchHead::KAFKA, count: batch.count }, bytes), summary))
 }
 
 /// Returns a copy of a valid payload, in which all records have the log append time `append_ms`.

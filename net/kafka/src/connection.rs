@@ -215,7 +215,7 @@ impl Frame<'_> {
                 let response = fetcher.fetch(request, || self.release()).await;
                 self.encode(&response)
             }
-            m::list_offsets::KEY => call!(offsets::list),
+            m::list_offsets::KEY => call!(offsets::list, version),
             m::delete_records::KEY => call!(offsets::trim),
             m::init_producer_id::KEY => call!(produce::init_producer),
             m::metadata::KEY => describe!(topics::metadata, version),

@@ -7,6 +7,7 @@ use crate::lock;
 use crate::memory::Ledger;
 use crate::node::{LocalNode, Time};
 use crate::subscriptions::Subscriptions;
+use crate::time_index::TimeIndexes;
 use futures_util::future::{LocalBoxFuture, join};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -34,6 +35,7 @@ pub struct Gateway {
     pub(crate) failed_batches: Mutex<FailedBatches>,
     pub(crate) coordinators: Coordinators,
     pub(crate) subscriptions: Subscriptions,
+    pub(crate) time_indexes: TimeIndexes,
     /// The memory that one request may need. It must fit beside a full pool of partly received requests.
     pub(crate) request_bytes_max: usize,
     gate: Mutex<PortGate>,
@@ -61,16 +63,20 @@ impl Gateway {
             failed_batches: Mutex::default(),
             coordinators: Coordinators::default(),
             subscriptions: Subscriptions::new(subscription_bytes),
+            time_indexes: TimeIndexes::default(),
             request_bytes_max: pooled_bytes / 2,
             gate: Mutex::new(PortGate::new(config.security.admins.clone(), pooled_bytes)),
             ledger: Mutex::new(Ledger::new(pooled_bytes)),
         }
     }
 
-    /// Tracks the other brokers, and runs this node's group coordinators. The future never completes.
+    /// Tracks the other brokers, runs this node's group coordinators, and maintains its time indexes. The future never
+    /// completes.
     pub fn run(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
-            _ = join(self.brokers.run(&self.node, &self.connections), self.coordinators.run(&self.node)).await
+            let tasks =
+                join(self.brokers.run(&self.node, &self.connections), self.coordinators.run(&self.node));
+            _ = join(tasks, self.time_indexes.run(&self.node)).await
         })
     }
 

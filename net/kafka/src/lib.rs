@@ -13,7 +13,7 @@
 //! | Connections | `port`, `connection`, `channel` |
 //! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups` |
 //! | Authorization and accounting for one connection | `client` |
-//! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator`, `failed_batches`, `memory` and `subscriptions` |
+//! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator`, `failed_batches`, `memory`, `subscriptions` and `time_index` |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
 //! | Formats | [`wire`], `batches`, `topic_config` |
 //!
@@ -40,6 +40,7 @@ mod produce;
 mod reads;
 mod shard_set;
 mod subscriptions;
+mod time_index;
 mod topic_config;
 mod topics;
 pub mod wire;

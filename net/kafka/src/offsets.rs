@@ -1,30 +1,41 @@
 //! The ListOffsets and DeleteRecords APIs, which look up offsets in a partition and advance its start.
 
-use crate::batches;
 use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
+use crate::lock;
 use crate::reads::{read, read_error_code};
+use crate::time_index::{Match, Target, scan_page};
 use crate::wire::messages::{delete_records, list_offsets};
 use crate::wire::{Code, flatten, regroup};
 use futures_util::{StreamExt, stream};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::time::Duration;
 use tidelog_metadata::PermissionKind;
 use tidelog_net::internal::Pool;
 use tidelog_node::{ConsistencyLevel, LocalReplica, Offset};
-use tidelog_protocol::kafka::KafkaBatch;
-use tidelog_protocol::{Operation, Request, Start};
+use tidelog_protocol::{Bounds, Operation, Request, Start};
 use tidelog_types::limits::APPEND_BYTES_MAX;
-use tidelog_types::{Authority, BatchHead, ReplicatedMs};
+use tidelog_types::{Authority, Monotonic};
 
-/// Kafka's special timestamps, which select the end and the start of a partition. DeleteRecords also uses `LATEST` as
-/// an offset.
+/// Kafka's special timestamps. DeleteRecords also uses `LATEST` as an offset.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-/// How far a producer's clock may be ahead of the leader's for its records to still be found by timestamp.
-const CLOCK_SKEW_MAX_MS: u64 = 10_000;
-/// The number of bytes after which a search by timestamp stops.
-const SCAN_BYTES_MAX: usize = 64 << 20;
+const MAX_TIMESTAMP: i64 = -3;
+const EARLIEST_LOCAL: i64 = -4;
+const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
 const CONCURRENT_PARTITIONS_MAX: usize = 64;
+/// The number of pages that a lookup by time reads in the gaps of the index, before it leaves them to a rebuild.
+const GAP_PAGES_MAX: usize = 4;
+/// The time for which a request waits for rebuilds, and the interval at which it checks them.
+const REBUILD_WAIT: Duration = Duration::from_secs(3);
+const REBUILD_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// The time after which a request gives up its remaining lookups by time. A client that timed out instead would repeat
+/// the finished ones too.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The error for a lookup by time that has no answer yet. `OFFSET_NOT_AVAILABLE` would be more precise, but it is
+/// missing from older versions, and librdkafka does not retry it.
+const NOT_READY: Code = Code::LEADER_NOT_AVAILABLE;
 
 fn leader_replica(
     client: &Client<'_>,
@@ -37,95 +48,152 @@ fn leader_replica(
     client.gateway.node.leader_generation(&replica).and(Some(replica)).ok_or(Code::NOT_LEADER)
 }
 
-pub(crate) async fn list(client: &Client<'_>, request: list_offsets::Request) -> list_offsets::Response {
-    let catalog = client
-        .gateway
-        .node
-        .catalog_with(flatten(&request.topics).map(|(name, partition)| (name, partition.index)))
-        .await;
-    let mut seen = BTreeSet::new();
-    let responses = stream::iter(flatten(&request.topics)).map(
-        |(name, &list_offsets::Partition { index, timestamp, .. })| {
-            let replica = if seen.insert((name, index)) {
-                leader_replica(client, &catalog, DESCRIBE_TOPIC, name, index)
-            } else {
-                Err(Code::INVALID_REQUEST)
-            };
-            async move {
-                match async { find_offset(client, &replica?, timestamp).await }.await {
-                    Ok(Some((offset, timestamp))) => list_offsets::PartitionOffset {
-                        index,
-                        offset: offset.0.cast_signed(),
-                        timestamp,
-                        ..Default::default()
-                    },
-                    not_found => list_offsets::PartitionOffset {
-                        index,
-                        code: not_found.err().unwrap_or_default(),
-                        ..Default::default()
-                    },
-                }
-            }
-        },
-    );
-    let responses: Vec<_> = responses.buffered(CONCURRENT_PARTITIONS_MAX).collect().await;
+/// The offset that a ListOffsets request asks of one partition.
+#[derive(Clone, Copy)]
+enum Query {
+    Start,
+    End,
+    /// An offset in Kafka's tiered storage, which Tidelog does not have.
+    Tiered,
+    Time(Target),
+}
+
+impl Query {
+    fn parse(timestamp: i64, version: i16) -> Result<Query, Code> {
+        match (timestamp, version) {
+            (0.., _) => Ok(Query::Time(Target::AtLeast(timestamp))),
+            (LATEST, _) => Ok(Query::End),
+            (EARLIEST, _) | (EARLIEST_LOCAL, 8..) => Ok(Query::Start),
+            (MAX_TIMESTAMP, 7..) => Ok(Query::Time(Target::Highest)),
+            (LATEST_TIERED, 9..) | (EARLIEST_PENDING_UPLOAD, 11..) => Ok(Query::Tiered),
+            _ => Err(Code::UNSUPPORTED_VERSION),
+        }
+    }
+}
+
+/// The bounds of a partition, and the offset and timestamp that were found in it.
+type Answer = Result<(Bounds, Option<Match>), Code>;
+
+pub(crate) async fn list(
+    client: &Client<'_>,
+    request: list_offsets::Request,
+    version: i16,
+) -> list_offsets::Response {
+    let (node, time_indexes) = (&client.gateway.node, &client.gateway.time_indexes);
+    let names = || flatten(&request.topics).map(|(name, partition)| (name, partition.index));
+    let (catalog, mut counts) = (node.catalog_with(names()).await, BTreeMap::<_, usize>::new());
+    names().for_each(|name| *counts.entry(name).or_default() += 1);
+    let lookups = Vec::from_iter(flatten(&request.topics).map(|(name, partition)| {
+        if counts[&(name, partition.index)] > 1 {
+            return Err(Code::INVALID_REQUEST);
+        }
+        let replica = leader_replica(client, &catalog, DESCRIBE_TOPIC, name, partition.index)?;
+        Ok((replica, Query::parse(partition.timestamp, version)?))
+    }));
+    let (wait_until, deadline) = (node.now().after(REBUILD_WAIT), node.now().after(LOOKUP_TIMEOUT));
+    let mut answers = vec![Err(NOT_READY); lookups.len()];
+    answer_pending(client, &lookups, &mut answers, deadline).await;
+    // Many applications give up after a few errors, so a short rebuild should cause none.
+    let rebuilds = lookups.iter().zip(&answers).filter(|(_, answer)| **answer == Err(NOT_READY));
+    for (replica, _) in rebuilds.flat_map(|(lookup, _)| lookup) {
+        while time_indexes.is_rebuilding(replica.id()) && node.now() < wait_until {
+            node.time.sleep(REBUILD_CHECK_INTERVAL).await;
+        }
+    }
+    answer_pending(client, &lookups, &mut answers, deadline).await;
+    let responses = flatten(&request.topics)
+        .zip(answers)
+        .map(|((_, partition), answer)| respond(partition, answer, version));
     list_offsets::Response { topics: regroup(&request.topics, responses), throttle_ms: 0 }
 }
 
-/// Returns the latest or earliest offset, or the offset and timestamp of the first record whose timestamp is at least
-/// `timestamp`. After scanning `SCAN_BYTES_MAX`, the search returns the position that it has reached.
-async fn find_offset(
+/// Runs the lookups that have no answer yet.
+async fn answer_pending(
     client: &Client<'_>,
-    replica: &LocalReplica,
-    timestamp: i64,
-) -> Result<Option<(Offset, i64)>, Code> {
+    lookups: &[Result<(LocalReplica, Query), Code>],
+    answers: &mut [Answer],
+    deadline: Monotonic,
+) {
+    let pending = lookups.iter().zip(answers).filter(|(_, answer)| **answer == Err(NOT_READY));
+    stream::iter(pending)
+        .for_each_concurrent(CONCURRENT_PARTITIONS_MAX, |(lookup, answer)| async move {
+            *answer = match lookup {
+                Ok((replica, query)) => find(client, replica, *query, deadline).await,
+                Err(code) => Err(*code),
+            };
+        })
+        .await;
+}
+
+fn respond(
+    partition: &list_offsets::Partition,
+    answer: Answer,
+    version: i16,
+) -> list_offsets::PartitionOffset {
+    let mut response = list_offsets::PartitionOffset { index: partition.index, ..Default::default() };
+    match answer {
+        Err(code) => response.code = code,
+        // Version 0 lists the boundaries of Kafka's segments in descending order, and cannot say that nothing was found.
+        // The first offset is one from which a consumer misses no matching record.
+        Ok((bounds, found)) if version == 0 => {
+            let first = found.map_or(bounds.end, |(offset, _)| offset);
+            let offsets = std::iter::once(first).chain((bounds.start < first).then_some(bounds.start));
+            let count = partition.max_offsets.try_into().unwrap_or(0);
+            response.offsets = offsets.take(count).map(|offset| offset.0.cast_signed()).collect();
+        }
+        Ok((_, Some((offset, timestamp)))) => {
+            (response.offset, response.timestamp) = (offset.0.cast_signed(), timestamp)
+        }
+        Ok((_, None)) => {}
+    }
+    response
+}
+
+async fn find(client: &Client<'_>, replica: &LocalReplica, query: Query, deadline: Monotonic) -> Answer {
+    let node = &client.gateway.node;
     let bounds =
         read(replica, Start::End, 0, ConsistencyLevel::Linearizable).await.map_err(read_error_code)?.bounds;
-    let mut from = match timestamp {
-        LATEST => return Ok(Some((bounds.end, -1))),
-        EARLIEST => return Ok(Some((bounds.start, -1))),
-        // The log is indexed by the leader's append time, not by the producers' timestamps, so the scan starts a little
-        // earlier.
-        0.. => Start::Time(ReplicatedMs(timestamp.cast_unsigned().saturating_sub(CLOCK_SKEW_MAX_MS))),
-        // The other special timestamps belong to newer versions of the API.
-        _ => return Err(Code::UNSUPPORTED_VERSION),
+    let found = match query {
+        Query::Start => Some((bounds.start, -1)),
+        Query::End => Some((bounds.end, -1)),
+        Query::Tiered => None,
+        Query::Time(_) if node.now() >= deadline => return Err(NOT_READY),
+        Query::Time(target) => {
+            let search = Box::pin(search(client, replica, target, bounds));
+            node.while_leader(replica, deadline.since(node.now()), search).await.ok_or(NOT_READY)??
+        }
     };
-    let (mut memory, mut scanned_bytes) = (client.new_reservation(Pool::Responses), 0);
-    memory.grow(APPEND_BYTES_MAX).await;
+    Ok((bounds, found))
+}
+
+/// Looks up a record by its timestamp. The answer reflects at least the records within `bounds`.
+async fn search(
+    client: &Client<'_>,
+    replica: &LocalReplica,
+    target: Target,
+    bounds: Bounds,
+) -> Result<Option<Match>, Code> {
+    let (node, time_indexes) = (&client.gateway.node, &client.gateway.time_indexes);
+    let (index, mut memory) = (time_indexes.of(replica.id()), client.new_reservation(Pool::Responses));
+    let mut gap_pages_left = if time_indexes.is_rebuilding(replica.id()) { 0 } else { GAP_PAGES_MAX };
+    lock(&index).observe(bounds);
     loop {
-        // This read can fail because a trim has overtaken the search, so the error is retriable.
-        let page = read(replica, from, 1 << 20, ConsistencyLevel::Local).await.or(Err(Code::NOT_LEADER))?;
-        for (header, payload) in batches::data_entries(&page)? {
-            let (started_at, mut first_match) = (client.gateway.node.now(), None);
-            // Past the scan limit, any record matches, so the search ends at the next record.
-            let timestamp = if scanned_bytes > SCAN_BYTES_MAX { i64::MIN } else { timestamp };
-            let mut check_record = |offset, record_ms| {
-                first_match = first_match
-                    .or((offset >= page.offsets.start && record_ms >= timestamp)
-                        .then_some((offset, record_ms)))
-            };
-            scanned_bytes += header.record_bytes();
-            if header.batch.format == BatchHead::KAFKA {
-                let decoded_bytes = KafkaBatch::parse_stored(payload, header.timestamp).and_then(|batch| {
-                    batch.visit(|offset_delta, record| {
-                        check_record(header.offset.plus(offset_delta.into()), record.timestamp_ms)
-                    })
-                });
-                // A compressed batch counts with its uncompressed size.
-                scanned_bytes +=
-                    decoded_bytes.or(Err(Code::STORAGE_ERROR))?.saturating_sub(header.record_bytes());
-            } else {
-                check_record(header.offset.max(page.offsets.start), header.timestamp.0.cast_signed());
-            }
-            client.charge_and_yield(started_at).await;
-            if first_match.is_some() {
-                return Ok(first_match);
-            }
+        let started_at = node.now();
+        let step = lock(&index).next_step(target, bounds.end);
+        client.charge_and_yield(started_at).await;
+        let Some(step) = step else { return Ok(None) };
+        if step.is_gap && gap_pages_left == 0 {
+            time_indexes.request_rebuild(replica.id());
+            return Err(NOT_READY);
         }
-        if page.offsets.end >= bounds.end {
-            return Ok(None);
+        gap_pages_left -= usize::from(step.is_gap);
+        if memory.bytes() == 0 {
+            memory.grow(APPEND_BYTES_MAX).await;
         }
-        from = page.offsets.end.into();
+        let pause = async |started_at: Monotonic| client.charge_and_yield(started_at).await;
+        if let Some(found) = scan_page(node, replica, &index, (step.from, step.min_ms), pause).await? {
+            return Ok(Some(found));
+        }
     }
 }
 

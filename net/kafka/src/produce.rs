@@ -5,11 +5,13 @@
 //! the previous batch on its connection and partition. Only a batch with a session is also attempted immediately,
 //! because the session rejects a batch that is out of order.
 
+use crate::batches::Summary;
 use crate::catalog::Catalog;
 use crate::client::Client;
 use crate::failed_batches::hash_partition;
 use crate::gateway::Gateway;
 use crate::reads::read;
+use crate::time_index::{SharedIndex, Span};
 use crate::topic_config::{has_append_time, needs_keys};
 use crate::wire::messages::{init_producer_id, produce};
 use crate::wire::{Code, Rejection, flatten, regroup};
@@ -51,6 +53,7 @@ fn producer_sequence_of(client: &Client<'_>, partition: &produce::Partition) -> 
 /// Orders the batches of one connection for one partition.
 struct PartitionQueue {
     replica: LocalReplica,
+    time_index: SharedIndex,
     /// The session of the producer that used this queue last.
     session: Cell<Option<(SessionKey, SessionId)>>,
     /// Completes when the most recently queued batch has its outcome.
@@ -150,7 +153,7 @@ impl Producer {
         let append_ms = has_append_time(log).then(|| gateway.node.time.wall_ms().cast_signed());
         let (records, bytes_max) =
             (partition.records.clone().unwrap_or_default(), log.settings.record_bytes_max as usize);
-        let batch =
+        let (batch, summary) =
             batches::validate(records, bytes_max, needs_keys(log).then_some(record_errors), append_ms)?;
         // Kafka allows zstd from version 7 of Produce.
         if version < 7 && batches::is_zstd(batch.payload()) {
@@ -161,6 +164,7 @@ impl Producer {
         let new_queue = || {
             Rc::new(PartitionQueue {
                 replica: gateway.node.handles.replica(id),
+                time_index: gateway.time_indexes.of(id),
                 session: Cell::default(),
                 last_batch_done: Cell::default(),
             })
@@ -172,6 +176,7 @@ impl Producer {
             previous_done: queue.last_batch_done.replace(Some(done_receiver)),
             queue,
             batch,
+            summary,
             partition_hash,
             producer_sequence,
             early_attempt: None,
@@ -188,6 +193,7 @@ impl Producer {
 struct QueuedBatch {
     queue: Rc<PartitionQueue>,
     batch: Batch,
+    summary: Summary,
     partition_hash: u64,
     producer_sequence: Option<(SessionKey, u32)>,
     /// If the response reports the log append time, the high-water mark from before the batch was submitted.
@@ -223,7 +229,7 @@ impl QueuedBatch {
                 gateway.node.now(),
             );
         }
-        let (appended, append_time_after) = (append_result?, self.append_time_after);
+        let (appended, append_time_after, summary) = (append_result?, self.append_time_after, self.summary);
         // The next batch need not wait for the read.
         drop(self);
         let mut append_ms = None;
@@ -231,6 +237,11 @@ impl QueuedBatch {
             let read = Box::pin(read_append_time(client, &queue.replica, &appended, high_water));
             let timeout = deadline.since(gateway.node.now());
             append_ms = gateway.node.while_leader(&queue.replica, timeout, read).await.flatten();
+        }
+        // If the log append time could not be read, the batch remains a gap in the index.
+        if let Some(max_ms) = append_time_after.map_or(Some(summary.max_ms), |_| append_ms) {
+            let span = Span { offsets: appended.offsets, summary: Summary { max_ms, ..summary } };
+            lock(&queue.time_index).add_appended(appended.position.generation.recovery_epoch(), span);
         }
         Ok((appended.offsets.start, append_ms.unwrap_or(-1)))
     }

@@ -149,16 +149,18 @@ messages! {
         }
     }
 
-    list_offsets = 2, versions 1..=6, flexible from 6 {
+    list_offsets = 2, versions 0..=11, flexible from 6 {
         Request {
             replica: i32 = -1,
             isolation: i8 [2..],
             topics: Vec<Topic<Partition>>,
+            timeout_ms: i32 [10..],
         }
         Partition {
             index: i32,
             leader_epoch: i32 [4..] = -1,
             timestamp: i64,
+            max_offsets: i32 [0] = 1,
         }
         Response {
             throttle_ms: i32 [2..],
@@ -167,8 +169,9 @@ messages! {
         PartitionOffset {
             index: i32,
             code: Code,
-            timestamp: i64 = -1,
-            offset: i64 = -1,
+            offsets: Vec<i64> [0],
+            timestamp: i64 [1..] = -1,
+            offset: i64 [1..] = -1,
             leader_epoch: i32 [4..] = -1,
         }
     }

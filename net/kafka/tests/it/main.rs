@@ -11,4 +11,5 @@ mod harness;
 mod hostile;
 mod memory;
 mod records;
+mod times;
 mod topics;

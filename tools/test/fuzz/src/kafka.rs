@@ -39,7 +39,8 @@ pub(crate) fn message(data: &[u8]) {
 /// Compares Tidelog's codec `C` with the reference codec `T`, for the request and the response in every version.
 fn check_api<C: ApiRequest, T: Request>(data: &Bytes) {
     assert_eq!(C::API.key, T::KEY);
-    for version in C::API.versions {
+    // The reference codec is missing the versions that Kafka 4.0 has removed, and the newest ones.
+    for version in C::API.versions.filter(|version| (T::VERSIONS.min..=T::VERSIONS.max).contains(version)) {
         assert_eq!(version >= C::API.flexible_from, <T as HeaderVersion>::header_version(version) == 2);
         compare::<C, T>(data, &C::API, version);
         compare::<C::Response, T::Response>(data, &C::API, version);

@@ -1,0 +1,177 @@
+//! Tests of ListOffsets, and above all of lookups by time.
+
+use crate::faults::Random;
+use crate::harness::*;
+use bytes::{Buf, Bytes};
+use futures_util::StreamExt;
+use std::task::Poll;
+use tidelog::{NodeId, Offset};
+use tidelog_kafka::wire::Decoder;
+
+const MAX_TIMESTAMP: i64 = -3;
+const NOT_FOUND: (i64, i64) = (-1, -1);
+const MIB: u64 = 1 << 20;
+
+/// Returns a batch whose records have these timestamps, and values of `value_bytes`. Its header claims that the highest
+/// timestamp is 1000, which a broker must not believe.
+fn timed_batch(timestamps: &[i64], value_bytes: usize) -> Bytes {
+    let varint = |number: i64| {
+        let zigzag = (number << 1 ^ number >> 63).cast_unsigned();
+        let parts = std::iter::successors(Some(zigzag), |rest| (*rest > 127).then_some(rest >> 7));
+        Vec::from_iter(parts.map(|rest| rest.min(rest & 127 | 128) as u8))
+    };
+    let records = (0..).zip(timestamps).flat_map(|(index, timestamp)| {
+        // The attributes, the timestamp delta, the offset delta, a null key, the value, and no headers.
+        let fields = [0, timestamp - 1000, index, -1, value_bytes as i64].map(varint).concat();
+        let record = [fields, vec![0; value_bytes + 1]].concat();
+        [varint(record.len() as i64), record]
+    });
+    encode_batch(NO_PRODUCER, 0, timestamps.len(), &Vec::from_iter(records).concat())
+}
+
+fn request(timestamp: i64) -> list_offsets::Request {
+    let topics =
+        single_partition(list_offsets::Partition { timestamp, max_offsets: 9, ..Default::default() });
+    list_offsets::Request { topics, ..Default::default() }
+}
+
+/// Returns the offset and the timestamp in a response.
+fn found(response: &list_offsets::Response) -> Result<(i64, i64), Code> {
+    let partition = &response.topics[0].partitions[0];
+    to_result(partition.code, (partition.offset, partition.timestamp))
+}
+
+/// Repeats the lookup if the leadership moves meanwhile.
+fn look_up_at_leader(harness: &mut Harness, timestamp: i64) -> Result<(i64, i64), Code> {
+    let mut attempts = (0..10).map(|_| {
+        let leader = harness.leader();
+        found(&harness.call(leader, &request(timestamp)))
+    });
+    attempts.find(|result| *result != Err(Code::NOT_LEADER)).expect("the partition has a leader")
+}
+
+#[test]
+fn lookups_by_time_are_exact_after_trims_failovers_and_restarts() {
+    let (mut harness, mut random) = (Harness::new(1, 3, &[]), Random::new(1));
+    let (log, mut timestamps, mut start) = (harness.log(), Vec::new(), 0);
+    for round in 0..4 {
+        let leader = harness.leader();
+        for _ in 0..3 {
+            // The timestamps are unordered, and repeat. The first record is from the far future, until it is trimmed.
+            let mut batch = [(); 4].map(|()| random.below(20) as i64 - 1);
+            batch[0] = if timestamps.is_empty() { i64::MAX } else { batch[0] };
+            assert_eq!(harness.produce(leader, timed_batch(&batch, 1)), Ok(timestamps.len() as i64));
+            timestamps.extend(batch);
+        }
+        if round == 3 {
+            let offset = harness.run(log.append("native")).unwrap().offsets.start;
+            timestamps.push(harness.run(log.read(offset..).all()).unwrap()[0].timestamp.0.cast_signed());
+        }
+        let check = |harness: &mut Harness, start: usize| {
+            let records = || (0..).zip(timestamps.iter().copied()).skip(start);
+            for timestamp in (0..=20).chain([i64::MAX, MAX_TIMESTAMP]) {
+                let highest = records().map(|record| record.1).max().unwrap();
+                let min_ms = if timestamp == MAX_TIMESTAMP { highest } else { timestamp };
+                let expected = records().find(|record| record.1 >= min_ms).unwrap_or(NOT_FOUND);
+                assert_eq!(
+                    look_up_at_leader(harness, timestamp),
+                    Ok(expected),
+                    "round {round}, timestamp {timestamp}"
+                );
+            }
+        };
+        check(&mut harness, start);
+        // The new start is inside a batch.
+        start = 5 + 4 * round;
+        harness.run(log.trim(Offset(start as u64))).unwrap();
+        check(&mut harness, start);
+        harness.lose_power(leader);
+        harness.wait(3 * SECOND);
+        harness.start(leader);
+        harness.wait(3 * SECOND);
+        check(&mut harness, start);
+    }
+}
+
+/// The log has 24 MiB, of which the node caches the last 8 MiB.
+#[test]
+fn lookup_in_old_timestamps_reads_little_and_is_retriable_while_index_is_rebuilt() {
+    let mut harness = Harness::new(1, 1, &[("wal.cache", "8MiB")]);
+    // Record n has the timestamp 10 n, except that record 29 has the highest one.
+    for offset in 0..48 {
+        let timestamp = if offset == 29 { 5000 } else { 10 * offset };
+        assert_eq!(harness.produce(1, timed_batch(&[timestamp], 512 << 10)), Ok(offset));
+    }
+    let handles = |harness: &Harness| harness.cluster.config_and_handles(NodeId(1)).1.clone();
+    let check_cheap_lookups = |harness: &mut Harness| {
+        for (timestamp, expected) in [(275, (28, 280)), (MAX_TIMESTAMP, (29, 5000)), (5001, NOT_FOUND)] {
+            let bytes_before = handles(harness).metrics().read_bytes;
+            assert_eq!(found(&harness.call(1, &request(timestamp))), Ok(expected));
+            harness.wait(SECOND);
+            let bytes = handles(harness).metrics().read_bytes - bytes_before;
+            assert!(bytes < 3 * MIB, "the lookup of {timestamp} has read {bytes} bytes");
+        }
+    };
+    let restart = |harness: &mut Harness| {
+        harness.lose_power(1);
+        harness.start(1);
+        harness.leader();
+        harness.wait(SECOND);
+    };
+    check_cheap_lookups(&mut harness);
+
+    // A request waits for a short rebuild.
+    restart(&mut harness);
+    assert_eq!(found(&harness.call(1, &request(MAX_TIMESTAMP))), Ok((29, 5000)));
+    check_cheap_lookups(&mut harness);
+
+    // The disk hangs in the middle of a rebuild, for longer than a request waits.
+    restart(&mut harness);
+    let (mut connection, node) = (harness.net.connect(1), handles(&harness));
+    let bytes_before = node.metrics().read_bytes;
+    connection.send(&request(MAX_TIMESTAMP));
+    harness.run(std::future::poll_fn(|_| {
+        if node.metrics().read_bytes > bytes_before + 8 * MIB { Poll::Ready(()) } else { Poll::Pending }
+    }));
+    harness.cluster.world().hang_disk(1, 4 * SECOND);
+    let response = harness.run(connection.receive::<list_offsets::Request>()).unwrap();
+    assert_eq!(found(&response), Err(Code::LEADER_NOT_AVAILABLE));
+    // The rebuild ends without another request.
+    harness.wait(5 * SECOND);
+    check_cheap_lookups(&mut harness);
+}
+
+#[test]
+fn special_timestamps_need_their_version_and_version_0_lists_offsets() {
+    let mut harness = Harness::new(1, 1, &[]);
+    let call = |harness: &mut Harness, request: &list_offsets::Request, version| {
+        let Connection { requests, mut responses } = harness.net.connect(1);
+        requests.unbounded_send(encode_request(request, version).into()).unwrap();
+        let mut frame = harness.run(responses.next()).unwrap();
+        // Skip the length and the correlation ID.
+        frame.advance(8);
+        Decoder::new(frame).body::<list_offsets::Response>(&list_offsets::Request::API, version).unwrap()
+    };
+    let log = harness.log();
+    assert_eq!(found(&call(&mut harness, &request(MAX_TIMESTAMP), 7)), Ok(NOT_FOUND));
+    assert_eq!(harness.produce(1, timed_batch(&[10, 20, 40, 40], 1)), Ok(0));
+    harness.run(log.trim(Offset(1))).unwrap();
+    // -4 is the earliest local offset, and -5 and -6 are offsets in tiered storage.
+    for (timestamp, version, expected) in
+        [(MAX_TIMESTAMP, 7, (2, 40)), (-4, 8, (1, -1)), (-5, 9, NOT_FOUND), (-6, 11, NOT_FOUND)]
+    {
+        let results =
+            [version - 1, version].map(|version| found(&call(&mut harness, &request(timestamp), version)));
+        assert_eq!(results, [Err(Code::UNSUPPORTED_VERSION), Ok(expected)]);
+    }
+    for (timestamp, expected) in [(-1, &[4, 1][..]), (-2, &[1]), (30, &[2, 1]), (41, &[4, 1])] {
+        assert_eq!(call(&mut harness, &request(timestamp), 0).topics[0].partitions[0].offsets, expected);
+    }
+    let mut latest = request(-1);
+    latest.topics[0].partitions[0].max_offsets = 1;
+    assert_eq!(call(&mut harness, &latest, 0).topics[0].partitions[0].offsets, [4]);
+    // A partition that is named twice gets no offset.
+    latest.topics[0].partitions.extend_from_within(..);
+    let response = call(&mut harness, &latest, 1);
+    assert!(response.topics[0].partitions.iter().map(|it| it.code).eq([Code::INVALID_REQUEST; 2]));
+}
