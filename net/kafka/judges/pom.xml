@@ -15,6 +15,15 @@
       </dependencies>
     </profile>
     <profile>
+      <id>mirror</id>
+      <dependencies>
+        <!-- Maven Central had no version 4.4.0 of it. -->
+        <dependency><groupId>org.apache.kafka</groupId><artifactId>connect-mirror</artifactId><version>4.3.2</version></dependency>
+        <!-- MirrorMaker reports most failures only in its log. -->
+        <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version></dependency>
+      </dependencies>
+    </profile>
+    <profile>
       <id>debezium</id>
       <dependencies>
         <dependency><groupId>io.debezium</groupId><artifactId>debezium-connector-postgres</artifactId><version>3.7.1.Final</version></dependency>

@@ -6,6 +6,7 @@ sys.dont_write_bytecode = True
 import rig
 from backups import backup, backup_reads, pruning
 from commands import proxy, replace, tails
+from compaction import compaction, streams_restore
 from compatibility import compatibility
 from consumers import waiting_consumers
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
@@ -13,13 +14,17 @@ from fleet import brakes, hosts
 from gray import gray
 from handshakes import connections
 from kafka import clients, kafka, kcat, pipelines, python_example
+from logins import logins
 from members import members
+from migration import migration
 from monitoring import monitoring
 from storage import storage
 from store import remote_wal
 from suites import suite
+from timestamps import old_timestamps
 from together import together
 from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
-rig.main(__doc__, [*WITH_TLS, compatibility, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, waiting_consumers, together], WITH_TLS)
+WITH_CONTROL = [migration, logins, compaction, streams_restore, old_timestamps]
+rig.main(__doc__, [*WITH_TLS, compatibility, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)
