@@ -32,6 +32,10 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 /// Any one of these permissions lets a client see a topic.
 pub(crate) const DESCRIBE_TOPIC: &[PermissionKind] =
     &[PermissionKind::ReadLogs, PermissionKind::AppendLogs, PermissionKind::OwnLogs, PermissionKind::Observe];
+/// The same for a consumer group, and the permission to join or change one.
+pub(crate) const DESCRIBE_GROUP: &[PermissionKind] =
+    &[PermissionKind::ReadResources, PermissionKind::WriteResources, PermissionKind::Observe];
+pub(crate) const WRITE_GROUP: &[PermissionKind] = &[PermissionKind::WriteResources];
 
 pub(crate) struct Client<'a> {
     pub(crate) gateway: &'a Gateway,
@@ -102,6 +106,11 @@ impl<'a> Client<'a> {
     /// Writes to the audit log why this client's connection is closed.
     pub(crate) fn audit_rejection(&self, reason: &str) {
         self.gateway.gate().audit_rejection(Some(&self.port_client.borrow()), self.remote, reason);
+    }
+
+    /// Like [`Self::require`], for an operation on the whole cluster.
+    pub(crate) fn require_admin(&self) -> Result<(), Code> {
+        self.require(&[PermissionKind::Admin], "").or(Err(Code::CLUSTER_AUTHORIZATION_FAILED))
     }
 
     /// Looks up a partition. Permissions are checked first, so that an unauthorized client does not learn whether the

@@ -224,6 +224,7 @@ impl Frame<'_> {
             m::delete_topics::KEY => call!(topics::delete),
             m::create_partitions::KEY => call!(topics::create_partitions),
             m::describe_configs::KEY => describe!(configs::describe),
+            m::alter_configs::KEY => call!(configs::replace),
             m::incremental_alter_configs::KEY => call!(configs::alter),
             m::find_coordinator::KEY => call!(groups::find_coordinator),
             m::join_group::KEY => {

@@ -52,6 +52,7 @@ pub use coordinator::records::{
 pub use gateway::Gateway;
 pub use node::Time;
 pub use port::Port;
+pub use topic_config::CompactionSettings;
 
 /// Locks `mutex`, ignoring poisoning: a panic ends only its own connection, and the other connections keep using the
 /// shared state.

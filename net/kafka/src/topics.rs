@@ -24,8 +24,8 @@ use tidelog_protocol::{Request, Write};
 use tidelog_types::limits::VOTERS_MAX;
 use tidelog_types::{LogId, LogName, PrincipalId};
 
-/// Each creation or deletion waits for its partitions, so up to this many topics of a request are handled concurrently.
-const CONCURRENT_TOPICS_MAX: usize = 16;
+/// Each change of a topic waits for its partitions, so up to this many topics of a request are handled concurrently.
+pub(crate) const CONCURRENT_TOPICS_MAX: usize = 16;
 const NO_ASSIGNMENT_MESSAGE: &str = "manual replica assignment is not supported: specify only the number of partitions and the replication factor";
 
 /// Kafka's ACL operations on a topic as bit masks, each with the permissions that allow it. In order: Read; Write;
@@ -69,7 +69,11 @@ pub(crate) fn admin_timeout(timeout_ms: i32) -> Duration {
 }
 
 /// Authorizes a command, and returns a cluster handle that sends it on the client's behalf.
-async fn authorize(client: &Client<'_>, command: &Command, timeout_ms: i32) -> Result<Cluster, Rejection> {
+pub(crate) async fn authorize(
+    client: &Client<'_>,
+    command: &Command,
+    timeout_ms: i32,
+) -> Result<Cluster, Rejection> {
     client.authorize(Request::Write(Write::Command { command: command.encode().into() })).await?;
     // An admin's command has no author, so that ownership checks and quotas do not apply to it.
     let author =
@@ -79,7 +83,7 @@ async fn authorize(client: &Client<'_>, command: &Command, timeout_ms: i32) -> R
 
 /// Executes a command. It counts as successful once the consistent core has committed it, and the returned catalog then
 /// reflects it.
-pub(crate) fn execute<'a>(
+fn execute<'a>(
     client: &'a Client<'a>,
     command: Command,
     timeout_ms: i32,
@@ -90,7 +94,10 @@ pub(crate) fn execute<'a>(
     })
 }
 
-async fn refresh_if_committed(client: &Client<'_>, result: Result<(), Error>) -> Result<Catalog, Rejection> {
+pub(crate) async fn refresh_if_committed(
+    client: &Client<'_>,
+    result: Result<(), Error>,
+) -> Result<Catalog, Rejection> {
     match result {
         // `Incomplete` means that the core has committed the change, and only some partitions have yet to commit it.
         Ok(()) | Err(Error::Incomplete { .. }) => Ok(client.gateway.node.fresh_catalog().await),
@@ -330,10 +337,7 @@ async fn create_one(
         }
     };
     let mut config = TopicConfig::new(replicas.unwrap_or(replicas_max.min(3)));
-    requested
-        .configs
-        .iter()
-        .try_for_each(|topic_config| config.set(&topic_config.name, topic_config.value.as_deref()))?;
+    config.replace(&requested.configs)?;
     let (settings, properties) = config.to_log_settings(Default::default());
     let mut response = create_topics::TopicResult {
         partitions: partitions.cast_signed(),
@@ -352,7 +356,7 @@ async fn create_one(
         let catalog = execute(client, command, request.timeout_ms).await?;
         (response.id, response.replicas) =
             (log.0, catalog.topic(name).map_or(response.replicas, |log| log.replicas as i16));
-        response.configs.extend(config.describe().map(|topic_config| create_topics::Config {
+        response.configs.extend(config.describe(false).map(|topic_config| create_topics::Config {
             name: topic_config.name,
             value: topic_config.value,
             source: topic_config.source,

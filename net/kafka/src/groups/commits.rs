@@ -1,9 +1,9 @@
 //! The OffsetCommit, OffsetFetch and OffsetDelete APIs. A consumer that is told it has no committed offset skips or
 //! repeats records, so any uncertainty is reported as an error instead.
 
-use super::{DESCRIBE_GROUP, GroupHandle, WRITE_GROUP};
+use super::GroupHandle;
 use crate::catalog::Catalog;
-use crate::client::{Client, DESCRIBE_TOPIC};
+use crate::client::{Client, DESCRIBE_GROUP, DESCRIBE_TOPIC, WRITE_GROUP};
 use crate::coordinator::group::{Context, Group};
 use crate::coordinator::records::{Commit, GroupRecord, TopicPartition};
 use crate::wire::messages::{offset_commit, offset_delete, offset_fetch};

@@ -3,8 +3,8 @@
 
 pub(crate) mod commits;
 
-use crate::client::{Client, Reservation};
 use crate::coordinator::group::{Context, Group, JoinRequest, is_provisional};
+use crate::client::{Client, DESCRIBE_GROUP, Reservation, WRITE_GROUP};
 use crate::coordinator::records::{PARTITIONS, StoredMember, partition_of_group};
 use crate::coordinator::{Coordinator, NOT_STORED};
 use crate::memory::Purpose;
@@ -21,9 +21,6 @@ use std::time::Duration;
 use tidelog_metadata::{Command, LogSpec, PermissionKind};
 use tidelog_types::{LogId, LogName, LogSettings};
 
-const WRITE_GROUP: &[PermissionKind] = &[PermissionKind::WriteResources];
-const DESCRIBE_GROUP: &[PermissionKind] =
-    &[PermissionKind::ReadResources, PermissionKind::WriteResources, PermissionKind::Observe];
 /// Kafka's ACL operations on a group as bit masks. In order: Read, Delete and AlterConfigs; Describe and
 /// DescribeConfigs.
 const OPERATIONS: &[(i32, &[PermissionKind])] =

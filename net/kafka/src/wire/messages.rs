@@ -532,10 +532,10 @@ messages! {
         }
     }
 
-    describe_configs = 32, versions 1..=4, flexible from 4 {
+    describe_configs = 32, versions 0..=4, flexible from 4 {
         Request {
             resources: Vec<Resource>,
-            with_synonyms: bool,
+            with_synonyms: bool [1..],
             with_documentation: bool [3..],
         }
         Resource {
@@ -558,11 +558,33 @@ messages! {
             name: String,
             value: Option<String>,
             is_read_only: bool,
-            source: i8,
+            is_default: bool [0],
+            source: i8 [1..],
             is_sensitive: bool,
-            synonyms: Vec<Absent>,
+            synonyms: Vec<Synonym> [1..],
             value_type: i8 [3..],
             documentation: Option<String> [3..],
+        }
+        Synonym {
+            name: String,
+            value: Option<String>,
+            source: i8,
+        }
+    }
+
+    alter_configs = 33, versions 0..=2, flexible from 2 {
+        Request {
+            resources: Vec<Resource>,
+            validate_only: bool,
+        }
+        Resource {
+            kind: i8,
+            name: String,
+            configs: Vec<create_topics::Setting>,
+        }
+        Response {
+            throttle_ms: i32,
+            resources: Vec<incremental_alter_configs::ResourceResponse>,
         }
     }
 

@@ -21,11 +21,11 @@ fn unsupported_api_versions_request_gets_version_0_response() {
         &encode_request(&api_versions::Request::default(), unsupported_version),
     )
     .remove(0);
-    // After the length and the correlation ID come the error code 35 (UNSUPPORTED_VERSION), the number of APIs (24),
-    // and the first API: Produce (key 0), in versions 0 to 9. Each API takes 6 bytes, after 14 bytes of other fields.
+    // After the length and the correlation ID come the error code 35 (UNSUPPORTED_VERSION), the number of APIs, and the
+    // first API: Produce (key 0), in versions 0 to 9. Each API takes 6 bytes, after 14 bytes of other fields.
     assert_eq!(
         (&response[8..20], response.len()),
-        (&[0, 35, 0, 0, 0, 24, 0, 0, 0, 0, 0, 9][..], 14 + 24 * 6)
+        (&[0, 35, 0, 0, 0, APIS.len() as u8, 0, 0, 0, 0, 0, 9][..], 14 + APIS.len() * 6)
     );
 }
 

@@ -20,7 +20,7 @@ fn compacted_topic_has_no_retention_and_unknown_configs_are_rejected() {
     for (name, value, code, expected_retention_ms) in [
         ("retention.ms", "5000", Code::NONE, Some(5000)),
         ("cleanup.policy", "compact", Code::NONE, None),
-        ("max.compaction.lag.ms", "1", Code::INVALID_CONFIG, None),
+        ("no.such.config", "1", Code::INVALID_CONFIG, None),
         ("min.insync.replicas", "2", Code::INVALID_CONFIG, None),
         ("cleanup.policy", "compact,delete", Code::NONE, Some(5000)),
     ] {

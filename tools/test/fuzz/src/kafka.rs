@@ -29,6 +29,7 @@ pub(crate) fn message(data: &[u8]) {
     check_api::<ours::delete_records::Request, theirs::DeleteRecordsRequest>(data);
     check_api::<ours::init_producer_id::Request, theirs::InitProducerIdRequest>(data);
     check_api::<ours::describe_configs::Request, theirs::DescribeConfigsRequest>(data);
+    check_api::<ours::alter_configs::Request, theirs::AlterConfigsRequest>(data);
     check_api::<ours::create_partitions::Request, theirs::CreatePartitionsRequest>(data);
     check_api::<ours::delete_groups::Request, theirs::DeleteGroupsRequest>(data);
     check_api::<ours::incremental_alter_configs::Request, theirs::IncrementalAlterConfigsRequest>(data);
