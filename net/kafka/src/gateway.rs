@@ -1,5 +1,6 @@
 //! [`Gateway`] holds the state that all Kafka connections of a node share.
 
+use crate::auto_creation::AutoCreation;
 use crate::brokers::Brokers;
 use crate::coordinator::Coordinators;
 use crate::failed_batches::FailedBatches;
@@ -32,6 +33,7 @@ pub struct Gateway {
     /// The connections that are not yet authenticated, newest first. Dropping a sender evicts its connection.
     pub(crate) handshakes: Mutex<Vec<futures_channel::oneshot::Sender<()>>>,
     pub(crate) brokers: Brokers,
+    pub(crate) auto_creation: AutoCreation,
     pub(crate) failed_batches: Mutex<FailedBatches>,
     pub(crate) coordinators: Coordinators,
     pub(crate) subscriptions: Subscriptions,
@@ -60,6 +62,7 @@ impl Gateway {
             connections: AtomicUsize::new(0),
             handshakes: Mutex::default(),
             brokers: Brokers::new(config.node.id, config.replication.election_timeout),
+            auto_creation: AutoCreation::default(),
             failed_batches: Mutex::default(),
             coordinators: Coordinators::default(),
             subscriptions: Subscriptions::new(subscription_bytes),

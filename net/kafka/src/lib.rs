@@ -13,13 +13,14 @@
 //! | Connections | `port`, `connection`, `channel` |
 //! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups` |
 //! | Authorization and accounting for one connection | `client` |
-//! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator`, `failed_batches`, `memory`, `subscriptions` and `time_index` |
+//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `coordinator`, `failed_batches`, `memory`, `subscriptions` and `time_index` |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
 //! | Formats | [`wire`], `batches`, `topic_config` |
 //!
 //! See `docs/guide/kafka-clients.md` for the user documentation, and `docs/internals/design/kafka.md` for the design
 //! rationale.
 
+mod auto_creation;
 mod batches;
 mod brokers;
 mod catalog;

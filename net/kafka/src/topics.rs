@@ -4,6 +4,7 @@
 //! The topics are stored in the consistent core (the cluster's metadata Raft group), and a [`Catalog`] is this node's
 //! copy of them. A catalog is *fresh* if the core has confirmed it during the current request.
 
+use crate::auto_creation::AutoCreation;
 use crate::brokers::{Layout, broker_id};
 use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
@@ -27,6 +28,15 @@ use tidelog_types::{LogId, LogName, PrincipalId};
 /// Each change of a topic waits for its partitions, so up to this many topics of a request are handled concurrently.
 pub(crate) const CONCURRENT_TOPICS_MAX: usize = 16;
 const NO_ASSIGNMENT_MESSAGE: &str = "manual replica assignment is not supported: specify only the number of partitions and the replication factor";
+/// The errors of CreateTopics that block the automatic creation of the topic. They reject the requested settings, and
+/// only a client that owns a valid name can get them.
+const BLOCKING_CODES: &[Code] = &[
+    Code::INVALID_CONFIG,
+    Code::INVALID_PARTITIONS,
+    Code::INVALID_REPLICA_ASSIGNMENT,
+    Code::INVALID_REPLICATION_FACTOR,
+    Code::POLICY_VIOLATION,
+];
 
 /// Kafka's ACL operations on a topic as bit masks, each with the permissions that allow it. In order: Read; Write;
 /// Create, Delete, Alter and AlterConfigs; Describe and DescribeConfigs.
@@ -155,15 +165,11 @@ pub(crate) async fn metadata(
     {
         if catalog.is_fresh
             && catalog.map.log_named(name).is_none()
+            && name.parse::<LogName>().is_ok()
             && client.has_permission(&[PermissionKind::OwnLogs], Some(name))
         {
-            let requested = create_topics::CreatableTopic { name: name.clone(), ..Default::default() };
-            creation_errors.extend(
-                create_one(client, &catalog, &requested, &Default::default())
-                    .await
-                    .err()
-                    .map(|rejection| (name, rejection.code)),
-            );
+            creation_errors
+                .extend(create_automatically(client, &catalog, name).await.err().map(|code| (name, code)));
             catalog = gateway.node.fresh_catalog().await;
         }
     }
@@ -226,6 +232,16 @@ pub(crate) async fn metadata(
         authorized_operations: operation_bits,
         throttle_ms: 0,
     }
+}
+
+/// Creates a topic with the default settings, unless its creation with other settings has just been rejected.
+async fn create_automatically(client: &Client<'_>, catalog: &Catalog, name: &str) -> Result<(), Code> {
+    let is_blocked = AutoCreation::is_blocked(&client.gateway.node, name, client.id()).await;
+    if is_blocked.or(Err(Code::LEADER_NOT_AVAILABLE))? {
+        return Err(Code::POLICY_VIOLATION);
+    }
+    let requested = create_topics::CreatableTopic { name: name.into(), ..Default::default() };
+    create_one(client, catalog, &requested, &Default::default()).await.map(drop).map_err(|it| it.code)
 }
 
 /// Whether the client may see a topic that it has not requested by name. `__consumer_offsets` is shown only to clients
@@ -291,6 +307,12 @@ pub(crate) async fn create(client: &Client<'_>, request: create_topics::Request)
     let catalog = client.gateway.node.fresh_catalog().await;
     let responses = stream::iter(&request.topics).map(async |requested| {
         let create_result = create_one(client, &catalog, requested, &request).await;
+        if let Err(rejection) = &create_result
+            && BLOCKING_CODES.contains(&rejection.code)
+            && !request.validate_only
+        {
+            client.gateway.auto_creation.block(&client.gateway.node, &requested.name, client.id()).await;
+        }
         let response = create_result.unwrap_or_else(|Rejection { code, message }| {
             create_topics::TopicResult { code, message, ..Default::default() }
         });

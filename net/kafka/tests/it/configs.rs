@@ -171,3 +171,27 @@ fn brokers_and_groups_accept_only_changes_that_could_have_no_effect() {
     let group = harness.call(1, &describe_request(GROUP_RESOURCE, "1")).resources.remove(0);
     assert_eq!((group.code, group.configs.len()), (Code::NONE, 0));
 }
+
+#[test]
+fn topic_whose_creation_was_rejected_is_not_created_automatically_by_any_broker() {
+    let harness = &mut Harness::new(1, 3, &[]);
+    let request = |name| create_request(name, &[("retention.ms", "-1"), ("min.insync.replicas", "3")]);
+    let validation = create_topics::Request { validate_only: true, ..request("validated") };
+    for request in [request("copy"), validation] {
+        assert_eq!(harness.call(1, &request).topics[0].code, Code::INVALID_CONFIG);
+    }
+    // The block does not depend on the memory of the broker that has rejected the request.
+    harness.lose_power(1);
+    harness.start(1);
+    harness.wait(10 * SECOND);
+    for broker in 1..=3 {
+        let [copy, validated] =
+            ["copy", "validated"].map(|name| harness.call(broker, &metadata_request(name)).topics[0].code);
+        assert_eq!((copy, validated), (Code::UNKNOWN_TOPIC_OR_PARTITION, Code::NONE));
+    }
+    assert_eq!(
+        harness.call(2, &create_request("copy", &[("retention.ms", "-1")])).topics[0].code,
+        Code::NONE
+    );
+    assert_configs(harness, "copy", &[("retention.ms", "-1")]);
+}
