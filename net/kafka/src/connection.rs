@@ -226,7 +226,7 @@ impl Frame<'_> {
             m::describe_configs::KEY => describe!(configs::describe),
             m::alter_configs::KEY => call!(configs::replace),
             m::incremental_alter_configs::KEY => call!(configs::alter),
-            m::find_coordinator::KEY => call!(groups::find_coordinator),
+            m::find_coordinator::KEY => call!(groups::find_coordinator, version),
             m::join_group::KEY => {
                 let request = self.decode_and_release().await?;
                 self.encode_description(

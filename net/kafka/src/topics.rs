@@ -144,7 +144,13 @@ pub(crate) async fn metadata(
         (client.gateway, request.topics.filter(|topics| version > 0 || !topics.is_empty()));
     let mut catalog = gateway.node.catalog();
     let (mut names, mut seen, mut creation_errors) = (Vec::new(), BTreeSet::new(), BTreeMap::new());
+    let mut unknown_ids = Vec::new();
     match requested {
+        // From version 12, a request may identify topics by their IDs. As in Kafka, its names are then ignored.
+        Some(requested) if version >= 12 && requested.iter().any(|topic| topic.id != 0) => {
+            let ids = requested.iter().map(|topic| topic.id).filter(|id| *id != 0);
+            (names, unknown_ids) = look_up_ids(client, ids.collect()).await;
+        }
         Some(requested) => names.extend(
             requested
                 .into_iter()
@@ -161,8 +167,10 @@ pub(crate) async fn metadata(
     }
     // Every topic has a partition 0, so this refreshes the catalog if any topic is missing.
     catalog = gateway.node.catalog_with(names.iter().map(|name| (&**name, 0))).await;
-    for name in names.iter().filter(|_| request.allow_auto_topic_creation && gateway.node.options.auto_create)
-    {
+    // A topic that was found by its ID, and has been deleted since, must not be created again. Only the names that the
+    // client has sent are in `seen`.
+    let may_create = request.allow_auto_topic_creation && gateway.node.options.auto_create;
+    for name in names.iter().filter(|name| may_create && seen.contains(*name)) {
         if catalog.is_fresh
             && catalog.map.log_named(name).is_none()
             && name.parse::<LogName>().is_ok()
@@ -176,7 +184,7 @@ pub(crate) async fn metadata(
     let started_at = gateway.node.now();
     let mut topics = Vec::from_iter(names.iter().map(|name| {
         let response = metadata::TopicMetadata {
-            name: name.clone(),
+            name: Some(name.clone()),
             is_internal: name == LogName::GROUPS,
             ..Default::default()
         };
@@ -211,12 +219,13 @@ pub(crate) async fn metadata(
     }));
     let (brokers, controller) = gateway.brokers.with_layout(&gateway.node, &catalog.map, |layout| {
         for topic in topics.iter_mut().filter(|topic| topic.code == Code::NONE) {
-            let partitions =
-                catalog.topic(&topic.name).map(|log| partition_metadata(layout, &catalog.map, log));
-            topic.partitions = partitions.unwrap_or_default();
+            let log = topic.name.as_ref().and_then(|name| catalog.topic(name));
+            topic.partitions =
+                log.map(|log| partition_metadata(layout, &catalog.map, log)).unwrap_or_default();
         }
         (layout.brokers().cloned().collect(), layout.controller())
     });
+    topics.extend(unknown_ids);
     client.charge_cpu(gateway.node.now().since(started_at));
     let operation_bits = authorized_operations(
         client,
@@ -231,6 +240,32 @@ pub(crate) async fn metadata(
         topics,
         authorized_operations: operation_bits,
         throttle_ms: 0,
+    }
+}
+
+/// Returns the names of the topics with these IDs, and a response for each ID that the client cannot see.
+async fn look_up_ids(
+    client: &Client<'_>,
+    ids: BTreeSet<u128>,
+) -> (Vec<String>, Vec<metadata::TopicMetadata>) {
+    let look_up = |catalog: &Catalog| {
+        let (started_at, mut unknown_ids) = (client.gateway.node.now(), ids.clone());
+        let logs = catalog.map.logs().filter(|log| {
+            ids.contains(&log.topic_id())
+                && catalog.topic(&log.name).is_some()
+                && is_visible(client, &log.name)
+                && unknown_ids.remove(&log.topic_id())
+        });
+        let names = Vec::from_iter(logs.map(|log| log.name.clone()));
+        let code = if catalog.is_fresh { Code::UNKNOWN_TOPIC_ID } else { Code::LEADER_NOT_AVAILABLE };
+        let responses =
+            unknown_ids.into_iter().map(|id| metadata::TopicMetadata { code, id, ..Default::default() });
+        client.charge_cpu(client.gateway.node.now().since(started_at));
+        (names, Vec::from_iter(responses))
+    };
+    match look_up(&client.gateway.node.catalog()) {
+        (names, unknown) if unknown.is_empty() => (names, unknown),
+        _ => look_up(&client.gateway.node.fresh_catalog().await),
     }
 }
 
@@ -255,7 +290,10 @@ fn is_visible(client: &Client<'_>, name: &str) -> bool {
 
 fn partition_metadata(layout: &Layout<'_>, map: &PartitionMap, log: &LogInfo) -> Vec<metadata::Partition> {
     let describe = |(index, id)| {
-        let voters = map.entry(id).map_or(&[][..], |entry| &entry.members.voters);
+        // Kafka's tools take the first replica for the preferred leader.
+        let mut voters = map.entry(id).map(|entry| entry.members.voters.clone()).unwrap_or_default();
+        let preferred_leader = map.entry(id).map(|entry| entry.preferred_leader);
+        voters.sort_by_key(|node| Some(*node) != preferred_leader);
         let broker_ids = |is_up| {
             voters
                 .iter()

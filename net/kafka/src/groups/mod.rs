@@ -8,9 +8,11 @@ use crate::client::{Client, DESCRIBE_GROUP, Reservation, WRITE_GROUP};
 use crate::coordinator::records::{PARTITIONS, StoredMember, partition_of_group};
 use crate::coordinator::{Coordinator, NOT_STORED};
 use crate::memory::Purpose;
+use crate::gateway::Gateway;
 use crate::topics::authorized_operations;
 use crate::wire::messages::{
-    self as m, delete_groups, describe_groups, join_group, leave_group, list_groups, sync_group,
+    self as m, delete_groups, describe_groups, find_coordinator, join_group, leave_group, list_groups,
+    sync_group,
 };
 use crate::wire::{Code, Rejection};
 use bytes::Bytes;
@@ -27,6 +29,8 @@ const OPERATIONS: &[(i32, &[PermissionKind])] =
     &[(1 << 3 | 1 << 6 | 1 << 11, WRITE_GROUP), (1 << 8 | 1 << 10, DESCRIBE_GROUP)];
 /// Kafka's default range of session timeouts.
 const SESSION_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<i32> = 6_000..=1_800_000;
+/// Kafka's name for the only type of group that the gateway has, as opposed to the `consumer` groups of KIP-848.
+const GROUP_TYPE: &str = "classic";
 const NAME_BYTES_MAX: usize = 512;
 const PROTOCOLS_MAX: usize = 16;
 /// The maximum number of members that one LeaveGroup request removes, because each costs a scan of the group.
@@ -94,56 +98,79 @@ impl<'a> GroupHandle<'a> {
 
 pub(crate) async fn find_coordinator(
     client: &Client<'_>,
-    request: m::find_coordinator::Request,
-) -> m::find_coordinator::Response {
+    request: find_coordinator::Request,
+    version: i16,
+) -> find_coordinator::Response {
     let gateway = client.gateway;
-    let find = async {
+    // Before version 4, a request has one key instead of a list.
+    let keys = if version < 4 { vec![request.key] } else { request.keys };
+    let partitions = Vec::from_iter(keys.iter().map(|key| {
         // Key type 0 is a consumer group, and 1 is a transactional ID.
         if request.key_type != 0 {
             return Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED
                 .with_message("Tidelog does not support transactions: unset transactional.id"));
         }
-        client.require(DESCRIBE_GROUP, &request.key)?;
-        if gateway.node.catalog().topic(LogName::GROUPS).is_none() {
-            // The offsets topic is created on first use, because a restore from a backup needs a cluster without logs.
-            // Its cleanup policy prevents anyone from setting a retention. `require_fence` rejects appends that do not
-            // come from the coordinator that holds the partition's writer.
-            let spec = LogSpec {
-                partitions: PARTITIONS,
-                replicas: None,
-                settings: LogSettings { require_fence: true, ..LogSettings::UNTIL_TRIMMED },
-            };
-            let (log, properties) =
-                (LogId(gateway.node.random()), [("cleanup.policy".into(), "compact".into())].into());
-            let command = Command::CreateTopic {
-                log,
-                name: LogName::GROUPS.into(),
-                spec,
-                placement_nodes: Default::default(),
-                properties,
-            };
-            let create_result =
-                gateway.node.cluster.clone().within(CREATE_TIMEOUT).execute_log_command(command).await;
-            // A failure does not matter if the topic exists now, because another broker may have created it.
-            if gateway.node.fresh_catalog().await.topic(LogName::GROUPS).is_none() {
-                create_result.map_err(|error| Code::COORDINATOR_NOT_AVAILABLE.with_message(error))?;
+        client.require(DESCRIBE_GROUP, key)?;
+        Ok(partition_of_group(key).cast_signed())
+    }));
+    let creation =
+        if partitions.iter().any(Result::is_ok) { create_offsets_topic(gateway).await } else { Ok(()) };
+    let catalog = gateway.node.catalog();
+    let leaders = gateway.brokers.with_layout(&gateway.node, &catalog.map, |layout| {
+        let leader = |index| layout.leader(catalog.partition(LogName::GROUPS, index)?.1).cloned();
+        Vec::from_iter((0..PARTITIONS.cast_signed()).map(leader))
+    });
+    let mut coordinators = Vec::from_iter(keys.into_iter().zip(partitions).map(|(key, partition)| {
+        let leader = partition.and_then(|index| {
+            creation.clone()?;
+            leaders[index as usize].clone().ok_or(Code::COORDINATOR_NOT_AVAILABLE.into())
+        });
+        match leader {
+            Ok(m::metadata::Broker { id: node, host, port, .. }) => {
+                find_coordinator::Coordinator { key, node, host, port, ..Default::default() }
+            }
+            Err(Rejection { code, message }) => {
+                find_coordinator::Coordinator { key, code, message, ..Default::default() }
             }
         }
-        let catalog = gateway.node.catalog();
-        let partition = catalog.partition(LogName::GROUPS, partition_of_group(&request.key).cast_signed());
-        gateway
-            .brokers
-            .with_layout(&gateway.node, &catalog.map, |layout| layout.leader(partition?.1).cloned())
-            .ok_or(Code::COORDINATOR_NOT_AVAILABLE.into())
-    };
-    match find.await {
-        Ok(m::metadata::Broker { id: node, host, port, .. }) => {
-            m::find_coordinator::Response { node, host, port, ..Default::default() }
+    }));
+    match coordinators.pop_if(|_| version < 4) {
+        Some(find_coordinator::Coordinator { node, host, port, code, message, .. }) => {
+            find_coordinator::Response { node, host, port, code, message, ..Default::default() }
         }
-        Err(Rejection { code, message }) => {
-            m::find_coordinator::Response { code, message, ..Default::default() }
-        }
+        None => find_coordinator::Response { coordinators, ..Default::default() },
     }
+}
+
+/// Creates the offsets topic unless it exists. This happens on first use, because a restore from a backup needs a
+/// cluster without logs.
+async fn create_offsets_topic(gateway: &Gateway) -> Result<(), Rejection> {
+    if gateway.node.catalog().topic(LogName::GROUPS).is_some() {
+        return Ok(());
+    }
+    // The cleanup policy prevents anyone from setting a retention. `require_fence` rejects appends that do not come
+    // from the coordinator that holds the partition's writer.
+    let spec = LogSpec {
+        partitions: PARTITIONS,
+        replicas: None,
+        settings: LogSettings { require_fence: true, ..LogSettings::UNTIL_TRIMMED },
+    };
+    let (log, properties) =
+        (LogId(gateway.node.random()), [("cleanup.policy".into(), "compact".into())].into());
+    let command = Command::CreateTopic {
+        log,
+        name: LogName::GROUPS.into(),
+        spec,
+        placement_nodes: Default::default(),
+        properties,
+    };
+    let create_result =
+        gateway.node.cluster.clone().within(CREATE_TIMEOUT).execute_log_command(command).await;
+    // A failure does not matter if the topic exists now, because another broker may have created it.
+    if gateway.node.fresh_catalog().await.topic(LogName::GROUPS).is_none() {
+        create_result.map_err(|error| Code::COORDINATOR_NOT_AVAILABLE.with_message(error))?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn join(
@@ -329,12 +356,16 @@ pub(crate) async fn list(client: &Client<'_>, request: list_groups::Request) -> 
         list_groups::Response::default(),
         BTreeSet::from_iter(request.states.iter().map(|state| state.to_lowercase())),
     );
+    if !request.types.is_empty() && !request.types.iter().any(|it| it.eq_ignore_ascii_case(GROUP_TYPE)) {
+        return response;
+    }
     for index in 0..PARTITIONS {
         let add = |name: &str, group: &Group| {
             response.groups.push(list_groups::ListedGroup {
                 group: name.into(),
                 protocol_type: group.protocol_type().into(),
                 state: group.state().into(),
+                group_type: GROUP_TYPE.into(),
             })
         };
         if client

@@ -176,7 +176,7 @@ messages! {
         }
     }
 
-    metadata = 3, versions 0..=11, flexible from 9 {
+    metadata = 3, versions 0..=12, flexible from 9 {
         Request {
             topics: Option<Vec<TopicRequest>>,
             allow_auto_topic_creation: bool [4..] = true,
@@ -203,7 +203,7 @@ messages! {
         }
         TopicMetadata {
             code: Code,
-            name: String,
+            name: Option<String>,
             id: u128 [10..],
             is_internal: bool [1..],
             partitions: Vec<Partition>,
@@ -265,18 +265,28 @@ messages! {
         }
     }
 
-    find_coordinator = 10, versions 0..=3, flexible from 3 {
+    find_coordinator = 10, versions 0..=4, flexible from 3 {
         Request {
-            key: String,
+            key: String [0..=3],
             key_type: i8 [1..],
+            keys: Vec<String> [4..],
         }
         Response {
             throttle_ms: i32 [1..],
-            code: Code,
-            message: Option<String> [1..],
+            code: Code [0..=3],
+            message: Option<String> [1..=3],
+            node: i32 [0..=3] = -1,
+            host: String [0..=3],
+            port: i32 [0..=3] = -1,
+            coordinators: Vec<Coordinator> [4..],
+        }
+        Coordinator {
+            key: String,
             node: i32 = -1,
             host: String,
             port: i32 = -1,
+            code: Code,
+            message: Option<String>,
         }
     }
 
@@ -399,9 +409,10 @@ messages! {
         }
     }
 
-    list_groups = 16, versions 0..=4, flexible from 3 {
+    list_groups = 16, versions 0..=5, flexible from 3 {
         Request {
             states: Vec<String> [4..],
+            types: Vec<String> [5..],
         }
         Response {
             throttle_ms: i32 [1..],
@@ -412,6 +423,7 @@ messages! {
             group: String,
             protocol_type: String,
             state: String [4..],
+            group_type: String [5..],
         }
     }
 
@@ -432,11 +444,11 @@ messages! {
         }
     }
 
-    create_topics = 19, versions 2..=7, flexible from 5 {
+    create_topics = 19, versions 0..=7, flexible from 5 {
         Request {
             topics: Vec<CreatableTopic>,
             timeout_ms: i32,
-            validate_only: bool,
+            validate_only: bool [1..],
         }
         CreatableTopic {
             name: String,
@@ -454,14 +466,14 @@ messages! {
             value: Option<String>,
         }
         Response {
-            throttle_ms: i32,
+            throttle_ms: i32 [2..],
             topics: Vec<TopicResult>,
         }
         TopicResult {
             name: String,
             id: u128 [7..],
             code: Code,
-            message: Option<String>,
+            message: Option<String> [1..],
             partitions: i32 [5..] = -1,
             replicas: i16 [5..] = -1,
             configs: Vec<Config> [5..],
@@ -475,7 +487,7 @@ messages! {
         }
     }
 
-    delete_topics = 20, versions 1..=6, flexible from 4 {
+    delete_topics = 20, versions 0..=6, flexible from 4 {
         Request {
             topics: Vec<DeletableTopic> [6..],
             names: Vec<String> [0..=5],
@@ -486,7 +498,7 @@ messages! {
             id: u128,
         }
         Response {
-            throttle_ms: i32,
+            throttle_ms: i32 [1..],
             topics: Vec<DeletableTopicResult>,
         }
         DeletableTopicResult {

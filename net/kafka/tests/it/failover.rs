@@ -54,8 +54,7 @@ async fn run_client(net: &Network, mut broker: i32, work: Work, successes: &Cell
         listed = metadata.as_ref().map_or(listed, |it| it.brokers.iter().map(|broker| broker.id).collect());
         let target = match work {
             Work::Commit => {
-                let request = find_coordinator::Request { key: "billing".into(), key_type: 0 };
-                connection.call(&request).await.map(|response| response.node)
+                connection.call(&coordinator_request()).await.map(|response| response.coordinators[0].node)
             }
             _ => metadata.map(|response| response.topics[0].partitions[0].leader),
         };
@@ -180,7 +179,7 @@ fn restarted_broker_never_reports_fewer_partitions() {
         restarted.for_each(|broker| harness.start(broker));
         // A request for all topics gives the broker no reason to look for a missing one.
         let response = harness.call(nodes, &metadata::Request { topics: None, ..Default::default() });
-        let topic = response.topics.iter().find(|topic| topic.name == TOPIC);
+        let topic = response.topics.iter().find(|topic| topic.name.as_deref() == Some(TOPIC));
         assert_eq!(topic.map(|topic| topic.partitions.len()), Some(2));
     }
 }

@@ -189,7 +189,8 @@ fn only_empty_group_allows_offset_and_group_deletion() {
             .groups[0];
         assert_eq!((&*description.state, description.members.len()), (state, member_count));
         assert_eq!(
-            harness.call(1, &list_groups::Request { states: vec![state.into()] }).groups[0].group,
+            harness.call(1, &list_groups::Request { states: vec![state.into()], types: vec![] }).groups[0]
+                .group,
             "billing"
         );
         let delete_response =

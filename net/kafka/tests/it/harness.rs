@@ -199,10 +199,7 @@ impl Network {
 
     /// Returns the broker that coordinates the consumer group.
     pub(crate) async fn coordinator(&self) -> i32 {
-        self.find_broker(find_coordinator::Request { key: "billing".into(), key_type: 0 }, |response| {
-            Some(response.node)
-        })
-        .await
+        self.find_broker(coordinator_request(), |response| Some(response.coordinators[0].node)).await
     }
 }
 
@@ -335,6 +332,10 @@ pub(crate) fn metadata_request(name: &str) -> metadata::Request {
         topics: Some(vec![metadata::TopicRequest { id: 0, name: Some(name.into()) }]),
         ..Default::default()
     }
+}
+
+pub(crate) fn coordinator_request() -> find_coordinator::Request {
+    find_coordinator::Request { keys: vec!["billing".into()], ..Default::default() }
 }
 
 /// Returns a topic list that contains only `TOPIC`, with this one partition.

@@ -14,3 +14,4 @@ mod memory;
 mod records;
 mod times;
 mod topics;
+mod versions;

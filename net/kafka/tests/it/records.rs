@@ -84,7 +84,7 @@ fn kafka_format_is_rejected_from_native_clients_and_state_machine_logs() {
     );
     // The topic `machine` has a state machine.
     let mut request = produce_request(valid_batch);
-    request.topics[0].name = harness.call(1, &metadata_request("machine")).topics.remove(0).name;
+    request.topics[0].name = harness.call(1, &metadata_request("machine")).topics.remove(0).name.unwrap();
     assert_eq!(produce_result(harness.call(1, &request)), Err(Code::POLICY_VIOLATION));
     // Each batch has two uncompressed records, and is invalid: its count is too low or too high, it is transactional
     // (16) or a control batch (32), its codec is unknown (5), or it claims to be compressed with gzip (1).
