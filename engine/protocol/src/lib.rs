@@ -40,7 +40,7 @@ pub use batch::Batch;
 pub use coalesced::{COALESCED_APPENDS_MAX, COALESCED_BYTES_MAX, COALESCED_RECORD_BYTES_MAX};
 pub use error::{Outcome, RequestError, SessionScope};
 pub use histogram::Histogram;
-pub use operation::{Bounds, Cursor, Description, Expiry, Operation, WriterAcquired};
+pub use operation::{Bounds, Cursor, Description, Expiry, Operation, ProducerSession, WriterAcquired};
 pub use profile::{AdmissionPool, AuditPolicy, Cost, Permission, RequestProfile, STATUS_RESPONSE_BYTES};
 pub use read_token::{InvalidReadToken, ReadToken};
 pub use reason::{BusyReason, InvalidReason, TransferReason, UnavailableReason};

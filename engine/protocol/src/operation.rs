@@ -164,6 +164,21 @@ pub struct Description {
     /// process.
     #[serde(skip)]
     pub time: Option<ReplicatedMs>,
+    /// The open sessions of Kafka producers, ordered by key. Like `time`, they are not sent over the network.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub producers: Vec<ProducerSession>,
+}
+
+/// The session of an idempotent Kafka producer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ProducerSession {
+    /// The key, which ends with the producer's ID and epoch.
+    pub key: SessionKey,
+    /// The producer's sequence number of its last record, if it is known.
+    pub last_sequence: Option<u32>,
+    /// The timestamp of the last entry that opened or used the session.
+    pub last_used: ReplicatedMs,
 }
 
 /// A named position in a partition. Records at or after it are never trimmed or expired.

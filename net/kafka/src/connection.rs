@@ -17,7 +17,7 @@ use crate::memory::{
 use crate::produce::Producer;
 use crate::wire::messages::{self as m, APIS};
 use crate::wire::{Api, ApiRequest, Code, Decoder, Encoder, Wire};
-use crate::{configs, groups, lock, offsets, produce, topics};
+use crate::{admin, configs, groups, lock, offsets, produce, topics};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_channel::oneshot;
 use futures_util::future::{Either, LocalBoxFuture, select};
@@ -226,6 +226,11 @@ impl Frame<'_> {
             m::describe_configs::KEY => describe!(configs::describe),
             m::alter_configs::KEY => call!(configs::replace),
             m::incremental_alter_configs::KEY => call!(configs::alter),
+            m::describe_log_dirs::KEY => call!(admin::log_dirs::describe),
+            m::elect_leaders::KEY => call!(admin::elections::elect),
+            m::describe_producers::KEY => call!(admin::producers::describe),
+            m::list_partition_reassignments::KEY => call!(admin::list_reassignments),
+            m::describe_client_quotas::KEY => call!(admin::describe_quotas),
             m::find_coordinator::KEY => call!(groups::find_coordinator, version),
             m::join_group::KEY => {
                 let request = self.decode_and_release().await?;

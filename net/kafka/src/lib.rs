@@ -11,7 +11,7 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Connections | `port`, `connection`, `channel` |
-//! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups` |
+//! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups`, `admin` |
 //! | Authorization and accounting for one connection | `client` |
 //! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `coordinator`, `failed_batches`, `memory`, `subscriptions` and `time_index` |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
@@ -20,6 +20,7 @@
 //! See `docs/guide/kafka-clients.md` for the user documentation, and `docs/internals/design/kafka.md` for the design
 //! rationale.
 
+mod admin;
 mod auto_creation;
 mod batches;
 mod brokers;

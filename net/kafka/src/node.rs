@@ -40,6 +40,7 @@ pub(crate) struct LocalNode {
     pub(crate) cluster: Cluster,
     pub(crate) time: Box<dyn Time>,
     pub(crate) options: KafkaSection,
+    pub(crate) data_dir: String,
     /// The bits of a [`ShardSet`]. The replicas on these shards cannot update their leadership, so it is ignored.
     hung_shards: AtomicU64,
 }
@@ -47,7 +48,8 @@ pub(crate) struct LocalNode {
 impl LocalNode {
     pub(crate) fn new(config: &Config, handles: Handles, cluster: Cluster, time: Box<dyn Time>) -> LocalNode {
         let (id, options) = (config.node.id, config.kafka.clone());
-        LocalNode { id, handles, cluster, time, options, hung_shards: AtomicU64::new(0) }
+        let data_dir = config.node.data_dir.display().to_string();
+        LocalNode { id, handles, cluster, time, options, data_dir, hung_shards: AtomicU64::new(0) }
     }
 
     pub(crate) fn now(&self) -> Monotonic {

@@ -52,8 +52,11 @@ impl Code {
     pub const INVALID_FETCH_SESSION_EPOCH: Code = Code(71);
     pub const UNSUPPORTED_COMPRESSION_TYPE: Code = Code(76);
     pub const MEMBER_ID_REQUIRED: Code = Code(79);
+    pub const PREFERRED_LEADER_NOT_AVAILABLE: Code = Code(80);
     pub const GROUP_MAX_SIZE_REACHED: Code = Code(81);
     pub const FENCED_INSTANCE_ID: Code = Code(82);
+    pub const ELIGIBLE_LEADERS_NOT_AVAILABLE: Code = Code(83);
+    pub const ELECTION_NOT_NEEDED: Code = Code(84);
     pub const GROUP_SUBSCRIBED_TO_TOPIC: Code = Code(86);
     pub const INVALID_RECORD: Code = Code(87);
     pub const UNKNOWN_TOPIC_ID: Code = Code(100);

@@ -600,6 +600,30 @@ messages! {
         }
     }
 
+    describe_log_dirs = 35, versions 0..=4, flexible from 2 {
+        Request {
+            topics: Option<Vec<Topic<i32>>>,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code [3..],
+            dirs: Vec<LogDir>,
+        }
+        LogDir {
+            code: Code,
+            path: String,
+            topics: Vec<Topic<Partition>>,
+            total_bytes: i64 [4..] = -1,
+            usable_bytes: i64 [4..] = -1,
+        }
+        Partition {
+            index: i32,
+            bytes: i64,
+            offset_lag: i64,
+            is_future: bool,
+        }
+    }
+
     create_partitions = 37, versions 0..=3, flexible from 2 {
         Request {
             topics: Vec<CreatePartitionsTopic>,
@@ -639,6 +663,24 @@ messages! {
         }
     }
 
+    elect_leaders = 43, versions 0..=2, flexible from 2 {
+        Request {
+            election_type: i8 [1..],
+            topics: Option<Vec<Topic<i32>>>,
+            timeout_ms: i32,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code [1..],
+            topics: Vec<Topic<PartitionResult>>,
+        }
+        PartitionResult {
+            index: i32,
+            code: Code,
+            message: Option<String>,
+        }
+    }
+
     incremental_alter_configs = 44, versions 0..=1, flexible from 1 {
         Request {
             resources: Vec<Resource>,
@@ -666,6 +708,19 @@ messages! {
         }
     }
 
+    list_partition_reassignments = 46, versions 0..=0, flexible from 0 {
+        Request {
+            timeout_ms: i32,
+            topics: Option<Vec<Topic<i32>>>,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code,
+            message: Option<String>,
+            topics: Vec<Absent>,
+        }
+    }
+
     offset_delete = 47, versions 0..=0, flexible from 1 {
         Request {
             group: String,
@@ -675,6 +730,24 @@ messages! {
             code: Code,
             throttle_ms: i32,
             topics: Vec<Topic<offset_commit::CommitResult>>,
+        }
+    }
+
+    describe_client_quotas = 48, versions 0..=1, flexible from 1 {
+        Request {
+            components: Vec<Component>,
+            is_strict: bool,
+        }
+        Component {
+            entity_type: String,
+            match_type: i8,
+            name: Option<String>,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code,
+            message: Option<String>,
+            entries: Vec<Absent>,
         }
     }
 
@@ -696,6 +769,30 @@ messages! {
             host: String,
             port: i32,
             rack: Option<String>,
+        }
+    }
+
+    describe_producers = 61, versions 0..=0, flexible from 0 {
+        Request {
+            topics: Vec<Topic<i32>>,
+        }
+        Response {
+            throttle_ms: i32,
+            topics: Vec<Topic<PartitionResult>>,
+        }
+        PartitionResult {
+            index: i32,
+            code: Code,
+            message: Option<String>,
+            producers: Vec<Producer>,
+        }
+        Producer {
+            id: i64,
+            epoch: i32,
+            last_sequence: i32,
+            last_timestamp_ms: i64,
+            coordinator_epoch: i32 = -1,
+            transaction_start_offset: i64 = -1,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Integration tests of the Kafka gateway, the part of a node that serves Kafka clients. They run on a simulated
 //! cluster.
 
+mod admin;
 mod configs;
 mod failover;
 mod fake_tls;

@@ -78,11 +78,12 @@ fn metadata_finds_topics_by_id() {
 fn groups_are_listed_as_classic() {
     let harness = &mut Harness::new(1, 1, &[]);
     harness.coordinator();
-    // A commit from outside the group creates it. The coordinator may still be loading.
-    let commit = commit_request(&Default::default(), 0);
-    while harness.call(1, &commit).topics[0].partitions[0].code != Code::NONE {
-        harness.wait(SECOND / 10);
-    }
+    harness.wait(SECOND);
+    // A commit from outside the group creates it.
+    assert_eq!(
+        harness.call(1, &commit_request(&Default::default(), 0)).topics[0].partitions[0].code,
+        Code::NONE
+    );
     for (types, expected) in
         [(&[][..], &["classic"][..]), (&["Classic", "Consumer"], &["classic"]), (&["Consumer"], &[])]
     {

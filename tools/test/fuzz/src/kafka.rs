@@ -35,6 +35,11 @@ pub(crate) fn message(data: &[u8]) {
     check_api::<ours::incremental_alter_configs::Request, theirs::IncrementalAlterConfigsRequest>(data);
     check_api::<ours::offset_delete::Request, theirs::OffsetDeleteRequest>(data);
     check_api::<ours::describe_cluster::Request, theirs::DescribeClusterRequest>(data);
+    check_api::<ours::describe_log_dirs::Request, theirs::DescribeLogDirsRequest>(data);
+    check_api::<ours::elect_leaders::Request, theirs::ElectLeadersRequest>(data);
+    check_api::<ours::list_partition_reassignments::Request, theirs::ListPartitionReassignmentsRequest>(data);
+    check_api::<ours::describe_client_quotas::Request, theirs::DescribeClientQuotasRequest>(data);
+    check_api::<ours::describe_producers::Request, theirs::DescribeProducersRequest>(data);
 }
 
 /// Compares Tidelog's codec `C` with the reference codec `T`, for the request and the response in every version.

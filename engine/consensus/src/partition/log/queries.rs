@@ -91,6 +91,15 @@ impl Log {
         self.derived().sessions.newest_token(resource)
     }
 
+    /// The sessions of Kafka producers that are open at time `now`: each one's key, the producer's sequence number of
+    /// its last record, and the time of its last use.
+    pub fn producers(
+        &self,
+        now: ReplicatedMs,
+    ) -> impl Iterator<Item = (SessionKey, Option<u32>, ReplicatedMs)> {
+        self.derived().sessions.producers(now)
+    }
+
     /// The highest fencing token of each resource that the application numbers itself.
     pub fn application_tokens(&self) -> impl Iterator<Item = Fence> {
         self.derived().sessions.application_tokens()

@@ -304,7 +304,8 @@ impl ReadHandler<'_> {
                 self.clients.respond(reply_to, Err(error))
             }
             (RoundWaiter::Operation(reply_to, awaited), ReadOutcome::At(_)) => {
-                self.clients.respond(reply_to, awaited.response(self.replica, self.clock));
+                let response = awaited.response(self.replica, self.clock, &reply_to);
+                self.clients.respond(reply_to, response);
             }
             (request, ReadOutcome::NotLeader) => {
                 let error = self.clients.not_leader(self.id, self.replica.leader());

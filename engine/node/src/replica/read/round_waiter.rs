@@ -7,7 +7,7 @@
 use super::bounds::committed_bounds;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::replica::ports::Clients;
-use crate::request::{Cursor, Description, Reply, RequestError, Response, WriterAcquired};
+use crate::request::{Cursor, Description, ProducerSession, Reply, RequestError, Response, WriterAcquired};
 use crate::services::PendingRead;
 use std::time::Duration;
 use tidelog_consensus::Replica;
@@ -53,7 +53,7 @@ pub(crate) enum AwaitedReply {
 
 impl AwaitedReply {
     /// Returns the response to an operation whose entry is committed.
-    pub(super) fn response(self, replica: &mut Replica, clock: Clock) -> Response {
+    pub(super) fn response(self, replica: &mut Replica, clock: Clock, reply_to: &ReplyTo) -> Response {
         let now = replica.replicated_time(clock).unwrap_or(replica.log().newest_timestamp());
         let (log, state) = (replica.log(), replica.state());
         match self {
@@ -67,6 +67,12 @@ impl AwaitedReply {
                     bytes: log.record_bytes_from(cursor.offset),
                     expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
                 });
+                // The producers are not sent over the network, so only a caller in this process pays for them.
+                let producers = matches!(reply_to, ReplyTo::Local(_)).then(|| log.producers(now));
+                let producers = producers
+                    .into_iter()
+                    .flatten()
+                    .map(|(key, last_sequence, last_used)| ProducerSession { key, last_sequence, last_used });
                 Ok(Reply::Described(Box::new(Description {
                     leader: replica.member().node,
                     bounds: committed_bounds(replica),
@@ -76,6 +82,7 @@ impl AwaitedReply {
                     writer_token: state.writer(),
                     cursors: cursors.collect(),
                     time: Some(now),
+                    producers: producers.collect(),
                 })))
             }
         }

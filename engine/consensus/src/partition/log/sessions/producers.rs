@@ -32,6 +32,22 @@ impl Sessions {
         }
     }
 
+    /// Returns the producers' sessions that are open at time `now`, ordered by key. Each comes with the producer's
+    /// sequence number of its last record, if that is known, and the time of its last use.
+    pub(crate) fn producers(
+        &self,
+        now: ReplicatedMs,
+    ) -> impl Iterator<Item = (SessionKey, Option<u32>, ReplicatedMs)> {
+        self.keys.newest.iter().filter_map(move |(key, id)| {
+            let session =
+                self.sessions.get(id).filter(|session| session.is_producer() && session.is_open(now))?;
+            let last_digest = session.digests.back().copied().flatten();
+            let last_sequence =
+                last_digest.map(|digest| digest.tag.wrapping_add(digest.count.get() - 1) % (1 << 31));
+            Some((*key, last_sequence, session.uses.last()?))
+        })
+    }
+
     /// Whether opening the session `id` ended its producer's session of an earlier epoch. The producer has then
     /// restarted its sequence numbers at 0. Any other new session may belong to a producer that lost its session while
     /// it was idle, and continues with its next number.
