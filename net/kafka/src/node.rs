@@ -32,6 +32,14 @@ pub trait Time: Send + Sync {
     fn wall_ms(&self) -> u64;
 }
 
+/// The state of a replica that is a leader, or that knows its leader.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct ReplicaState {
+    /// The generation (Raft term).
+    pub(crate) generation: Generation,
+    pub(crate) is_follower: bool,
+}
+
 pub(crate) struct LocalNode {
     pub(crate) id: NodeId,
     /// Handles for the replicas on this node.
@@ -107,6 +115,14 @@ impl LocalNode {
     /// Returns the replica's generation (Raft term) if it is the leader.
     pub(crate) fn leader_generation(&self, replica: &LocalReplica) -> Option<Generation> {
         self.leadership(replica).filter(is_leader).map(|leadership| leadership.generation)
+    }
+
+    /// Returns `None` if the replica does not exist, knows no leader, or is on a shard that hangs.
+    pub(crate) fn replica_state(&self, replica: &LocalReplica) -> Option<ReplicaState> {
+        let leadership = self.leadership(replica)?;
+        let is_follower = leadership.leader.is_some_and(|leader| leader != self.id);
+        (is_follower || is_leader(&leadership))
+            .then_some(ReplicaState { generation: leadership.generation, is_follower })
     }
 
     /// Returns the leader of a partition according to the local replica.

@@ -56,6 +56,11 @@ impl Brokers {
         lock(&self.view).peers.hosts().count()
     }
 
+    /// Whether the shard that holds a partition on another node answers this node's probes.
+    pub(crate) fn is_reachable(&self, node: NodeId, partition: PartitionId) -> bool {
+        lock(&self.view).peers.answers(node, partition)
+    }
+
     /// Waits while the broker is starting. Returns a future that completes when the connection must be closed, or
     /// `None` if the broker is unavailable.
     pub(crate) async fn admit(&self, local_node: &LocalNode) -> Option<oneshot::Receiver<()>> {

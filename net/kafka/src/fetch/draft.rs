@@ -23,7 +23,8 @@ pub(super) struct Draft {
     bytes_min: usize,
     bytes_max: usize,
     used_bytes: usize,
-    has_error: bool,
+    /// Whether the consumer must act on an error or a redirect, so that the response does not wait for records.
+    is_urgent: bool,
     /// The partitions that have been visited.
     partitions: BTreeMap<Slot, PartitionDraft>,
 }
@@ -56,7 +57,7 @@ impl Draft {
             bytes_min: to_bytes(request.min_bytes),
             bytes_max: to_bytes(request.max_bytes).min(RESPONSE_BYTES_MAX),
             used_bytes: 0,
-            has_error: false,
+            is_urgent: false,
             partitions: BTreeMap::new(),
         }
     }
@@ -76,7 +77,7 @@ impl Draft {
             next_offset: Offset(offset.cast_unsigned()),
             bytes_max: to_bytes(max_bytes),
             // If no read succeeds before the deadline, the client must retry.
-            outcome: Outcome { bounds: Err(Code::NOT_LEADER), records: Vec::new() },
+            outcome: Outcome::without_records(Err(Code::NOT_LEADER)),
         });
     }
 
@@ -129,11 +130,35 @@ impl Draft {
     /// Records a partition's error. An error after some records is not reported, because it concerns the offset of the
     /// next request.
     pub(super) fn fail(&mut self, slot: Slot, code: Code) {
-        self.has_error = true;
+        self.is_urgent = true;
         let outcome = &mut self.partition(slot).outcome;
         if outcome.records.is_empty() {
             outcome.bounds = Err(code);
         }
+    }
+
+    /// The partitions that have been visited without an error, and whose offsets are in range.
+    pub(super) fn readable_partitions(&self) -> Vec<Slot> {
+        let is_readable = |partition: &PartitionDraft| {
+            partition
+                .outcome
+                .bounds
+                .is_ok_and(|bounds| (bounds.start..=bounds.end).contains(&partition.next_offset))
+        };
+        self.partitions
+            .iter()
+            .filter(|(_, partition)| is_readable(partition))
+            .map(|(slot, _)| *slot)
+            .collect()
+    }
+
+    /// Sends the consumer to another broker for a partition, and ends the wait. The partition's records are dropped,
+    /// because librdkafka would discard them.
+    pub(super) fn redirect(&mut self, slot: Slot, broker: i32) {
+        let outcome = &mut self.partition(slot).outcome;
+        outcome.redirect = Some(broker);
+        let dropped_bytes = std::mem::take(&mut outcome.records).len();
+        (self.used_bytes, self.is_urgent) = (self.used_bytes - dropped_bytes, true);
     }
 
     /// Decides the next step. `has_unread` says that a partition may have records which the draft does not have.
@@ -148,7 +173,7 @@ impl Draft {
     ) -> Step {
         let remaining = self.remaining_time(now);
         match self.used_bytes {
-            used_bytes if used_bytes >= self.bytes_min || self.has_error || remaining.is_zero() => {
+            used_bytes if used_bytes >= self.bytes_min || self.is_urgent || remaining.is_zero() => {
                 Step::Respond
             }
             0 if has_unread => Step::RetryAfter(remaining.min(BACKOFF)),
@@ -205,7 +230,7 @@ mod tests {
         let (mut draft, bounds) = (draft(500, 0), Offsets::new(Offset::ZERO, 1));
         for (slot, records) in [(Slot(1), vec![]), (Slot(2), vec![0])] {
             draft.add_partition(slot, 0, 100);
-            draft.partition(slot).outcome = Outcome { bounds: Ok(bounds), records };
+            draft.partition(slot).outcome = Outcome { bounds: Ok(bounds), records, redirect: None };
             draft.fail(slot, Code::STORAGE_ERROR);
         }
         assert_eq!(draft.next_step(START, false, || true), Step::Respond);

@@ -1,4 +1,5 @@
-//! The Fetch API. Only a partition's leader serves fetches, and it returns only complete batches.
+//! The Fetch API. A partition's leader serves fetches, and so does a follower in the zone that the consumer names as
+//! its rack. Only complete batches are returned.
 //!
 //! The decisions are made by two types without I/O: [`Session`] knows which partitions are due and in which order, and
 //! [`Draft`] knows how much fits into the response and how long to wait. [`Fetcher`] visits the due partitions, and
@@ -7,8 +8,10 @@
 
 mod draft;
 mod reader;
+mod redirects;
 mod session;
 
+use crate::brokers::broker_id;
 use crate::catalog::Catalog;
 use crate::client::{Client, Reservation};
 use crate::node::LEADER_CHECK_INTERVAL;
@@ -16,13 +19,15 @@ use crate::subscriptions::{Slot, Subscriber};
 use crate::wire::Code;
 use crate::wire::messages::fetch;
 use draft::{Draft, Step};
-use reader::Reader;
+use reader::{FOLLOWER_TIMEOUT, Reader};
+use redirects::{Redirects, voter_in_zone};
 use session::Session;
 use std::time::Duration;
 use tidelog_metadata::PermissionKind;
 use tidelog_net::internal::Pool;
 use tidelog_node::Pending;
 use tidelog_protocol::Records;
+use tidelog_types::Monotonic;
 use tidelog_types::limits::APPEND_BYTES_MAX;
 
 /// The interval at which a request that is still charged checks whether other connections wait for memory.
@@ -31,6 +36,8 @@ const CONCURRENT_READS_MAX: usize = 16;
 /// The number of visits after which their CPU time is charged, and other connections may run. A request of a few bytes
 /// can make all partitions of a large session due.
 const VISITS_PER_CHARGE: usize = 256;
+/// The interval at which a follower reads its idle partitions again, because nothing marks them if it has fallen behind.
+const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The fetch state of one connection.
 pub(crate) struct Fetcher<'a> {
@@ -39,19 +46,34 @@ pub(crate) struct Fetcher<'a> {
     session: Session<Reader<'a>>,
     /// The version of the catalog against which the idle partitions were last looked up and authorized.
     catalog_version: u64,
+    /// Whether the current request comes from this node's zone, so that followers may serve it.
+    is_nearby: bool,
+    /// The time for which the current request may still wait for a read at a follower.
+    follower_timeout: Duration,
+    next_follower_check_at: Monotonic,
+    redirects: Redirects,
 }
 
 impl<'a> Fetcher<'a> {
     pub(crate) fn new(client: &'a Client<'a>) -> Fetcher<'a> {
         let subscriber = client.gateway.subscriptions.subscriber(client.id());
-        Fetcher { client, subscriber, session: Session::new(), catalog_version: 0 }
+        Fetcher {
+            client,
+            subscriber,
+            session: Session::new(),
+            catalog_version: 0,
+            is_nearby: false,
+            follower_timeout: FOLLOWER_TIMEOUT,
+            next_follower_check_at: Monotonic(0),
+            redirects: Redirects::default(),
+        }
     }
 
     /// Handles a request. Calls `release_request` if the request's memory need not be charged during the wait, because
     /// its partitions are charged as subscriptions.
     pub(crate) async fn fetch(
         &mut self,
-        request: fetch::Request,
+        mut request: fetch::Request,
         release_request: impl FnOnce(),
     ) -> fetch::Response {
         let node = &self.client.gateway.node;
@@ -60,7 +82,10 @@ impl<'a> Fetcher<'a> {
             return fetch::Response { code, ..Default::default() };
         }
         let mut draft = Draft::new(&request, node.now());
+        let rack = std::mem::take(&mut request.rack);
         drop(request);
+        self.locate_consumer(&rack);
+        let mut distant_zone = Some(rack).filter(|rack| !rack.is_empty() && !self.is_nearby);
         let holds_request = !self.session.is_retained();
         if !holds_request {
             release_request();
@@ -71,6 +96,9 @@ impl<'a> Fetcher<'a> {
         while !self.session.is_empty() {
             let unread = self.visit_due(catalog.take(), &mut draft).await;
             self.read_partitions(&unread, &mut draft, &mut memory).await;
+            if let Some(zone) = distant_zone.take() {
+                self.redirect(&zone, &mut draft);
+            }
             let has_unread = self.session.due().len() > 0;
             let step = draft.next_step(node.now(), has_unread, || memory.try_grow(APPEND_BYTES_MAX));
             memory.set(draft.used_bytes());
@@ -86,6 +114,45 @@ impl<'a> Fetcher<'a> {
             }
         }
         self.session.finish(draft.into_outcomes())
+    }
+
+    /// Decides whether followers may serve the current request, and makes their idle partitions due if it is time to
+    /// check them, or if they may no longer serve it.
+    fn locate_consumer(&mut self, rack: &str) {
+        let node = &self.client.gateway.node;
+        let is_nearby = !rack.is_empty() && node.catalog().map.nodes().zone(node.id) == Some(rack);
+        let was_nearby = std::mem::replace(&mut self.is_nearby, is_nearby);
+        self.follower_timeout = FOLLOWER_TIMEOUT;
+        if was_nearby && (!is_nearby || node.now() >= self.next_follower_check_at) {
+            self.next_follower_check_at = node.now().after(FOLLOWER_CHECK_INTERVAL);
+            let mut slots = Vec::new();
+            for (slot, reader) in self.session.readers().filter(|(_, reader)| reader.is_follower()) {
+                reader.expire_bounds();
+                slots.push(slot);
+            }
+            slots.into_iter().for_each(|slot| self.session.mark(slot));
+        }
+    }
+
+    /// Sends a consumer in another zone to the followers there, for the partitions that have been visited. They have
+    /// been read first, because only an offset in range may be redirected.
+    fn redirect(&mut self, zone: &str, draft: &mut Draft) {
+        let (gateway, now) = (self.client.gateway, self.client.gateway.node.now());
+        if !self.redirects.are_allowed(now) {
+            return;
+        }
+        let map = gateway.node.catalog().map;
+        for slot in draft.readable_partitions() {
+            // A partition that has failed after some records has no reader.
+            let Some(id) = self.session.partition(slot).reader.as_ref().map(Reader::partition) else {
+                continue;
+            };
+            let is_reachable = |node| node != gateway.node.id && gateway.brokers.is_reachable(node, id);
+            if let Some(follower) = voter_in_zone(&map, id, zone, is_reachable) {
+                draft.redirect(slot, broker_id(follower));
+                self.redirects.record(now);
+            }
+        }
     }
 
     /// Returns the catalog in which to look up the due partitions. If the catalog has changed, all partitions become
@@ -135,7 +202,7 @@ impl<'a> Fetcher<'a> {
             }
         }
         let reader = partition.reader.as_mut().ok_or(Code::NOT_LEADER)?;
-        reader.arm(node)?;
+        reader.arm(node, self.is_nearby)?;
         if partition.offset < 0 {
             return Err(Code::OFFSET_OUT_OF_RANGE);
         }
@@ -209,7 +276,9 @@ impl<'a> Fetcher<'a> {
         draft: &mut Draft,
     ) -> Result<bool, Code> {
         let node = &self.client.gateway.node;
-        let page = self.reader(slot).finish_read(node, draft.next_offset(slot), read).await?;
-        page.map_or(Ok(false), |page| draft.add_batches(slot, &page))
+        let (from, mut follower_timeout) = (draft.next_offset(slot), self.follower_timeout);
+        let page = self.reader(slot).finish_read(node, from, read, &mut follower_timeout).await;
+        self.follower_timeout = follower_timeout;
+        page?.map_or(Ok(false), |page| draft.add_batches(slot, &page))
     }
 }

@@ -3,8 +3,11 @@
 //! A consumer skips records after `OFFSET_OUT_OF_RANGE`, and trusts the end offset that it receives. Therefore the
 //! first read in each generation (Raft term) is linearizable, and so is the read that confirms that error. Otherwise a
 //! deposed leader could report a stale end.
+//!
+//! A follower serves the consumers of its own zone. It may fall behind without noticing, so its reads have a bounded
+//! staleness and a timeout. It never reports `OFFSET_OUT_OF_RANGE`, because the leader may retain more records.
 
-use crate::node::LocalNode;
+use crate::node::{LocalNode, ReplicaState};
 use crate::reads::{read, read_error_code};
 use crate::subscriptions::Subscription;
 use crate::wire::Code;
@@ -12,33 +15,51 @@ use std::time::Duration;
 use tidelog_node::errors::BusyReason;
 use tidelog_node::{ConsistencyLevel, Error, Offset, PartitionId, Pending, RequestError};
 use tidelog_protocol::{Records, Start};
-use tidelog_types::{Generation, Index, Offsets};
+use tidelog_types::{Index, Offsets};
+
+/// The age of its last confirmation from which a follower asks the leader again before it reads.
+const FOLLOWER_STALENESS_MAX: Duration = Duration::from_secs(5);
+/// The time after which a follower gives up on a read, so that the consumer returns to the leader.
+pub(super) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Reader<'a> {
     subscription: Subscription<'a>,
-    /// The generation in which the replica was last seen as the leader.
-    generation: Generation,
-    /// The high-water mark and the start and end offsets from the last read in that generation.
+    /// The generation and the role in which the replica was last seen.
+    state: ReplicaState,
+    /// The high-water mark and the start and end offsets from the last read in that state.
     last_read: Option<(Index, Offsets)>,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn new(subscription: Subscription<'a>) -> Reader<'a> {
-        Reader { subscription, generation: Generation::default(), last_read: None }
+        Reader { subscription, state: ReplicaState::default(), last_read: None }
     }
 
     pub(super) fn partition(&self) -> PartitionId {
         self.subscription.replica().id()
     }
 
-    /// Requests a mark at the partition's next change, and then checks that the replica is the leader.
-    pub(super) fn arm(&mut self, node: &LocalNode) -> Result<(), Code> {
+    pub(super) fn is_follower(&self) -> bool {
+        self.state.is_follower
+    }
+
+    /// Requests a mark at the partition's next change, and then checks that the replica is the leader, or a follower
+    /// of one if `may_follow`.
+    pub(super) fn arm(&mut self, node: &LocalNode, may_follow: bool) -> Result<(), Code> {
         self.subscription.arm();
-        let generation = node.leader_generation(self.subscription.replica()).ok_or(Code::NOT_LEADER)?;
-        if generation != self.generation {
-            (self.generation, self.last_read) = (generation, None);
+        let state =
+            node.replica_state(self.subscription.replica()).filter(|state| may_follow || !state.is_follower);
+        let state = state.ok_or(Code::NOT_LEADER)?;
+        if state != self.state {
+            (self.state, self.last_read) = (state, None);
         }
         Ok(())
+    }
+
+    /// Makes the next visit read the partition, as if something had been committed.
+    pub(super) fn expire_bounds(&mut self) {
+        // A replica that has served a read has committed at least one entry.
+        self.last_read = self.last_read.map(|(_, bounds)| (Index::ZERO, bounds));
     }
 
     /// Returns the start and end offsets, if nothing has been committed since the last read.
@@ -49,8 +70,11 @@ impl<'a> Reader<'a> {
 
     /// Begins to read up to `bytes` bytes of records, or only the bounds if `bytes` is `None`.
     pub(super) fn begin_read(&self, from: Offset, bytes: Option<usize>) -> Pending<Box<Records>> {
-        let consistency =
-            if self.last_read.is_some() { ConsistencyLevel::Local } else { ConsistencyLevel::Linearizable };
+        let consistency = match self.last_read {
+            None => ConsistencyLevel::Linearizable,
+            Some(_) if self.is_follower() => ConsistencyLevel::Stale(FOLLOWER_STALENESS_MAX),
+            Some(_) => ConsistencyLevel::Local,
+        };
         read(
             self.subscription.replica(),
             bytes.map_or(Start::End, |_| from.into()),
@@ -59,35 +83,47 @@ impl<'a> Reader<'a> {
         )
     }
 
-    /// Waits for the read that began at `from`. Returns `None` if the shard was too busy for it.
+    /// Waits for the read that began at `from`. Returns `None` if the shard was too busy for it. A follower waits for
+    /// `follower_timeout`, and sets it to zero if that passes, so that the timeouts of many partitions do not add up.
     pub(super) async fn finish_read(
         &mut self,
         node: &LocalNode,
         from: Offset,
         read: Pending<Box<Records>>,
+        follower_timeout: &mut Duration,
     ) -> Result<Option<Box<Records>>, Code> {
-        let mut result = self.await_read(node, read).await;
+        let mut result = self.await_read(node, read, follower_timeout).await;
         // Confirm the error. Without a previous read, the second read is linearizable.
         if result == Err(Code::OFFSET_OUT_OF_RANGE) && self.last_read.take().is_some() {
-            result = self.await_read(node, self.begin_read(from, Some(1))).await;
+            result = self.await_read(node, self.begin_read(from, Some(1)), follower_timeout).await;
         }
         if let Ok(Some(page)) = &result {
             self.last_read =
                 Some((page.high_water, Offsets { start: page.bounds.start, end: page.bounds.end }));
         }
-        result
+        result.map_err(|code| if self.is_follower() { Code::NOT_LEADER } else { code })
     }
 
-    /// Waits for a read while the replica is the leader. A replica that is cut off would wait for a new leader until
-    /// the read times out, and the timeouts of many partitions would add up.
+    /// Waits for a read. A leader waits only while it leads, because a replica that is cut off would wait for a new
+    /// leader until the read times out, and the timeouts of many partitions would add up.
     async fn await_read(
         &self,
         node: &LocalNode,
         read: Pending<Box<Records>>,
+        follower_timeout: &mut Duration,
     ) -> Result<Option<Box<Records>>, Code> {
         let replica = self.subscription.replica();
-        node.leader_generation(replica).ok_or(Code::NOT_LEADER)?;
-        match node.while_leader(replica, Duration::MAX, read).await.ok_or(Code::NOT_LEADER)? {
+        let result = if self.is_follower() {
+            let result = node.with_timeout(*follower_timeout, read).await;
+            if result.is_none() {
+                *follower_timeout = Duration::ZERO;
+            }
+            result
+        } else {
+            node.leader_generation(replica).ok_or(Code::NOT_LEADER)?;
+            node.while_leader(replica, Duration::MAX, read).await
+        };
+        match result.ok_or(Code::NOT_LEADER)? {
             // `NOT_LEADER` would make every consumer of a busy shard ask for metadata and subscribe again.
             Err(Error::Rejected(RequestError::Busy { reason: BusyReason::Load, .. })) => Ok(None),
             result => result.map(Some).map_err(read_error_code),

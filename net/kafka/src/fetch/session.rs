@@ -59,6 +59,14 @@ pub(super) struct Outcome {
     /// The partition's start and end offsets.
     pub(super) bounds: Result<Offsets, Code>,
     pub(super) records: Vec<u8>,
+    /// The broker from which the consumer should fetch the partition from now on.
+    pub(super) redirect: Option<i32>,
+}
+
+impl Outcome {
+    pub(super) fn without_records(bounds: Result<Offsets, Code>) -> Outcome {
+        Outcome { bounds, records: Vec::new(), redirect: None }
+    }
 }
 
 impl<R> Session<R> {
@@ -193,6 +201,11 @@ impl<R> Session<R> {
         self.due = self.partitions.keys().copied().collect();
     }
 
+    /// The readers of all partitions that have one.
+    pub(super) fn readers(&mut self) -> impl Iterator<Item = (Slot, &mut R)> {
+        self.partitions.iter_mut().filter_map(|(slot, partition)| Some((*slot, partition.reader.as_mut()?)))
+    }
+
     /// The topics and indexes of the due partitions.
     pub(super) fn due(&self) -> impl ExactSizeIterator<Item = (&str, i32)> {
         self.due.iter().map(|slot| (&*self.partitions[slot].topic, self.partitions[slot].index))
@@ -216,8 +229,8 @@ impl<R> Session<R> {
         let mut topics = Vec::new();
         for (_, slot) in ranked_slots {
             let Some(partition) = self.partitions.get_mut(&slot) else { continue };
-            let idle = || Outcome { bounds: partition.last_reported, records: Vec::new() };
-            let Outcome { bounds, records } = outcomes.remove(&slot).unwrap_or_else(idle);
+            let idle = || Outcome::without_records(partition.last_reported);
+            let Outcome { bounds, records, redirect } = outcomes.remove(&slot).unwrap_or_else(idle);
             let has_changed = std::mem::replace(&mut partition.last_reported, bounds) != bounds;
             if !bounds.is_ok_and(|bounds| bounds.end.0.cast_signed() == partition.offset) {
                 self.due.insert(slot);
@@ -228,11 +241,16 @@ impl<R> Session<R> {
                 self.last_rank += 1;
                 partition.rank = self.last_rank;
             }
-            if !self.is_incremental || has_changed || bounds.is_err() || !records.is_empty() {
+            if !self.is_incremental
+                || has_changed
+                || bounds.is_err()
+                || !records.is_empty()
+                || redirect.is_some()
+            {
                 push(
                     &mut topics,
                     &partition.topic,
-                    partition_data(partition.index, Outcome { bounds, records }),
+                    partition_data(partition.index, Outcome { bounds, records, redirect }),
                 );
             }
         }
@@ -259,6 +277,7 @@ fn partition_data(index: i32, outcome: Outcome) -> fetch::PartitionData {
             start_offset: start.0.cast_signed(),
             high_watermark: end.0.cast_signed(),
             last_stable_offset: end.0.cast_signed(),
+            preferred_replica: outcome.redirect.unwrap_or(-1),
             records: outcome.records.into(),
             ..Default::default()
         },

@@ -7,6 +7,7 @@ mod failover;
 mod fake_tls;
 mod faults;
 mod fetches;
+mod follower_fetch;
 mod group_faults;
 mod groups;
 mod harness;

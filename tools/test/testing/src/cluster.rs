@@ -122,6 +122,12 @@ impl TestCluster {
         self.config_and_handles(node).1.replica(partition)
     }
 
+    /// Returns the configuration with which a node starts from now on.
+    #[doc(hidden)]
+    pub fn config_mut(&mut self, node: NodeId) -> &mut Config {
+        self.configs.get_mut(&node.0).unwrap_or_else(|| panic!("there is no node {node}"))
+    }
+
     /// Returns the configuration and the handles of a running node.
     #[doc(hidden)]
     pub fn config_and_handles(&self, node: NodeId) -> (&Config, &tidelog::internal::engine::Handles) {

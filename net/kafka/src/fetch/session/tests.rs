@@ -79,7 +79,7 @@ impl Fixture {
                 usize::from(room > 0 && end.is_ok_and(|end| end.cast_signed() > partition.offset));
             room -= record_count;
             let bounds = end.map(|end| Offsets { start: Offset::ZERO, end: Offset(end) });
-            outcomes.insert(slot, Outcome { bounds, records: vec![0; record_count] });
+            outcomes.insert(slot, Outcome { bounds, records: vec![0; record_count], redirect: None });
             self.visited.push(name);
         }
         Ok(self.session.finish(outcomes))

@@ -1,0 +1,100 @@
+//! Tests of consumers that name their zone in `client.rack`, and fetch from a follower there. Durations are in
+//! simulated time.
+
+use crate::harness::*;
+use tidelog::NodeId;
+
+fn zone(broker: i32) -> String {
+    format!("zone-{broker}")
+}
+
+/// Starts three brokers, each in its own zone, and produces the record `a`. Returns the leader and a follower too.
+fn cluster_in_zones() -> (Harness, i32, i32) {
+    let mut harness = Harness::new(1, 3, &[("replication.balance_after", "0s")]);
+    for broker in 1..=3 {
+        harness.lose_power(broker);
+        harness.cluster.config_mut(NodeId(broker as u64)).node.zone = zone(broker);
+        harness.start(broker);
+    }
+    harness.wait(10 * SECOND);
+    let leader = harness.leader();
+    let racks = harness.call(leader, &metadata_request(TOPIC)).brokers.into_iter().map(|broker| broker.rack);
+    assert_eq!(Vec::from_iter(racks), [1, 2, 3].map(|broker| Some(zone(broker))));
+    harness.produce(leader, batch(NO_PRODUCER, &["a"])).unwrap();
+    (harness, leader, leader % 3 + 1)
+}
+
+/// Returns the request of a consumer in the zone of `broker`.
+fn request_near(broker: i32, offset: i64) -> fetch::Request {
+    fetch::Request { rack: zone(broker), ..fetch_request(offset, 1000) }
+}
+
+/// Returns the preferred read replica in a response, and the offsets of its records.
+fn outcome(response: fetch::Response) -> Result<(i32, Vec<i64>), Code> {
+    let replica = response.topics[0].partitions[0].preferred_replica;
+    fetched_records(response).map(|records| (replica, records.iter().map(|(offset, _)| *offset).collect()))
+}
+
+fn fetch(
+    harness: &mut Harness,
+    connection: &mut Connection,
+    request: &fetch::Request,
+) -> Result<(i32, Vec<i64>), Code> {
+    outcome(harness.run(connection.call(request)).unwrap())
+}
+
+#[test]
+fn consumer_is_sent_to_follower_in_its_zone_and_follows_the_log_there() {
+    let (harness, leader, follower) = &mut cluster_in_zones();
+    let (leader, follower) = (*leader, *follower);
+    for (broker, request, expected) in [
+        (leader, request_near(follower, 0), Ok((follower, vec![]))),
+        (leader, request_near(follower, 1), Ok((follower, vec![]))),
+        (leader, request_near(leader, 0), Ok((-1, vec![0]))),
+        (leader, request_near(9, 0), Ok((-1, vec![0]))),
+        (follower, request_near(follower, 0), Ok((-1, vec![0]))),
+        (follower, request_near(leader, 0), Err(Code::NOT_LEADER)),
+        (follower, fetch_request(0, 1000), Err(Code::NOT_LEADER)),
+        // Only the leader decides that an offset is out of range.
+        (follower, request_near(follower, 2), Err(Code::NOT_LEADER)),
+        (leader, request_near(follower, 2), Err(Code::OFFSET_OUT_OF_RANGE)),
+    ] {
+        assert_eq!(outcome(harness.call(broker, &request)), expected, "{broker}: {request:?}");
+    }
+    let mut connection = harness.net.connect(follower);
+    connection.send(&fetch::Request { max_wait_ms: 30_000, ..request_near(follower, 1) });
+    harness.wait(SECOND);
+    harness.produce(leader, batch(NO_PRODUCER, &["b"])).unwrap();
+    assert_eq!(outcome(harness.run(connection.receive::<fetch::Request>()).unwrap()), Ok((-1, vec![1])));
+}
+
+#[test]
+fn leader_serves_consumer_that_comes_back_or_whose_follower_is_down() {
+    let (harness, leader, follower) = &mut cluster_in_zones();
+    let (connection, request) = (&mut harness.net.connect(*leader), request_near(*follower, 0));
+    assert_eq!(fetch(harness, connection, &request), Ok((*follower, vec![])));
+    harness.wait(2 * SECOND);
+    assert_eq!(fetch(harness, connection, &request), Ok((-1, vec![0])));
+    harness.lose_power(*follower);
+    harness.wait(5 * SECOND);
+    assert_eq!(outcome(harness.call(*leader, &request)), Ok((-1, vec![0])));
+}
+
+#[test]
+fn follower_that_cannot_keep_up_sends_its_consumer_back() {
+    let (harness, leader, follower) = &mut cluster_in_zones();
+    let (connection, request) = (&mut harness.net.connect(*follower), request_near(*follower, 1));
+    assert_eq!(fetch(harness, connection, &request), Ok((-1, vec![])));
+    // A write to another log stalls the follower's disk. It keeps naming its leader, but accepts no more entries, so
+    // nothing marks the consumer's subscription.
+    let other_log = harness.run(harness.net.cluster.open_log("default")).unwrap().partition(0);
+    harness.cluster.world().hang_disk(*follower as u64, 3600 * SECOND);
+    _ = harness.run(other_log.append("stalls"));
+    harness.wait(3 * SECOND);
+    harness.produce(*leader, batch(NO_PRODUCER, &["b"])).unwrap();
+    // Each request without records waits for half a second. A closed connection sends the consumer back too.
+    let first_news = (0..60)
+        .map(|_| harness.run(connection.call(&request)).map_or(Err(Code::NOT_LEADER), outcome))
+        .find(|result| *result != Ok((-1, vec![])));
+    assert_eq!(first_news, Some(Err(Code::NOT_LEADER)));
+}
