@@ -13,8 +13,8 @@ use crate::wire::messages::describe_configs::{Config, Synonym};
 use crate::wire::messages::incremental_alter_configs::Change;
 use crate::wire::{Code, Rejection};
 use settings::{
-    DELETE_RETENTION_MS, Effect, MAX_COMPACTION_LAG_MS, MIN_COMPACTION_LAG_MS, MIN_INSYNC_REPLICAS, SETTINGS,
-    Setting, TIMESTAMP_TYPE, elements,
+    DELETE_RETENTION_MS, DIRTY_RATIO, Effect, MAX_COMPACTION_LAG_MS, MIN_COMPACTION_LAG_MS,
+    MIN_INSYNC_REPLICAS, SEGMENT_BYTES, SEGMENT_MS, SETTINGS, Setting, TIMESTAMP_TYPE, elements,
 };
 use std::num::NonZeroU64;
 use tidelog_metadata::{LogInfo, Properties};
@@ -46,7 +46,7 @@ pub(crate) fn needs_keys(log: &LogInfo) -> bool {
 
 /// The settings of a topic whose `cleanup.policy` includes `compact`. If the policy includes `delete` too, the log's own
 /// settings have the retention.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Debug)]
 pub struct CompactionSettings {
     /// `delete.retention.ms`: how long a tombstone stays readable after it was first compacted.
     pub delete_retention_ms: u64,
@@ -55,6 +55,12 @@ pub struct CompactionSettings {
     /// `max.compaction.lag.ms`: the age at which a record is due for compaction, however little has been written. It is
     /// at least `min_lag_ms`, and `i64::MAX` by default.
     pub max_lag_ms: u64,
+    /// `min.cleanable.dirty.ratio`: the part of the log that must be uncompacted before a compaction is due.
+    pub dirty_ratio: f64,
+    /// `segment.bytes`: the size at which Kafka would close the newest segment, and so allow it to be compacted.
+    pub segment_bytes: u64,
+    /// `segment.ms`: the age at which Kafka would do the same.
+    pub segment_ms: u64,
 }
 
 impl CompactionSettings {
@@ -63,14 +69,18 @@ impl CompactionSettings {
         needs_keys(log).then(|| CompactionSettings::from_properties(&log.properties))
     }
 
-    fn from_properties(properties: &Properties) -> CompactionSettings {
+    /// Returns the settings in a log's properties, whatever its cleanup policy.
+    pub(crate) fn from_properties(properties: &Properties) -> CompactionSettings {
         // A native client can store any text. The highest value then errs on the side of keeping records.
-        let ms = |name| value_in(properties, name).parse().unwrap_or(i64::MAX.cast_unsigned());
-        let min_lag_ms = ms(MIN_COMPACTION_LAG_MS);
+        let number = |name| value_in(properties, name).parse().unwrap_or(i64::MAX.cast_unsigned());
+        let min_lag_ms = number(MIN_COMPACTION_LAG_MS);
         CompactionSettings {
-            delete_retention_ms: ms(DELETE_RETENTION_MS),
+            delete_retention_ms: number(DELETE_RETENTION_MS),
             min_lag_ms,
-            max_lag_ms: ms(MAX_COMPACTION_LAG_MS).max(min_lag_ms),
+            max_lag_ms: number(MAX_COMPACTION_LAG_MS).max(min_lag_ms),
+            dirty_ratio: value_in(properties, DIRTY_RATIO).parse().unwrap_or(1.0),
+            segment_bytes: number(SEGMENT_BYTES),
+            segment_ms: number(SEGMENT_MS),
         }
     }
 }

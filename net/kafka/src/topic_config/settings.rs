@@ -12,13 +12,16 @@ pub(super) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 pub(super) const DELETE_RETENTION_MS: &str = "delete.retention.ms";
 pub(super) const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
 pub(super) const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
+pub(super) const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
+pub(super) const SEGMENT_BYTES: &str = "segment.bytes";
+pub(super) const SEGMENT_MS: &str = "segment.ms";
 
 /// `i64::MAX`, which Kafka uses for "no limit".
 const UNLIMITED: &str = "9223372036854775807";
 const INT_MAX: i32 = i32::MAX;
 /// The longest values that are not numbers. They are bounded so that all settings fit into a log's properties.
 const TEXT_BYTES_MAX: usize = 24;
-const REPLICA_LIST_BYTES_MAX: usize = 64;
+const REPLICA_LIST_BYTES_MAX: usize = 32;
 
 /// The effect of a setting.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,6 +77,9 @@ pub(super) const SETTINGS: &[Setting] = &[
     listed(DELETE_RETENTION_MS, "86400000", Long(0), Applied),
     listed(MIN_COMPACTION_LAG_MS, "0", Long(0), Applied),
     listed(MAX_COMPACTION_LAG_MS, UNLIMITED, Long(1), Applied),
+    listed(DIRTY_RATIO, "0.5", Ratio, Applied),
+    listed(SEGMENT_BYTES, "1073741824", Int(0, INT_MAX), Applied),
+    listed(SEGMENT_MS, "604800000", Long(0), Applied),
     listed(MIN_INSYNC_REPLICAS, "1", Int(1, INT_MAX), Fixed),
     listed("unclean.leader.election.enable", "false", Boolean, Fixed),
     listed("flush.messages", "1", Long(0), Fixed),
@@ -99,16 +105,13 @@ pub(super) const SETTINGS: &[Setting] = &[
     listed("index.interval.bytes", "4096", Int(0, INT_MAX), Stored),
     listed("local.retention.bytes", "-2", Long(-2), Stored),
     listed("local.retention.ms", "-2", Long(-2), Stored),
-    listed("min.cleanable.dirty.ratio", "0.5", Ratio, Stored),
     listed("preallocate", "false", Boolean, Stored),
     listed("remote.copy.lag.bytes", "-1", Long(-1), Stored),
     listed("remote.copy.lag.ms", "0", Long(-1), Stored),
     listed("remote.log.copy.disable", "false", Boolean, Stored),
     listed("remote.log.delete.on.disable", "false", Boolean, Stored),
-    listed("segment.bytes", "1073741824", Int(0, INT_MAX), Stored),
     listed("segment.index.bytes", "10485760", Int(0, INT_MAX), Stored),
     listed("segment.jitter.ms", "0", Long(0), Stored),
-    listed("segment.ms", "604800000", Long(0), Stored),
     unlisted("internal.segment.bytes", Int(0, INT_MAX)),
     unlisted("message.downconversion.enable", Boolean),
     unlisted("message.format.version", FormatVersion),

@@ -37,7 +37,7 @@ fn value_that_tidelog_does_not_follow_is_stored_and_effective_value_is_reported(
         (MIN_INSYNC_REPLICAS, "1", "2"),
         ("flush.ms", "5000", "0"),
         ("remote.storage.enable", "true", "false"),
-        ("segment.ms", "600000", "600000"),
+        ("segment.jitter.ms", "600000", "600000"),
         ("message.format.version", "2.8-IV1", "2.8-IV1"),
         // Terraform would otherwise set these again in every run.
         (RETENTION_MS, "604800000", "604800000"),
@@ -105,7 +105,7 @@ fn native_change_of_log_settings_takes_precedence() {
 
 #[test]
 fn resets_succeed_for_unknown_names_and_keep_other_properties() {
-    let (settings, mut properties) = create(&[("segment.ms", "1")]).unwrap();
+    let (settings, mut properties) = create(&[("segment.jitter.ms", "1")]).unwrap();
     properties.insert(LogInfo::TOPIC_ID.into(), "ab".into());
     let mut config = load((settings, properties));
     config
@@ -122,23 +122,43 @@ fn packed_configs_are_described_and_altered_like_separate_ones() {
     assert!(stored.1.len() <= SEPARATE_PROPERTIES_MAX && stored.1.contains_key(DELETE_RETENTION_MS));
     let mut config = load(stored.clone());
     assert_eq!(config.to_log_settings(stored.0), stored);
-    config.apply(&[change("segment.ms", OPERATION_DELETE, "")]).unwrap();
+    config.apply(&[change("segment.jitter.ms", OPERATION_DELETE, "")]).unwrap();
     let config = load(config.to_log_settings(stored.0));
     for (name, value) in configs {
-        assert_eq!(described(&config, name).1.as_deref(), (name != "segment.ms").then_some(value));
+        assert_eq!(described(&config, name).1.as_deref(), (name != "segment.jitter.ms").then_some(value));
     }
 }
 
 #[test]
-fn compaction_settings_have_kafka_defaults() {
-    let settings =
-        |configs: &[(&str, &str)]| CompactionSettings::from_properties(&create(configs).unwrap().1);
+fn compaction_settings_have_kafka_defaults_and_are_never_packed() {
+    let defaults = CompactionSettings {
+        delete_retention_ms: DAY_MS,
+        min_lag_ms: 0,
+        max_lag_ms: u64::MAX / 2,
+        dirty_ratio: 0.5,
+        segment_bytes: 1 << 30,
+        segment_ms: 7 * DAY_MS,
+    };
+    assert_eq!(CompactionSettings::from_properties(&Properties::new()), defaults);
+    let names = [
+        DELETE_RETENTION_MS,
+        MIN_COMPACTION_LAG_MS,
+        MAX_COMPACTION_LAG_MS,
+        DIRTY_RATIO,
+        SEGMENT_BYTES,
+        SEGMENT_MS,
+    ];
+    let mut configs = Vec::from_iter(SETTINGS.iter().filter_map(|it| Some((it.name, it.default?))));
+    configs.extend(names.into_iter().zip(["2", "3", "4", "0.25", "5", "6"]));
     assert_eq!(
-        settings(&[]),
-        CompactionSettings { delete_retention_ms: DAY_MS, min_lag_ms: 0, max_lag_ms: u64::MAX / 2 }
-    );
-    assert_eq!(
-        settings(&[(DELETE_RETENTION_MS, "1"), (MIN_COMPACTION_LAG_MS, "2"), (MAX_COMPACTION_LAG_MS, "3")]),
-        CompactionSettings { delete_retention_ms: 1, min_lag_ms: 2, max_lag_ms: 3 }
+        CompactionSettings::from_properties(&create(&configs).unwrap().1),
+        CompactionSettings {
+            delete_retention_ms: 2,
+            min_lag_ms: 3,
+            max_lag_ms: 4,
+            dirty_ratio: 0.25,
+            segment_bytes: 5,
+            segment_ms: 6
+        }
     );
 }

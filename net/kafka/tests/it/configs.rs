@@ -13,7 +13,7 @@ const SET: i8 = 0;
 const DELETE: i8 = 1;
 const LONG_MAX: &str = "9223372036854775807";
 const INT_MAX: &str = "2147483647";
-const REPLICA_LIST: &str = "100:1,101:1,102:1,103:1,104:1,105:1,106:1,107:1,108:1,10900000:1";
+const REPLICA_LIST: &str = "100:1,101:1,102:1,103:1,104000:1";
 
 /// Every topic config of Kafka 3.9 and 4.4, with one of its longest values.
 const ALL_CONFIGS: &[(&str, &str)] = &[
