@@ -110,7 +110,8 @@ impl Reader {
 
     fn on_page(&mut self, page: Page) -> Result<(), Error> {
         let is_first_page = !self.progress.has_first_page;
-        let (next_offset, log_end, is_empty) = (page.next.offset, page.bounds.end, page.records.is_empty());
+        let (next_offset, log_end, is_empty) =
+            (page.next.offset, page.bounds.end, page.records.is_empty() && !page.is_compacted);
         self.progress.on_page(page)?;
         let to = self.to.map_or(log_end, |to| if is_first_page { to.min(log_end) } else { to });
         (self.to, self.is_exhausted) = (Some(to), next_offset >= to);
@@ -211,7 +212,12 @@ impl ReadProgress {
     /// Handles the response to a read from `self.from`. A page that does not continue the stream is an error and
     /// changes nothing.
     pub(crate) fn on_page(&mut self, page: Page) -> Result<(), Error> {
-        let first_offset = page.records.first().map(|record| record.offset);
+        let mut first_offset = page.records.first().map(|record| record.offset);
+        if page.is_compacted {
+            // Compaction leaves gaps, so the page continues at the position if it has nothing below it.
+            let (first, position) = (first_offset.unwrap_or(page.next.offset), self.fetch_position());
+            first_offset = Some(position.map_or(first, |position| position.offset.min(first)));
+        }
         match (self.fetch_position(), first_offset) {
             // An empty page leaves the position unchanged. That keeps its recovery epoch, which this replica may not
             // have reached yet.

@@ -90,7 +90,8 @@ pub enum TailError {
 
 /// A stream of a partition's committed records, which follows new commits: see [`Partition::tail`].
 ///
-/// It continues through failovers, restarts and membership changes, without gaps or duplicates. It ends when the log is
+/// It continues through failovers, restarts and membership changes, without gaps or duplicates, except that it
+/// skips the records that compaction has removed. It ends when the log is
 /// sealed or deleted. Dropping it cancels its requests at the node.
 ///
 /// A tail that is near its node, or at the end of the log, fetches the next page only when all buffered records have
@@ -333,7 +334,7 @@ impl TailState {
             Err(error) => return self.on_error(error),
         };
         let (bounds, next_offset) = (page.bounds, page.next.offset);
-        if page.records.is_empty() && next_offset < bounds.end {
+        if page.records.is_empty() && !page.is_compacted && next_offset < bounds.end {
             return Err(unreadable_error(format!("it returned no record at offset {next_offset}")).into());
         }
         self.progress.on_page(page)?;

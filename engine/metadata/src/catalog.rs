@@ -98,8 +98,15 @@ impl LogInfo {
     /// The name of the property that holds the id that the log had before its cluster was restored from a backup.
     pub const TOPIC_ID: &str = "topic.id";
 
-    /// Whether the log has `cleanup.policy=compact`. Kafka clients then rely on the last record of each key, so the log
-    /// retains all records.
+    /// Whether the log is compacted by key, because its `cleanup.policy` includes `compact`. The log of the consumer
+    /// groups is not, because its coordinators remove old records themselves.
+    pub fn is_compacted(&self) -> bool {
+        self.properties.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"))
+            && self.name != tidelog_types::LogName::GROUPS
+    }
+
+    /// Whether the log has `cleanup.policy=compact`, without `delete`. Kafka clients then rely on the last record of
+    /// each key, so the log has no retention.
     pub fn is_compact(&self) -> bool {
         self.properties.get("cleanup.policy").is_some_and(|policy| policy == "compact")
     }

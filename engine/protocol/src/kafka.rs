@@ -15,9 +15,9 @@ const HEADER_BYTES: usize = 40;
 /// The maximum encoded size of Kafka's 32-bit `varint`.
 const VARINT_BYTES_MAX: u32 = 5;
 /// The maximum encoded size of Kafka's 64-bit `varlong`.
-const VARLONG_BYTES_MAX: u32 = 10;
+pub(crate) const VARLONG_BYTES_MAX: u32 = 10;
 /// The bits of a batch's attributes that hold its compression codec.
-const CODEC_MASK: u16 = 7;
+pub(crate) const CODEC_MASK: u16 = 7;
 
 /// The reason why a Kafka batch cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -86,9 +86,10 @@ pub struct RecordView<'a> {
     pub key: Option<&'a [u8]>,
     /// The value.
     pub value: Option<&'a [u8]>,
-    headers: &'a [u8],
+    /// The encoded headers, without their number.
+    pub(crate) headers: &'a [u8],
     /// The batch's uncompressed records, from which the other fields borrow.
-    body: &'a Bytes,
+    pub(crate) body: &'a Bytes,
 }
 
 impl From<RecordView<'_>> for KafkaRecord {
@@ -111,7 +112,13 @@ impl KafkaBatch {
     ///
     /// # Errors
     /// If the header is truncated, or its record count and last offset delta disagree.
-    pub fn parse(mut body: Bytes) -> Result<KafkaBatch, KafkaBatchError> {
+    pub fn parse(body: Bytes) -> Result<KafkaBatch, KafkaBatchError> {
+        KafkaBatch::parse_header::<false>(body)
+    }
+
+    /// Decodes the header of a producer's batch or, with `HAS_GAPS`, of a batch that compaction has written.
+    #[inline]
+    pub(crate) fn parse_header<const HAS_GAPS: bool>(mut body: Bytes) -> Result<KafkaBatch, KafkaBatchError> {
         if body.len() < HEADER_BYTES {
             return Err(Malformed);
         }
@@ -119,7 +126,7 @@ impl KafkaBatch {
             (body.get_u16(), body.get_u32(), body.get_i64(), body.get_i64());
         let (producer_id, producer_epoch, first_sequence) = (body.get_i64(), body.get_i16(), body.get_i32());
         match body.get_u32() {
-            count if count.checked_sub(1) != Some(last_offset_delta) => Err(Malformed),
+            count if !HAS_GAPS && count.checked_sub(1) != Some(last_offset_delta) => Err(Malformed),
             count if count > KAFKA_RECORDS_MAX => Err(TooLarge),
             count => Ok(KafkaBatch {
                 attributes,
@@ -152,7 +159,17 @@ impl KafkaBatch {
     ///
     /// # Errors
     /// If the records do not match the header exactly. Some of them may already have been visited.
-    pub fn visit(&self, mut visit: impl FnMut(u32, RecordView<'_>)) -> Result<usize, KafkaBatchError> {
+    pub fn visit(&self, visit: impl FnMut(u32, RecordView<'_>)) -> Result<usize, KafkaBatchError> {
+        self.visit_records::<false>(visit)
+    }
+
+    /// Like [`Self::visit`], with each record's offset delta in place of its index. With `HAS_GAPS`, the deltas only
+    /// have to rise.
+    #[inline]
+    pub(crate) fn visit_records<const HAS_GAPS: bool>(
+        &self,
+        mut visit: impl FnMut(u32, RecordView<'_>),
+    ) -> Result<usize, KafkaBatchError> {
         // Codec 0 is uncompressed, and `decompress` handles the others.
         let body = match self.attributes & CODEC_MASK {
             0 => self.body.clone(),
@@ -160,17 +177,22 @@ impl KafkaBatch {
             codec @ 1..=4 => decompress(codec, &self.body)?.into(),
             codec => return Err(KafkaBatchError::Codec(codec)),
         };
-        let mut rest = &body[..];
-        for index in 0..self.count {
-            visit(index, self.read_record(index, &body, &mut rest).ok_or(Malformed)?);
+        let (mut rest, mut next_delta) = (&body[..], 0);
+        for _ in 0..self.count {
+            let (delta, record) = self.read_record(&body, &mut rest).ok_or(Malformed)?;
+            if delta != next_delta && !(HAS_GAPS && (next_delta..=i32::MAX.into()).contains(&delta)) {
+                return Err(Malformed);
+            }
+            visit(delta as u32, record);
+            next_delta = delta + 1;
         }
         if rest.is_empty() { Ok(body.len()) } else { Err(Malformed) }
     }
 
-    /// Consumes one record from `input`, the unread part of `body`. Returns `None` if the record is malformed, or if
-    /// its offset delta is not `index`.
+    /// Consumes one record from `input`, the unread part of `body`. Returns its offset delta and the record, or
+    /// `None` if it is malformed.
     #[inline]
-    fn read_record<'a>(&self, index: u32, body: &'a Bytes, input: &mut &'a [u8]) -> Option<RecordView<'a>> {
+    fn read_record<'a>(&self, body: &'a Bytes, input: &mut &'a [u8]) -> Option<(i64, RecordView<'a>)> {
         // Take the length-prefixed record, and skip its unused `attributes` byte.
         let rest = &mut nullable_bytes(input)??.get(1..)?;
         let (time_delta, offset_delta, key, value) = (
@@ -187,20 +209,14 @@ impl KafkaBatch {
         } else {
             self.max_timestamp_ms
         };
-        (rest.is_empty() && offset_delta == i64::from(index)).then_some(RecordView {
-            timestamp_ms,
-            key,
-            value,
-            headers,
-            body,
-        })
+        rest.is_empty().then_some((offset_delta, RecordView { timestamp_ms, key, value, headers, body }))
     }
 }
 
 /// Reads a zigzag-encoded varint of at most `bytes_max` bytes. Java consumers reject a varint that is longer than its
 /// type allows, so this function does too.
 #[inline]
-fn varint(rest: &mut &[u8], bytes_max: u32) -> Option<i64> {
+pub(crate) fn varint(rest: &mut &[u8], bytes_max: u32) -> Option<i64> {
     let mut number = 0;
     for i in 0..bytes_max {
         let byte = *rest.split_off_first()?;
@@ -214,7 +230,7 @@ fn varint(rest: &mut &[u8], bytes_max: u32) -> Option<i64> {
 
 /// Reads a length-prefixed byte string. The outer `None` means malformed input, and the inner `None` means null.
 #[inline]
-fn nullable_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+pub(crate) fn nullable_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     match varint(rest, VARINT_BYTES_MAX)? {
         -1 => Some(None),
         length => rest.split_off(..usize::try_from(length).ok()?).map(Some),

@@ -20,6 +20,7 @@
 
 mod admin;
 mod batch;
+pub mod carried;
 mod coalesced;
 mod error;
 pub mod frame;

@@ -12,8 +12,8 @@
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidelog_types::{
-    Authority, CursorName, Fence, LogSettings, NodeId, Offset, OffsetAndEpoch, PackedName, RecoveryEpoch,
-    ReplicatedMs, SessionId, SessionKey,
+    Authority, CarriedSet, Compaction, CursorName, Fence, LogSettings, NodeId, Offset, OffsetAndEpoch,
+    PackedName, RecoveryEpoch, ReplicatedMs, SessionId, SessionKey,
 };
 
 /// An operation that the leader of a partition executes. The response is sent once its effect is committed.
@@ -78,6 +78,10 @@ pub enum Operation {
         /// key.
         session: SessionId,
     },
+    /// Ends a round of compaction, whose entries have been [imported](crate::Write::Import). It needs feature level 2.
+    /// The response is [`Bounds`].
+    #[doc(hidden)]
+    Compact(Compaction),
 }
 
 impl Operation {
@@ -91,7 +95,8 @@ impl Operation {
             Operation::AcquireWriter { .. }
             | Operation::Describe
             | Operation::BeginRecoveryEpoch(_)
-            | Operation::CloseSession { .. } => None,
+            | Operation::CloseSession { .. }
+            | Operation::Compact(_) => None,
         }
     }
 }
@@ -164,6 +169,10 @@ pub struct Description {
     /// process.
     #[serde(skip)]
     pub time: Option<ReplicatedMs>,
+    /// The entries that hold the first records of a compacted log. Like `time`, this is not sent over the network.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub carried: Option<CarriedSet>,
     /// The open sessions of Kafka producers, ordered by key. Like `time`, they are not sent over the network.
     #[doc(hidden)]
     #[serde(skip)]

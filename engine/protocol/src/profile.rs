@@ -212,6 +212,7 @@ impl Request {
                             Operation::CloseSession { .. } => {
                                 (("close a session", AppendLog, Never), cost.urgent())
                             }
+                            Operation::Compact(_) => (("compact a log", Admin, Always), cost),
                             Operation::BeginRecoveryEpoch(_) => {
                                 (("begin a recovery epoch", Admin, Always), cost)
                             }

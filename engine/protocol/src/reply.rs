@@ -5,6 +5,7 @@
 //! partition's *recovery epoch* to an offset. That epoch rises whenever a recovery may have lost records, so a later
 //! request can detect such a loss.
 
+use crate::carried::visit_entry;
 use crate::kafka::{DECOMPRESSED_BYTES_MAX, KafkaBatch, KafkaBatchError, KafkaRecord};
 use crate::{
     AdminReply, Bounds, Description, NodeStatus, RequestError, Routes, UnavailableReason, WriterAcquired,
@@ -12,7 +13,7 @@ use crate::{
 use bytes::Bytes;
 use core::time::Duration;
 use std::sync::Arc;
-use tidelog_types::record::{RecordError, RecordHeader, RecordKind, records_in_buffers};
+use tidelog_types::record::{RecordError, RecordHeader, RecordKind, TrustedHeader, records_in_buffers};
 use tidelog_types::{
     BatchHead, Generation, Index, Offset, OffsetAndEpoch, Offsets, Position, ReplicatedMs, SessionId,
 };
@@ -173,12 +174,22 @@ pub enum CorruptResponse {
 }
 
 impl Records {
+    /// Whether the response comes from the compacted part of a log. It then consists of one carried entry, and some or
+    /// all of its offsets have no record.
+    #[inline]
+    pub fn is_compacted(&self) -> bool {
+        self.records.first().and_then(|entry| TrustedHeader::at(entry)).is_some_and(TrustedHeader::is_carried)
+    }
+
     /// Verifies and decodes the records. Payloads are zero-copy slices of the response. Batches from Kafka producers
     /// can expand to far more than their encoded size, so decoding stops early once they take 16 MiB of memory.
     ///
     /// # Errors
     /// Fails if the bytes were corrupted between the node's WAL and this process.
     pub fn decode(&self) -> Result<Vec<Record>, CorruptResponse> {
+        if self.is_compacted() {
+            return self.decode_carried();
+        }
         let (mut decoded, mut next_offset, mut decompressed_bytes) = (Vec::new(), self.offsets.start, 0);
         for entry in records_in_buffers(&self.records) {
             let (header, chunk, payload) = entry?;
@@ -208,6 +219,32 @@ impl Records {
             }
         }
         if next_offset < self.offsets.end { Err(CorruptResponse::Missing(next_offset)) } else { Ok(decoded) }
+    }
+
+    #[cold]
+    fn decode_carried(&self) -> Result<Vec<Record>, CorruptResponse> {
+        let missing = CorruptResponse::Missing(self.offsets.start);
+        let (header, chunk, payload) = records_in_buffers(&self.records).next().ok_or(missing)??;
+        header.verify_payload(payload)?;
+        let (covered, requested) = (header.covered_offsets(), self.offsets.start..self.offsets.end);
+        if covered.start > requested.start || covered.end < requested.end {
+            return Err(missing);
+        }
+        let mut decoded = Vec::new();
+        visit_entry(&header, &chunk.slice_ref(payload), |stored| {
+            if requested.contains(&stored.offset) {
+                let kafka = KafkaRecord::from(stored.view);
+                decoded.push(Record {
+                    offset: stored.offset,
+                    index: header.index,
+                    generation: header.generation,
+                    timestamp: stored.appended_at,
+                    payload: kafka.value.clone().unwrap_or_default(),
+                    kafka: (!stored.is_native).then(|| Box::new(kafka)),
+                });
+            }
+        })?;
+        Ok(decoded)
     }
 
     /// Appends the records of a Kafka batch that come after those already in `decoded`. Returns the memory in bytes
@@ -250,7 +287,8 @@ pub struct Record {
     /// The record's offset in its partition.
     pub offset: Offset,
     /// The index of the entry that holds the record. Records of one batch share an index, and so may the records of
-    /// small appends that arrived together.
+    /// small appends that arrived together. Compaction moves a record to another entry, which changes its index and its
+    /// generation.
     pub index: Index,
     /// The generation (Raft's term) of the leader that appended the record.
     pub generation: Generation,
@@ -274,8 +312,11 @@ impl Record {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Page {
-    /// The records, with consecutive offsets.
+    /// The records. Their offsets are consecutive, unless the page [is compacted](Self::is_compacted).
     pub records: Vec<Record>,
+    /// Whether the page comes from the compacted part of a log. It may then skip offsets, and may even have no record
+    /// although the log continues.
+    pub is_compacted: bool,
     /// The location at which the next read continues.
     pub next: OffsetAndEpoch,
     /// The bounds of the partition on the responding node.
@@ -308,10 +349,12 @@ impl TryFrom<&Records> for Page {
             RequestError::unavailable(UnavailableReason::Unreadable, reason)
         })?;
         let Records { bounds, high_water, staleness, .. } = *response;
+        let is_compacted = response.is_compacted();
         let next = records
             .last()
+            .filter(|_| !is_compacted)
             .map_or(response.next(), |last| OffsetAndEpoch::new(last.offset.next(), bounds.recovery_epoch));
-        Ok(Page { records, next, bounds, high_water, staleness })
+        Ok(Page { records, is_compacted, next, bounds, high_water, staleness })
     }
 }
 

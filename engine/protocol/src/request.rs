@@ -90,6 +90,7 @@ pub enum Start {
     /// The record with this offset.
     At(OffsetAndEpoch),
     /// The first record whose timestamp, which the leader assigned when it appended the record, is this time or later.
+    /// In the compacted part of a log, a single page may begin earlier. Readers and tails skip those records.
     Time(ReplicatedMs),
     /// The end of the committed records.
     End,
@@ -120,7 +121,8 @@ pub struct Conditions {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Export {
     /// The cursors (named offsets that hold back trims), the fencing token of the partition's exclusive writer, and the
-    /// highest fencing token of each resource whose ID the application chose.
+    /// highest fencing token of each resource whose ID the application chose. A compacted log adds a log start that
+    /// names its carried set.
     Tokens,
     /// The state machine's progress. The response holds no entries, and its offsets end after the last applied record.
     /// The request is rejected if the state machine cannot continue.
@@ -212,6 +214,7 @@ pub enum Write {
     },
     /// Append entries from a backup to a partition that is being restored, skipping entries that it already has. The
     /// response is [`crate::Bounds`]. After a rejection, the partition may still contain a prefix of the entries.
+    /// A round of compaction appends its carried entries in the same way, to a partition in any state.
     Import {
         /// The partition.
         partition: PartitionId,

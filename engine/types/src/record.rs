@@ -23,8 +23,9 @@
 use crate::checksum::CHECKSUM_NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use crate::{
-    BatchHead, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets, PackedName,
-    PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionTerms,
+    BatchHead, Carried, CarriedSet, Fence, Generation, Import, Index, LogSettings, NodeId, Offset, Offsets,
+    PackedName, PartitionId, Position, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey,
+    SessionTerms,
 };
 
 /// Length of the header, and of the extension.
@@ -91,6 +92,8 @@ pub enum RecordKind {
     Cursor = 10,
     /// Entry that restores a part of a backup: [`Control::Import`].
     Import = 11,
+    /// Entry with copies of the records that have survived a compaction: [`Control::Carried`].
+    Carried = 12,
     /// The hard state: the generation and the vote, which must be durable before any message relies on them. `index`
     /// holds the node voted for, or 0 for none.
     HardState = 64,
@@ -162,6 +165,7 @@ impl RecordKind {
             9 => K::Settings,
             10 => K::Cursor,
             11 => K::Import,
+            12 => K::Carried,
             64 => K::HardState,
             65 => K::Truncate,
             66 => K::HighWater,
@@ -194,7 +198,11 @@ impl RecordKind {
     /// serve reads, the log could not shrink, and no partition could move off a full node. Their payloads are empty or
     /// small.
     pub const fn has_reserved_space(self) -> bool {
-        self.is_entry() && !matches!(self, RecordKind::Data | RecordKind::SessionOpen | RecordKind::Import)
+        self.is_entry()
+            && !matches!(
+                self,
+                RecordKind::Data | RecordKind::SessionOpen | RecordKind::Import | RecordKind::Carried
+            )
     }
     /// Whether this is a log entry, which has an index in the partition's log and is replicated.
     pub const fn is_entry(self) -> bool {
@@ -292,10 +300,12 @@ pub enum Control {
     },
     /// Advances the start of the log.
     LogStart {
-        /// The first retained entry. No earlier entry contains a record at or after `offset`.
+        /// The first retained entry. No earlier entry contains a record that readers still see.
         index: Index,
         /// The offset of the first record that readers see.
         offset: Offset,
+        /// In a compacted log, the entries that hold the records from `offset` up to the end of the set.
+        carried: Option<CarriedSet>,
     },
     /// Seals the log, so that it accepts no more records.
     Seal,
@@ -321,6 +331,8 @@ pub enum Control {
     },
     /// Restores a part of a backup other than a user record.
     Import(Import),
+    /// Holds copies of earlier records. Readers see them once a log start has named the entry.
+    Carried(Carried),
 }
 
 impl Control {
@@ -337,6 +349,7 @@ impl Control {
             Control::Settings { .. } => RecordKind::Settings,
             Control::Cursor { .. } => RecordKind::Cursor,
             Control::Import(_) => RecordKind::Import,
+            Control::Carried(_) => RecordKind::Carried,
         })
     }
 
@@ -375,7 +388,12 @@ impl Control {
             Control::AcquireWriter { key, expiry_ms, token, window } => {
                 session_words(key, [expiry_ms, token, window.into()])
             }
-            Control::LogStart { index, offset } => [index.0, offset.0, 0, 0, 0, 0, 0],
+            Control::LogStart { index, offset, carried } => {
+                let [first, last, end, bytes, oldest_tombstone] =
+                    carried.map_or([0; 5], CarriedSet::to_words);
+                [index.0, offset.0, first, last, end, bytes, oldest_tombstone]
+            }
+            Control::Carried(carried) => carried.extension().0,
             Control::Seal | Control::Delete => [0; 7],
             Control::Import(import) => import.extension().0,
             Control::Settings { version, settings } => {
@@ -406,7 +424,14 @@ impl Control {
             RecordKind::AcquireWriter => {
                 Control::AcquireWriter { key, expiry_ms: word2, token: word3, window: word4.try_into().ok()? }
             }
-            RecordKind::LogStart => Control::LogStart { index: Index(word0), offset: Offset(word1) },
+            RecordKind::LogStart => {
+                let carried = match [word2, word3, word4, word5, word6] {
+                    [0, 0, 0, 0, 0] => None,
+                    words => Some(CarriedSet::from_words(words)?),
+                };
+                Control::LogStart { index: Index(word0), offset: Offset(word1), carried }
+            }
+            RecordKind::Carried => Control::Carried(Carried::decode(extension)?),
             RecordKind::Seal => Control::Seal,
             RecordKind::Delete => Control::Delete,
             RecordKind::Import => Control::Import(Import::decode(extension)?),
@@ -574,6 +599,12 @@ impl<'a> TrustedHeader<'a> {
             && u64_at(self.header, field_offset::INDEX) == position.index.0
             && u64_at(self.header, field_offset::GENERATION) == position.generation.0
             && self.header[field_offset::KIND] < RecordKind::HardState.code()
+    }
+
+    /// Whether the record is a [carried entry](RecordKind::Carried).
+    #[inline]
+    pub fn is_carried(self) -> bool {
+        self.header[field_offset::KIND] == RecordKind::Carried.code()
     }
 
     /// The range of the payload within the record.
@@ -823,6 +854,19 @@ impl RecordHeader {
     /// The offsets of an entry's records.
     pub const fn offsets(&self) -> Offsets {
         Offsets::new(self.offset, self.batch.count)
+    }
+
+    /// The content of a carried entry, or `None` for any other record.
+    #[inline]
+    pub fn carried(&self) -> Option<Carried> {
+        if self.kind == RecordKind::Carried { Carried::decode(self.extension.as_ref()?) } else { None }
+    }
+
+    /// The offsets that a reader has passed once it has read the entry. They differ from [`Self::offsets`] for a
+    /// carried entry, which takes no offsets but covers earlier ones.
+    #[inline]
+    pub fn covered_offsets(&self) -> Offsets {
+        self.carried().map_or(self.offsets(), |carried| carried.offsets)
     }
 
     /// The session id and sequence number, if the entry belongs to a session.

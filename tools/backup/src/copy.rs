@@ -7,80 +7,27 @@
 //! A *cursor* is a named offset, at or after which no record is trimmed. A partition's *recovery epoch* increases with
 //! each disaster recovery, which may lose records.
 
+use crate::carried::SetCopy;
 use crate::chain::{Chains, Tip};
-use crate::codec::{self, Recipient};
-use crate::file::{BackupFile, Chunk, EncodedFile, Link};
+use crate::file::{BackupFile, Chunk, Link};
 use crate::holds::Holds;
 use crate::manifest::{SavedPartition, SavedState};
-use crate::remote::{RemotePartition, VerifiedEntry, random, sleep};
-use crate::{Error, Progress, Result, Store};
+use crate::remote::{RemotePartition, VerifiedEntry};
+use crate::uploader::{CHUNK_BYTES, Uploader};
+use crate::{Error, Result};
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::num::NonZeroU64;
-use std::time::Duration;
-use tidelog_client::Client;
 use tidelog_client::internal::PageFetcher;
-use tidelog_protocol::{Bounds, BusyReason, Export, InvalidReason, RequestError};
-use tidelog_types::{Control, Monotonic, Offset, Offsets, RecordHeader, RecordKind, RecoveryEpoch};
+use tidelog_protocol::{Bounds, Export, InvalidReason};
+use tidelog_types::{Control, Offset, Offsets, RecordHeader, RecordKind, RecoveryEpoch};
 
-/// The target size of a chunk. A chunk ends with the read that brings it to this size.
-const CHUNK_BYTES: usize = 8 << 20;
 /// The size of one read. It is limited because the node's appends wait while the node verifies the bytes.
 const READ_BYTES: u32 = 512 << 10;
 /// The maximum number of files of one partition that are being built or uploaded concurrently.
 const WRITES_MAX: usize = 3;
-
-/// Encodes and uploads the files of a backup, and enforces the rate limit.
-pub(crate) struct Uploader<'a> {
-    pub(crate) client: &'a Client,
-    pub(crate) store: &'a Store,
-    pub(crate) progress: &'a dyn Progress,
-    /// The public keys for which files are encrypted.
-    pub(crate) recipients: &'a [Recipient],
-    /// The maximum read rate, in bytes per second.
-    pub(crate) rate_limit: Option<NonZeroU64>,
-    /// The number that the backup will get, unless a concurrent backup or prune takes it first.
-    pub(crate) tentative_number: Cell<u64>,
-    /// The total size of the files written so far.
-    pub(crate) new_bytes: Cell<u64>,
-    /// The earliest time at which the rate limit allows the next read.
-    pub(crate) next_read_at: Cell<Monotonic>,
-}
-
-impl Uploader<'_> {
-    /// Returns the recipients in the form that a manifest stores: sorted and deduplicated.
-    pub(crate) fn public_keys(&self) -> Vec<String> {
-        Vec::from_iter(BTreeSet::from_iter(self.recipients.iter().map(|it| it.text.clone())))
-    }
-
-    pub(crate) fn encode(&self, content: &[u8]) -> Result<EncodedFile> {
-        codec::encode(content, self.recipients)
-            .map_err(|error| Error::Rejected(format!("cannot encrypt: {error}")))
-    }
-
-    /// Uploads a file whose path begins with `stem`. Each upload attempt uses a new random name.
-    pub(crate) async fn write(&self, stem: &str, encoded: EncodedFile) -> Result<BackupFile> {
-        let new_name = || BackupFile::new(stem, self.tentative_number.get(), random(self.client), &encoded);
-        let file = self.store.put(stem, &new_name, &encoded.bytes).await?;
-        self.new_bytes.update(|bytes| bytes + file.bytes());
-        self.progress.on_transferred(file.content_bytes());
-        Ok(file)
-    }
-
-    /// Sleeps as long as the rate limit requires for the `bytes` that were just read.
-    async fn throttle(&self, bytes: usize) {
-        let (Some(rate), now) = (self.rate_limit, self.client.cluster().backend().clock().now()) else {
-            return;
-        };
-        self.next_read_at.update(|read_at| {
-            read_at.after(Duration::from_secs_f64(bytes as f64 / rate.get() as f64)).max(now)
-        });
-        sleep(self.client, self.next_read_at.get().since(now)).await;
-    }
-}
 
 /// The state of copying one partition.
 pub(crate) struct PartitionCopy<'a> {
@@ -88,6 +35,8 @@ pub(crate) struct PartitionCopy<'a> {
     uploader: &'a Uploader<'a>,
     /// The partition's part of the manifest. Each step fills in some of its fields.
     pub(crate) saved: SavedPartition,
+    /// The carried set of a compacted log. The chunks then begin at its end, which is `saved.bounds.start`.
+    set: Option<SetCopy>,
     /// The offset ranges that the destination already has, latest first.
     stored_ranges: Vec<Offsets>,
     /// For each offset at which a new chunk may have to begin, the link of the entry before that offset.
@@ -106,12 +55,15 @@ impl<'a> PartitionCopy<'a> {
         files: &BTreeSet<BackupFile>,
         last_backup: Option<&SavedPartition>,
     ) -> Result<PartitionCopy<'a>> {
-        let (chains, bounds) = (Chains::new(files), remote.bounds().await?);
+        let (chains, mut bounds) = (Chains::new(files), remote.bounds().await?);
+        let set = SetCopy::begin(uploader, &remote, bounds, files).await?;
+        bounds.start = set.as_ref().map_or(bounds.start, SetCopy::end);
         let saved = SavedPartition { dir, bounds, ..SavedPartition::default() };
         let mut copy = PartitionCopy {
             remote,
             uploader,
             saved,
+            set,
             stored_ranges: Vec::new(),
             links: RefCell::default(),
             missing_bytes: 0,
@@ -204,13 +156,11 @@ impl<'a> PartitionCopy<'a> {
     /// Sets a hold (an expiring cursor) that protects the missing records from trimming, which fixes the backup's start
     /// offset. If there is no room for a hold, the copy continues without one, and a trim then restarts the backup.
     pub(crate) async fn acquire_hold(&mut self, holds: &Holds) -> Result<()> {
-        use tidelog_client::Error::{Busy, Rejected};
-        match holds.hold(&self.remote, self.missing_from(self.saved.bounds.start).start).await {
-            Err(Error::Cluster {
-                error: Rejected(RequestError::CursorsFull { .. }) | Busy { reason: BusyReason::DiskFull, .. },
-                ..
-            }) => {}
-            bounds => self.saved.bounds.start = bounds?.start.max(self.saved.bounds.start),
+        let first_missing = self.set.as_ref().and_then(SetCopy::first_missing);
+        let from = first_missing.unwrap_or(self.missing_from(self.saved.bounds.start).start);
+        if let Some(Bounds { start, .. }) = holds.try_hold(&self.remote, from).await? {
+            self.saved.bounds.start = start.max(self.saved.bounds.start);
+            self.set = self.set.take().and_then(|set| set.trimmed_to(start));
         }
         Ok(())
     }
@@ -276,12 +226,21 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
+    /// The first offset that the backup will have.
+    pub(crate) fn log_start(&self) -> Offset {
+        self.set.as_ref().map_or(self.saved.log_start(), SetCopy::start)
+    }
+
     pub(crate) fn has_missing_records(&self) -> bool {
         self.missing_from(self.saved.bounds.start).start < self.saved.bounds.end
+            || self.set.as_ref().is_some_and(|set| set.first_missing().is_some())
     }
 
     /// Copies the missing ranges as new chunks. Advances the partition's hold on the way, and releases it at the end.
     pub(crate) async fn copy_records(&mut self, holds: &Holds) -> Result<()> {
+        if let Some(set) = self.set.take() {
+            self.saved.carried = Some(set.copy(self.uploader, &self.remote, &self.saved.dir).await?);
+        }
         let first = (self.saved.bounds.start, self.remote.page_fetcher());
         let chunks = stream::try_unfold(first, async |(next_offset, mut fetcher)| {
             let missing = self.missing_from(next_offset);
@@ -321,6 +280,9 @@ impl<'a> PartitionCopy<'a> {
             let response = poll_fn(|cx| fetcher.poll(cx, &this_read)).await;
             let response = *response.map_err(Error::with_subject(&remote.subject))?;
             self.check_recovery_epoch(response.bounds.recovery_epoch)?;
+            if response.is_compacted() {
+                return Err(remote.compacted_error(response.offsets.end));
+            }
             let (response_bytes, next_offset) =
                 (response.records.iter().map(Bytes::len).sum::<usize>(), response.offsets.end);
             self.uploader.throttle(response_bytes).await;

@@ -14,7 +14,7 @@
 //! (removals of old backups).
 
 use crate::codec::Recipient;
-use crate::copy::{PartitionCopy, Uploader};
+use crate::copy::PartitionCopy;
 use crate::file::BackupFile;
 use crate::history::BackupHistory;
 use crate::holds::Holds;
@@ -23,6 +23,7 @@ use crate::manifest::{BackupKind, Manifest, SavedCore, SavedLog, SavedPartition,
 use crate::nodes::ReachableNodes;
 use crate::remote::{CORE_SUBJECT, RemotePartition};
 use crate::requirements::{DirectoryListing, Requirements};
+use crate::uploader::Uploader;
 use crate::{
     ATTEMPTS_MAX, COPIES_MAX, Error, LISTINGS_MAX, Progress, REQUESTS_MAX, Result, Store, run_concurrently,
 };
@@ -209,8 +210,8 @@ impl BackupAttempt<'_> {
             self.copies.run_step(REQUESTS_MAX, async |copy| copy.read_cursors(holds).await).await?;
             (core, snapshot_header) = core_source.read_core().await?;
         }
-        for PartitionCopy { saved, .. } in self.copies.0.values().flatten() {
-            earliest_starts.entry(saved.dir.clone()).or_insert(saved.bounds.start);
+        for copy @ PartitionCopy { saved, .. } in self.copies.0.values().flatten() {
+            earliest_starts.entry(saved.dir.clone()).or_insert(copy.log_start());
         }
         self.uploader
             .progress
@@ -271,7 +272,7 @@ impl BackupAttempt<'_> {
                 .flat_map(|it| it.partitions().map(|saved| (&saved.dir, (it.number, saved.bounds)))),
         );
         let has_no_earlier_complete = self.earlier_manifests.iter().all(|it| it.kind != BackupKind::Complete);
-        for (log, partition, SavedPartition { dir, bounds, .. }) in
+        for (log, partition, saved @ SavedPartition { dir, bounds, .. }) in
             manifest.named_partitions().filter(|_| !self.options.stale)
         {
             // The first arm is for a partition's first backup, where `coverage` has nothing to compare with: it reports
@@ -279,7 +280,7 @@ impl BackupAttempt<'_> {
             // lost records since an earlier backup: their end has moved back, or they have a new recovery epoch (the
             // number that a disaster recovery increases).
             match (previous_bounds.get(dir), earliest_starts.get(dir)) {
-  (None, Some(&start)) if has_no_earlier_complete && start < bounds.start => gaps.push(Gap { log: log.into(), partition, start, end: bounds.start }),
+  (None, Some(&start)) if has_no_earlier_complete && start < saved.log_start() => gaps.push(Gap { log: log.into(), partition, start, end: saved.log_start() }),
   (Some((backup, old_bounds)), _) if old_bounds.end > Offset::ZERO && old_bounds.recovery_epoch != bounds.recovery_epoch || old_bounds.end > bounds.end => self.warnings.push(format!(
    "partition {partition} of the log {log} was recovered or rolled back: backup {backup} may have the only copy of its \
     lost records")),
@@ -354,12 +355,20 @@ impl BackupAttempt<'_> {
                 };
                 remote = replica;
             }
+            // Skip the hold if a replica's disk is full. Writing the hold would use up some of the space that this node
+            // has reserved for emergencies, and the hold would block the trims that free space.
+            let may_hold =
+                !self.options.stale && !members.iter().any(|node| nodes_with_full_disk.contains(node));
+            // A round of compaction must not replace the records while they are compared with the destination.
+            if may_hold
+                && map.entry(remote.id).and_then(|it| map.log(it.log)).is_some_and(LogInfo::is_compacted)
+            {
+                self.holds.try_hold(&remote, Offset::ZERO).await?;
+            }
             let (files, _unusable) = self.history.list_files(&dir).await?;
             let last_backup = last_backups.get(&dir).copied();
             let mut copy = PartitionCopy::begin(self.uploader, remote, dir, &files, last_backup).await?;
-            // Skip the hold if a replica's disk is full. Writing the hold would use up some of the space that this node
-            // has reserved for emergencies, and the hold would block the trims that free space.
-            if !self.options.stale && !members.iter().any(|node| nodes_with_full_disk.contains(node)) {
+            if may_hold {
                 copy.acquire_hold(self.holds).await?;
             }
             Ok(Some(copy))
@@ -487,7 +496,7 @@ async fn publish(history: &mut BackupHistory<'_>, manifest: &mut Manifest) -> Re
             return Err(Error::Rejected(
                 "the nodes returned inconsistent responses: run the backup again".into(),
             ));
-        } else if history.append(manifest).await? {
+        } else if history.append(manifest.format(), manifest).await? {
             return Ok(true);
         }
         // Another backup or a prune took the number, and `history` now includes it. After a prune, try the next number,

@@ -5,7 +5,7 @@
 //! `.age` if the file is encrypted.
 
 use serde::{Deserialize, Serialize};
-use tidelog_types::{Offset, Offsets, RecordHeader, RecoveryEpoch, checksum};
+use tidelog_types::{Offset, Offsets, RecordHeader, RecoveryEpoch, ReplicatedMs, checksum};
 use twox_hash::XxHash64;
 
 /// The maximum size of a file, and of its decoded content. The file with the metadata keys is the largest.
@@ -93,9 +93,58 @@ impl Link {
         let (end, payload_len) = (entry.offsets().end.0, entry.payload_len.into());
         let fields =
             [end, entry.index.0, entry.generation.0, entry.timestamp.0, payload_len].map(u64::to_le_bytes);
+        Link::hash(fields.as_flattened(), recipients)
+    }
+
+    /// Computes the link that the files of one round of compaction share.
+    pub(crate) fn from_round(round: u64, recipients: &[String]) -> Link {
+        Link::hash(&round.to_le_bytes(), recipients)
+    }
+
+    fn hash(bytes: &[u8], recipients: &[String]) -> Link {
         let seed = XxHash64::oneshot(0, recipients.concat().as_bytes());
         // Keep the upper 53 bits, because many JSON parsers preserve no more of a number. 0 is reserved.
-        Link((XxHash64::oneshot(seed, fields.as_flattened()) >> 11).max(1))
+        Link((XxHash64::oneshot(seed, bytes) >> 11).max(1))
+    }
+}
+
+/// A backup file that contains consecutive carried entries, which hold the survivors of one round of compaction.
+#[derive(Clone, Debug)]
+pub(crate) struct SetFile {
+    /// The offsets that the entries cover.
+    pub(crate) offsets: Offsets,
+    /// See [`tidelog_types::Carried::newest`], for the last entry.
+    pub(crate) newest: ReplicatedMs,
+    /// The link of the round.
+    pub(crate) link: Link,
+    pub(crate) file: BackupFile,
+}
+
+impl SetFile {
+    pub(crate) fn stem(dir: &str, offsets: Offsets, newest: ReplicatedMs, link: Link) -> String {
+        format!("{dir}/carried-{}-{}-{}-{}", offsets.start, offsets.end, newest.0, link.0)
+    }
+
+    /// Parses a file's name. Returns `None` if the file has other contents.
+    pub(crate) fn parse(file: &BackupFile) -> Option<SetFile> {
+        let mut fields = file.0.rsplit_once("/carried-")?.1.split('-');
+        let mut next_field = || fields.next()?.parse().ok();
+        let offsets = Offsets { start: Offset(next_field()?), end: Offset(next_field()?) };
+        let (newest, link) = (ReplicatedMs(next_field()?), Link(next_field()?));
+        (!offsets.is_empty()).then(|| SetFile { offsets, newest, link, file: file.clone() })
+    }
+
+    /// Whether `entries` are the entries that the file's name describes.
+    pub(crate) fn matches_entries(&self, entries: &[RecordHeader]) -> bool {
+        let Some(entries) = entries.iter().map(RecordHeader::carried).collect::<Option<Vec<_>>>() else {
+            return false;
+        };
+        entries
+            .is_sorted_by(|entry, next| entry.round == next.round && entry.offsets.end == next.offsets.start)
+            && entries.first().is_some_and(|first| first.offsets.start == self.offsets.start)
+            && entries
+                .last()
+                .is_some_and(|last| (last.offsets.end, last.newest) == (self.offsets.end, self.newest))
     }
 }
 

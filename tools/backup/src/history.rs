@@ -18,7 +18,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tidelog_types::checksum;
 
-const FORMAT_VERSION: u32 = 2;
+/// The newest format of an entry.
+const FORMAT_MAX: u32 = 3;
+pub(crate) const PRUNE_FORMAT: u32 = 2;
 const ENTRIES_DIR: &str = "backups";
 /// After each entry, an empty *receipt* file is written to this directory, so that the loss of the newest entry is
 /// detected.
@@ -177,11 +179,11 @@ impl<'a> BackupHistory<'a> {
 
     /// Writes the next entry, and reads the history again. Returns whether the entry took effect, which it does not if
     /// another writer got its number first.
-    pub(crate) async fn append(&mut self, entry: &impl Serialize) -> Result<bool> {
+    pub(crate) async fn append(&mut self, format: u32, entry: &impl Serialize) -> Result<bool> {
         let (store, number) = (self.store, self.next_number());
         let body =
             serde_json::to_string(entry).expect("an entry contains only numbers, strings and lists") + "\n";
-        let bytes = Bytes::from(header_line(FORMAT_VERSION, body.as_bytes()) + &body);
+        let bytes = Bytes::from(header_line(format, body.as_bytes()) + &body);
         if bytes.len() as u64 > ENTRY_BYTES_MAX {
             return Err(store.corruption_error(&entry_path(number), "would exceed the maximum size"));
         }
@@ -225,7 +227,7 @@ async fn read_entry(store: &Store, number: u64) -> Result<Entry> {
     let bytes = store.read(&path, ENTRY_BYTES_MAX).await?;
     let (first_line, body) =
         bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1));
-    if !(1..=FORMAT_VERSION).any(|format| first_line == header_line(format, body).as_bytes()) {
+    if !(1..=FORMAT_MAX).any(|format| first_line == header_line(format, body).as_bytes()) {
         return Err(store.corruption_error(&path, "is corrupt, or was written by a newer version of Tidelog"));
     }
     let parse_prune = || {

@@ -4,13 +4,13 @@
 //! unless they are renewed, so a backup that is killed cannot fill up a disk.
 
 use crate::remote::{RemotePartition, random, sleep};
-use crate::{REQUESTS_MAX, Result, run_concurrently};
+use crate::{Error, REQUESTS_MAX, Result, run_concurrently};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 use tidelog_client::Client;
-use tidelog_protocol::{Bounds, Operation};
+use tidelog_protocol::{Bounds, BusyReason, Operation, RequestError};
 use tidelog_types::{Authority, CursorName, Offset, PartitionId};
 
 const HOLD_EXPIRY: Duration = Duration::from_secs(120);
@@ -37,10 +37,17 @@ impl Holds {
     }
 
     /// Retains the records from offset `from` onward, to the extent that the partition still has them. Returns the
-    /// partition's bounds at that moment.
-    pub(crate) async fn hold(&self, remote: &RemotePartition, from: Offset) -> Result<Bounds> {
+    /// partition's bounds at that moment, or `None` if it has no room for a hold.
+    pub(crate) async fn try_hold(&self, remote: &RemotePartition, from: Offset) -> Result<Option<Bounds>> {
+        use tidelog_client::Error::{Busy, Rejected};
         self.active.borrow_mut().insert(remote.id, (remote.clone(), from));
-        self.set_cursor_at(remote, from).await
+        match self.set_cursor_at(remote, from).await {
+            Err(Error::Cluster {
+                error: Rejected(RequestError::CursorsFull { .. }) | Busy { reason: BusyReason::DiskFull, .. },
+                ..
+            }) => Ok(None),
+            bounds => bounds.map(Some),
+        }
     }
 
     pub(crate) fn name(&self) -> CursorName {
@@ -73,7 +80,7 @@ impl Holds {
     pub(crate) async fn release(&self, partition: PartitionId) -> Result<()> {
         let Some((remote, _)) = self.active.borrow_mut().remove(&partition) else { return Ok(()) };
         let result = remote.execute(Operation::DeleteCursor { name: self.name, by: Authority::None }).await;
-        crate::Error::none_if_deleted(result).map(drop)
+        Error::none_if_deleted(result).map(drop)
     }
 
     /// Deletes the remaining cursors, and gives up at the first error.

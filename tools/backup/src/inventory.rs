@@ -97,11 +97,11 @@ impl Coverage {
                 .map(|(span, _)| span.end)
                 .or(self.has_complete_backup.then_some(Offset::ZERO));
             // The log of Kafka's consumer groups is exempt, because it rewrites its rows before it removes the old
-            // ones.
+            // ones. The records that compaction has replaced are no gap either, although they end the span.
             if let Some(covered_end) =
-                covered_end.filter(|covered_end| *covered_end < start && log != LogName::GROUPS)
+                covered_end.filter(|covered_end| *covered_end < saved.log_start() && log != LogName::GROUPS)
             {
-                gaps.push(Gap { log: log.into(), partition, start: covered_end, end: start });
+                gaps.push(Gap { log: log.into(), partition, start: covered_end, end: saved.log_start() });
             }
             let covers_from_zero = previous_span.is_none() && start == Offset::ZERO;
             let ended_span = previous_span.take_if(|(span, recovery_epoch)| {

@@ -7,6 +7,7 @@
 //! | `history`, `requirements` | the order of a destination's backups and prunes (removals of old backups); the files that backups need |
 //! | `remote`, `nodes` | the requests to a partition; the reachable nodes, and the cluster's time |
 //! | `create`, `copy`, `holds` | taking a backup; copying one partition; the cursors (named offsets) that keep records from being trimmed meanwhile |
+//! | `carried`, `uploader` | copying the records that have survived compaction; writing files at a limited rate |
 //! | `inventory`, `prune` | listing and verifying backups; removing them |
 //! | `plan`, `preflight`, `restore` | the records that are restored; the checks before any change; the import |
 //!
@@ -19,6 +20,7 @@
 //! `docs/internals/design/backup.md` explains the design, and `docs/internals/formats/backup.md` specifies the file
 //! formats.
 
+mod carried;
 mod chain;
 mod codec;
 mod copy;
@@ -39,6 +41,7 @@ mod remote;
 mod requirements;
 mod restore;
 mod store;
+mod uploader;
 
 pub use codec::{Identities, Recipient};
 pub use create::{BackupOptions, BackupOutcome, create};

@@ -9,7 +9,7 @@
 //! such as a device or a role.
 
 use crate::chain::Tip;
-use crate::file::{BackupFile, Chunk, Link};
+use crate::file::{BackupFile, Chunk, Link, SetFile};
 use crate::{Result, Store};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +17,8 @@ use tidelog_metadata::{Account, Properties};
 use tidelog_protocol::{Bounds, Cursor};
 use tidelog_types::limits::{CURSORS_MAX, NUMBERED_FENCES_MAX, PARTITIONS_MAX};
 use tidelog_types::{
-    CursorName, Fence, Import, LogName, LogSettings, Offset, PrincipalId, RecoveryEpoch, ResourceId,
+    CursorName, Fence, Import, LogName, LogSettings, Offset, PrincipalId, RecoveryEpoch, ReplicatedMs,
+    ResourceId,
 };
 
 /// The number of recovery epochs that a restore skips beyond the epoch in the backup, because the original cluster may
@@ -92,7 +93,11 @@ pub(crate) struct SavedLog {
 pub(crate) struct SavedPartition {
     /// The directory that contains the partition's files. Its path identifies the cluster, the log and the partition.
     pub(crate) dir: String,
+    /// The offsets that the chunks hold. In a compacted log, they begin at the end of the carried set.
     pub(crate) bounds: Bounds,
+    /// The records below `bounds.start` that have survived compaction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) carried: Option<SavedSet>,
     /// The link (fingerprint) of the last data entry.
     #[serde(default)]
     pub(crate) last: Link,
@@ -119,6 +124,36 @@ pub(crate) struct SavedPartition {
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct ListedChunk {
     file: BackupFile,
+}
+
+/// The carried set of a compacted log: the entries with the records that have survived its last round of compaction.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SavedSet {
+    /// The partition's start offset.
+    pub(crate) start: Offset,
+    /// The number of the round.
+    pub(crate) round: u64,
+    /// See [`tidelog_types::CarriedSet::oldest_tombstone`].
+    pub(crate) oldest_tombstone: ReplicatedMs,
+    /// The files, in order. Two of them may share entries.
+    pub(crate) files: Vec<BackupFile>,
+}
+
+impl SavedSet {
+    /// Whether all records that the set replaces were appended by `time`, so that it is a state which the log had by
+    /// then.
+    pub(crate) fn is_complete_at(&self, time: ReplicatedMs) -> bool {
+        self.files.last().and_then(SetFile::parse).is_some_and(|last| last.newest <= time)
+    }
+
+    /// Whether the files cover all offsets from the start up to `end`.
+    fn is_valid(&self, end: Offset) -> bool {
+        let covered_end = self.files.iter().try_fold(self.start, |offset, file| {
+            let offsets = SetFile::parse(file)?.offsets;
+            (offsets.start <= offset && offset < offsets.end).then_some(offsets.end)
+        });
+        self.start < end && covered_end == Some(end)
+    }
 }
 
 /// The snapshot of a state machine.
@@ -148,7 +183,7 @@ pub struct Summary {
     pub recipients: Vec<String>,
     /// The names of the logs in the backup.
     pub logs: Vec<String>,
-    /// The number of records in the backup.
+    /// The number of records in the backup. For a compacted log, this counts offsets.
     pub records: u64,
     /// The total size of the backup's files, including those that it shares with other backups.
     pub bytes: u64,
@@ -172,6 +207,11 @@ impl Manifest {
             .flat_map(|log| (0..).zip(&log.partitions).map(|(number, it)| (&*log.name, number, it)))
     }
 
+    /// The oldest format that can describe this backup. Version 0.2 would restore a compacted log without its set.
+    pub(crate) fn format(&self) -> u32 {
+        if self.partitions().any(|it| it.carried.is_some()) { 3 } else { 2 }
+    }
+
     pub(crate) fn is_version_0_1(&self) -> bool {
         !self.keys.is_compressed()
     }
@@ -189,7 +229,7 @@ impl Manifest {
             logs: self.logs.iter().map(|log| log.name.clone()).collect(),
             records: self
                 .partitions()
-                .map(|it| it.bounds.end.0 - it.bounds.start.0)
+                .map(|it| it.bounds.end.0 - it.log_start().0)
                 .fold(0, u64::saturating_add),
             bytes: sizes.fold(0, u64::saturating_add),
         }
@@ -237,6 +277,11 @@ fn is_restorable_epoch(recovery_epoch: RecoveryEpoch) -> bool {
 }
 
 impl SavedPartition {
+    /// The first offset that readers see.
+    pub(crate) fn log_start(&self) -> Offset {
+        self.carried.as_ref().map_or(self.bounds.start, |set| set.start)
+    }
+
     /// The end of the partition's chain of chunks: the end offset, and the link of the last entry.
     pub(crate) fn tip(&self) -> Tip {
         (self.bounds.end, self.last)
@@ -249,7 +294,11 @@ impl SavedPartition {
 
     /// The files whose paths appear in the manifest.
     pub(crate) fn listed_files(&self) -> impl Iterator<Item = &BackupFile> {
-        self.chunks.iter().map(|it| &it.file).chain(self.state.iter().flat_map(|it| &it.chunk_files))
+        self.chunks
+            .iter()
+            .map(|it| &it.file)
+            .chain(self.state.iter().flat_map(|it| &it.chunk_files))
+            .chain(self.carried.iter().flat_map(|set| &set.files))
     }
 
     fn is_valid(&self) -> bool {
@@ -264,6 +313,7 @@ impl SavedPartition {
             && chunks.is_sorted_by(|chunk, next| chunk.offsets.end == next.offsets.start)
             && chunks.last().is_none_or(|last| last.offsets.end == end)
             && self.state.iter().all(is_valid_state)
+            && self.carried.iter().all(|set| set.is_valid(start))
             && self.listed_files().all(|file| file.dir() == self.dir)
             && self.cursors.len() <= CURSORS_MAX
             // A manifest never contains holds (the temporary cursors of running backups), or the tokens of leases

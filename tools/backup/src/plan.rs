@@ -27,8 +27,8 @@ use std::time::Duration;
 use tidelog_metadata::{Command, LogInfo, LogSpec, Properties};
 use tidelog_types::record::records_in_buffers;
 use tidelog_types::{
-    Control, Import, Index, LogId, LogName, LogSettings, Offset, Offsets, PrincipalId, RecordHeader,
-    RecoveryEpoch, ReplicatedMs, Suspended,
+    Compaction, Control, Import, Index, LogId, LogName, LogSettings, Offset, Offsets, PrincipalId,
+    RecordHeader, RecoveryEpoch, ReplicatedMs, Suspended,
 };
 
 /// The maximum number of bytes and of entries in one import request. A single larger entry is sent in a request of its
@@ -113,6 +113,15 @@ pub(crate) struct ImportStep<'a> {
     pub(crate) file: &'a BackupFile,
     pub(crate) offsets: Offsets,
     pub(crate) recovery_epoch: RecoveryEpoch,
+}
+
+impl ImportStep<'_> {
+    /// The `offsets` of a step that imports carried entries. They take no offsets, so all of them belong to the step.
+    const CARRIED: Offsets = Offsets { start: Offset::ZERO, end: Offset(u64::MAX) };
+
+    pub(crate) fn is_carried(&self) -> bool {
+        self.offsets == ImportStep::CARRIED
+    }
 }
 
 pub(crate) fn iso_time(ms: u64) -> String {
@@ -406,6 +415,7 @@ impl Planner<'_> {
             plan.follow_chain(&chains, min_offset);
         }
         plan.saved.bounds.start = saved.bounds.start.max(plan.first_offset());
+        plan.saved.carried.take_if(|_| plan.saved.bounds.start > saved.bounds.start);
         Ok(PartitionPlan {
             gap_reason: Some(format!(
                 "is missing the backup file with its records below offset {chain_start}"
@@ -427,7 +437,12 @@ impl Planner<'_> {
         // The source of the start offset, the cursors and the seal. A partition that the base does not have was created
         // later, so it starts out empty. Without a base, the later backup has to serve.
         let at_base = base_partition.or(self.base.map(|_| &empty)).unwrap_or(saved);
-        let start = at_base.bounds.start.min(saved.bounds.start);
+        // A carried set replaces the records below the saved start, if none of them is newer than the target time.
+        let usable_set =
+            |partition: &SavedPartition| partition.carried.clone().filter(|set| set.is_complete_at(until));
+        let has_later_set = usable_set(saved).is_some();
+        let start =
+            if has_later_set { saved.bounds.start } else { at_base.bounds.start.min(saved.bounds.start) };
         let mut plan = self.plan_as_saved(saved, start).await?;
         let keys_rotated = self.base.is_some_and(|base| base.recipients != self.manifest.recipients);
         if let Some(base_partition) = base_partition.filter(|it| {
@@ -462,9 +477,13 @@ impl Planner<'_> {
                     base_partition.map(|it| it.bounds.end).filter(|end| *end < first_offset).unwrap_or(start);
                 Some(format!("has no backup of the records from offset {covered_end} to {first_offset}"))
             }
-            _ if end < start || end == start && start > Offset::ZERO && self.base.is_none() => Some(format!(
-                "has no backup of its records as of the --until time, which are below offset {start}"
-            )),
+            _ if end < start
+                || end == start && start > Offset::ZERO && self.base.is_none() && !has_later_set =>
+            {
+                Some(format!(
+                    "has no backup of its records as of the --until time, which are below offset {start}"
+                ))
+            }
             Some(base_partition) if !self.continues_base(base_partition, &plan).await? => {
                 Some("lost records between the backups before and after the --until time".into())
             }
@@ -496,13 +515,17 @@ impl Planner<'_> {
                  changed. Choose a later time, or omit --until"
             )));
         } else {
-            let SavedPartition { bounds, cursors, .. } = &mut plan.saved;
+            let SavedPartition { bounds, cursors, carried, .. } = &mut plan.saved;
             bounds.sealed = at_base.bounds.sealed && end == bounds.end;
             (bounds.start, bounds.end) = (start.clamp(first_offset, end), end);
+            *carried = [saved, at_base]
+                .into_iter()
+                .filter(|it| it.bounds.start == bounds.start)
+                .find_map(usable_set);
             // A cursor that was created after the base backup could have been at any offset, so it is restored at the
             // start.
             cursors.retain(|later_cursor| at_base.cursors.iter().all(|it| it.name != later_cursor.name));
-            cursors.iter_mut().for_each(|later_cursor| later_cursor.offset = start);
+            cursors.iter_mut().for_each(|later_cursor| later_cursor.offset = start.min(at_base.log_start()));
             cursors.splice(..0, at_base.cursors.iter().copied());
             cursors.truncate(tidelog_types::limits::CURSORS_MAX);
             plan.saved.state = state;
@@ -584,7 +607,7 @@ impl PartitionPlan {
 
     /// The records that readers will see.
     pub(crate) fn offsets(&self) -> Offsets {
-        Offsets { start: self.saved.bounds.start, end: self.saved.bounds.end }
+        Offsets { start: self.saved.log_start(), end: self.saved.bounds.end }
     }
 
     /// Whether the partition has a record that was appended to it rather than imported by a restore. Imported records
@@ -643,7 +666,7 @@ impl PartitionPlan {
     }
 
     /// Returns the steps that may remain if the partition already has the records below `imported_end`. The snapshot's
-    /// chunks are imported after the records that the snapshot covers.
+    /// chunks are imported after the records that the snapshot covers, and a carried set after all records.
     pub(crate) fn steps(&self, imported_end: Offset) -> impl Iterator<Item = ImportStep<'_>> {
         let record_steps = |start: Offset, end: Offset| {
             self.chunks.iter().filter_map(move |chunk| {
@@ -665,8 +688,24 @@ impl PartitionPlan {
         });
         let all_steps = record_steps(Offset::ZERO, snapshot_end)
             .chain(snapshot_chunks)
-            .chain(record_steps(snapshot_end, self.saved.bounds.end));
+            .chain(record_steps(snapshot_end, self.saved.bounds.end))
+            .chain(self.saved.carried.iter().flat_map(|set| &set.files).map(|file| ImportStep {
+                file,
+                offsets: ImportStep::CARRIED,
+                recovery_epoch: RecoveryEpoch(0),
+            }));
         all_steps.filter(move |step| step.offsets.end > imported_end || step.offsets.start == imported_end)
+    }
+
+    /// Returns the request that makes the imported carried entries the partition's set, if there are any.
+    pub(crate) fn compaction(&self) -> Option<Compaction> {
+        self.saved.carried.as_ref().map(|set| Compaction {
+            round: set.round,
+            start: set.start,
+            end: self.saved.bounds.start.into(),
+            oldest_tombstone: set.oldest_tombstone,
+            ..Compaction::default()
+        })
     }
 
     /// Returns the control entries that follow the last record: the fencing tokens, the start offset, the seal and the
@@ -674,7 +713,7 @@ impl PartitionPlan {
     pub(crate) fn trailing_entries(&self) -> Bytes {
         let Offsets { start, end } = self.offsets();
         let tokens = self.saved.tokens.iter().map(|fence| Control::Import(Import::Token(*fence)));
-        let trim = Control::LogStart { index: Index::ZERO, offset: start };
+        let trim = Control::LogStart { index: Index::ZERO, offset: start, carried: None };
         let seal = self.saved.bounds.sealed.then_some(Control::Seal);
         let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
         let cursors = self.saved.cursors.iter().map(|cursor| Control::Cursor {

@@ -5,7 +5,7 @@
 //! deleted. [`crate::history`] explains why this is safe while other backups and prunes are running.
 
 use crate::file::BackupFile;
-use crate::history::{BackupHistory, PruneEntry};
+use crate::history::{BackupHistory, PRUNE_FORMAT, PruneEntry};
 use crate::manifest::BackupKind;
 use crate::requirements::{DirectoryListing, Requirements};
 use crate::{ATTEMPTS_MAX, Error, LISTINGS_MAX, Progress, Result, Store, run_concurrently};
@@ -68,7 +68,7 @@ pub async fn prune(store: &Store, options: &PruneOptions, progress: &dyn Progres
         if !options.dry_run {
             let has_changes =
                 !removed.is_empty() || !entry.condemned.is_subset(&history.last_prune.condemned);
-            if has_changes && !history.append(&entry).await? {
+            if has_changes && !history.append(PRUNE_FORMAT, &entry).await? {
                 continue;
             }
             progress.begin_stage("deleting", bytes);

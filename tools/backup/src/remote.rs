@@ -123,6 +123,12 @@ impl RemotePartition {
         ))
     }
 
+    /// Returns the error for records below `end` that compaction has replaced during the backup. It counts as a trim,
+    /// so the backup begins again.
+    pub(crate) fn compacted_error(&self, end: Offset) -> Error {
+        Error::with_subject(&self.subject)(RequestError::Truncated { first: end }.into())
+    }
+
     /// Executes `operation`, and returns the partition's bounds (its start and end offsets).
     pub(crate) async fn execute(&self, operation: Operation) -> Result<Bounds> {
         let request = ClientRequest::new(Request::operate(self.id, operation));

@@ -435,12 +435,16 @@ impl<'a> PartitionRestore<'a> {
                 self.remote.execute(Operation::BeginRecoveryEpoch(recovery_epoch)).await?;
             }
             let content = timestamp_max.map_or(content.clone(), |limit| clamp_timestamps(&content, limit));
+            let batches = split_into_batches(&content, step.offsets);
+            // A carried entry that overtook the first one would begin the set, so these are not pipelined.
+            let import = async {
+                for batches in batches.chunks(if step.is_carried() { 1 } else { usize::MAX }) {
+                    self.remote.import(batches).await?;
+                }
+                Ok::<(), Error>(())
+            };
             let import_result;
-            (import_result, next_file) = join(
-                self.remote.import(&split_into_batches(&content, step.offsets)),
-                OptionFuture::from(reads.next()),
-            )
-            .await;
+            (import_result, next_file) = join(import, OptionFuture::from(reads.next())).await;
             import_result?;
             progress.on_transferred(step.file.content_bytes());
         }
@@ -452,6 +456,9 @@ impl<'a> PartitionRestore<'a> {
     /// missing. It enters the backup's own recovery epoch before it skips ahead, so that positions from that epoch stay
     /// valid.
     async fn finish(&self) -> Result<()> {
+        if let Some(compaction) = self.plan.compaction() {
+            self.remote.execute(Operation::Compact(compaction)).await?;
+        }
         self.remote.import(&split_into_batches(&self.plan.trailing_entries(), self.plan.offsets())).await?;
         self.remote.execute(Operation::BeginRecoveryEpoch(self.plan.recovery_epoch())).await?;
         self.remote.execute(recovery_epoch_after(self.plan.recovery_epoch())).await.map(drop)

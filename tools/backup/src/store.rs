@@ -8,7 +8,7 @@
 //! checksum. A *chunk* is a data file with a range of a partition's log entries.
 
 use crate::codec::{DecodeError, Identities};
-use crate::file::{BackupFile, Chunk, FILE_BYTES_MAX};
+use crate::file::{BackupFile, Chunk, FILE_BYTES_MAX, SetFile};
 use crate::{Error, Result, retry_delays};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -268,10 +268,12 @@ impl Store {
         };
         let headers: Option<Vec<_>> =
             tidelog_types::record::records(&content).map(|entry| header_if_intact(entry.ok()?)).collect();
-        // A file whose name is not that of a chunk of records holds part of a snapshot, in a single entry.
         headers
-            .filter(|headers| {
-                Chunk::parse(file).map_or(headers.len() == 1, |chunk| chunk.matches_entries(headers))
+            .filter(|headers| match (Chunk::parse(file), SetFile::parse(file)) {
+                (Some(chunk), _) => chunk.matches_entries(headers),
+                (None, Some(set_file)) => set_file.matches_entries(headers),
+                // Any other file holds part of a snapshot, in a single entry.
+                (None, None) => headers.len() == 1,
             })
             .ok_or_else(|| {
                 self.corruption_error(&file.0, "does not contain the entries that its file name describes")
@@ -285,8 +287,8 @@ impl Store {
             _ if file.is_encrypted() && self.identities.is_empty() => {
                 self.read_verified(file).await.map(drop)
             }
-            Some(_) => self.read_headers(file).await.map(drop),
-            None => self.read_content(file).await.map(drop),
+            None if SetFile::parse(file).is_none() => self.read_content(file).await.map(drop),
+            _ => self.read_headers(file).await.map(drop),
         }
     }
 

@@ -38,9 +38,10 @@ impl EntrySizes {
         let (mut extent, mut bytes, mut entry_records_max) = (None::<Offsets>, 0, 0);
         for entry in records_in_buffers(&page.records) {
             let (header, ..) = entry.ok()?;
-            extent.get_or_insert(header.offsets()).end = header.offsets().end;
+            let offsets = header.covered_offsets();
+            extent.get_or_insert(offsets).end = offsets.end;
             bytes += header.record_bytes() as u64;
-            entry_records_max = header.offsets().len().max(entry_records_max);
+            entry_records_max = offsets.len().max(entry_records_max);
         }
         let extent = extent.filter(|extent| extent.start < extent.end)?;
         self.bytes = self.bytes / 2 + bytes;

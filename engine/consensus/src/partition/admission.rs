@@ -12,6 +12,7 @@
 //! write to the WAL, reported back once the write is durable.
 
 use super::Replica;
+use super::compaction::CompactionRules;
 use super::log::control_entry;
 use super::overhead::Overhead;
 use super::rules::AdmissionRules;
@@ -71,8 +72,7 @@ impl ProposalBatch<'_> {
         let mut capacity_bytes =
             raft.settings().uncommitted_bytes_max.saturating_sub(raft.uncommitted().bytes);
         if let Some(quota) = state.settings().quota_bytes {
-            capacity_bytes =
-                capacity_bytes.min(quota.get().saturating_sub(log.size().data_bytes_at_least(state.start())));
+            capacity_bytes = capacity_bytes.min(quota.get().saturating_sub(log.record_bytes_at_least()));
         }
         // Subtract the size of an entry with a one-byte payload, to leave room for the header and the padding.
         usize::try_from(capacity_bytes)
@@ -94,7 +94,7 @@ impl ProposalBatch<'_> {
             };
         }
         if replica.log().newest_state().is_restoring()
-            && !matches!(proposal, Proposal::Settings { .. } | Proposal::Delete)
+            && !matches!(proposal, Proposal::Settings { .. } | Proposal::Delete | Proposal::Compact { .. })
         {
             return Err(Rejection::Restoring);
         }
@@ -302,6 +302,10 @@ impl Replica {
                     .then_some(Control::SessionClose(session))
             }
             Proposal::Trim { below, hint, authority } => rules.check_trim(below, hint, authority, now)?,
+            Proposal::Compact { request, hint } => {
+                self.check_no_state_machine()?;
+                CompactionRules(self.raft.log()).check_compaction(request, hint, now)?
+            }
             Proposal::Seal { authority } => rules.check_seal(authority)?,
             Proposal::Delete => Some(Control::Delete),
             Proposal::Settings { version, settings } => {

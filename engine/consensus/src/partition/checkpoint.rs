@@ -38,6 +38,7 @@ impl Checkpoint<'_> {
             put_u64(out, number);
         }
         self.log.configurations().encode(out);
+        self.log.carried().encode(self.snapshot_point.next(), out);
     }
 }
 
@@ -65,6 +66,7 @@ impl RestoredState {
         let added = Position::new(Index(input.number()?), Generation(input.number()?));
         let removed = input.flag("members")?;
         log.decode_configurations(&mut input, removed)?;
+        log.decode_carried(&mut input)?;
         if !input.is_empty() {
             return Err(LoadError::Part(DecodeError::Length));
         }

@@ -4,6 +4,8 @@
 //! timestamp. The leader admits an entry only at the end of the log, and skips an entry that the log already has, so
 //! every import is idempotent.
 //!
+//! Carried entries, which hold the survivors of a [compaction](super::compaction), are imported into any log.
+//!
 //! Timestamps never decrease within a log, so the log's clock is frozen while it may still receive old records: the
 //! leader's own entries repeat the timestamp of the last entry.
 //!
@@ -13,6 +15,7 @@
 //! records may have been lost, so that clients can detect reused offsets.
 
 use super::Replica;
+use super::compaction::CompactionRules;
 use super::log::PartitionLog;
 use super::rules::AdmissionRules;
 use crate::partition::log::state::ImportedState;
@@ -70,6 +73,10 @@ impl Replica {
             |condition: bool, reason| if condition { Ok(()) } else { Err(Rejection::Import(reason)) };
         if state.is_deleted() {
             return Err(Rejection::Deleted);
+        } else if let Control::Carried(carried) = backup_entry.control {
+            self.check_no_state_machine()?;
+            require(PartitionLog::is_valid_entry(backup_entry), "a carried entry must not take offsets")?;
+            return CompactionRules(self.raft.log()).check_carried(carried);
         } else if !state.is_restoring() {
             return Err(NOT_RESTORING);
         } else if backup_entry.offset < end && backup_entry.offsets().end <= end {

@@ -4,12 +4,14 @@
 //! that protect records from removal), quotas and retention. It has two halves:
 //!
 //! - [`Replica`] decides which entries to create. `admission` detects retries, `rules` and `overhead` validate new
-//!   requests, `import` admits the entries of a backup, and `retention` removes old records.
+//!   requests, `import` admits the entries of a backup, `retention` removes old records, and `compaction` replaces them
+//!   with the newest record of each key.
 //! - [`PartitionLog`] (`log/`) follows the entries on every replica, and holds the state that those decisions need.
 //!   `restored` rebuilds it during WAL recovery, from a `checkpoint` and the records after it.
 
 mod admission;
 mod checkpoint;
+mod compaction;
 mod config;
 #[cfg(test)]
 mod fixtures;
@@ -137,6 +139,15 @@ impl Replica {
     /// be ahead of the local entries. It omits the effects of entries that were corrupted before they were read.
     pub fn state(&self) -> &PartitionState {
         self.raft.log().committed_state()
+    }
+
+    /// Rejects the compaction of a partition that has a state machine on any node, because that needs every record.
+    fn check_no_state_machine(&self) -> Result<(), Rejection> {
+        let environment = self.raft.environment();
+        if environment.has_state_machine || environment.is_log_only {
+            return Err(Rejection::Compaction("the partition has a state machine"));
+        }
+        Ok(())
     }
 
     /// Returns the offset after the entry at the high-water mark, or a lower bound while that is unknown.

@@ -11,8 +11,8 @@ use crate::partition::log::sessions::{FENCES_MAX, SESSIONS_MAX};
 use crate::raft::Unavailable;
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
-    Authority, BatchHead, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId, Offset,
-    OffsetAndEpoch, Position, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
+    Authority, BatchHead, Compaction, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId,
+    Offset, OffsetAndEpoch, Position, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
 /// A request to append an entry.
@@ -65,6 +65,13 @@ pub enum Proposal {
         hint: Index,
         /// The caller's fencing token, or a request to force the operation.
         authority: Authority,
+    },
+    /// Ends a round of compaction, whose carried entries then replace the records that they cover.
+    Compact {
+        /// The round.
+        request: Compaction,
+        /// An entry at or before the one that holds the first record after the round's entries, or [`Index::ZERO`].
+        hint: Index,
     },
     /// Seals the log, so that it accepts no more records.
     Seal {
@@ -256,6 +263,9 @@ pub enum Rejection {
     /// An entry from a backup cannot be imported, for the given reason.
     #[error("import rejected: {0}")]
     Import(&'static str),
+    /// A round of compaction cannot continue, for the given reason.
+    #[error("compaction rejected: {0}")]
+    Compaction(&'static str),
 }
 
 impl From<Unavailable> for Rejection {

@@ -9,8 +9,10 @@
 //! never trimmed by age, because each log start entry would eventually expire and cause the next one.
 
 use super::Replica;
+use super::compaction::CompactionRules;
 use super::log::control_entry;
 use super::overhead::Overhead;
+use super::rules::AdmissionRules;
 use crate::raft::{Append, Effects};
 use core::time::Duration;
 use tidelog_types::{Clock, Control, EntryMeta, Index, NodeId, Suspended};
@@ -58,6 +60,17 @@ impl Replica {
         };
         let (mut index, mut offset) = self.raft.log().derived().boundary_up_to(target_index);
         let current_start = self.raft.log_start().max(self.raft.watermarks().low_water);
+        if let Some(set) = state.carried() {
+            let (log, rules) = (self.raft.log(), AdmissionRules(self.raft.log()));
+            if index <= current_start || offset < set.end {
+                offset = CompactionRules(log).first_unexpired(set, now);
+            }
+            let offset = state.lowest_cursor(now).map_or(offset, |cursor| cursor.offset.min(offset));
+            if offset <= set.end {
+                let is_due = offset > state.start() && self.may_expire();
+                return is_due.then(|| rules.log_start(rules.first_needed(offset, Index::ZERO), offset));
+            }
+        }
         if index <= current_start || !self.may_expire() {
             return None;
         }
@@ -69,7 +82,7 @@ impl Replica {
             }
         }
         // A trim may have moved the start offset into a later entry than the one that its log start names.
-        Some(Control::LogStart { index, offset: offset.max(state.start()) })
+        Some(Control::LogStart { index, offset: offset.max(state.start()), carried: None })
     }
 
     /// Whether [`Self::apply_retention`] may find entries to remove.
@@ -86,9 +99,9 @@ impl Replica {
         has_limit
             && state.settings().suspended == Suspended::Nothing
             && !state.is_deleted()
-            && self.raft.log().size().has_client_entries_from(
+            && (self.raft.log().size().has_client_entries_from(
                 self.raft.log_start().max(self.raft.log().snapshot_point().index.next()),
-            )
+            ) || state.carried().is_some())
     }
 
     /// Returns Raft's [next append](crate::raft::Raft::next_append) for `peer`, and marks it if the peer should accept

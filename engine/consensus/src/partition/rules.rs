@@ -73,7 +73,7 @@ impl AdmissionRules<'_> {
         let (log, retention) = (self.0, self.0.newest_state().settings().retention_bytes);
         let is_within_retention =
             |bytes: u64| bytes <= quota && log.size().first_to_retain(bytes) <= log.first_retained().next();
-        log.size().data_bytes_at_least(log.newest_state().start()) >= quota
+        log.record_bytes_at_least() >= quota
             && !retention.is_some_and(|bytes| is_within_retention(bytes.get()))
     }
 
@@ -133,7 +133,7 @@ impl AdmissionRules<'_> {
     }
 
     /// Checks that `at` is a position in this log's history, at or below its end, and returns its offset.
-    fn check_position(self, at: OffsetAndEpoch) -> Result<Offset, Rejection> {
+    pub(super) fn check_position(self, at: OffsetAndEpoch) -> Result<Offset, Rejection> {
         self.check_lineage(at)?;
         if at.offset > self.end() { Err(Rejection::BeyondEnd { end: self.end() }) } else { Ok(at.offset) }
     }
@@ -160,7 +160,7 @@ impl AdmissionRules<'_> {
         authority: Authority,
         now: ReplicatedMs,
     ) -> Result<Option<Control>, Rejection> {
-        let (log, state) = (self.0, self.0.newest_state());
+        let state = self.0.newest_state();
         self.check_writer_authority(authority)?;
         let offset = self.check_position(below)?;
         if offset <= state.start() {
@@ -172,12 +172,28 @@ impl AdmissionRules<'_> {
         if let Some(cursor) = blocking_cursors.min_by_key(|cursor| cursor.offset) {
             return Err(Rejection::HeldByCursor { name: cursor.name, offset: cursor.offset });
         }
+        Ok(Some(self.log_start(self.first_needed(offset, hint), offset)))
+    }
+
+    /// Returns the first entry that may have a record at or after `offset`. See [`Self::check_trim`] for `hint`.
+    pub(super) fn first_needed(self, offset: Offset, hint: Index) -> Index {
+        let log = self.0;
         // A wrong hint would release records after the new start, so the hint is used only if nothing known here
         // contradicts it.
         let is_hint_plausible = hint <= log.last().index && log.end_at_least(hint.prev()) <= offset;
         let hint = if is_hint_plausible { hint } else { Index::ZERO };
-        let index = log.index_at_or_before(offset).max(hint).max(log.log_starts().highest());
-        Ok(Some(Control::LogStart { index, offset }))
+        log.index_at_or_before(offset).max(hint).max(log.log_starts().highest())
+    }
+
+    /// Returns the control entry that makes the log start at `offset`, and releases the entries below `index`. If
+    /// `offset` is within the carried set of a compacted log, the rest of the set is retained instead.
+    pub(super) fn log_start(self, index: Index, offset: Offset) -> Control {
+        let Some(set) = self.0.newest_state().carried().filter(|set| offset < set.end) else {
+            return Control::LogStart { index, offset, carried: None };
+        };
+        let set = self.0.carried().remainder(set, offset);
+        let index = self.first_needed(set.end, Index::ZERO).min(set.first);
+        Control::LogStart { index, offset, carried: Some(set) }
     }
 
     /// Returns the control entry for a seal, or `None` if the log is already sealed.
@@ -255,4 +271,4 @@ impl AdmissionRules<'_> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -118,7 +118,7 @@ fn consistent_append() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
                         batch: if is_data { BatchHead::ONE } else { BatchHead::NONE },
                         control: match control {
                             Control::LogStart { offset: start, .. } if start.0 < 5 => {
-                                Control::LogStart { index: Index(prev_index + i), offset }
+                                Control::LogStart { index: Index(prev_index + i), offset, carried: None }
                             }
                             control => control,
                         },

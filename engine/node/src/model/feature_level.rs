@@ -7,7 +7,7 @@
 //! | Level | Version | What it allows |
 //! |---|---|---|
 //! | 1 | 0.2 | the formats of that version |
-//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels; fragments; pipelined snapshots |
+//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels; fragments; pipelined snapshots; compaction |
 //!
 //! Tests set [`Options::feature_level`](crate::internal::Options::feature_level) to a level that no release has yet.
 //!
@@ -27,6 +27,9 @@ pub const FRAGMENTS: u32 = 2;
 /// The level from which a node may send chunks of a snapshot before the peer has requested them. An earlier version
 /// would drop them.
 pub(crate) const PIPELINED_SNAPSHOTS: u32 = 2;
+/// The level from which logs may be compacted. An earlier version cannot read carried entries.
+pub const COMPACTION: u32 = 2;
+
 /// The level of a directory before its cluster is bootstrapped.
 pub(crate) const INITIAL_LEVEL: u32 = 1;
 

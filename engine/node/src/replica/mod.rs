@@ -79,6 +79,7 @@ use replication::Replicator;
 use retention::{Installation, Retainer, RetentionView, Snapshotter};
 use schedule::ScheduleState;
 use std::mem::take;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{CorruptRange, Input, LogOpKind, Observation, Replica, SharedValues, SnapshotMeta};
@@ -110,8 +111,8 @@ pub(crate) struct PartitionReplica {
     transfers: Transfers,
     publisher: Publisher,
     /// Set when the WAL rejected a read. No read starts before this time, because otherwise every event-loop iteration
-    /// would retry immediately.
-    read_retry_at: Option<Monotonic>,
+    /// would retry immediately. It is the number of a [`Monotonic`], which halves the size of the option.
+    read_retry_at: Option<NonZeroU64>,
     schedule: ScheduleState,
 }
 
@@ -263,7 +264,7 @@ impl PartitionReplica {
     /// Runs the replica's timers: those of the protocol, leadership transfers, reads, repair and retention.
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         self.retainer.on_tick(cx.clock.now);
-        self.read_retry_at = self.read_retry_at.filter(|at| *at > cx.clock.now);
+        self.read_retry_at = self.read_retry_at.filter(|at| at.get() > cx.clock.now.0);
         let environment = self.replica.environment_mut();
         (environment.disk, environment.has_cut_link) = (cx.storage.disk, cx.network.liveness.has_cut_link);
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
@@ -310,7 +311,7 @@ impl PartitionReplica {
         }
         consider(self.transfers.deadline());
         consider(self.reads.deadline());
-        consider(self.read_retry_at);
+        consider(self.read_retry_at.map(|at| Monotonic(at.get())));
         earliest
     }
 
@@ -536,7 +537,7 @@ impl PartitionReplica {
         // Without a delay, entries that a peer needs but that are not readable yet would be requested in every
         // event-loop iteration.
         if matches!(error, ReadError::Busy | ReadError::NotInLog { .. }) {
-            self.read_retry_at = Some(cx.clock.now.after(READ_RETRY_DELAY));
+            self.read_retry_at = NonZeroU64::new(cx.clock.now.after(READ_RETRY_DELAY).0);
         }
         let ReadError::Corrupt { index, through, .. } = error else { return };
         let (first, last, location) = (*index, *through, error.to_string());

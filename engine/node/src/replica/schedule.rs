@@ -346,7 +346,7 @@ mod tests {
         let (replicas, mut ticks) = (&mut partitions(), TickQueue::default());
         for (id, at) in [(IDS[1], 50), (IDS[1], 70), (IDS[2], 60), (IDS[2], 40), (IDS[0], 30)] {
             let replica = replicas.get_mut(id).unwrap();
-            replica.read_retry_at = Some(Monotonic(at));
+            replica.read_retry_at = std::num::NonZeroU64::new(at);
             ticks.schedule(replica);
         }
         ticks.cancel(replicas.get_mut(IDS[0]).unwrap());

@@ -44,6 +44,8 @@ pub(crate) struct SearchRange {
     pub(crate) first_index: Index,
     /// The end of the committed records when the search began.
     pub(crate) end: Offset,
+    /// Whether the read is for the carried entry `first_index` of a compacted log.
+    pub(crate) is_carried: bool,
 }
 
 impl PendingRead {

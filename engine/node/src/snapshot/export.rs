@@ -249,7 +249,7 @@ fn export_applied(replica: &PartitionReplica) -> Response {
     }
 }
 
-/// Responds with the partition's fencing tokens and cursors, encoded as entries. See [`Export::Tokens`].
+/// Responds with the partition's fencing tokens, cursors and carried set, encoded as entries. See [`Export::Tokens`].
 fn export_tokens(replica: &PartitionReplica) -> Response {
     let (log, state) = (replica.replica().log(), replica.replica().state());
     let now = log.newest_timestamp();
@@ -260,7 +260,12 @@ fn export_tokens(replica: &PartitionReplica) -> Response {
         token: cursor.token,
     });
     let tokens = log.application_tokens().chain(log.newest_state().writer().map(Fence::writer));
-    let controls = tokens.map(|fence| Control::Import(Import::Token(fence))).chain(cursors);
+    let set = state.carried().map(|set| Control::LogStart {
+        index: set.first,
+        offset: state.start(),
+        carried: Some(set),
+    });
+    let controls = tokens.map(|fence| Control::Import(Import::Token(fence))).chain(cursors).chain(set);
     entries_response(
         controls
             .flat_map(|control| RecordHeader::of_control(control, Offset::ZERO).with_payload(&[]))

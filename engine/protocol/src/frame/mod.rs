@@ -31,8 +31,8 @@ mod response;
 mod routes;
 
 pub use header::{
-    FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, STATUS_PARTITIONS_MAX, VERSION, frame_length,
-    padded, put_frame, put_frame_head,
+    ACCEPTS_CARRIED, FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, STATUS_PARTITIONS_MAX, VERSION,
+    frame_length, padded, put_frame, put_frame_head,
 };
 pub use hello::{
     NODES_MAX, Rejection, RejectionCode, ServerHello, decode_client_hello, put_client_hello, put_rejection,

@@ -2,6 +2,7 @@
 
 mod bucket;
 mod checks;
+mod compacted;
 mod files;
 mod harness;
 mod holds;

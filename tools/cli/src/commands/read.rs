@@ -71,7 +71,7 @@ pub(crate) struct StartArgs {
     ///   which increases when a recovery may have replaced records
     #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start, verbatim_doc_comment)]
     from: Option<Start>,
-    /// Start N records before the end of each partition
+    /// Start N offsets before the end of each partition. A compacted log may have fewer records there
     #[arg(short = 'n', long, value_name = "N", conflicts_with = "from")]
     last: Option<u64>,
 }
@@ -322,7 +322,10 @@ fn finish_read(
         };
         let (records, next) = (std::mem::take(&mut page.records), page.next);
         let no_progress = records.is_empty() && from == Start::At(next);
-        records.into_iter().try_for_each(&mut on_record)?;
+        // In the compacted part of a log, a page may begin before the requested time.
+        let is_requested =
+            |record: &Record| !matches!(parameters.from, Start::Time(time) if record.timestamp < time);
+        records.into_iter().filter(is_requested).try_for_each(&mut on_record)?;
         // The end offset comes from the first page, because otherwise the read would never end on a growing log.
         let page = first_page.take().unwrap_or(page);
         let end = to.map_or(page.bounds.end, |to| to.min(page.bounds.end));

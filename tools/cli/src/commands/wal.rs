@@ -336,6 +336,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::AcquireWriter => "take_over",
         RecordKind::Seal => "seal",
         RecordKind::Import => "import",
+        RecordKind::Carried => "carried",
         RecordKind::Delete => "delete",
         RecordKind::Settings => "settings",
         RecordKind::Cursor => "cursor",

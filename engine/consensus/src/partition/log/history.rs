@@ -234,7 +234,7 @@ mod tests {
         let control = match number % 7 {
             0 => Control::None,
             1 => Control::AcquireWriter { key: SessionKey(0), expiry_ms: 0, token: index, window: 0 },
-            2 => Control::LogStart { index: Index(1), offset: Offset(index - 1) },
+            2 => Control::LogStart { index: Index(1), offset: Offset(index - 1), carried: None },
             3 => Control::Cursor { name, offset: None, expiry_ms: 0, token: 0 },
             4 if number > 30 => Control::Seal,
             _ => Control::Cursor {

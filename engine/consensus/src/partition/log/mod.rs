@@ -11,6 +11,7 @@
 //!
 //! | File | Holds |
 //! |---|---|
+//! | `carried` | the entries that hold the survivors of compaction, and the offsets that each covers |
 //! | `end_offsets` | the record offset that follows each entry |
 //! | `state` | the start offset, writer, seal, settings, cursors and recovery epochs as of one entry |
 //! | `history` | that state at the high-water mark and at the end of the log |
@@ -20,6 +21,7 @@
 //!
 //! A *recovery epoch* is a number that rises whenever a log may have lost committed entries.
 
+pub(crate) mod carried;
 pub(crate) mod end_offsets;
 pub(crate) mod history;
 pub(crate) mod log_size;
@@ -34,6 +36,7 @@ use crate::codec::{LoadError, NUMBER_MAX, NumberReader};
 use crate::raft::log::derived::blank_entry;
 use crate::raft::log::index_set::IndexSet;
 use crate::raft::{DerivedState, RaftLog};
+use carried::CarriedDirectory;
 use end_offsets::EndOffsets;
 use history::StateHistory;
 use log_size::LogSize;
@@ -50,6 +53,7 @@ pub type Log = RaftLog<PartitionLog>;
 /// The state that a partition derives from the entries of one replica's log.
 #[derive(Clone, Debug, Default)]
 pub struct PartitionLog {
+    carried: CarriedDirectory,
     end_offsets: EndOffsets,
     history: StateHistory,
     sessions: Sessions,
@@ -126,6 +130,9 @@ impl PartitionLog {
         self.end_offsets.insert(entry, high_water);
         self.history.insert(entry);
         self.size.push(entry);
+        if entry.kind != RecordKind::Data {
+            self.carried.insert(entry);
+        }
     }
 }
 
@@ -142,10 +149,16 @@ impl DerivedState for PartitionLog {
                 (RecordKind::Data, Control::None) => entry.batch.has_valid_count(),
                 (RecordKind::Noop | RecordKind::Configuration, Control::None) => has_no_records(),
                 // When a log start is committed, everything that it releases must be committed too.
-                (RecordKind::LogStart, Control::LogStart { index, offset }) => {
+                (RecordKind::LogStart, Control::LogStart { index, offset, carried }) => {
                     has_no_records()
                         && (Index(1)..=entry.position.index).contains(index)
                         && *offset <= entry.offset
+                        && carried.is_none_or(|set| {
+                            *index <= set.first
+                                && set.last < entry.position.index
+                                && *offset < set.end
+                                && set.end <= entry.offset
+                        })
                 }
                 (RecordKind::Import, Control::Import(Import::Gap { end })) => entry.offsets().end == *end,
                 (kind, control) => has_no_records() && control.kind() == Some(kind),
@@ -193,6 +206,7 @@ impl DerivedState for PartitionLog {
     }
 
     fn truncate(&mut self, keep: Index) {
+        self.carried.truncate(keep);
         self.end_offsets.truncate(keep);
         self.history.truncate(keep);
         self.sessions.truncate(keep);
@@ -208,6 +222,7 @@ impl DerivedState for PartitionLog {
     }
 
     fn drop_below(&mut self, first: Index) {
+        self.carried.drop_below(first);
         self.size.drop_below(first);
     }
 
@@ -238,6 +253,7 @@ impl DerivedState for PartitionLog {
             .check_repaired(entry)
             .map_err(|expected| SessionFault::Offset { expected, found: entry.offset })?;
         self.sessions.resolve_entry(entry, high_water)?;
+        self.carried.insert(entry);
         self.end_offsets.insert(entry, high_water);
         self.history.insert(entry);
         Ok(())
@@ -302,6 +318,7 @@ impl DerivedState for PartitionLog {
             end_offsets.set_expected(covered, snapshot.end_offset);
         }
         PartitionLog {
+            carried: CarriedDirectory::default(),
             end_offsets,
             history: StateHistory::starting_at(&snapshot.state, covered.index),
             size: LogSize::starting_after(start.index, sessions.time_at(start.index).unwrap_or_default()),
@@ -347,6 +364,7 @@ impl Log {
     /// Drops all entries, and restarts the log after a snapshot point of which only the position is known.
     pub(super) fn reset_to_unknown(&mut self, start: Position) {
         let mut derived = PartitionLog {
+            carried: CarriedDirectory::default(),
             end_offsets: self.derived().committed_end(self.high_water()),
             history: StateHistory::starting_at(self.committed_state(), Index::ZERO),
             sessions: Sessions::default(),
@@ -380,8 +398,13 @@ impl Log {
         let unknown = IndexSet::decode(input, last)?;
         let sessions = Sessions::decode(input, last, unknown)?;
         let (end_offsets, history) = (EndOffsets::decode(input, last)?, StateHistory::decode(input, last)?);
-        *log.derived_mut() =
-            PartitionLog { end_offsets, history, sessions, size, options: LogOptions::default() };
+        *log.derived_mut() = PartitionLog { end_offsets, history, sessions, size, ..PartitionLog::default() };
         Ok(log)
+    }
+
+    /// Decodes the last part of a checkpoint, which only a log with carried entries has.
+    pub(super) fn decode_carried(&mut self, input: &mut NumberReader<'_>) -> Result<(), LoadError> {
+        self.derived_mut().carried = CarriedDirectory::decode(input, self.last().index)?;
+        Ok(())
     }
 }

@@ -6,11 +6,12 @@
 //! entry in memory.
 
 use super::Log;
+use super::carried::CarriedDirectory;
 use super::log_size::LogSize;
 use super::sessions::Sessions;
 use super::state::PartitionState;
 use core::time::Duration;
-use tidelog_types::{Fence, Index, Offset, ReplicatedMs, ResourceId, SessionKey, SessionRef};
+use tidelog_types::{CarriedSet, Fence, Index, Offset, ReplicatedMs, ResourceId, SessionKey, SessionRef};
 
 impl Log {
     /// The partition's state after the last entry, which may still be truncated.
@@ -67,7 +68,37 @@ impl Log {
 
     /// Estimates the stored bytes of the records from `offset` on. Entries without records do not count.
     pub fn record_bytes_from(&self, offset: Offset) -> u64 {
-        self.derived().size.estimate_data_bytes(offset, self.end_at_least(self.last().index))
+        let (size, end) = (&self.derived().size, self.end_at_least(self.last().index));
+        match self.newest_state().carried() {
+            Some(set) if offset < set.end => size
+                .estimate_data_bytes(set.end, end)
+                .saturating_add(self.carried().remainder(set, offset).bytes.get()),
+            _ => size.estimate_data_bytes(offset, end),
+        }
+    }
+
+    /// A lower bound on the stored bytes of all records, which a quota limits.
+    #[inline]
+    pub(crate) fn record_bytes_at_least(&self) -> u64 {
+        let state = self.newest_state();
+        let (first, set_bytes) = state.carried().map_or((state.start(), 0), |set| (set.end, set.bytes.get()));
+        self.size().data_bytes_at_least(first).saturating_add(set_bytes)
+    }
+
+    /// Returns the entry of `set` that covers `offset`, or `None` if this replica has not read that entry intact.
+    pub fn carried_entry(&self, set: CarriedSet, offset: Offset) -> Option<Index> {
+        self.carried().find(set, offset)
+    }
+
+    /// Returns an offset below which all records of `set` were appended before `time`.
+    pub fn carried_before(&self, set: CarriedSet, time: ReplicatedMs) -> Offset {
+        self.carried().end_before(set, time)
+    }
+
+    /// Whether the log has carried entries, and a log start that may make them its set has not taken effect here,
+    /// because it is uncommitted or unknown.
+    pub fn may_await_compaction(&self) -> bool {
+        self.carried().last().is_some() && (self.log_starts().is_pending() || self.sessions().has_unknown())
     }
 
     /// Whether a request is the next one of its session, and so is not in the log yet.
@@ -156,6 +187,10 @@ impl Log {
             }
             from = trim_index.next();
         }
+    }
+
+    pub(crate) fn carried(&self) -> &CarriedDirectory {
+        &self.derived().carried
     }
 
     pub(crate) fn sessions(&self) -> &Sessions {

@@ -43,6 +43,10 @@ impl SnapshotData for PartitionSnapshot {
     fn retains_entries(&self) -> bool {
         self.state.retains_entries()
     }
+
+    fn replaces_entries(&self) -> bool {
+        self.state.carried().is_some()
+    }
 }
 
 impl PartitionSnapshot {

@@ -13,8 +13,8 @@ use tidelog_types::limits::{CURSORS_MAX, HOLDS_MAX};
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::record::Extension;
 use tidelog_types::{
-    Control, CursorName, EntryMeta, Import, Index, LogSettings, Offset, OffsetAndEpoch, PackedName,
-    RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId,
+    CarriedSet, Control, CursorName, EntryMeta, Import, Index, LogSettings, Offset, OffsetAndEpoch,
+    PackedName, RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId,
 };
 
 /// The maximum number of recovery epochs whose first offsets are retained. A position from an older epoch counts as
@@ -82,13 +82,16 @@ impl StateChange {
         matches!(self.control, Control::LogStart { .. })
     }
 
-    /// Returns the state change of an entry, if it has one. Control entries other than session entries do, and so does
+    /// Returns the state change of an entry, if it has one. Control entries other than session entries and carried
+    /// entries do, and so does
     /// the first entry of a recovery epoch.
     #[inline]
     pub(crate) fn from_entry(entry: &EntryMeta) -> Option<StateChange> {
         let (index, recovery_epoch) = (entry.position.index, entry.position.generation.recovery_epoch());
-        let is_ordinary =
-            matches!(entry.control, Control::None | Control::Session { .. } | Control::SessionClose(_));
+        let is_ordinary = matches!(
+            entry.control,
+            Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Carried(_)
+        );
         if is_ordinary && recovery_epoch == entry.prev_generation.recovery_epoch() {
             return None;
         }
@@ -145,6 +148,7 @@ pub struct PartitionState {
     /// The recovery epochs after epoch 0 in which the log has entries, each with its first offset, in ascending order.
     recovery_epochs: Vec<(RecoveryEpoch, Offset)>,
     imported: Option<Box<ImportedState>>,
+    carried: Option<Box<CarriedSet>>,
 }
 
 impl ConstDefault for PartitionState {
@@ -159,6 +163,7 @@ impl ConstDefault for PartitionState {
         cursors: Vec::new(),
         recovery_epochs: Vec::new(),
         imported: None,
+        carried: None,
     };
 }
 
@@ -172,6 +177,12 @@ impl PartitionState {
     /// The first record that readers see.
     pub fn start(&self) -> Offset {
         self.start
+    }
+
+    /// The entries that hold the first records, if the log has been compacted.
+    #[inline]
+    pub fn carried(&self) -> Option<CarriedSet> {
+        self.carried.as_deref().copied()
     }
 
     /// The fencing token that appends need, if the partition's writer has been acquired.
@@ -281,12 +292,15 @@ impl PartitionState {
         }
         self.cursors.retain(|cursor| cursor.is_live(change.timestamp));
         match change.control {
-            Control::None | Control::Session { .. } | Control::SessionClose(_) => {}
+            Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Carried(_) => {}
             Control::AcquireWriter { token, .. } => {
                 (self.writer, self.awaits_new_writer) = (self.writer.max(token), false)
             }
-            Control::LogStart { offset, .. } => {
-                self.start = self.start.max(offset);
+            Control::LogStart { offset, carried, .. } => {
+                // A restore skips the offsets of a set with a gap, so the set lowers the start again.
+                let is_restored_set = carried.is_some() && self.is_restoring();
+                self.start = if is_restored_set { offset } else { self.start.max(offset) };
+                self.carried = carried.map(Box::new);
                 // An admin may trim past the cursors of backups, which then move to the new start.
                 let backup_cursors = self
                     .cursors
@@ -340,10 +354,12 @@ impl PartitionState {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let flags = u64::from(self.deleted)
             | u64::from(self.imported.is_some()) << 1
-            | u64::from(self.awaits_new_writer) << 2;
+            | u64::from(self.awaits_new_writer) << 2
+            | u64::from(self.carried.is_some()) << 3;
         [self.start.0, self.writer, flags]
             .into_iter()
             .chain(self.imported.iter().flat_map(|state| [state.end.0, state.chunks, state.received]))
+            .chain(self.carried.iter().flat_map(|set| set.to_words()))
             .chain([self.sealed.is_some().into()])
             .chain(self.sealed.map(Offset::get))
             .chain([self.settings_version.is_some().into()])
@@ -368,14 +384,19 @@ impl PartitionState {
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<PartitionState, DecodeError> {
-        // Bit 0 of the flags means deleted, bit 1 that an imported state follows, and bit 2 `awaits_new_writer`.
-        let [start, writer, flags @ 0..8] = input.numbers()? else { return Err(INVALID) };
+        // Bit 0 of the flags means deleted, bit 1 that an imported state follows, bit 2 `awaits_new_writer`, and bit 3
+        // that a carried set follows.
+        let [start, writer, flags @ 0..16] = input.numbers()? else { return Err(INVALID) };
         let (start, deleted) = (Offset(start), flags & 1 == 1);
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
         state.awaits_new_writer = flags & 4 != 0;
         if flags & 2 != 0 {
             let [end, chunks, received] = input.numbers()?;
             state.imported = Some(Box::new(ImportedState { end: Offset(end), chunks, received }));
+        }
+        if flags & 8 != 0 {
+            let set = CarriedSet::from_words(input.numbers()?).filter(|set| start < set.end);
+            state.carried = Some(Box::new(set.ok_or(INVALID)?));
         }
         if input.flag("flags")? {
             state.sealed = Some(Offset(input.number()?));
@@ -439,7 +460,12 @@ mod tests {
         assert_eq!((lineage(&state, 1000, 0), lineage(&state, 0, 2)), (Lineage::Shared, Lineage::LaterEpoch));
         state.apply(&change(2, 0, 900, Control::None));
         state.apply(&change(4, 0, 2000, Control::None));
-        state.apply(&change(4, 0, 3000, Control::LogStart { index: Index(1), offset: Offset(3000) }));
+        state.apply(&change(
+            4,
+            0,
+            3000,
+            Control::LogStart { index: Index(1), offset: Offset(3000), carried: None },
+        ));
         let diverged = |end| Lineage::Diverged { end: Offset(end) };
         assert_eq!(
             [900, 901, 1000].map(|offset| lineage(&state, offset, 0)),
@@ -486,7 +512,7 @@ mod tests {
         for control in [
             Control::None,
             Control::AcquireWriter { key: SessionKey(1), expiry_ms: 2, token: 3, window: 4 },
-            Control::LogStart { index: Index(1), offset: Offset(4) },
+            Control::LogStart { index: Index(1), offset: Offset(4), carried: None },
             Control::Settings { version: 0, settings },
             cursor("a", Some(5), 6),
             Control::Import(Import::Token(tidelog_types::Fence::writer(4))),

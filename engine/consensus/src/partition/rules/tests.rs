@@ -14,15 +14,15 @@ use tidelog_types::{
 };
 
 /// A single voter that commits each entry immediately.
-struct Partition {
-    replica: Replica,
+pub(in crate::partition) struct Partition {
+    pub(in crate::partition) replica: Replica,
     /// The sequence number of the newest write to the WAL.
     ticket: Ticket,
-    clock: Clock,
+    pub(in crate::partition) clock: Clock,
 }
 
 impl Partition {
-    fn new(settings: LogSettings) -> Partition {
+    pub(in crate::partition) fn new(settings: LogSettings) -> Partition {
         let (replica, ticket, effects) = leader();
         let mut partition = Partition { replica, ticket, clock: Clock::default() };
         partition.commit(&effects);
@@ -30,27 +30,27 @@ impl Partition {
         partition
     }
 
-    fn commit(&mut self, effects: &Effects) {
+    pub(in crate::partition) fn commit(&mut self, effects: &Effects) {
         self.ticket = effects.log_ops.last().map_or(self.ticket, |op| op.ticket);
         self.replica.on_durable(self.clock, self.ticket, &mut Effects::default());
     }
 
-    fn propose(&mut self, proposal: Proposal) -> Result<Admitted, Rejection> {
+    pub(in crate::partition) fn propose(&mut self, proposal: Proposal) -> Result<Admitted, Rejection> {
         let mut effects = Effects::default();
         let result = self.replica.propose(self.clock, proposal, &mut effects);
         self.commit(&effects);
         result
     }
 
-    fn request_receipt(&mut self, proposal: Proposal) -> Result<Receipt, Rejection> {
+    pub(in crate::partition) fn request_receipt(&mut self, proposal: Proposal) -> Result<Receipt, Rejection> {
         self.propose(proposal).map(|admitted| admitted.receipt())
     }
 
-    fn expect_rejection(&mut self, proposal: Proposal) -> Rejection {
+    pub(in crate::partition) fn expect_rejection(&mut self, proposal: Proposal) -> Rejection {
         self.request_receipt(proposal).unwrap_err()
     }
 
-    fn apply_retention(&mut self) -> Option<Control> {
+    pub(in crate::partition) fn apply_retention(&mut self) -> Option<Control> {
         let mut effects = Effects::default();
         let entry = self.replica.apply_retention(self.clock, Index::ZERO, &mut effects);
         self.commit(&effects);
@@ -74,15 +74,15 @@ fn append(
     }
 }
 
-fn simple_append(count: u32) -> Proposal {
+pub(in crate::partition) fn simple_append(count: u32) -> Proposal {
     append(count, None, None, None)
 }
 
-fn trim(offset: u64) -> Proposal {
+pub(in crate::partition) fn trim(offset: u64) -> Proposal {
     Proposal::Trim { below: Offset(offset).into(), hint: Index::ZERO, authority: Authority::Force }
 }
 
-fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Proposal {
+pub(in crate::partition) fn cursor(name: &str, offset: Option<u64>, expiry_ms: u64) -> Proposal {
     Proposal::Cursor {
         name: name.parse().unwrap(),
         at: offset.map(|offset| Offset(offset).into()),
@@ -96,7 +96,7 @@ fn acquire_writer(key: u128, token: Option<u64>) -> Proposal {
 }
 
 fn log_start(index: u64, offset: u64) -> Control {
-    Control::LogStart { index: Index(index), offset: Offset(offset) }
+    Control::LogStart { index: Index(index), offset: Offset(offset), carried: None }
 }
 
 #[test]

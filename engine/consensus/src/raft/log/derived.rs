@@ -114,6 +114,12 @@ pub trait SnapshotData: Clone + Debug + Eq {
 
     /// See [`DerivedState::retains_entries`].
     fn retains_entries(&self) -> bool;
+
+    /// Whether a log that removes the entries before a snapshot point can be read only with this state, because later
+    /// entries have taken their place.
+    fn replaces_entries(&self) -> bool {
+        false
+    }
 }
 
 /// Returns an entry of `kind` whose other fields are empty. Its size is that of a record with `payload_len` bytes of

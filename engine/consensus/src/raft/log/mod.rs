@@ -36,7 +36,7 @@ use crate::codec::{DecodeError, LoadError, NumberReader, put_u64};
 use crate::raft::membership::{Configuration, Reconfiguration};
 use configurations::Configurations;
 use corruption::Corruption;
-use derived::DerivedState;
+use derived::{DerivedState, SnapshotData};
 use generations::{GenerationStart, Generations};
 use log_start::LogStarts;
 use snapshot_meta::SnapshotMeta;
@@ -569,6 +569,11 @@ impl<S: DerivedState> RaftLog<S> {
                 self.configurations.resolve_from_snapshot(&meta.configuration, last_covered.index);
                 self.log_starts.raise(meta.log_start);
             }
+        } else if meta.data.replaces_entries()
+            && !self.contains(last_covered)
+            && last_covered.index > self.derived.covered_to()
+        {
+            self.derived.advance_to(last_covered, &meta.data);
         }
         self.generations.restore_earlier(&meta.generation_starts);
         self.configurations.resolve_from_snapshot(&point.configuration, start);

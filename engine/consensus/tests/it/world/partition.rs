@@ -63,7 +63,7 @@ impl ModelHistory {
                     && next_state.writer.is_none_or(|token| entry.fence == Some(Fence::writer(token)))
             }
             Control::AcquireWriter { token, .. } => next_state.writer.replace(token) < Some(token),
-            Control::LogStart { index, offset } => {
+            Control::LogStart { index, offset, .. } => {
                 let respects_cursors =
                     next_state.cursors.values().all(|(cursor_offset, _)| offset <= *cursor_offset);
                 let retains_records = self.states_from(index.prev())[0].end <= offset;
@@ -83,7 +83,7 @@ impl ModelHistory {
                 offset.is_none_or(|offset| (next_state.start..=next_state.end).contains(&offset))
             }
             Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Delete => true,
-            Control::Import(_) => false,
+            Control::Import(_) | Control::Carried(_) => false,
         };
         assert!(
             is_allowed && entry.offset == next_state.end,

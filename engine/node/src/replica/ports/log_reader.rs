@@ -63,6 +63,19 @@ impl<'a> LogReader<'a> {
         Ok(())
     }
 
+    /// Like [`Self::read_for_client`], for the single entry at `index`.
+    #[allow(clippy::result_large_err)] // the error hands the read back
+    pub(crate) fn read_entry_for_client(
+        &mut self,
+        id: PartitionId,
+        request: PendingRead,
+        index: Index,
+    ) -> Result<(), PendingRead> {
+        let (read_id, bytes_max) = (self.scheduler.start_for_client(id, request)?, 1);
+        self.wal.read(self.io, read_id, id, index, index, bytes_max);
+        Ok(())
+    }
+
     /// Starts a disk read for a lagging peer. Returns `false` if the scheduler has queued the partition for a later
     /// read instead. An `urgent` read bypasses the rate limit for catch-up reads.
     pub(crate) fn read_for_peer(

@@ -11,7 +11,7 @@
 use crate::request::{Bounds, RequestError, Start};
 use tidelog_consensus::{Lineage, Replica};
 use tidelog_io::BufferList;
-use tidelog_types::{Index, Offset, OffsetAndEpoch, Offsets, record};
+use tidelog_types::{Index, Offset, OffsetAndEpoch, Offsets, RecordKind, record};
 
 /// Where the start of a read falls in the committed records.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,7 +36,7 @@ pub(super) enum ReadLocation {
 /// entry before the retained log, together with the log's state at that entry.
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     let (state, low_water) = (replica.state(), replica.watermarks().low_water);
-    let first_retained = if low_water > replica.log_start() {
+    let first_retained = if low_water > replica.log_start() && !replica.log().may_await_compaction() {
         replica.log().end_at_least(low_water.prev())
     } else {
         Offset::ZERO
@@ -82,13 +82,59 @@ pub(super) fn locate(
     }
 }
 
+/// The entry that a read of a compacted log begins with.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Source {
+    /// The data entry that holds the record with this offset.
+    Data(Offset),
+    /// The carried entry that covers this offset.
+    Carried(Index, Offset),
+    /// The entry is not known until this index is committed here.
+    Uncommitted(Index),
+    /// The entry, or one that decides which it is, was corrupt before this replica read it.
+    Corrupt(Index),
+}
+
+/// Finds the source of a read whose first record is at or after `first`. A read from a time skips the carried entries
+/// that are entirely older.
+#[inline]
+pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> Source {
+    let (log, marks) = (replica.log(), replica.watermarks());
+    // A restart can forget that a log start was committed, although the entries below it are gone. If it was the end of
+    // a round, their records are not trimmed, but are in a set that the committed state does not name yet.
+    if marks.low_water > replica.log_start() && log.may_await_compaction() {
+        return log
+            .unknown_from(Index(1))
+            .map_or(Source::Uncommitted(marks.high_water.next()), Source::Corrupt);
+    }
+    let Some(set) = replica.state().carried().filter(|set| first < set.end) else {
+        return Source::Data(first);
+    };
+    // After a snapshot point, the state is ahead of the entries.
+    if set.last > marks.high_water {
+        return Source::Uncommitted(set.last);
+    }
+    if let Start::Time(time) = from {
+        first = first.max(log.carried_before(set, time));
+    }
+    match log.carried_entry(set, first) {
+        Some(index) => Source::Carried(index, first),
+        None if first >= set.end => Source::Data(first),
+        None => Source::Corrupt(log.corrupt_from(set.first).unwrap_or(set.first)),
+    }
+}
+
 /// Truncates a sequence of entries after the entry at `last`, or after the entry that holds the record before `to` if
-/// that comes first. Returns the offsets of the remaining entries, or `None` if there are none.
+/// that comes first. It also ends before a carried entry, unless that is the first entry. Returns the offsets of the
+/// remaining entries, or `None` if there are none.
 pub(super) fn truncate_entries(buffers: &mut BufferList, last: Index, to: Option<Offset>) -> Option<Offsets> {
     let (mut offsets, mut retained_bytes) = (None::<Offsets>, 0);
     for record in record::records_in_buffers(buffers) {
         let (header, ..) = record.expect("the WAL returns only verified records");
-        if header.index > last || offsets.zip(to).is_some_and(|(offsets, to)| offsets.end >= to) {
+        if header.index > last
+            || header.kind == RecordKind::Carried && offsets.is_some()
+            || offsets.zip(to).is_some_and(|(offsets, to)| offsets.end >= to)
+        {
             break;
         }
         offsets.get_or_insert(header.offsets()).end = header.offsets().end;

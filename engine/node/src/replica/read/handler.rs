@@ -10,13 +10,16 @@
 //! that belong to the read. A read's position includes a *recovery epoch*, which changes whenever the log may have lost
 //! committed records, so that a reader learns if its history has diverged from the log.
 //!
+//! The first records of a compacted log are in *carried entries*, which the WAL cannot find by offset. Such a read gets
+//! the one entry that the log's directory names.
+//!
 //! A follower whose disk hangs receives no entries, so it is *held back*. A client's read that would have to wait
 //! there, for entries or for the disk, is rejected instead, so that the client tries another node.
 //!
 //! The [`ReadHandler`] writes nothing, applies nothing and sends nothing to peers. The only protocol step that it takes
 //! is to begin a read round.
 
-use super::bounds::{ReadLocation, committed_bounds, locate, truncate_entries};
+use super::bounds::{ReadLocation, Source, committed_bounds, find_source, locate, truncate_entries};
 use super::queue::{Condition, READS_WAITING_MAX, ReadQueue, WaitKey};
 use super::round_waiter::RoundWaiter;
 use crate::mailbox::inbox::RETRY_AFTER;
@@ -35,8 +38,11 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Effects, Observation, ReadOutcome, Replica, RoundKind, Unavailable};
 use tidelog_types::limits::APPEND_BYTES_MAX;
-use tidelog_types::{Clock, Index, Offset, OffsetAndEpoch, Offsets, PartitionId, Position, filled};
+use tidelog_types::{Clock, Index, Offset, OffsetAndEpoch, Offsets, PartitionId, Position, filled, record};
 use tidelog_wal::{ReadError, RecordRange, Seek};
+
+/// The size that a disk read of a carried entry counts as, whatever the reader has asked for.
+const CARRIED_READ_BYTES: usize = tidelog_protocol::carried::ENTRY_BYTES;
 
 /// Handles reads from their arrival to their response. Its state is in the [`ReadQueue`].
 pub(crate) struct ReadHandler<'a> {
@@ -570,6 +576,10 @@ impl ReadHandler<'_> {
         if !self.clients.charge(&mut read, Work::Read(from)) {
             return Ok(0);
         }
+        match find_source(self.replica, read.from, first) {
+            Source::Data(offset) if offset == first => {}
+            source => return self.serve_compacted(read, first, source),
+        }
         let (high_water, last_readable) =
             (self.replica.watermarks().high_water, self.log.wal().readable(self.id));
         let (seek, needed_index) = match read.from {
@@ -607,9 +617,74 @@ impl ReadHandler<'_> {
         read.search = SearchRange {
             first_index: self.log.wal().floor(self.id, seek),
             end: committed_bounds(self.replica).end,
+            is_carried: false,
         };
         self.log.read_for_client(self.id, read, (seek, last), bytes_max)?;
         Ok(bytes_max)
+    }
+
+    /// Continues [`Self::serve_now`] for a read that begins at `first`, in the compacted part of the log.
+    #[cold]
+    #[allow(clippy::result_large_err)] // the error hands the read back
+    fn serve_compacted(
+        &mut self,
+        mut read: PendingRead,
+        first: Offset,
+        source: Source,
+    ) -> Result<usize, PendingRead> {
+        match source {
+            Source::Carried(index, offset) if offset == first => {
+                read.min_offset = first;
+                return self.serve_carried(read, index);
+            }
+            // The read begins at a time, and the records below `offset` are older.
+            Source::Carried(_, offset) | Source::Data(offset) => {
+                read.min_offset = offset;
+                self.schedule(read);
+            }
+            Source::Uncommitted(index) => self.park(Condition::TokenCommitted, index.0, read),
+            Source::Corrupt(index) => {
+                let error = self.repairer.corruption_error(self.id, self.replica, index);
+                self.clients.respond_to_readers(read, Err(error));
+            }
+        }
+        Ok(0)
+    }
+
+    #[allow(clippy::result_large_err)] // the error hands the read back
+    fn serve_carried(&mut self, mut read: PendingRead, index: Index) -> Result<usize, PendingRead> {
+        if index > self.log.wal().readable(self.id) {
+            self.park(Condition::Readable, index.0, read);
+        } else if let Some(range) = self.log.wal().cached(self.id, index, index, 1) {
+            let bytes = range.bytes;
+            self.respond_with_carried(read, range);
+            return Ok(bytes);
+        } else if self.is_held_back && is_retried(&read) {
+            self.clients.respond_to_readers(read, Err(held_back_error()));
+        } else {
+            read.search = SearchRange { first_index: index, end: read.min_offset, is_carried: true };
+            self.log.read_entry_for_client(self.id, read, index)?;
+            return Ok(CARRIED_READ_BYTES);
+        }
+        Ok(0)
+    }
+
+    /// Responds to a read with the carried entry that covers its first offset.
+    fn respond_with_carried(&mut self, read: PendingRead, range: RecordRange) {
+        // A corrupt entry may have been a trim or a later round, which removed some of these records.
+        if let Some(trim_index) = self.replica.log().unknown_trim_from(range.first) {
+            let error = self.repairer.corruption_error(self.id, self.replica, trim_index);
+            return self.clients.respond_to_readers(read, Err(error));
+        }
+        let entry = record::records_in_buffers(&range.buffers).flatten().next();
+        let covered = entry.and_then(|(header, ..)| header.carried()).map(|carried| carried.offsets);
+        let start = read.min_offset;
+        // Any other entry was read from the log of an earlier replica of this partition.
+        let Some(covered) = covered.filter(|covered| covered.start <= start && start < covered.end) else {
+            return self.clients.respond_to_readers(read, Err(RequestError::busy(RETRY_AFTER)));
+        };
+        let end = read.to.map_or(covered.end, |to| to.min(covered.end));
+        self.respond_with_records(read, Offsets { start, end }, range.buffers.into_vec());
     }
 
     /// Responds to a read with the entries that the WAL has found for it. If they only show where its records begin,
@@ -652,13 +727,18 @@ impl ReadHandler<'_> {
     pub(crate) fn on_disk_read(&mut self, mut read: PendingRead, result: Result<RecordRange, ReadError>) {
         let error = match result {
             Ok(range) if range.last <= self.replica.watermarks().high_water => {
+                if read.search.is_carried {
+                    return self.respond_with_carried(read, range);
+                }
                 return self.respond_with_range(read, range);
             }
             // A range above the high-water mark was read from the log of an earlier replica of this partition.
             Ok(_) | Err(ReadError::Busy) => RequestError::busy(RETRY_AFTER),
             // Every entry was older than the requested time. Entries that were committed in the meantime may be older
             // too.
-            Err(ReadError::NotInLog { .. }) if matches!(read.from, Start::Time(_)) => {
+            Err(ReadError::NotInLog { .. })
+                if matches!(read.from, Start::Time(_)) && !read.search.is_carried =>
+            {
                 read.min_offset = read.search.end;
                 return self.schedule(read);
             }

@@ -83,6 +83,7 @@ impl AwaitedReply {
                     cursors: cursors.collect(),
                     time: Some(now),
                     producers: producers.collect(),
+                    carried: state.carried(),
                 })))
             }
         }

@@ -680,7 +680,7 @@ mod tests {
     fn snapshot_removes_no_record_that_settings_retain() {
         let released_with = |controls: &[Control]| released_by(8, controls);
         let settings = Control::Settings { version: 1, settings: Default::default() };
-        let trim = Control::LogStart { index: Index(4), offset: Offset(3) };
+        let trim = Control::LogStart { index: Index(4), offset: Offset(3), carried: None };
         // Without settings, the snapshot releases the entries up to 8. With settings, only a trim releases entries.
         assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
     }

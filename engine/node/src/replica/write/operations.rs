@@ -8,6 +8,7 @@ use super::fencing::{check_holder, fencing_token_rejection};
 use super::log_writer::LogWriter;
 use super::outcome::WriteOutcome;
 use crate::mailbox::inbox::RETRY_AFTER;
+use crate::model::feature_level;
 use crate::replica::apply::AwaitedEntry;
 use crate::replica::ports::ClusterView;
 use crate::replica::read::{AwaitedReply, READS_WAITING_MAX, committed_bounds};
@@ -88,6 +89,15 @@ impl OperationHandler<'_> {
                 let hint = self.entry_before(before.offset);
                 (Proposal::Trim { below: before, hint, authority: by }, Some(before))
             }
+            Operation::Compact(request) => {
+                if let Err(rejection) = self.check_compaction_level() {
+                    return WriteOutcome::Rejected(rejection, None);
+                }
+                (
+                    Proposal::Compact { request, hint: self.entry_before(request.end.offset) },
+                    Some(request.end),
+                )
+            }
             Operation::Seal { by } => (Proposal::Seal { authority: by }, None),
             Operation::AcquireWriter { key, token, window } => {
                 (Proposal::AcquireWriter { key, token, window }, None)
@@ -131,7 +141,8 @@ impl OperationHandler<'_> {
         WriteOutcome::Admitted(awaited)
     }
 
-    /// Proposes an entry from a backup. Returns the new entry, or `None` if there is nothing to write.
+    /// Proposes an entry from a backup, or from a round of compaction. Returns the new entry, or `None` if there is
+    /// nothing to write.
     pub(crate) fn import(
         &mut self,
         header: &RecordHeader,
@@ -141,6 +152,10 @@ impl OperationHandler<'_> {
         let is_valid = match backup_meta.control {
             _ if backup_meta.kind == RecordKind::Data => backup_meta.batch.check_stored(payload).is_ok(),
             Control::Import(Import::SnapshotChunk { .. }) => payload.len() <= Import::CHUNK_BYTES,
+            Control::Carried(carried) => {
+                self.check_compaction_level()?;
+                carried.batch_bytes as usize <= payload.len()
+            }
             _ => payload.is_empty(),
         };
         if !is_valid {
@@ -150,6 +165,13 @@ impl OperationHandler<'_> {
         } else {
             self.replica.import(self.clock, &backup_meta, payload.len(), self.effects)
         }
+    }
+
+    fn check_compaction_level(&self) -> Result<(), Rejection> {
+        let reason =
+            "it needs feature level 2: upgrade all nodes, and run `tidelog cluster finalize-upgrade`";
+        let is_enabled = self.cluster.feature_level >= feature_level::COMPACTION;
+        is_enabled.then_some(()).ok_or(Rejection::Compaction(reason))
     }
 
     /// Checks a new session against the quota of its client.
@@ -204,7 +226,8 @@ impl OperationHandler<'_> {
     }
 
     /// Whether an operation is charged to the [`FullDiskBudget`] on a full disk. Seals and cursor
-    /// deletions are exempt, because a partition has only one seal, and no more cursors to delete than were set.
+    /// deletions are exempt, because a partition has only one seal, and no more cursors to delete than were set. So is
+    /// the end of a round of compaction, because a full disk accepts no further round.
     fn uses_full_disk_budget(&self, operation: &Operation) -> bool {
         match operation {
             Operation::Trim { before, .. } => {
@@ -218,6 +241,7 @@ impl OperationHandler<'_> {
             Operation::Seal { .. }
             | Operation::DeleteCursor { .. }
             | Operation::Describe
+            | Operation::Compact(_)
             | Operation::BeginRecoveryEpoch(_) => false,
         }
     }
@@ -250,7 +274,12 @@ mod tests {
             writer: &LogWriter::new(),
             wal: &TestWal::default().wal,
             full_disk_budget: &mut FullDiskBudget::default(),
-            cluster: ClusterView { tag: 0, catalog: None, granted_tokens: &Default::default() },
+            cluster: ClusterView {
+                tag: 0,
+                feature_level: feature_level::SUPPORTED,
+                catalog: None,
+                granted_tokens: &Default::default(),
+            },
             effects: &mut Effects::default(),
             clock: CLOCK,
         });
@@ -262,6 +291,22 @@ mod tests {
             let by = Authority::None;
             assert!(handler.uses_full_disk_budget(&Operation::Trim { before: Offset(5).into(), by }));
             assert!(!handler.uses_full_disk_budget(&Operation::Seal { by }));
+        });
+    }
+
+    #[test]
+    fn carried_entry_needs_feature_level() {
+        with_handler(leader(|_, _| {}), |mut handler| {
+            let offsets = tidelog_types::Offsets::new(Offset::ZERO, 1);
+            let carried =
+                tidelog_types::Carried { offsets, round: 1, newest: Default::default(), batch_bytes: 0 };
+            let header = RecordHeader::of_control(Control::Carried(carried), Offset::ZERO);
+            let is_level_missing = |handler: &mut OperationHandler<'_>| {
+                format!("{:?}", handler.import(&header, &[])).contains("finalize-upgrade")
+            };
+            assert!(!is_level_missing(&mut handler));
+            handler.cluster.feature_level = feature_level::INITIAL_LEVEL;
+            assert!(is_level_missing(&mut handler));
         });
     }
 

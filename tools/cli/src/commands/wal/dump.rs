@@ -274,7 +274,7 @@ impl StateChange {
                 StateChange::SessionEnd { ended_session: id.get() }
             }
             Content::AcquireWriter { token, .. } => StateChange::AcquireWriter { writer_token: token },
-            Content::LogStart { index, offset } => {
+            Content::LogStart { index, offset, .. } => {
                 StateChange::LogStart { start_index: index.get(), start_offset: offset.get() }
             }
             Content::Settings { version, settings } => {
@@ -287,7 +287,11 @@ impl StateChange {
                 cursor_token: token,
             },
             Content::Import(import) => StateChange::Import { import: format!("{import:?}") },
-            Content::None | Content::Session { .. } | Content::Seal | Content::Delete => return None,
+            Content::None
+            | Content::Session { .. }
+            | Content::Seal
+            | Content::Delete
+            | Content::Carried(_) => return None,
         })
     }
 }

@@ -48,6 +48,8 @@ enum Kind {
     Cursor,
     /// Restored part of a backup other than records: a gap in the offsets, a fencing token or a snapshot
     Import,
+    /// Copies of the records that have survived a compaction
+    Carried,
     /// Raft hard state: the replica's current generation (Raft's term) and its vote
     #[value(name = "promise")]
     HardState,
@@ -111,6 +113,7 @@ impl Kind {
             Kind::LogStart => kind == RecordKind::LogStart,
             Kind::TakeOver => kind == RecordKind::AcquireWriter,
             Kind::Import => kind == RecordKind::Import,
+            Kind::Carried => kind == RecordKind::Carried,
             Kind::Seal => kind == RecordKind::Seal,
             Kind::Delete => kind == RecordKind::Delete,
             Kind::Settings => kind == RecordKind::Settings,

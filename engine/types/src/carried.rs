@@ -1,0 +1,93 @@
+//! The entries with which a log is compacted by key. `docs/internals/design/compaction.md` explains the design.
+//!
+//! A *round* of compaction appends copies of the records that survive it, in *carried entries*. A log start then makes
+//! these entries the log's *carried set*, which replaces all records below its end.
+
+use crate::record::Extension;
+use crate::{Index, Offset, OffsetAndEpoch, Offsets, ReplicatedMs};
+use core::num::NonZeroU64;
+use serde::{Deserialize, Serialize};
+
+/// The content of an entry of the kind [`Carried`](crate::RecordKind::Carried), apart from its payload.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Carried {
+    /// The offsets that the entry covers. Its payload has the surviving records among them.
+    pub offsets: Offsets,
+    /// The random number of the round that wrote the entry.
+    pub round: u64,
+    /// No record in this entry, or in an earlier entry of the round, was appended after this time. In the last entry of
+    /// a round, that also holds for the records that were dropped.
+    pub newest: ReplicatedMs,
+    /// The length of the Kafka batch with which the payload begins, or 0 if the payload is a single native record.
+    pub batch_bytes: u32,
+}
+
+impl Carried {
+    /// The most offsets that one entry covers. A Kafka batch has 31 bits for the distance between two offsets.
+    pub const OFFSETS_MAX: u64 = 1 << 30;
+
+    pub(crate) fn extension(self) -> Extension {
+        let Carried { offsets, round, newest, batch_bytes } = self;
+        Extension([offsets.start.0, offsets.end.0, round, newest.0, batch_bytes.into(), 0, 0])
+    }
+
+    /// The inverse of `extension`. Returns `None` if the words are invalid.
+    pub(crate) fn decode(extension: &Extension) -> Option<Carried> {
+        let [start, end, round, newest, batch_bytes, 0, 0] = extension.0 else { return None };
+        let (offsets, batch_bytes) =
+            (Offsets { start: Offset(start), end: Offset(end) }, batch_bytes.try_into().ok()?);
+        let offsets_max = if batch_bytes == 0 { 1 } else { Carried::OFFSETS_MAX };
+        let carried = Carried { offsets, round, newest: ReplicatedMs(newest), batch_bytes };
+        (1..=offsets_max).contains(&offsets.len()).then_some(carried)
+    }
+}
+
+/// The carried entries that hold a log's records from its start offset up to `end`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CarriedSet {
+    /// The first of the entries. Entries of other kinds may lie between them.
+    pub first: Index,
+    /// The last of the entries. It identifies the set, because a trim does not change it.
+    pub last: Index,
+    /// The first offset that the set does not cover.
+    pub end: Offset,
+    /// The stored size of the entries.
+    pub bytes: NonZeroU64,
+    /// The time since which the set's oldest tombstone has been carried, or 0 if there is none.
+    pub oldest_tombstone: ReplicatedMs,
+}
+
+impl CarriedSet {
+    /// Encodes the set as five words, as the disk and wire formats store it.
+    pub fn to_words(self) -> [u64; 5] {
+        [self.first.0, self.last.0, self.end.0, self.bytes.get(), self.oldest_tombstone.0]
+    }
+
+    /// The inverse of [`Self::to_words`]. Returns `None` if the words are invalid.
+    pub fn from_words([first, last, end, bytes, oldest_tombstone]: [u64; 5]) -> Option<CarriedSet> {
+        (1..=last).contains(&first).then_some(CarriedSet {
+            first: Index(first),
+            last: Index(last),
+            end: Offset(end),
+            bytes: NonZeroU64::new(bytes)?,
+            oldest_tombstone: ReplicatedMs(oldest_tombstone),
+        })
+    }
+}
+
+/// The request that ends a round, and makes its carried entries the log's set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Compaction {
+    /// The number in the round's carried entries.
+    pub round: u64,
+    /// The start offset of a log that is being restored. Any other log keeps its start offset.
+    pub start: Offset,
+    /// The end of the new set.
+    pub end: OffsetAndEpoch,
+    /// The [last entry](CarriedSet::last) of the set that the round has read, or 0 if there was none.
+    pub replaces: Index,
+    /// The version of the log's settings that the round has followed. A log that is being restored ignores it.
+    pub settings_version: u64,
+    /// See [`CarriedSet::oldest_tombstone`].
+    pub oldest_tombstone: ReplicatedMs,
+}
