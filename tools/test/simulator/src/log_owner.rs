@@ -8,6 +8,7 @@
 //! The work is written as async tasks. They have no wakers, because every tick polls all of them.
 
 mod actions;
+mod compactor;
 mod reader;
 mod writer;
 
@@ -47,6 +48,8 @@ pub(crate) enum OwnerEvent {
     TrimmedInsideBatch,
     TrimBlockedByCursor,
     CursorSet,
+    Compacted,
+    ReadCompacted,
     Sealed,
     WriterAcquired,
     Written,
@@ -61,7 +64,7 @@ pub(crate) enum OwnerEvent {
 
 impl OwnerEvent {
     /// All events, with their names in reports.
-    pub(crate) const ALL: [(OwnerEvent, &'static str); 20] = [
+    pub(crate) const ALL: [(OwnerEvent, &'static str); 22] = [
         (OwnerEvent::Created, "logs: created"),
         (OwnerEvent::Recreated, "logs: a name is created again"),
         (OwnerEvent::Altered, "logs: altered"),
@@ -72,6 +75,8 @@ impl OwnerEvent {
         (OwnerEvent::TrimmedInsideBatch, "logs: trimmed inside a batch"),
         (OwnerEvent::TrimBlockedByCursor, "logs: a cursor refuses a trim"),
         (OwnerEvent::CursorSet, "logs: a cursor is set"),
+        (OwnerEvent::Compacted, "logs: compacted"),
+        (OwnerEvent::ReadCompacted, "logs: reads of a carried set"),
         (OwnerEvent::Sealed, "logs: sealed"),
         (OwnerEvent::WriterAcquired, "writer: takes over"),
         (OwnerEvent::Written, "writer: batches"),
@@ -139,6 +144,10 @@ impl LogOwner {
                 owner.spawn_loop((10, 150), actions::random_action);
                 owner.spawn_loop((20, 400), writer::write);
                 owner.spawn_loop((20, 400), reader::follow);
+                // A partition with a state machine is never compacted, and small disks have no space for rounds.
+                if !profile.state_machines && profile.disk_bytes.is_none() {
+                    owner.spawn_loop((100, 1_000), compactor::compact);
+                }
             }
             owners.insert(id, owner);
         }

@@ -1,5 +1,6 @@
 //! Checks tails, the streaming reads that follow a log (invariant 14). A tail must deliver every committed record from
-//! its start position on, exactly once and in order. It must report once that it has caught up, and only after it has
+//! its start position on, exactly once and in order, unless compaction has removed it.
+//! It must report once that it has caught up, and only after it has
 //! delivered every record that was acknowledged before it began.
 
 use crate::checkers::{Checkers, Violation, ensure, violated};
@@ -56,7 +57,7 @@ impl TailChecker {
         match event {
             Ok(TailEvent::Record(record)) => {
                 let offset = record.offset.0;
-                ensure(14, next.is_none_or(|next| next == offset), || {
+                ensure(14, next.is_none_or(|next| commits.may_skip(partition, next, offset)), || {
                     format!("{} delivered offset {offset}", context())
                 })?;
                 commits.check_delivered(partition, &record)?;

@@ -44,6 +44,8 @@ pub(crate) mod kind {
     pub(crate) const DELETE: u8 = 8;
     pub(crate) const SETTINGS: u8 = 9;
     pub(crate) const CURSOR: u8 = 10;
+    /// Copies of the records that have survived compaction.
+    pub(crate) const CARRIED: u8 = 12;
     pub(crate) const HARD_STATE: u8 = 64;
     pub(crate) const TRUNCATE: u8 = 65;
     pub(crate) const HIGH_WATER: u8 = 66;

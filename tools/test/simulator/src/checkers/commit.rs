@@ -6,6 +6,7 @@
 //! lock, such as a device or a role) together with its holder's fencing token. A *snapshot point* is the last entry
 //! before the retained log, together with the log's state at that entry.
 
+use super::compaction::{Set, covered_offsets, is_superseded};
 use super::content::{CommittedEntry, Contents, EntryContent};
 use super::ledger::{Ledger, LedgerState, appends};
 use super::violation::{CheckResult, ensure, violated};
@@ -156,12 +157,32 @@ impl Commits {
             )
         };
         self.check_exposed(partition, record.index.0, record.generation.0, &context)?;
-        let committed =
-            self.record(partition, record.offset.0).map(|(index, _, user_record)| (index, *user_record));
+        let is_carried = self
+            .get(partition, record.index.0)
+            .and_then(covered_offsets)
+            .is_some_and(|offsets| offsets.contains(&record.offset.0));
+        // A carried record has another index, but keeps the time of its append.
+        let committed = self.record(partition, record.offset.0).map(|(index, entry, user_record)| {
+            (
+                if is_carried && entry.timestamp == record.timestamp.0 { record.index.0 } else { index },
+                *user_record,
+            )
+        });
         let user_record = UserRecord::of(&record.payload);
         ensure(5, committed == Some((record.index.0, user_record)), || {
             format!("{} as {user_record:?}; the committed record is {committed:?}", context())
         })
+    }
+
+    /// Whether a reader that is at the offset `from` may continue at `to`, because compaction has superseded every
+    /// record between them (invariant 55).
+    pub(crate) fn may_skip(&self, partition: u64, from: u64, to: u64) -> bool {
+        let supersedes_all = |set: Set| (from..to).all(|offset| is_superseded(offset, set.end));
+        from == to
+            || from < to
+                && self.has_evidence(partition, |(kind, _, words)| {
+                    kind == kind::LOG_START && Set::of_log_start(words).is_some_and(supersedes_all)
+                })
     }
 
     /// Returns the ledger, which tracks the partition state that follows from the committed entries.
@@ -881,6 +902,20 @@ mod tests {
         let with_age =
             |age| violation_of(&[control(kind::SETTINGS, &[1, age, 0, 0, 99]), data(), unrequested.clone()]);
         assert_eq!([0, 501, 500].map(with_age), [Some(42), Some(42), None]);
+    }
+
+    #[test]
+    fn carried_set_must_be_complete_and_retained_and_must_not_pass_cursor() {
+        let (carried, cursor) =
+            (Record { bytes: 64, ..control(kind::CARRIED, &[0, 1, 7]) }, control(kind::CURSOR, &[0, 0, 7]));
+        // The set consists of entry 2.
+        let log_start = |index, end| control(kind::LOG_START, &[index, 0, 2, 2, end, 64]);
+        assert_eq!(violation_of(&[carried.clone(), log_start(2, 1), cursor.clone(), log_start(2, 1)]), None);
+        assert_eq!(violation_of(&[carried.clone(), cursor, log_start(2, 1)]), Some(55));
+        assert_eq!(violation_of(&[carried.clone(), log_start(2, 2)]), Some(55));
+        for releases_set in [log_start(3, 1), control(kind::LOG_START, &[2, 0])] {
+            assert_eq!(violation_of(&[carried.clone(), log_start(2, 1), releases_set]), Some(55));
+        }
     }
 
     #[test]

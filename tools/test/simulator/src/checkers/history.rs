@@ -449,7 +449,7 @@ impl HistoryChecker {
     }
 
     /// Checks the decoded response to a read: it must have the committed records from the requested position, without
-    /// gaps.
+    /// other gaps than those of compaction.
     pub(crate) fn check_page(
         &mut self,
         read: &AwaitedRead,
@@ -465,7 +465,10 @@ impl HistoryChecker {
         let is_lower_bound = to.is_some_and(|to| to <= bounds.end)
             && self.hidden_ends.contains(&(partition, page.high_water.0));
         self.check_bounds(partition, if is_lower_bound { 0 } else { min_index }, bounds, commits)?;
-        let first_offset = page.records.first().map_or(next, |record| record.offset);
+        let first_offset = match from {
+            Start::At(position) if page.is_compacted => position.offset,
+            _ => page.records.first().map_or(next, |record| record.offset),
+        };
         let context = || {
             format!(
                 "partition {partition}: a read from {from:?} to {to:?} returned {first_offset}..{next} of {bounds:?}"
@@ -497,7 +500,14 @@ impl HistoryChecker {
                 context()
             )
         })?;
-        let consecutive = page.records.iter().map(|record| record.offset.0).eq(first_offset.0..next.0);
+        let offsets = || page.records.iter().map(|record| record.offset.0);
+        if page.is_compacted {
+            let gap_starts = [first_offset.0].into_iter().chain(offsets().map(|offset| offset + 1));
+            let mut gaps = gap_starts.zip(offsets().chain([next.0]));
+            let skipped = gaps.find(|(start, end)| !commits.may_skip(partition, *start, *end));
+            ensure(55, skipped.is_none(), || format!("{}: it skips the offsets {skipped:?}", context()))?;
+        }
+        let consecutive = page.is_compacted || offsets().eq(first_offset.0..next.0);
         let within_limit = page.records.is_empty() || next <= bounds.end.min(to.unwrap_or(next));
         ensure(40, consecutive && within_limit, || format!("{}: it has a gap, or goes too far", context()))
     }

@@ -1,5 +1,5 @@
 //! A reference model of a partition's state as its committed entries define it, and the rules that each new entry must
-//! obey (invariants 40 to 46).
+//! obey (invariants 40 to 46, and 55).
 //!
 //! The model is written from `docs/internals/formats/record.md` and shares no code with the product. Clients announce
 //! their trims and seals here before they send them, so that an entry which no client requested is detected.
@@ -8,6 +8,7 @@
 //! offset at or after which no record may be removed. A *writer acquisition* makes one client the log's only writer,
 //! and fences the previous writer with a higher fencing token.
 
+use super::compaction::Set;
 use super::content::{CommittedEntry, EntryContent};
 use super::violation::{CheckResult, ensure};
 use crate::payload::{AppendId, FIRST_WRITER_ID, Label};
@@ -28,6 +29,8 @@ const AGE_UNTIL_SNAPSHOTTED: u64 = 0xffff_ffff_534e_4150;
 pub(crate) struct LedgerState {
     /// The first offset that readers see.
     pub(crate) start: u64,
+    /// The entries that hold the first records, if the log is compacted.
+    pub(crate) set: Option<Set>,
     /// The fencing token of the most recent writer acquisition.
     pub(crate) writer: Option<u64>,
     /// The end offset of the log, if it is sealed.
@@ -51,6 +54,7 @@ struct LedgerCursor {
 
 static INITIAL_STATE: LedgerState = LedgerState {
     start: 0,
+    set: None,
     writer: None,
     sealed: None,
     deleted: false,
@@ -74,6 +78,8 @@ impl LedgerState {
             .map(|cursor| (cursor.name.pack().to_words(), (cursor.offset.0, cursor.token)));
         (state.start().0, state.writer(), state.sealed().map(|end| end.0), state.is_deleted())
             == (self.start, self.writer, self.sealed, self.deleted)
+            && state.carried().map(|set| (set.first.0, set.last.0, set.end.0))
+                == self.set.map(|set| (set.first, set.last, set.end))
             && state.settings_version().map(|version| (version, state.settings().to_words())) == self.settings
             && BTreeMap::from_iter(cursors).into_iter().eq(self.active_cursors(now))
     }
@@ -209,8 +215,9 @@ impl Ledger {
         }
         match entry.kind {
             kind::LOG_START => {
+                self.check_set(preceding, entry, &context)?;
                 self.check_log_start(partition, preceding, entry, &context)?;
-                state.start = state.start.max(b);
+                (state.start, state.set) = (state.start.max(b), Set::of_log_start(entry.extension));
             }
             kind::ACQUIRE_WRITER => {
                 ensure(44, Some(d) > state.writer, || {
@@ -287,6 +294,35 @@ impl Ledger {
         Ok(())
     }
 
+    /// Checks that a log start retains a complete set for the offsets that it or an earlier entry has compacted, and
+    /// that a new set passes no cursor.
+    fn check_set(
+        &self,
+        preceding: &[CommittedEntry],
+        entry: &EntryContent,
+        context: &dyn Fn() -> String,
+    ) -> CheckResult {
+        let (state, [index, offset, ..]) = (self.latest_state(), entry.extension);
+        let (set, start) = (Set::of_log_start(entry.extension), offset.max(state.start));
+        let is_retained = set.map_or(start, |set| set.end) >= state.set.map_or(0, |old| old.end)
+            && set.is_none_or(|set| index <= set.first && set.is_complete(preceding, start));
+        ensure(55, is_retained, || {
+            format!(
+                "{} starts the log at entry {index} and offset {start} with {set:?}, after {:?}",
+                context(),
+                state.set
+            )
+        })?;
+        let Some(new_set) = set.filter(|set| state.set.is_none_or(|old| old.last != set.last)) else {
+            return Ok(());
+        };
+        let passed_cursor =
+            state.active_cursors(entry.timestamp).find(|(_, (offset, _))| *offset < new_set.end);
+        ensure(55, passed_cursor.is_none(), || {
+            format!("{} compacts the log up to {}, past the cursor {passed_cursor:?}", context(), new_set.end)
+        })
+    }
+
     /// Checks an entry that advances the log start: a trim or the retention settings must require it, and it must not
     /// pass a cursor.
     fn check_log_start(
@@ -301,7 +337,9 @@ impl Ledger {
         let entry_at = |index: u64| preceding.get(usize::try_from(index.checked_sub(1)?).ok()?);
         let released_end_offset = index.checked_sub(1).and_then(entry_at).map_or(0, |last| last.end);
         let is_within_log = offset <= entry.offset && index <= preceding.len() as u64 + 1;
-        ensure(42, is_within_log && released_end_offset <= offset.max(state.start), || {
+        let first_uncarried =
+            Set::of_log_start(entry.extension).map_or(offset.max(state.start), |set| set.end);
+        ensure(42, is_within_log && released_end_offset <= first_uncarried, || {
             format!(
                 "{} starts the log at offset {offset}, and releases the records below {released_end_offset}",
                 context()
@@ -320,12 +358,9 @@ impl Ledger {
         let exceeds_age =
             max_age > 0 && entries_from(offset - 1)[0].timestamp.saturating_add(max_age) <= entry.timestamp;
         let exceeds_size = || {
-            entries_from(offset)
-                .iter()
-                .filter(|entry| entry.kind == kind::DATA)
-                .map(|entry| entry.bytes)
-                .sum::<u64>()
-                >= max_bytes
+            let data_entries = entries_from(first_uncarried).iter().filter(|entry| entry.kind == kind::DATA);
+            let carried_bytes = state.set.map_or(0, |set| set.bytes_from(preceding, offset));
+            data_entries.map(|entry| entry.bytes).sum::<u64>() + carried_bytes >= max_bytes
         };
         let is_requested = self.forced_trims.contains(&offset) || self.requested_by_writer(Some(offset));
         let is_snapshotted = max_age == AGE_UNTIL_SNAPSHOTTED && offset <= self.snapshotted_end;

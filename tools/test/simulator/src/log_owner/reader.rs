@@ -35,6 +35,9 @@ pub(super) async fn read(owner: &OwnerState, partition: &Partition) {
     };
     match with_random_target(owner, partition).read_page(from.., ConsistencyLevel::Linearizable).await {
         Ok(page) => {
+            if page.is_compacted {
+                owner.count_event(OwnerEvent::ReadCompacted);
+            }
             owner
                 .check(move |checkers| {
                     let (history, commits) = checkers.history_and_commits();
