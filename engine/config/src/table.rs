@@ -510,6 +510,10 @@ configuration! {
         /// Time for which a new consumer group waits for another member before it rebalances.
         rebalance_delay: Duration = Node, Time(ms(0), TEN_YEARS), Literal("3s");
 
+        /// Bytes per second that this node reads and appends in order to compact the topics that it leads. To keep up,
+        /// it must be at least twice the rate at which these topics receive records.
+        compaction_rate: u64 = Node, Size(1 << 20, 64 * GIB, 1), Literal("128MiB");
+
         /// Time after which the committed offsets of a consumer group expire, if the group has had no members and no
         /// commits.
         offsets_retention: Duration = Node, Time(ms(1000), TEN_YEARS), Literal("168h");

@@ -127,13 +127,15 @@ fn has_other_append_time(payload: &[u8], append_ms: i64) -> bool {
     })
 }
 
-/// Returns the header and payload of each entry in a read response that holds requested records. Internal entries, such
-/// as Raft's, are skipped.
+/// Returns the header and payload of each entry in a read response that holds requested records, or covers their
+/// offsets in a compacted log. Internal entries, such as Raft's, are skipped.
 pub(crate) fn data_entries(response: &Records) -> Result<Vec<(RecordHeader, Bytes)>, Code> {
     let mut entries = Vec::new();
     for entry in records_in_buffers(&response.records) {
         let (header, buffer, payload) = entry.or(Err(Code::STORAGE_ERROR))?;
-        if header.kind == RecordKind::Data && header.offsets().end > response.offsets.start {
+        if matches!(header.kind, RecordKind::Data | RecordKind::Carried)
+            && header.covered_offsets().end > response.offsets.start
+        {
             entries.push((header, buffer.slice_ref(payload)));
         }
     }
@@ -145,7 +147,17 @@ pub(crate) fn data_entries(response: &Records) -> Result<Vec<(RecordHeader, Byte
 pub(crate) fn encode_entry(out: &mut Vec<u8>, header: &RecordHeader, payload: &[u8]) -> Result<(), Code> {
     let converted;
     let (is_kafka, append_ms) = (header.batch.format == BatchHead::KAFKA, header.timestamp.0.cast_signed());
-    let (payload, crc) = if is_kafka && !has_other_append_time(payload, append_ms) {
+    let (payload, crc) = if let Some(carried) = header.carried() {
+        header.verify_payload(payload).or(Err(Code::STORAGE_ERROR))?;
+        let batch = if carried.batch_bytes == 0 {
+            let as_data = RecordHeader { batch: BatchHead::ONE, timestamp: carried.newest, ..*header };
+            converted = convert_native(&as_data, payload);
+            &converted[..]
+        } else {
+            payload.get(..carried.batch_bytes as usize).ok_or(Code::STORAGE_ERROR)?
+        };
+        (batch, checksum(batch))
+    } else if is_kafka && !has_other_append_time(payload, append_ms) {
         (payload, header.payload_crc)
     } else {
         header.verify_payload(payload).or(Err(Code::STORAGE_ERROR))?;
@@ -153,7 +165,7 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, header: &RecordHeader, payload: &[
             if is_kafka { with_append_time(payload, append_ms) } else { convert_native(header, payload) };
         (&converted[..], checksum(&converted))
     };
-    out.put_u64(header.offset.0);
+    out.put_u64(header.covered_offsets().start.0);
     out.put_u32((FRAMING_BYTES - LOG_OVERHEAD_BYTES + payload.len()) as u32);
     out.put_i32(-1); // no partition leader epoch
     out.put_u8(MAGIC);

@@ -22,8 +22,8 @@ use tidelog_node::internal::engine::Handles;
 /// they must not share a pool with requests and responses, which wait for their memory.
 const SUBSCRIPTIONS_MEMORY_DIVISOR: usize = 5;
 
-/// The Kafka broker of one node. Call [`Self::run`] and [`Self::wake_fetches`] once, and [`Self::serve`] for each
-/// connection, on any threads.
+/// The Kafka broker of one node. Call [`Self::run`], [`Self::wake_fetches`] and [`Self::compact`] once, and
+/// [`Self::serve`] for each connection, on any threads.
 pub struct Gateway {
     pub(crate) node: LocalNode,
     pub(crate) tls: Option<Arc<dyn LayerFactory>>,
@@ -87,6 +87,12 @@ impl Gateway {
     /// that also serves connections, it saves their records the wake-up of a second thread.
     pub fn wake_fetches(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(self.subscriptions.run())
+    }
+
+    /// Compacts the topics that this node leads. The future never completes. It decompresses whole batches without
+    /// yielding, so it should have a thread of its own.
+    pub fn compact(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(crate::compaction::run(&self.node))
     }
 
     /// Locks the gate, which stores each client's permissions and its usage of memory and CPU time. The gate is first

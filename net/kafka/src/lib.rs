@@ -13,7 +13,7 @@
 //! | Connections | `port`, `connection`, `channel` |
 //! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups`, `admin` |
 //! | Authorization and accounting for one connection | `client` |
-//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `coordinator`, `failed_batches`, `memory`, `subscriptions` and `time_index` |
+//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `memory`, `subscriptions` and `time_index` |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
 //! | Formats | [`wire`], `batches`, `topic_config` |
 //!
@@ -27,6 +27,7 @@ mod brokers;
 mod catalog;
 mod channel;
 mod client;
+mod compaction;
 mod configs;
 mod connection;
 mod coordinator;
@@ -54,7 +55,6 @@ pub use coordinator::records::{
 pub use gateway::Gateway;
 pub use node::Time;
 pub use port::Port;
-pub use topic_config::CompactionSettings;
 
 /// Locks `mutex`, ignoring poisoning: a panic ends only its own connection, and the other connections keep using the
 /// shared state.

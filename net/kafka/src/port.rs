@@ -75,6 +75,12 @@ impl Port {
                 }),
             )?;
         }
+        let compactor = Arc::clone(&gateway);
+        spawn(
+            "kafka-compact",
+            &engine,
+            Box::new(move || Box::pin(async move { compactor.compact().await })),
+        )?;
         spawn("kafka-groups", &engine, Box::new(move || Box::pin(async move { gateway.run().await })))?;
         let (acceptor, socket) =
             (tokio::runtime::Builder::new_current_thread().build()?, Arc::clone(&self.socket));

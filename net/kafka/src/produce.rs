@@ -338,7 +338,9 @@ async fn read_append_time(
         memory.grow(APPEND_BYTES_MAX).await;
     }
     let page = read(replica, appended.offsets.start.into(), 1, ConsistencyLevel::Local).await.ok()?;
-    let (header, _) = batches::data_entries(&page).ok()?.into_iter().next()?;
+    // Once the batch has been compacted, its entry is gone.
+    let (header, _) =
+        batches::data_entries(&page).ok()?.into_iter().next().filter(|_| !page.is_compacted())?;
     Some(header.timestamp.0.cast_signed())
 }
 

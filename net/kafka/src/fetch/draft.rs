@@ -113,14 +113,18 @@ impl Draft {
             self.partitions.get_mut(&slot).expect("a partition is added when it is visited");
         records.reserve(page.records.iter().map(|buffer| buffer.len()).sum());
         for (header, payload) in batches::data_entries(page)? {
-            let old_len = records.len();
+            let (old_len, offsets) = (records.len(), header.covered_offsets());
+            // A round of compaction has ended since the previous read, and this entry repeats records of the response.
+            if old_len > 0 && offsets.start < *next_offset {
+                break;
+            }
             batches::encode_entry(records, &header, &payload)?;
             let used_bytes = self.used_bytes + records.len() - old_len;
             if self.used_bytes > 0 && (used_bytes > self.bytes_max || records.len() > *bytes_max) {
                 records.truncate(old_len);
                 break;
             }
-            (*next_offset, self.used_bytes) = (header.offsets().end, used_bytes);
+            (*next_offset, self.used_bytes) = (offsets.end, used_bytes);
         }
         // Release most of the capacity that was reserved for batches that did not fit.
         records.shrink_to(records.len() * 5 / 4);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use std::sync::Mutex;
 use tidelog_node::{ConsistencyLevel, Error, LocalReplica, RequestError};
 use tidelog_protocol::Bounds;
-use tidelog_protocol::kafka::KafkaBatch;
+use tidelog_protocol::carried::visit_entry;
 use tidelog_types::{BatchHead, Monotonic, Offset, Offsets, RecordHeader};
 
 /// A record's offset and timestamp.
@@ -47,7 +47,7 @@ pub(crate) async fn scan_page(
     for (header, payload) in batches::data_entries(&page)? {
         let (started_at, mut first_match, mut max_ms) = (node.now(), None, i64::MIN);
         let stored_bytes = header.record_bytes();
-        let decoded_bytes = visit_timestamps(&header, payload, from, |offset, timestamp_ms| {
+        let decoded_bytes = visit_timestamps(&header, &payload, from, |offset, timestamp_ms| {
             max_ms = max_ms.max(timestamp_ms);
             if first_match.is_none() && min_ms.is_some_and(|min_ms| timestamp_ms >= min_ms) {
                 first_match = Some((offset, timestamp_ms));
@@ -60,8 +60,8 @@ pub(crate) async fn scan_page(
         summary = summary.merge(Summary { max_ms, bytes: decoded_bytes.max(stored_bytes) as u64 });
         // A page of compressed batches makes several spans.
         if summary.bytes >= SPAN_BYTES {
-            add(start, header.offsets().end, summary);
-            (start, summary) = (header.offsets().end, Summary::EMPTY);
+            add(start, header.covered_offsets().end, summary);
+            (start, summary) = (header.covered_offsets().end, Summary::EMPTY);
         }
     }
     add(start, page.offsets.end, summary);
@@ -72,22 +72,19 @@ pub(crate) async fn scan_page(
 /// timestamp of their entry, so only the first of them is visited. Returns the number of bytes that were decoded.
 fn visit_timestamps(
     header: &RecordHeader,
-    payload: Bytes,
+    payload: &Bytes,
     from: Offset,
     mut visit: impl FnMut(Offset, i64),
 ) -> Result<usize, Code> {
-    if header.batch.format != BatchHead::KAFKA {
+    if header.batch.format != BatchHead::KAFKA && header.carried().is_none() {
         visit(header.offset.max(from), header.timestamp.0.cast_signed());
         return Ok(0);
     }
     // The maximum in the batch's header is not used, because some producers leave it unset.
-    let decoded_bytes = KafkaBatch::parse_stored(payload, header.timestamp).and_then(|batch| {
-        batch.visit(|offset_delta, record| {
-            let offset = header.offset.plus(offset_delta.into());
-            if offset >= from {
-                visit(offset, record.timestamp_ms);
-            }
-        })
+    let decoded_bytes = visit_entry(header, payload, |record| {
+        if record.offset >= from {
+            visit(record.offset, record.view.timestamp_ms);
+        }
     });
     decoded_bytes.or(Err(Code::STORAGE_ERROR))
 }

@@ -47,25 +47,25 @@ pub(crate) fn needs_keys(log: &LogInfo) -> bool {
 /// The settings of a topic whose `cleanup.policy` includes `compact`. If the policy includes `delete` too, the log's own
 /// settings have the retention.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct CompactionSettings {
+pub(crate) struct CompactionSettings {
     /// `delete.retention.ms`: how long a tombstone stays readable after it was first compacted.
-    pub delete_retention_ms: u64,
+    pub(crate) delete_retention_ms: u64,
     /// `min.compaction.lag.ms`: the age below which a record is not compacted.
-    pub min_lag_ms: u64,
+    pub(crate) min_lag_ms: u64,
     /// `max.compaction.lag.ms`: the age at which a record is due for compaction, however little has been written. It is
     /// at least `min_lag_ms`, and `i64::MAX` by default.
-    pub max_lag_ms: u64,
+    pub(crate) max_lag_ms: u64,
     /// `min.cleanable.dirty.ratio`: the part of the log that must be uncompacted before a compaction is due.
-    pub dirty_ratio: f64,
+    pub(crate) dirty_ratio: f64,
     /// `segment.bytes`: the size at which Kafka would close the newest segment, and so allow it to be compacted.
-    pub segment_bytes: u64,
+    pub(crate) segment_bytes: u64,
     /// `segment.ms`: the age at which Kafka would do the same.
-    pub segment_ms: u64,
+    pub(crate) segment_ms: u64,
 }
 
 impl CompactionSettings {
     /// Returns the settings of a log, or `None` if its cleanup policy does not include `compact`.
-    pub fn of(log: &LogInfo) -> Option<CompactionSettings> {
+    pub(crate) fn of(log: &LogInfo) -> Option<CompactionSettings> {
         needs_keys(log).then(|| CompactionSettings::from_properties(&log.properties))
     }
 

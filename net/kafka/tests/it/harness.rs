@@ -252,6 +252,7 @@ impl Harness {
                 let serve = async |socket| gateway.serve(&socket, ([127, 0, 0, 1], 1).into()).await;
                 let background =
                     join(only_when_woken(gateway.run()), only_when_woken(gateway.wake_fetches()));
+                let background = join(background, only_when_woken(gateway.compact()));
                 join(background, new_connections.for_each_concurrent(None, serve)).await;
             }),
         );

@@ -2,6 +2,7 @@
 //! cluster.
 
 mod admin;
+mod compaction;
 mod configs;
 mod failover;
 mod fake_tls;

@@ -12,10 +12,12 @@ use super::ClusterArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
+use crate::logging;
 use crate::node_survey;
 use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
 use std::time::Duration;
+use tidelog::internal::feature_level;
 use tidelog::internal::request::NodeStatus;
 use tidelog_net::{Client, ClientRequest};
 
@@ -32,7 +34,10 @@ This is the last step of a rolling upgrade. First restart the nodes with the new
 number like Kafka's metadata.version), so that old and new nodes work together.
 
 When all nodes run the new version, this command raises the feature level, which enables the new features. After \
-that you cannot roll back, because nodes with an older version are rejected.";
+that you cannot roll back, because nodes with an older version are rejected.
+
+Feature level 2 starts the compaction of all logs with cleanup.policy=compact, which removes the older records of each \
+key. The command lists these logs first, so run it with --dry-run to see them.";
 
 /// The interval between two checks of the nodes' feature levels.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -87,6 +92,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     };
     let client = args.cluster.connect()?;
     let deadline = clock::now().after(args.cluster.remaining(args.timeout));
+    let mut has_listed_logs = false;
     loop {
         let nodes = member_statuses(&client, &args.cluster)?;
         let target_level = nodes.iter().map(|node| node.feature_level_supported).max().unwrap_or(0);
@@ -102,6 +108,12 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         let nodes: Vec<NodeStatus> = nodes.into_iter().filter(|node| !node.cluster.is_empty()).collect();
         let lagging: Vec<&NodeStatus> =
             nodes.iter().filter(|node| node.feature_level < target_level).collect();
+        let enables_compaction = lagging
+            .iter()
+            .any(|node| (node.feature_level + 1..=target_level).contains(&feature_level::COMPACTION));
+        if enables_compaction && !std::mem::replace(&mut has_listed_logs, true) {
+            list_compacted_logs(&args, &client)?;
+        }
         if lagging.is_empty() || args.dry_run {
             return print_levels(&args, &nodes, target_level);
         }
@@ -122,6 +134,23 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         std::thread::park_timeout(if last_error.is_empty() { POLL_INTERVAL } else { 10 * POLL_INTERVAL });
     }
+}
+
+/// Names the logs that have kept every record so far, and will lose the older records of each key.
+fn list_compacted_logs(args: &FinalizeArgs, client: &Client) -> Result<(), Failure> {
+    let logs = client.cluster().list_logs().wait().map_err(|error| {
+        Failure::failed(format!("cannot list the logs that the upgrade would compact: {error}"))
+    })?;
+    for log in logs.iter().filter(|log| log.is_compacted()) {
+        let line =
+            format!("log {} has cleanup.policy=compact, and will be compacted after the upgrade", log.name);
+        match args.output.output {
+            // Scripts expect only nodes in the JSON output.
+            Output::Json => logging::eprint_line(&format!("note: {line}")),
+            Output::Text => args.output.print_summary(line)?,
+        }
+    }
+    Ok(())
 }
 
 /// Returns the status of every member. Fails if a member is unreachable, because it may be running an earlier version.

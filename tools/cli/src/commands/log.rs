@@ -318,9 +318,9 @@ struct LogLine<'a> {
     settings: Settings,
     #[serde(skip_serializing_if = "Properties::is_empty")]
     properties: &'a Properties,
-    /// Whether to warn that the log has Kafka's `cleanup.policy=compact`, under which it retains all records.
+    /// Whether the log is compacted by key. The JSON output shows that among the properties.
     #[serde(skip)]
-    is_compact: bool,
+    is_compacted: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     partitions: Vec<PartitionLine>,
 }
@@ -367,7 +367,7 @@ impl LogLine<'_> {
             partition_count: info.partitions.len(),
             settings: Settings { replicas: info.replicas, enforced: info.settings },
             properties: &info.properties,
-            is_compact: info.is_compact() && info.name != LogName::GROUPS,
+            is_compacted: info.is_compacted(),
             partitions: Vec::new(),
         }
     }
@@ -377,11 +377,7 @@ impl LogLine<'_> {
             count(self.partition_count.into(), "partition"),
             count(self.settings.replicas.into(), "replica"),
         );
-        let compact = if self.is_compact {
-            ", cleanup.policy=compact (not compacted: all records are retained, even after a tombstone)"
-        } else {
-            ""
-        };
+        let compact = if self.is_compacted { ", compacted by key" } else { "" };
         let deleting = if self.state == "deleting" { ", being deleted" } else { "" };
         format!(
             "{}: {partitions}, {replicas}, {}{compact}{deleting}",

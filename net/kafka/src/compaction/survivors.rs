@@ -1,0 +1,97 @@
+//! [`Survivors`] decides which records a round carries. It does no I/O and reads no clock.
+
+use super::policy::Policy;
+use std::hash::{DefaultHasher, Hasher};
+use tidelog_protocol::carried::StoredRecord;
+use tidelog_types::{FixedMap, Offset, ReplicatedMs};
+
+/// An upper bound on the memory for each key, including the spare slots of the table and its copy while it grows.
+const BYTES_PER_KEY: usize = 96;
+
+/// The newest offset of each key among the dirty records of one round.
+pub(super) struct Survivors {
+    policy: Policy,
+    /// The time of the round.
+    now: ReplicatedMs,
+    /// A collision of two hashes would drop a key, so producers must not be able to compute them.
+    salt: u128,
+    newest: FixedMap<(u64, u64), Offset>,
+    keys_max: usize,
+    /// The number of dirty records, and of those among them that have no key.
+    noted_records: u64,
+    keyless_records: u64,
+    oldest_tombstone: Option<ReplicatedMs>,
+}
+
+impl Survivors {
+    pub(super) fn new(policy: Policy, now: ReplicatedMs, salt: u128, bytes_max: usize) -> Survivors {
+        Survivors {
+            policy,
+            now,
+            salt,
+            newest: FixedMap::default(),
+            keys_max: (bytes_max / BYTES_PER_KEY).max(1),
+            noted_records: 0,
+            keyless_records: 0,
+            oldest_tombstone: None,
+        }
+    }
+
+    /// Returns a 128-bit hash, which consists of two outputs of SipHash.
+    fn hash(&self, key: &[u8]) -> (u64, u64) {
+        let mut hasher = DefaultHasher::new();
+        hasher.write_u128(self.salt);
+        hasher.write_usize(key.len());
+        hasher.write(key);
+        let first_half = hasher.finish();
+        hasher.write_u8(1);
+        (first_half, hasher.finish())
+    }
+
+    /// Whether the round must end before the next batch. It can only end between two batches, so the table may hold the
+    /// keys of one batch more than its limit.
+    pub(super) fn is_full(&self) -> bool {
+        self.newest.len() >= self.keys_max
+    }
+
+    /// Records a dirty record. They must come in order.
+    pub(super) fn note(&mut self, record: &StoredRecord<'_>) {
+        self.noted_records += 1;
+        match record.view.key.map(|key| self.hash(key)) {
+            Some(hash) => drop(self.newest.insert(hash, record.offset)),
+            None => self.keyless_records += 1,
+        }
+    }
+
+    /// Estimates how many of the dirty bytes survive.
+    pub(super) fn surviving_bytes(&self, dirty_bytes: u64) -> u64 {
+        let records = self.newest.len() as u64 + self.keyless_records;
+        (dirty_bytes / self.noted_records.max(1)).saturating_mul(records)
+    }
+
+    /// Returns the record as it is to be carried, or `None` if it is dropped.
+    pub(super) fn select<'a>(&mut self, mut record: StoredRecord<'a>) -> Option<StoredRecord<'a>> {
+        if self.policy.has_record_expired(record.appended_at, self.now) {
+            return None;
+        }
+        let Some(key) = record.view.key else { return Some(record) };
+        if self.newest.get(&self.hash(key)).is_some_and(|newest| *newest > record.offset) {
+            return None;
+        }
+        if record.view.value.is_none() {
+            // A tombstone survives its first round in any case, because a consumer may just have read the value that
+            // this round drops.
+            if record.carried_since.is_some_and(|since| self.policy.has_tombstone_expired(since, self.now)) {
+                return None;
+            }
+            let since = *record.carried_since.get_or_insert(self.now);
+            self.oldest_tombstone = Some(self.oldest_tombstone.map_or(since, |oldest| oldest.min(since)));
+        }
+        Some(record)
+    }
+
+    /// The time since which the oldest of the selected tombstones has been carried, or 0 if there is none.
+    pub(super) fn oldest_tombstone(&self) -> ReplicatedMs {
+        self.oldest_tombstone.unwrap_or_default()
+    }
+}

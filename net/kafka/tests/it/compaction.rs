@@ -1,0 +1,195 @@
+//! Tests of compaction by key. They compare what Kafka consumers and native readers get with what was produced.
+
+use crate::harness::*;
+use bytes::{Buf, Bytes};
+use futures_util::TryStreamExt;
+use std::collections::BTreeMap;
+use tidelog::reads::Target;
+use tidelog::{NodeId, Offset};
+
+/// A record's key and value.
+type KeyValue = (Option<Bytes>, Option<Bytes>);
+/// Records by their offsets.
+type Records = BTreeMap<u64, KeyValue>;
+
+/// Returns a cluster of three brokers whose topic is compacted as soon as it has records that are a second old.
+fn start(seed: u64) -> Harness {
+    let mut harness = Harness::new(seed, 3, &[("kafka.compaction_rate", "1MiB")]);
+    let configs = [
+        ("cleanup.policy", "compact"),
+        ("segment.ms", "1000"),
+        ("min.cleanable.dirty.ratio", "0"),
+        ("delete.retention.ms", "16000"),
+    ];
+    // Operation 0 sets a value, and resource type 2 is a topic.
+    let changes = configs.map(|(name, value)| incremental_alter_configs::Change {
+        name: name.into(),
+        operation: 0,
+        value: Some(value.into()),
+    });
+    let resources =
+        vec![incremental_alter_configs::Resource { kind: 2, name: TOPIC.into(), changes: changes.into() }];
+    let response = harness.call(1, &incremental_alter_configs::Request { resources, validate_only: false });
+    assert_eq!(response.resources[0].code, Code::NONE);
+    harness
+}
+
+/// Encodes a zigzag varint.
+fn varint(number: i64) -> Vec<u8> {
+    let parts =
+        std::iter::successors(Some(number << 1 ^ number >> 63), |rest| (*rest > 127).then_some(rest >> 7));
+    parts.map(|rest| rest.min(rest & 127 | 128) as u8).collect()
+}
+
+fn nullable(bytes: Option<&[u8]>) -> Vec<u8> {
+    [&varint(bytes.map_or(-1, |bytes| bytes.len() as i64))[..], bytes.unwrap_or_default()].concat()
+}
+
+fn take_varint(input: &mut Bytes) -> i64 {
+    let encoded = input.split_to(1 + input.iter().position(|byte| *byte < 128).unwrap());
+    let number = encoded.iter().rfold(0, |number, byte| number << 7 | i64::from(byte & 127));
+    number >> 1 ^ -(number & 1)
+}
+
+fn take_nullable(input: &mut Bytes) -> Option<Bytes> {
+    usize::try_from(take_varint(input)).ok().map(|len| input.split_to(len))
+}
+
+/// Produces one batch, and adds it to `produced`. A value is `value_bytes` long, and 0 makes a tombstone.
+fn produce(
+    harness: &mut Harness,
+    produced: &mut Records,
+    keys: impl Iterator<Item = u32>,
+    value_bytes: usize,
+) {
+    let value = (value_bytes > 0).then(|| Bytes::from(format!("{:value_bytes$}", produced.len())));
+    let records = Vec::from_iter(keys.map(|key| (Some(Bytes::from(key.to_string())), value.clone())));
+    let encoded = (0..).zip(&records).flat_map(|(index, (key, value))| {
+        // The attributes and the timestamp delta come first, and the number of headers last.
+        let fields =
+            [vec![0, 0], varint(index), nullable(key.as_deref()), nullable(value.as_deref()), vec![0]];
+        nullable(Some(&fields.concat()))
+    });
+    let batch = encode_batch(NO_PRODUCER, 0, records.len(), &Vec::from_iter(encoded));
+    let first_offset = (0..100).find_map(|_| {
+        let leader = harness.leader();
+        harness.produce(leader, batch.clone()).ok()
+    });
+    produced.extend((first_offset.unwrap() as u64..).zip(records));
+}
+
+/// Fetches the whole topic, and decodes it as a Kafka consumer does, without any code of the gateway.
+fn consume(harness: &mut Harness) -> Records {
+    let (leader, mut position, mut records) = (harness.leader(), 0, Records::new());
+    loop {
+        let response = harness.call(leader, &fetch_request(position, 1 << 20));
+        let fetch::PartitionData { code, records: mut batches, .. } =
+            response.topics[0].partitions[0].clone();
+        assert_eq!(code, Code::NONE);
+        if batches.is_empty() {
+            return records;
+        }
+        while let (Ok(base_offset), Ok(length)) = (batches.try_get_i64(), batches.try_get_u32()) {
+            // Skip the partition leader epoch and the magic.
+            let mut batch = batches.split_to(length as usize).slice(5..);
+            assert_eq!(batch.get_u32(), tidelog_types::checksum(&batch));
+            let (_attributes, last_offset_delta) = (batch.get_u16(), batch.get_i32());
+            batch.advance(30); // the timestamps and the producer
+            for _ in 0..batch.get_u32() {
+                let mut fields = take_nullable(&mut batch).unwrap().slice(1..);
+                let (_timestamp_delta, offset_delta) = (take_varint(&mut fields), take_varint(&mut fields));
+                let key_value = (take_nullable(&mut fields), take_nullable(&mut fields));
+                records.insert((base_offset + offset_delta) as u64, key_value);
+            }
+            assert!(batch.is_empty());
+            position = base_offset + i64::from(last_offset_delta) + 1;
+        }
+    }
+}
+
+/// Reads the whole log from one node with the native client.
+fn read(harness: &mut Harness, node: u64) -> Records {
+    let log = harness.log().at(Target::Node(NodeId(node)));
+    let records = harness.run(log.read(..).try_collect::<Vec<_>>()).unwrap();
+    let key_value = |record: tidelog::Record| match record.kafka {
+        Some(kafka) => (kafka.key, kafka.value),
+        None => (None, Some(record.payload)),
+    };
+    records.into_iter().map(|record| (record.offset.0, key_value(record))).collect()
+}
+
+/// Returns the newest record of each key, and all records without a key.
+fn survivors(records: &Records) -> Records {
+    let newest = BTreeMap::from_iter(records.iter().map(|(offset, (key, _))| (key, *offset)));
+    let survivors = records.iter().filter(|(offset, (key, _))| key.is_none() || newest[key] == **offset);
+    survivors.map(|(offset, record)| (*offset, record.clone())).collect()
+}
+
+#[test]
+fn compacted_topic_keeps_newest_values_at_their_offsets_on_every_replica() {
+    let (mut harness, mut produced) = (start(1), Records::new());
+    let log = harness.log();
+    harness.run(log.append("no key")).unwrap();
+    produced.insert(0, (None, Some("no key".into())));
+    for round in 0..20 {
+        produce(&mut harness, &mut produced, round..50, 100);
+    }
+    produce(&mut harness, &mut produced, 45..50, 0);
+    harness.wait(14 * SECOND);
+    let mut expected = survivors(&produced);
+    assert_eq!(consume(&mut harness), expected);
+    assert!(harness.run(log.describe()).unwrap().bytes < 3 * 45 * 100);
+
+    // The tombstones are the last records, so their removal leaves a gap before the end of the log.
+    harness.wait(25 * SECOND);
+    expected.retain(|_, (_, value)| value.is_some());
+    assert_eq!(consume(&mut harness), expected);
+    harness.cluster.replace(NodeId(2)).unwrap();
+    harness.start(2);
+    for node in 1..=3 {
+        assert_eq!(read(&mut harness, node), expected, "node {node}");
+    }
+}
+
+#[test]
+fn records_from_a_cursor_on_are_not_compacted() {
+    let (mut harness, mut produced) = (start(2), Records::new());
+    let log = harness.log();
+    harness.run(log.set_cursor("reader", Offset(0))).unwrap();
+    (0..4).for_each(|_| produce(&mut harness, &mut produced, 0..10, 10));
+    harness.run(log.set_cursor("reader", Offset(25))).unwrap();
+    harness.wait(14 * SECOND);
+    assert_eq!(consume(&mut harness), produced.split_off(&10));
+    // All records have the timestamp 1000, so a lookup of that time finds the first survivor.
+    let topics = single_partition(list_offsets::Partition { timestamp: 1000, ..Default::default() });
+    let leader = harness.leader();
+    let response = harness.call(leader, &list_offsets::Request { topics, ..Default::default() });
+    assert_eq!(response.topics[0].partitions[0].offset, 10);
+}
+
+#[test]
+fn power_loss_during_a_round_loses_no_key() {
+    let (mut harness, mut produced) = (start(3), Records::new());
+    let id = harness.log().id();
+    produce(&mut harness, &mut produced, 0..200, 1000);
+    // The throttle pauses a round between its carried entry and its log start, which are its only two entries.
+    for (entries, is_whole_cluster) in [(1, false), (2, false), (1, true), (2, true)] {
+        produce(&mut harness, &mut produced, 0..10, 10);
+        let leader = harness.leader();
+        let high_water =
+            |harness: &Harness| harness.cluster.replica(NodeId(leader as u64), id).watermarks().high_water.0;
+        harness.wait(SECOND / 20);
+        let cut_at = high_water(&harness) + entries;
+        let has_begun = (0..1000).any(|_| {
+            harness.wait(SECOND / 20);
+            high_water(&harness) >= cut_at
+        });
+        assert!(has_begun);
+        let brokers = Vec::from_iter((1..=3).filter(|broker| is_whole_cluster || *broker == leader));
+        brokers.iter().for_each(|broker| harness.lose_power(*broker));
+        brokers.iter().for_each(|broker| harness.start(*broker));
+        assert_eq!(survivors(&read(&mut harness, leader as u64)), survivors(&produced));
+    }
+    harness.wait(30 * SECOND);
+    assert_eq!(consume(&mut harness), survivors(&produced));
+}
