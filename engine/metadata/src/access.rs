@@ -3,13 +3,15 @@
 //! The consistent core only stores permissions, and each node checks requests against its own copy of them. The core
 //! itself enforces only the rules that depend on its state, which are in [`crate::authorization`].
 //!
-//! A client is identified by the name in its TLS certificate, or by the [`PrincipalId`] that is derived from that name.
+//! A client is identified by the name in its TLS certificate or login, or by the [`PrincipalId`] that is derived from
+//! that name.
 //!
 //! The order of fields and variants is part of the serialization format.
 //!
 //! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::claim::Claim;
+use crate::users::{UserChange, Users};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -219,17 +221,37 @@ pub enum AccountChange {
     Limit(Vec<(Quota, Option<u64>)>),
 }
 
-/// The accounts of all clients. Cloning is cheap.
+/// The accounts of all clients, and the users. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Access {
     version: u64,
     accounts: Arc<BTreeMap<PrincipalId, Arc<Account>>>,
+    /// Skipped by serde, because a snapshot stores the users in a separate section.
+    #[serde(skip)]
+    pub(crate) users: Users,
 }
 
 impl Access {
-    /// The version of the partition map at the last change of an account.
+    /// The version of the partition map at the last change of an account or a user.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// The clients that log in with a password.
+    pub fn users(&self) -> &Users {
+        &self.users
+    }
+
+    /// Applies a change to the user `name`. `version` is the version that the partition map will have afterwards.
+    pub(crate) fn change_user(
+        &mut self,
+        name: String,
+        change: UserChange,
+        version: u64,
+    ) -> Result<(), String> {
+        self.users.apply_change(name, change, version)?;
+        self.version = version;
+        Ok(())
     }
 
     /// The account of the client with this name.

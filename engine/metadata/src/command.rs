@@ -13,6 +13,7 @@ use crate::move_request::PlannedChange;
 use crate::nodes::PlacementNode;
 use crate::registry::DirectoryRegistration;
 use crate::state_machines::StateMachineReport;
+use crate::users::UserChange;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tidelog_types::{Incarnation, Index, LogId, NodeId, PartitionId, PrincipalId};
@@ -310,6 +311,13 @@ pub enum Command {
         settings: tidelog_types::LogSettings,
         /// The new Kafka properties.
         properties: Properties,
+    },
+    /// Adds or removes a user, or changes its password. It needs feature level 2.
+    User {
+        /// The name with which the client logs in.
+        name: String,
+        /// The change.
+        change: UserChange,
     },
 }
 

@@ -14,7 +14,7 @@
 //! | Module | Content |
 //! |---|---|
 //! | `command`, `outcome` | the commands in the core's log, and their results |
-//! | `access`, `fair_share` | the permissions and quotas of clients, and fair shares for clients without a quota |
+//! | `access`, `users`, `fair_share` | the permissions and quotas of clients, the verifiers of their passwords, and fair shares for clients without a quota |
 //! | `catalog`, `log_view` | the logs: names, settings and partitions |
 //! | `epoch`, `ids` | the recovery epoch in tokens and versions; the allocation of partition ids, and what it means if an id is absent |
 //! | `members`, `move_request` | the members of a partition, and the steps by which its leader changes them |
@@ -91,6 +91,7 @@ mod state_machines;
 mod stray_learners;
 mod table;
 mod targets;
+mod users;
 mod voters;
 mod watches;
 
@@ -133,6 +134,7 @@ pub use stalls::{Stall, stalls};
 pub use state_machines::{StateMachineInfo, StateMachineReport};
 pub use stray_learners::LearnerTracker;
 pub use table::{PartitionEntry, RecoveryEpochs};
+pub use users::{DecoyKey, ScramMechanism, User, UserChange, UserView, Users, Verifier};
 pub use voters::{CoreMembers, Presence, initial_voters, next_core_members, voter_count_for};
 pub use watches::{ClaimHistory, WatchIndex, WatchProgress};
 
@@ -144,6 +146,9 @@ use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId};
 
 /// The version of the snapshot format.
 const SNAPSHOT_VERSION: u8 = 6;
+/// The version of a snapshot that ends with the users. It is written only once the cluster has had a user, which needs
+/// feature level 2, so nodes of version 0.2 can read every snapshot from before that.
+const SNAPSHOT_VERSION_WITH_USERS: u8 = 7;
 /// A chunk of length 0, which ends a list of pages in a snapshot.
 const END_MARKER: [u8; 4] = 0u32.to_le_bytes();
 
@@ -343,7 +348,9 @@ impl Core {
 
     /// Returns a reader of the encoded state. The reader encodes lazily, from a copy that later commands do not change.
     pub fn save(&self) -> impl Read + Send + use<> {
-        let mut first_chunks = vec![SNAPSHOT_VERSION];
+        let users = Some(self.map.access().users().clone()).filter(|users| *users != Users::default());
+        let mut first_chunks =
+            vec![if users.is_some() { SNAPSHOT_VERSION_WITH_USERS } else { SNAPSHOT_VERSION }];
         write_chunk(&mut first_chunks, &self.map);
         write_chunk(&mut first_chunks, &(self.first_skipped, self.keys.version));
         let history = self.keys.history.clone();
@@ -360,7 +367,8 @@ impl Core {
             .chain(logs.shared_pages().into_iter().map(|page| {
                 encode_chunk(&(&*page, Vec::from_iter(page.iter().map(|log| &log.1.properties))))
             }))
-            .chain([END_MARKER.to_vec()]);
+            .chain([END_MARKER.to_vec()])
+            .chain(users.into_iter().map(|users| encode_chunk(&users)));
         ChunkReader { chunk: Cursor::new(first_chunks), remaining_chunks }
     }
 
@@ -371,7 +379,8 @@ impl Core {
     pub fn restore(&mut self, saved: &mut dyn Read) -> io::Result<()> {
         let mut version = [0];
         saved.read_exact(&mut version)?;
-        if version != [SNAPSHOT_VERSION] {
+        let has_users = version == [SNAPSHOT_VERSION_WITH_USERS];
+        if version != [SNAPSHOT_VERSION] && !has_users {
             let [version] = version;
             return Err(invalid_data(format!(
                 "the snapshot of the consistent core has unsupported format version {version}"
@@ -396,6 +405,9 @@ impl Core {
         leases.granted = GrantedTokens::from_pages(read_pages(saved)?, last_token, min_valid_token);
         leases.rebuild_indexes();
         map.restore(read_pages(saved)?, read_logs(saved)?);
+        if has_users {
+            map.restore_users(read_chunk(saved)?.ok_or_else(missing_chunk)?);
+        }
         *self = Core { map, keys, leases, first_skipped };
         Ok(())
     }

@@ -28,6 +28,7 @@ use crate::registry::{DirectoryRegistration, NodeRegistry};
 use crate::rereplication::ClusterSettings;
 use crate::state_machines::{StateMachineInfo, StateMachineReport};
 use crate::table::{PartitionEntry, PartitionTable};
+use crate::users::Users;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::PARTITIONS_MAX;
@@ -112,6 +113,11 @@ impl PartitionMap {
     ) {
         self.rebuild_table(partitions);
         self.catalog.restore(logs);
+    }
+
+    /// Replaces the users with those from a snapshot.
+    pub(crate) fn restore_users(&mut self, users: Users) {
+        self.access.users = users;
     }
 
     /// Rebuilds the partition table and its per-shard counts, using the nodes' current numbers of shards.
@@ -376,6 +382,11 @@ impl PartitionMap {
                     Err(reason) => return Err(Outcome::Rejected(reason)),
                 }
             }
+            Command::User { name, change } => self
+                .access
+                .change_user(name, change, self.version + 1)
+                .map(|()| true)
+                .map_err(Outcome::Rejected)?,
             Command::ReportStateMachines { node, reports } => {
                 apply_each(reports, |(partition, report)| self.report_state_machine(partition, node, report))
             }

@@ -21,6 +21,7 @@ use crate::move_request::{MoveReason, MoveRequest};
 use crate::registry::Topology;
 use crate::rereplication::{ClusterSettings, RereplicationState};
 use crate::state_machines::StateMachineInfo;
+use crate::users::{User, UserView};
 use serde::{Deserialize, Serialize};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{LogId, NodeId, PartitionId, PrincipalId, ResourceId};
@@ -87,6 +88,8 @@ pub enum Query {
     Accounts(PrincipalId),
     /// Gets the version of the partition map that last added partitions to an existing log.
     LastGrowthVersion,
+    /// Lists the users, starting at this id.
+    Users(PrincipalId),
 }
 
 /// The response to a [`Query`].
@@ -176,6 +179,13 @@ pub enum QueryResponse {
     },
     /// The version of the partition map that last added partitions to an existing log, or 0.
     LastGrowthVersion(u64),
+    /// A page of users.
+    Users {
+        /// The users, in the order of their ids.
+        users: Vec<UserView>,
+        /// The first id of the next page, or `None` if this is the last page.
+        next: Option<PrincipalId>,
+    },
 }
 
 /// Counts of a node's replicas, for a caller that waits until the node is drained, removed or replaced.
@@ -465,6 +475,10 @@ pub(crate) fn evaluate(
         &Query::Accounts(first) => {
             let (accounts, next) = fill_page(map.access().accounts_from(first).cloned());
             QueryResponse::Accounts { accounts, next: next.map(|account| PrincipalId::of(&account.name)) }
+        }
+        &Query::Users(first) => {
+            let (users, next) = fill_page(map.access().users().iter_from(first).map(User::view));
+            QueryResponse::Users { users, next: next.map(|user| PrincipalId::of(&user.name)) }
         }
         Query::LastGrowthVersion => QueryResponse::LastGrowthVersion(map.last_growth_version()),
         Query::FullNodes => QueryResponse::FullNodes(map.nodes().full_nodes().collect()),

@@ -7,7 +7,7 @@ use crate::{Client, ClientRequest, Error, Pending};
 use core::time::Duration;
 use tidelog_metadata::{
     Account, AccountChange, ClusterSettings, Command, NodeProgress, NodeView, Outcome, PartitionView, Query,
-    QueryResponse,
+    QueryResponse, UserChange, UserView,
 };
 use tidelog_protocol::{
     ConsistencyLevel, InvalidReason, Outcome as RequestOutcome, Reply, RequestError, UnavailableReason,
@@ -73,6 +73,21 @@ impl ConsistentCore {
     /// has reached the returned version.
     pub fn change_account(&self, name: &str, change: AccountChange) -> Pending<u64> {
         self.command(Command::Account { name: name.into(), change })
+    }
+
+    /// Returns the users, which log in to the Kafka gateway with a password, in no particular order. This requires the
+    /// `admin` permission.
+    pub fn users(&self) -> Pending<Vec<UserView>> {
+        self.query_all(Query::Users(PrincipalId::NONE), |response| match response {
+            QueryResponse::Users { users, next } => Some((users, next.map(Query::Users))),
+            _ => None,
+        })
+    }
+
+    /// Adds or removes a user, or changes its password. A node enforces the change once the `map_version` in its status
+    /// has reached the returned version.
+    pub fn change_user(&self, name: &str, change: UserChange) -> Pending<u64> {
+        self.command(Command::User { name: name.into(), change })
     }
 
     fn partitions_at(&self, consistency: ConsistencyLevel, target: Target) -> Pending<Vec<PartitionView>> {

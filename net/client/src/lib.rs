@@ -96,9 +96,12 @@ pub mod coordination {
     pub use tidelog_metadata::{Change, Claim, GroupView, KeyView, LeaseView, Task};
 }
 
-/// The permissions and quotas of clients.
+/// The permissions, quotas and passwords of clients.
 pub mod permissions {
-    pub use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, PermissionKind, Quota};
+    pub use tidelog_metadata::{
+        Account, AccountChange, DecoyKey, EVERY_CLIENT, Grant, PermissionKind, Quota, ScramMechanism,
+        UserChange, UserView, Verifier,
+    };
 }
 
 /// The nodes of a cluster, and the placement of its partitions on them.

@@ -19,7 +19,7 @@ use crate::file::BackupFile;
 use crate::history::BackupHistory;
 use crate::holds::Holds;
 use crate::inventory::{Coverage, Gap};
-use crate::manifest::{BackupKind, Manifest, SavedCore, SavedLog, SavedPartition, Summary};
+use crate::manifest::{BackupKind, Manifest, SavedCore, SavedLog, SavedPartition, SavedUsers, Summary};
 use crate::nodes::ReachableNodes;
 use crate::remote::{CORE_SUBJECT, RemotePartition};
 use crate::requirements::{DirectoryListing, Requirements};
@@ -424,15 +424,22 @@ impl BackupAttempt<'_> {
         (logs, left_out)
     }
 
-    /// Writes the file with the accounts and the metadata keys that are not attached to a lease. If the previous
-    /// backup's file is identical and intact, it is reused.
+    /// Writes the file with the accounts, the users, and the metadata keys that are not attached to a lease. If the
+    /// previous backup's file is identical and intact, it is reused.
     async fn save_core(&self, core: &Core, cluster: &str) -> Result<BackupFile> {
         let keys =
             core.unleased_keys().map(|(key, value, owner)| (key.into(), (value.into(), owner))).collect();
-        let saved = SavedCore { keys, accounts: core.map().access().accounts().cloned().collect() };
-        let encoded = self
-            .uploader
-            .encode(&postcard::to_allocvec(&saved).expect("serializing into a vector cannot fail"))?;
+        let access = core.map().access();
+        let users = SavedUsers {
+            decoy_key: access.users().decoy_key().unwrap_or_default(),
+            verifiers: access
+                .users()
+                .iter()
+                .map(|user| (user.name.clone(), user.verifiers.clone()))
+                .collect(),
+        };
+        let saved = SavedCore { keys, accounts: access.accounts().cloned().collect(), users };
+        let encoded = self.uploader.encode(&saved.encode())?;
         if let Some(Manifest { keys, .. }) =
             self.earlier_manifests.last().filter(|last| last.keys.matches(&encoded.bytes))
             && self

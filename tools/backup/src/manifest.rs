@@ -13,7 +13,7 @@ use crate::file::{BackupFile, Chunk, Link, SetFile};
 use crate::{Result, Store};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_metadata::{Account, Properties};
+use tidelog_metadata::{Account, DecoyKey, Properties, Verifier};
 use tidelog_protocol::{Bounds, Cursor};
 use tidelog_types::limits::{CURSORS_MAX, NUMBERED_FENCES_MAX, PARTITIONS_MAX};
 use tidelog_types::{
@@ -70,11 +70,38 @@ pub(crate) struct Manifest {
 }
 
 /// The saved state of the consistent core: the metadata keys that are not attached to a lease, each with its value and
-/// owner, and the accounts.
+/// owner, the accounts, and the users.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct SavedCore {
     pub(crate) keys: BTreeMap<Vec<u8>, (Vec<u8>, PrincipalId)>,
     pub(crate) accounts: Vec<Account>,
+    /// Follows the other fields only if there are users, so that the file is otherwise the same as in version 0.2.
+    #[serde(skip)]
+    pub(crate) users: SavedUsers,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct SavedUsers {
+    pub(crate) decoy_key: DecoyKey,
+    pub(crate) verifiers: BTreeMap<String, Vec<Verifier>>,
+}
+
+impl SavedCore {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let encoded = if self.users.verifiers.is_empty() {
+            postcard::to_allocvec(self)
+        } else {
+            postcard::to_allocvec(&(self, &self.users))
+        };
+        encoded.expect("serializing into a vector cannot fail")
+    }
+
+    fn decode(content: &[u8]) -> postcard::Result<SavedCore> {
+        Ok(match postcard::take_from_bytes(content)? {
+            (core, []) => core,
+            (core, users) => SavedCore { users: postcard::from_bytes(users)?, ..core },
+        })
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -254,18 +281,18 @@ impl Manifest {
             && dirs.len() as u64 <= PARTITIONS_MAX
     }
 
-    /// Reads and decodes the file with the metadata keys and accounts.
+    /// Reads and decodes the file with the metadata keys, accounts and users.
     pub(crate) async fn read_core(&self, store: &Store) -> Result<SavedCore> {
         let content = store.read_content(&self.keys).await?;
         // Version 0.1 saved neither the owners of keys nor accounts.
         let without_owners = |keys: Vec<_>| SavedCore {
             keys: keys.into_iter().map(|(key, value)| (key, (value, PrincipalId::NONE))).collect(),
-            accounts: Vec::new(),
+            ..SavedCore::default()
         };
         let core = if self.is_version_0_1() {
             postcard::from_bytes(&content).map(without_owners)
         } else {
-            postcard::from_bytes(&content)
+            SavedCore::decode(&content)
         };
         core.map_err(|_| store.corruption_error(&self.keys.0, "is not a valid list of metadata keys"))
     }

@@ -13,8 +13,11 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog_client::Client;
 use tidelog_client::errors::LogRejection;
-use tidelog_metadata::{AccountChange, Command, Core, Outcome, PlacementNode};
+use tidelog_metadata::{AccountChange, Command, Core, Outcome, PlacementNode, UserChange};
 use tidelog_types::{Control, Import, Index, NodeId, Offset, Position, RecoveryEpoch};
+
+/// The feature level that a cluster needs for users.
+const USERS_FEATURE_LEVEL: u32 = 2;
 
 /// The disk space that a restore needs on one node, and the space that is available.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -93,6 +96,14 @@ impl CorePreview {
             }
         }
         if let Some(saved) = &mut plan.core {
+            if !saved.users.verifiers.is_empty()
+                && nodes.statuses.values().all(|status| status.feature_level < USERS_FEATURE_LEVEL)
+            {
+                return reject(
+                    format!("the backup has users, which need feature level {USERS_FEATURE_LEVEL}"),
+                    "Upgrade all nodes, and run `tidelog cluster finalize-upgrade`",
+                );
+            }
             let is_revoked =
                 |name: &str| preview.core.map().access().account(name).is_some_and(|it| it.revoked);
             saved.accounts.iter_mut().filter(|it| is_revoked(&it.name)).for_each(|it| it.grants.clear());
@@ -179,14 +190,18 @@ impl SavedCore {
         revoked.map(|account| Command::Account { name: account.name.clone(), change: AccountChange::Revoke })
     }
 
-    /// Returns the commands that restore the metadata keys, quotas and grants.
+    /// Returns the commands that restore the metadata keys, users, quotas and grants.
     pub(crate) fn commands(&self) -> impl Iterator<Item = Command> {
         let keys = self.keys.iter().map(|(key, (value, owner))| Command::RestoreKey {
             key: key.clone(),
             value: value.clone(),
             owner: *owner,
         });
-        keys.chain(self.accounts.iter().flat_map(|account| {
+        let users = self.users.verifiers.iter().map(|(name, verifiers)| Command::User {
+            name: name.clone(),
+            change: UserChange::Restore(verifiers.clone(), self.users.decoy_key),
+        });
+        keys.chain(users).chain(self.accounts.iter().flat_map(|account| {
             let limits = AccountChange::Limit(
                 account.quotas.iter().map(|(quota, limit)| (*quota, Some(*limit))).collect(),
             );

@@ -17,7 +17,7 @@
 //! 3. The catalog learns which partitions have state machines. From then on, backups and trims protect their state.
 //! 4. The partitions import their entries and enter a later recovery epoch. Their state machines install their
 //!    snapshots.
-//! 5. The metadata keys, quotas and grants are written, and the logs are opened.
+//! 5. The metadata keys, users, quotas and grants are written, and the logs are opened.
 //!
 //! A restore can be resumed, because the cluster's own state shows how far an earlier call got. Restoring a single log
 //! does not touch the core's recovery epoch, keys or accounts.
@@ -64,6 +64,8 @@ pub struct RestoreOutcome {
     pub keys: u64,
     /// The number of clients that have permissions, quotas or a revocation.
     pub accounts: u64,
+    /// The number of clients that have a password.
+    pub users: u64,
     /// The required and available disk space on each node.
     pub nodes: Vec<NodeSpace>,
     /// Warnings for the operator.
@@ -122,13 +124,14 @@ pub async fn restore(
         replicas: spec.replicas.unwrap_or(1),
         retention_suspended: spec.settings.has_retention(),
     });
-    let SavedCore { keys, accounts } = plan.core.unwrap_or_default();
+    let SavedCore { keys, accounts, users } = plan.core.unwrap_or_default();
     Ok(RestoreOutcome {
         backup: plan.backup,
         base: plan.base_backup,
         logs: logs.collect(),
         keys: keys.len() as u64,
         accounts: accounts.len() as u64,
+        users: users.verifiers.len() as u64,
         nodes: node_spaces,
         warnings,
         dry_run: options.dry_run,

@@ -179,6 +179,7 @@ fn for_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
             change: AccountChange::Grant(grants) | AccountChange::Withdraw(grants), ..
         } if grants.len() > GRANTS_MAX => forbidden("change more grants at once than the per-client limit"),
         Command::Account { .. } => require_admin("change permissions or quotas"),
+        Command::User { .. } => require_admin("change users"),
         Command::ReportMembers(_)
         | Command::Plan(_)
         | Command::NodeLeft(_)
@@ -243,5 +244,6 @@ fn for_query(query: Query, map: Option<&PartitionMap>) -> Requirement {
         Query::Accounts(_) => {
             Requirement { audit_policy: AuditPolicy::Once, ..require_admin("list permissions and quotas") }
         }
+        Query::Users(_) => Requirement { audit_policy: AuditPolicy::Once, ..require_admin("list users") },
     }
 }

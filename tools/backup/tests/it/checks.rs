@@ -8,7 +8,9 @@ use crate::harness::*;
 use serde_json::{Value, json};
 use tidelog_backup::{RestoreOptions, abort_restore};
 use tidelog_client::{LogOptions, Offset};
-use tidelog_metadata::{AccountChange, Command, Grant, PermissionKind, Quota};
+use tidelog_metadata::{
+    AccountChange, Command, DecoyKey, Grant, PermissionKind, Quota, ScramMechanism, UserChange, Verifier,
+};
 use tidelog_types::{PrincipalId, checksum};
 
 /// Replaces a field of the first manifest, and updates the manifest's checksum to match. `field` is a JSON pointer. The
@@ -127,6 +129,28 @@ fn abort_restore_needs_no_backup_or_leader() {
         destination.restore(&mut source, single_log("single", "copy")).unwrap().logs[0].partitions[0].end,
         Offset(6)
     );
+}
+
+#[test]
+fn users_are_restored_with_their_verifiers_and_decoy_key() {
+    let (mut source, mut target, destination) =
+        (start_cluster(1, 0, no_state_machines), start_cluster(1, 5, no_state_machines), Destination::new());
+    let (core, key) = (source.client().consistent_core(), vec![7; 32]);
+    let verifier = Verifier {
+        mechanism: ScramMechanism::Sha256,
+        iterations: 8192,
+        salt: vec![6],
+        stored_key: key.clone(),
+        server_key: key,
+    };
+    source.run(core.change_user("shop", UserChange::Set(vec![verifier], DecoyKey([8; 32])))).unwrap();
+    destination.back_up(&mut source);
+    assert_eq!(destination.restore(&mut target, RestoreOptions::default()).unwrap().users, 1);
+    assert_eq!(target.run(target.client().consistent_core().users()), source.run(core.users()));
+    // No query returns the secrets, but a backup of the restored cluster shows that they are the same.
+    let second_destination = Destination::new();
+    second_destination.back_up(&mut target);
+    assert_eq!(second_destination.file("keys").1, destination.file("keys").1);
 }
 
 #[test]

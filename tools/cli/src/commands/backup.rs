@@ -559,11 +559,12 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
     let base_backup = restored.base.map(|base_backup| {
         format!("start offsets, cursors and metadata keys come from backup {base_backup}\n")
     });
-    let counts = [
+    let mut counts = vec![
         count(restored.logs.len() as u64, "log"),
         count(restored.keys, "key"),
         count(restored.accounts, "account"),
     ];
+    counts.extend((restored.users > 0).then(|| count(restored.users, "user")));
     let verb = if *dry_run { "would be" } else { "is" };
     logs.chain(nodes)
         .chain(base_backup)

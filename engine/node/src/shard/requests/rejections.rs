@@ -228,6 +228,10 @@ pub(super) fn check_core_request(
                     "the retention until snapshotted needs feature level 2, but the cluster uses level 1; upgrade all \
                      nodes, and then run `tidelog cluster finalize-upgrade`"
                 }
+                Some(Command::User { .. }) if level_in_use < feature_level::USERS => {
+                    "users need feature level 2, but the cluster uses level 1; upgrade all nodes, and then run \
+                     `tidelog cluster finalize-upgrade`"
+                }
                 Some(command) => return core?.machine().command_rejection(&command),
             }
         }
@@ -265,6 +269,14 @@ mod tests {
         let is_rejected =
             |id| check_core_request(None, feature_level::SUPPORTED, &ReplyTo::Node, &append(id)).is_some();
         assert_eq!([id, PartitionId::CORE].map(is_rejected), [false, true]);
+    }
+
+    #[test]
+    fn users_need_feature_level_2() {
+        let command = Command::User { name: "shop".into(), change: tidelog_metadata::UserChange::Remove };
+        let request = Request::Write(Write::Command { command: command.encode().into() });
+        let is_rejected = |level| check_core_request(None, level, &ReplyTo::Node, &request).is_some();
+        assert_eq!([1, 2].map(is_rejected), [true, false]);
     }
 
     #[test]

@@ -141,6 +141,7 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
                 // The prefix `de` covers more keys than the granted `def`.
                 query(Query::List { prefix: b"de".into(), after: None }),
                 query(Query::Accounts(PrincipalId::NONE)),
+                query(Query::Users(PrincipalId::NONE)),
                 R::new(Request::Read(Read::Export { partition: PARTITION, end: None, part: Export::Tokens })),
                 operate(
                     PARTITION,
@@ -183,6 +184,7 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
                     name: "shop".into(),
                     change: AccountChange::Grant(grants(&[Admin], "")),
                 }),
+                command(Command::User { name: "shop".into(), change: tidelog_metadata::UserChange::Remove }),
                 command(Command::NameOrphans { log, name: name(), first: 0, orphans: vec![] }),
                 command(Command::Bootstrap { log, spec: LogSpec::default(), nodes: vec![node_1] }),
                 command(Command::Tick),

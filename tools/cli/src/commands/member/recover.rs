@@ -633,7 +633,7 @@ fn outcome_text(partition_plan: &PartitionPlan) -> String {
                 text += &format!("\n  {}. They may have been acknowledged", discarded_text(entries));
             }
             if partition_plan.partition == PartitionId::CORE.get() {
-                text += "\n  warning: a revocation of a client or a removal of a node may be lost. Check `tidelog acl list` and `tidelog node list` afterwards";
+                text += "\n  warning: a revocation of a client or a removal of a node may be lost, as may a change to a user. Check `tidelog acl list`, `tidelog user list` and `tidelog node list` afterwards";
             }
             if committed_to > kept_to {
                 let first = kept_to + 1;
