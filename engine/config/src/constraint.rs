@@ -1,7 +1,7 @@
 //! Constraints between keys that every configuration must satisfy.
 
 use super::unit::format_duration;
-use super::{Config, Switch};
+use super::{Config, KafkaListener, Switch, kafka};
 use std::time::Duration;
 use tidelog_types::{Address, ShardId};
 
@@ -153,6 +153,28 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
                 "gives node {node} no address of its own: use a pattern such as {{host}}:{{9091+id}}, and ids below 2^31"
             ))
         },
+    },
+    Constraint {
+        rule: "a Kafka listener has exactly the TLS files that its protocol needs, and authenticates its clients \
+               unless the node accepts plaintext",
+        keys: &[
+            "kafka.protocol",
+            "kafka.tls_certificate",
+            "kafka.tls_key",
+            "kafka.tls_client_ca",
+            "security.certificate",
+            "security.mode",
+        ],
+        is_warning: false,
+        check: |config| {
+            config.kafka.to_listener(KafkaListener::DEFAULT_NAME)?.problem(&config.security).map(String::from)
+        },
+    },
+    Constraint {
+        rule: "kafka.listeners have distinct names, and need kafka.listen",
+        keys: &["kafka.listeners", "kafka.listen", "security.certificate", "security.mode"],
+        is_warning: false,
+        check: kafka::listeners_problem,
     },
     Constraint {
         rule: "admin.listen is not the address of a shard",

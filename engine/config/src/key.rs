@@ -1,6 +1,7 @@
 //! The definition of one configuration key: its type and bounds, how its value is parsed into a [`Config`], and how it
 //! is formatted again.
 
+use super::kafka::{KafkaListener, KafkaProtocol, expand_pattern};
 use super::unit;
 use super::{BackEnd, Config, CopyCheck, InitialMember, SecurityMode, Switch, SyncMethod};
 use std::ops::Range;
@@ -15,6 +16,11 @@ use toml::de::DeValue;
 pub(super) const INITIAL_MEMBERS_MAX: usize = 64;
 /// Maximum length of a cluster name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
+/// Maximum number of items of `kafka.listeners`.
+const LISTENERS_MAX: usize = 8;
+/// The keys of the section `[kafka]` that each item of `kafka.listeners` has too.
+const LISTENER_KEYS: [&str; 7] =
+    ["listen", "advertise", "protocol", "tls_certificate", "tls_key", "tls_client_ca", "allow_tls12"];
 
 /// The definition of a configuration key.
 pub struct Key {
@@ -114,6 +120,8 @@ pub(super) enum ValueKind {
     /// `true` or `false`.
     Flag(Field<bool>),
     InitialMembers(Field<Vec<InitialMember>>),
+    KafkaProtocol(Field<KafkaProtocol>),
+    Listeners(Field<Vec<KafkaListener>>),
 }
 
 /// The value of `node.shards = "auto"`: one shard for each core that the process may use when the data directory is
@@ -134,6 +142,14 @@ const COPY_CHECKS: [(&str, CopyCheck); 2] =
     [("checked", CopyCheck::Checked), ("unchecked", CopyCheck::Unchecked)];
 const SECURITY_MODES: [(&str, SecurityMode); 3] =
     [("auto", SecurityMode::Auto), ("tls", SecurityMode::Tls), ("open", SecurityMode::Plaintext)];
+const KAFKA_PROTOCOLS: [(&str, KafkaProtocol); 6] = [
+    ("auto", KafkaProtocol::Auto),
+    ("plaintext", KafkaProtocol::Plaintext),
+    ("ssl", KafkaProtocol::Ssl),
+    ("ssl_anonymous", KafkaProtocol::SslAnonymous),
+    ("sasl_plaintext", KafkaProtocol::SaslPlaintext),
+    ("sasl_ssl", KafkaProtocol::SaslSsl),
+];
 const SWITCHES: [(&str, Switch); 2] = [("off", Switch::Off), ("on", Switch::On)];
 const SYNC_METHODS: [(&str, SyncMethod); 3] =
     [("auto", SyncMethod::Auto), ("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)];
@@ -173,7 +189,9 @@ impl Key {
             | ValueKind::Sync(_)
             | ValueKind::CopyCheck(_)
             | ValueKind::Switch(_)
+            | ValueKind::KafkaProtocol(_)
             | ValueKind::Security(_) => "a word",
+            ValueKind::Listeners(_) => "a list of tables such as { name, listen, advertise, protocol }",
             ValueKind::InitialMembers(_) => {
                 "a list of { id, address } or { id, addresses = [one for each shard] }"
             }
@@ -206,6 +224,8 @@ impl Key {
             ValueKind::Path(_) | ValueKind::File(_) => "not empty".into(),
             ValueKind::Clients(_) => "any number".into(),
             ValueKind::Security(_) => list_keywords(&SECURITY_MODES),
+            ValueKind::KafkaProtocol(_) => list_keywords(&KAFKA_PROTOCOLS),
+            ValueKind::Listeners(_) => format!("at most {LISTENERS_MAX} listeners"),
             ValueKind::BackEnd(_) => list_keywords(&BACKENDS),
             ValueKind::Sync(_) => list_keywords(&SYNC_METHODS),
             ValueKind::CopyCheck(_) => list_keywords(&COPY_CHECKS),
@@ -271,6 +291,8 @@ impl Key {
             ),
             ValueKind::Clients(field) => toml_string(&(field.get)(config).join(",")),
             ValueKind::Security(field) => toml_string(keyword_of(&SECURITY_MODES, (field.get)(config))),
+            ValueKind::KafkaProtocol(field) => toml_string(keyword_of(&KAFKA_PROTOCOLS, (field.get)(config))),
+            ValueKind::Listeners(field) => format_listeners((field.get)(config)),
             ValueKind::BackEnd(field) => toml_string(keyword_of(&BACKENDS, (field.get)(config))),
             ValueKind::Sync(field) => toml_string(keyword_of(&SYNC_METHODS, (field.get)(config))),
             ValueKind::CopyCheck(field) => toml_string(keyword_of(&COPY_CHECKS, (field.get)(config))),
@@ -319,6 +341,12 @@ impl Key {
             (_, ValueKind::InitialMembers(field)) => {
                 if let Some(initial_members) = parse_initial_members(value, report) {
                     *(field.set)(config) = initial_members;
+                }
+                return;
+            }
+            (_, ValueKind::Listeners(field)) => {
+                if let Some(listeners) = parse_listeners(value, report) {
+                    *(field.set)(config) = listeners;
                 }
                 return;
             }
@@ -381,8 +409,7 @@ impl Key {
                 *(field.set)(config) = cores.ok_or_else(problem)?;
             }
             ValueKind::Name(field) => {
-                let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-                if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.chars().all(is_allowed) {
+                if !is_name(text) {
                     return Err(format!("must be {}, {}", self.type_description(), self.bounds()));
                 }
                 *(field.set)(config) = text.into();
@@ -391,7 +418,7 @@ impl Key {
             ValueKind::Address(field, _) => *(field.set)(config) = Some(parse_address(text)?),
             ValueKind::Pattern(field) => {
                 // Validates the pattern by expanding it with a sample node ID, host and port.
-                parse_address(&crate::expand_pattern(text, 1, "host", 9092).ok_or(
+                parse_address(&expand_pattern(text, 1, "host", 9092).ok_or(
                     "has an unknown placeholder; valid placeholders: {host}, {port}, {id} and {NUMBER+id}",
                 )?)?;
                 *(field.set)(config) = text.into();
@@ -416,6 +443,14 @@ impl Key {
                     .map_err(|reason| format!("must be {}: {reason}", self.type_description()))?;
             }
             ValueKind::Security(field) => *(field.set)(config) = parse_keyword(&SECURITY_MODES, text)?,
+            ValueKind::KafkaProtocol(field) => *(field.set)(config) = parse_keyword(&KAFKA_PROTOCOLS, text)?,
+            ValueKind::Listeners(field) => {
+                let value =
+                    DeValue::parse(text).map_err(|error| format!("invalid TOML: {}", error.message()))?;
+                let mut problems = Vec::new();
+                let listeners = parse_listeners(&value, &mut |_, problem| problems.push(problem));
+                *(field.set)(config) = listeners.ok_or_else(|| problems.join("; "))?;
+            }
             ValueKind::BackEnd(field) => *(field.set)(config) = parse_keyword(&BACKENDS, text)?,
             ValueKind::Sync(field) => *(field.set)(config) = parse_keyword(&SYNC_METHODS, text)?,
             ValueKind::CopyCheck(field) => *(field.set)(config) = parse_keyword(&COPY_CHECKS, text)?,
@@ -577,6 +612,64 @@ fn parse_initial_member(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>)
             None
         }
     }
+}
+
+fn listener_keys() -> impl Iterator<Item = &'static Key> {
+    super::keys().iter().filter(|key| key.section() == "kafka" && LISTENER_KEYS.contains(&key.short_name()))
+}
+
+/// Parses the items of `kafka.listeners`. Returns `None` if anything in them is invalid.
+fn parse_listeners(value: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>) -> Option<Vec<KafkaListener>> {
+    let Some(list) = value.get_ref().as_array().filter(|list| list.len() <= LISTENERS_MAX) else {
+        let example = "{ name = \"external\", listen = \"0.0.0.0:9094\" }";
+        report(value.span(), format!("must be a list of at most {LISTENERS_MAX} tables such as {example}"));
+        return None;
+    };
+    let listeners = Vec::from_iter(list.iter().map(|item| parse_listener(item, report)));
+    listeners.into_iter().collect()
+}
+
+/// Parses an item as the section `[kafka]` of a separate configuration, so that it has the same syntax and defaults.
+fn parse_listener(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>) -> Option<KafkaListener> {
+    let (mut config, mut name, mut problems) = (Config::defaults(), None, Vec::new());
+    for (key_name, value) in item.get_ref().as_table().into_iter().flatten() {
+        let (span, key_name): (_, &str) = (key_name.span(), key_name.get_ref().as_ref());
+        if key_name == "name" {
+            name = value.get_ref().as_str().filter(|name| is_name(name));
+        } else if let Some(key) = listener_keys().find(|key| key.short_name() == key_name) {
+            key.set_toml(&mut config, value, &mut |span, problem| {
+                problems.push((span, format!("{key_name} {problem}")))
+            });
+        } else {
+            problems.push((span, format!("unknown key; valid keys: name, {}", LISTENER_KEYS.join(", "))));
+        }
+    }
+    if name.is_none() {
+        problems.push((item.span(), "a listener needs a name of letters, digits, '-', '_' and '.'".into()));
+    } else if problems.is_empty() && config.kafka.listen.is_none() {
+        problems.push((item.span(), "a listener needs listen, an address such as \"0.0.0.0:9094\"".into()));
+    }
+    let is_valid = problems.is_empty();
+    for (span, problem) in problems {
+        report(span, problem);
+    }
+    config.kafka.to_listener(name?).filter(|_| is_valid)
+}
+
+fn format_listeners(listeners: &[KafkaListener]) -> String {
+    let items = listeners.iter().map(|listener| {
+        let mut config = Config::blank();
+        config.kafka.set_listener(listener.clone());
+        let keys = listener_keys()
+            .filter_map(|key| Some(format!(", {} = {}", key.short_name(), key.value(&config)?)));
+        format!("  {{ name = {}{} }},\n", toml_string(&listener.name), keys.collect::<String>())
+    });
+    if listeners.is_empty() { "[]".into() } else { format!("[\n{}]", items.collect::<String>()) }
+}
+
+fn is_name(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    (1..=NAME_BYTES_MAX).contains(&text.len()) && text.chars().all(is_allowed)
 }
 
 fn parse_address(text: &str) -> Result<Address, String> {

@@ -25,6 +25,7 @@ mod declare;
 mod document;
 mod environment;
 mod error;
+mod kafka;
 mod key;
 mod load;
 mod memory;
@@ -38,6 +39,7 @@ pub mod unit;
 pub use builder::ConfigBuilder;
 pub use environment::Environment;
 pub use error::{ConfigError, Diagnostic, TextPosition};
+pub use kafka::{KafkaListener, KafkaProtocol};
 pub use key::{Key, Scope};
 pub use profile::{PROFILES, Profile, ProfileKind, profile_text};
 pub use render::{Explanation, reference};
@@ -132,42 +134,6 @@ pub enum Switch {
     Off,
     /// Enabled.
     On,
-}
-
-impl KafkaSection {
-    /// Maximum number of connections with a TLS handshake in progress. They are allowed in addition to
-    /// [`Self::connections`].
-    pub const HANDSHAKES_MAX: usize = 256;
-
-    /// Returns the address at which clients reach the Kafka gateway of `node`, given the address of that node's first
-    /// shard. Returns `None` if the gateway is disabled, if the pattern does not expand to an address, or if the node
-    /// ID does not fit into the 31 bits of a Kafka broker ID.
-    pub fn advertised_address(&self, node: NodeId, node_address: &Address) -> Option<Address> {
-        let (id, node_address) = (i32::try_from(node.0).ok()?, node_address.to_string());
-        expand_pattern(
-            &self.advertise,
-            id.into(),
-            node_address.rsplit_once(':')?.0,
-            self.listen.as_ref()?.port(),
-        )?
-        .parse()
-        .ok()
-    }
-}
-
-/// Replaces the placeholders `{host}`, `{port}`, `{id}` and `{NUMBER+id}` in `pattern`. Returns `None` if the pattern
-/// is invalid.
-fn expand_pattern(pattern: &str, id: i64, host: &str, port: u16) -> Option<String> {
-    let Some((prefix, suffix)) = pattern.split_once('{') else { return Some(pattern.into()) };
-    let (placeholder, suffix) =
-        suffix.split_once('}').filter(|_| pattern.len() <= Address::TEXT_BYTES_MAX)?;
-    let value = match placeholder {
-        "host" => host.into(),
-        "port" => port.to_string(),
-        "id" => id.to_string(),
-        sum => id.checked_add(sum.strip_suffix("+id")?.parse().ok()?)?.to_string(),
-    };
-    Some([prefix, &value, &expand_pattern(suffix, id, host, port)?].concat())
 }
 
 impl SecuritySection {

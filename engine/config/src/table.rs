@@ -10,7 +10,10 @@
 use super::declare::{configuration, kind};
 use super::key::KeyDefault::{Derived, Literal, Required};
 use super::key::{Field, INITIAL_MEMBERS_MAX, Key, Number, Scope, ValueKind};
-use super::{BackEnd, CopyCheck, Diagnostic, InitialMember, Origin, SecurityMode, Switch, SyncMethod};
+use super::{
+    BackEnd, CopyCheck, Diagnostic, InitialMember, KafkaListener, KafkaProtocol, Origin, SecurityMode,
+    Switch, SyncMethod,
+};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -488,6 +491,34 @@ configuration! {
         /// address, {id} for its id, {9091+id} for a number plus the id, and {port} for the port of kafka.listen on
         /// this node.
         advertise: String = Node, Pattern, Literal("{host}:{port}");
+
+        /// How clients connect to kafka.listen. With "sasl_ssl" they log in with a password over TLS, and with
+        /// "sasl_plaintext" without encryption. With "ssl" they present a certificate. With "plaintext", and with
+        /// "ssl_anonymous" over TLS, they do not authenticate and have all permissions, so these two need a node in
+        /// plaintext mode. With "auto" the port follows security.mode. `docs/operations/kafka-security.md` has examples.
+        protocol: KafkaProtocol = Node, KafkaProtocol, Literal("auto");
+
+        /// The PEM file of the certificate that kafka.listen presents to clients, followed by any intermediate
+        /// certificates. With "none" it is security.certificate. The node reloads the port's TLS files within a second
+        /// of a change.
+        tls_certificate: Option<PathBuf> = Node, File, Literal("none");
+
+        /// The PEM file of the private key of kafka.tls_certificate. It is rejected if users other than its owner and
+        /// its group have access.
+        tls_key: Option<PathBuf> = Node, File, Literal("none");
+
+        /// The PEM file of the certificate authorities that sign the certificates of the clients of kafka.listen. A
+        /// client's name is then the common name (CN) in its certificate. With "none", clients need the same
+        /// certificates as for the node's own port.
+        tls_client_ca: Option<PathBuf> = Node, File, Literal("none");
+
+        /// Whether kafka.listen accepts TLS 1.2 in addition to TLS 1.3.
+        allow_tls12: bool = Node, Flag, Literal("false");
+
+        /// Further ports for Kafka clients, in addition to kafka.listen. Each has a name, and its own values of listen,
+        /// advertise, protocol, tls_certificate, tls_key, tls_client_ca and allow_tls12. Use the same names on all
+        /// nodes. Here, advertise is the address of this node, which the other nodes learn from it.
+        listeners: Vec<KafkaListener> = Node, Listeners, Literal("[]");
 
         /// Number of threads that serve connections. They validate and copy every batch.
         threads: usize = Node, Count(1, 64), Literal("1");

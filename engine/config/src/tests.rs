@@ -68,7 +68,7 @@ fn every_key_rejects_wrong_type() {
         if !matches!(key.kind, ValueKind::Flag(_)) {
             single_diagnostic(key, "true");
         }
-        if !matches!(key.kind, ValueKind::InitialMembers(_)) {
+        if !matches!(key.kind, ValueKind::InitialMembers(_) | ValueKind::Listeners(_)) {
             single_diagnostic(key, "[]");
         }
         match key.kind {
@@ -133,10 +133,16 @@ fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
             | ValueKind::Sync(_)
             | ValueKind::CopyCheck(_)
             | ValueKind::Switch(_)
+            | ValueKind::KafkaProtocol(_)
             | ValueKind::Security(_) => {
                 vec!["\"magic\"".into()]
             }
             ValueKind::Flag(_) => vec!["\"yes\"".into()],
+            ValueKind::Listeners(_) => {
+                let too_many = format!("[{}]", "{}, ".repeat(9));
+                assert!(single_diagnostic(key, &too_many).problem.contains("at most 8"));
+                vec![]
+            }
             ValueKind::InitialMembers(_) => {
                 single_diagnostic(key, "[]");
                 vec![]

@@ -153,7 +153,8 @@ pub struct NodeStatus {
     /// The latest report of each shard that has responded.
     #[serde(default)]
     pub reports: Vec<ShardReport>,
-    /// The node's values of the configuration keys in the sections `replication`, `limits` and `admin`.
+    /// The node's values of the configuration keys in the sections `replication`, `limits` and `admin`. A node with a
+    /// Kafka gateway adds those of `kafka`, and the advertised address of each further listener.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
 }

@@ -48,7 +48,10 @@ impl DescriptorBudget {
             // Each thread of the Kafka gateway has its own descriptors, and a queue of accepted connections.
             others: OTHER_DESCRIPTORS
                 + config.kafka.listen.as_ref().map_or(0, |_| {
-                    config.kafka.connections + KafkaSection::HANDSHAKES_MAX + 24 * config.kafka.threads
+                    config.kafka.connections
+                        + KafkaSection::HANDSHAKES_MAX
+                        + 24 * config.kafka.threads
+                        + config.kafka.listeners.len() * (3 + config.kafka.threads)
                 }) as u64,
         }
     }

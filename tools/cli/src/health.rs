@@ -11,6 +11,7 @@ use crate::node_survey::NodeReport;
 use crate::output::{count, human_size};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
+use tidelog::config::KafkaListener;
 use tidelog::status::{Alarm, AlarmKind, NodeStatus, PartitionStatus, ReplicaRole};
 use tidelog_net::client::admin::{PartitionPlan, RecoveryOutlook};
 use tidelog_types::{LogName, NodeId, PartitionId, is_before_recovery};
@@ -73,6 +74,7 @@ impl std::fmt::Display for Finding {
 
 fn advice_for(kind: &str) -> &'static str {
     match kind {
+        "no_kafka_listener" => "Add the listener to kafka.listeners on these nodes, and restart them.",
         "no_kafka_gateway" => "Set kafka.listen on these nodes, and restart them.",
         "groups_at_risk" => {
             "On three or more hosts, run `tidelog log alter __consumer_offsets --replicas 3`. Otherwise add a host."
@@ -257,6 +259,7 @@ impl Health {
 
             findings.push(Finding::new(Severity::Warning, "no_kafka_gateway", without_gateway, text, 0));
         }
+        findings.extend(view.missing_listeners());
         findings.extend(view.groups_at_risk());
         findings.extend(view.undeclared_shared_hosts());
         findings.sort_by_key(|finding| finding.severity);
@@ -797,6 +800,25 @@ impl<'a> ClusterView<'a> {
         })
     }
 
+    /// Finds the items of `kafka.listeners` that only some of the reachable nodes have.
+    fn missing_listeners(&self) -> Vec<Finding> {
+        let keys = self.reachable.values().flat_map(|node| node.settings.keys());
+        let keys = BTreeSet::from_iter(keys.filter(|key| key.starts_with(KafkaListener::STATUS_PREFIX)));
+        let findings = keys.into_iter().filter_map(|key| {
+            let without_listener = self.reachable.values().filter(|node| !node.settings.contains_key(key));
+            let nodes = BTreeSet::from_iter(without_listener.map(|node| node.node));
+            (!nodes.is_empty()).then(|| {
+                let text = format!(
+                    "Kafka clients of the listener {} cannot reach the partitions that are led by {}",
+                    &key[KafkaListener::STATUS_PREFIX.len()..],
+                    format_nodes(&nodes)
+                );
+                Finding::new(Severity::Warning, "no_kafka_listener", nodes, text, 0)
+            })
+        });
+        findings.collect()
+    }
+
     /// Finds the settings, and the software version, in which the reachable nodes differ.
     fn differing_settings(&self) -> Option<Finding> {
         // For each setting and each of its values, the nodes that have that value.
@@ -806,7 +828,7 @@ impl<'a> ClusterView<'a> {
                 .settings
                 .iter()
                 .map(|(key, value)| (&**key, value))
-                .filter(|(key, _)| !key.starts_with("admin.") && *key != "kafka.listen");
+                .filter(|(key, _)| !key.starts_with("admin.") && !key.starts_with("kafka.listen"));
             for (key, value) in settings.chain([("the version", &node.version)]) {
                 values.entry(key).or_default().entry(value).or_default().insert(node.node);
             }
@@ -1068,6 +1090,17 @@ pub(crate) mod tests {
         assert!(Health::from_reports(&reports).healthy);
         reports[0].status.partitions[0].generation = Generation(8 + Generation::PER_RECOVERY_EPOCH);
         assert_eq!(findings(&reports), ["two_logs node 2"]);
+    }
+
+    #[test]
+    fn listener_may_have_different_addresses_but_must_be_on_all_nodes() {
+        let mut reports = cluster();
+        for (index, report) in reports.iter_mut().enumerate() {
+            report.status.settings.insert("kafka.listeners.external".into(), format!("lb-{index}:9094"));
+        }
+        assert_eq!(findings(&reports), [""; 0]);
+        reports[2].status.settings.clear();
+        assert_eq!(findings(&reports), ["no_kafka_listener node 3"]);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! The settings of a shard: entire sections of the configuration, and values derived from it.
 
 use crate::config::{
-    AdminSection, Config, CopyCheck, LimitsSection, ReplicationSection, SHARDS_MAX, ScrubSection, Switch,
-    WalSection,
+    AdminSection, Config, CopyCheck, KafkaListener, LimitsSection, ReplicationSection, SHARDS_MAX,
+    ScrubSection, Switch, WalSection,
 };
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
@@ -194,6 +194,14 @@ impl From<&Config> for Options {
             matches!(key.section(), "replication" | "limits" | "admin")
                 || key.section() == "kafka" && config.kafka.listen.is_some()
         });
+        // The paths of files are nobody else's concern, and the further listeners are shown by their addresses, from
+        // which the other Kafka gateways learn them.
+        let keys_shown_in_status = keys_shown_in_status
+            .filter(|key| !key.name.starts_with("kafka.tls_") && key.name != "kafka.listeners");
+        let listener_addresses = config.kafka.listeners.iter().filter_map(|listener| {
+            let address = listener.advertised_address(config.node.id, &config.advertised_address()?)?;
+            Some(([KafkaListener::STATUS_PREFIX, &listener.name].concat(), address.to_string()))
+        });
         Options {
             node: config.node.id,
             shard: ShardId(0),
@@ -223,6 +231,7 @@ impl From<&Config> for Options {
             settings: Arc::new(
                 keys_shown_in_status
                     .filter_map(|key| Some((key.name.to_owned(), config.get(key.name)?)))
+                    .chain(listener_addresses)
                     .collect(),
             ),
             lease_drift_ppm: (replication.lease_reads == Switch::On).then_some(replication.clock_drift),
