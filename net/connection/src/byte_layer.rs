@@ -54,6 +54,11 @@ pub trait ByteLayer: Debug + Send {
     /// The identity of the remote end, once the handshake is complete.
     fn verified_identity(&self) -> Option<&VerifiedIdentity>;
 
+    /// Whether the handshake is complete. Only a layer for a Kafka listener can complete it without an identity.
+    fn is_established(&self) -> bool {
+        self.verified_identity().is_some()
+    }
+
     /// Whether the remote end has announced the end of its stream.
     fn is_remote_closed(&self) -> bool {
         false

@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::task::{Context, Poll};
-use tidelog_connection::{ByteLayer, VerifiedIdentity, is_tls_handshake};
+use tidelog_connection::ByteLayer;
 
 /// A bidirectional byte stream, such as a TCP connection.
 pub trait Socket {
@@ -52,32 +52,9 @@ impl<'a> Channel<'a> {
         Channel { gateway, socket, tls: None }
     }
 
-    /// Runs the TLS handshake if the first bytes show that the client speaks TLS. Returns the client's identity, or
-    /// `None` for a plaintext connection.
-    pub(crate) async fn handshake(
-        &mut self,
-        buffer: &mut BytesMut,
-    ) -> Result<Option<VerifiedIdentity>, CloseReason> {
-        let Some(credentials) = &self.gateway.tls else { return Ok(None) };
-        self.fill(buffer, 2, None).await?;
-        if !is_tls_handshake(buffer) {
-            let reason =
-                || CloseReason::Rejected("the Kafka port requires TLS: set security.protocol=SSL".into());
-            return self.gateway.accepts_plaintext.then_some(None).ok_or_else(reason);
-        }
-        let (mut tls, mut ciphertext) = (credentials.server_layer(), buffer.split());
-        loop {
-            let decoded =
-                tls.decode(&ciphertext.split(), &mut |plaintext| buffer.extend_from_slice(plaintext));
-            // Send the TLS layer's output before checking for an error, so that the client receives the alert.
-            self.send(&[tls.encode(&[]).into()], None).await?;
-            decoded?;
-            if let Some(identity) = tls.verified_identity().cloned() {
-                self.tls = Some(RefCell::new(tls));
-                return Ok(Some(identity));
-            }
-            self.fill(&mut ciphertext, 1, None).await?;
-        }
+    /// Passes all further bytes through a TLS session whose handshake is complete.
+    pub(crate) fn use_tls(&mut self, tls: Box<dyn ByteLayer>) {
+        self.tls = Some(RefCell::new(tls));
     }
 
     /// Reads until `buffer` holds at least `bytes` bytes. Without a `client` whose pace is checked, the caller must
@@ -107,7 +84,15 @@ impl<'a> Channel<'a> {
         Ok(())
     }
 
-    async fn send(&self, buffers: &[Bytes], client: Option<&Client<'_>>) -> Result<(), CloseReason> {
+    /// Sends all of `buffers`. Without a `client` whose pace is checked, the caller must set a timeout.
+    pub(crate) async fn send(
+        &self,
+        mut buffers: Vec<Bytes>,
+        client: Option<&Client<'_>>,
+    ) -> Result<(), CloseReason> {
+        if let Some(tls) = &self.tls {
+            buffers = vec![tls.borrow_mut().encode(&buffers).into()];
+        }
         let mut slices = Vec::from_iter(
             buffers.iter().filter(|buffer| !buffer.is_empty()).map(|buffer| IoSlice::new(buffer)),
         );
@@ -127,15 +112,12 @@ impl<'a> Channel<'a> {
     pub(crate) async fn send_response(
         &self,
         client: &Client<'_>,
-        Response { mut frame, purpose }: Response,
+        Response { frame, purpose }: Response,
     ) -> Result<(), CloseReason> {
         let (bytes, mut memory) = (frame.iter().map(Bytes::len).sum(), client.reservation_for(purpose));
         memory.set(if bytes > BUFFER_BYTES { bytes } else { 0 });
         client.charge_traffic(bytes)?;
-        if let Some(tls) = &self.tls {
-            frame = vec![tls.borrow_mut().encode(&frame).into()];
-        }
-        self.send(&frame, Some(client)).await
+        self.send(frame, Some(client)).await
     }
 }
 

@@ -7,6 +7,7 @@
 
 use crate::catalog::Catalog;
 use crate::gateway::Gateway;
+use crate::listener::Listener;
 use crate::memory::{BUFFER_BYTES, Claim, ConnectionId, Direction, Purpose, RECLAIM_INTERVAL, Transfer};
 use crate::wire::{Code, Rejection};
 use futures_channel::oneshot;
@@ -17,9 +18,8 @@ use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::Duration;
-use tidelog_connection::VerifiedIdentity;
 use tidelog_metadata::{LogInfo, PermissionKind};
-use tidelog_net::internal::{Pool, PortClient};
+use tidelog_net::internal::{Pool, PortClient, PortIdentity};
 use tidelog_node::{Error, PartitionId, RequestError};
 use tidelog_protocol::{Cost, Request};
 use tidelog_types::{Monotonic, PrincipalId};
@@ -39,6 +39,8 @@ pub(crate) const WRITE_GROUP: &[PermissionKind] = &[PermissionKind::WriteResourc
 
 pub(crate) struct Client<'a> {
     pub(crate) gateway: &'a Gateway,
+    /// The listener at which the client has connected. It is sent to the same listener of the other brokers.
+    pub(crate) listener: &'a Listener,
     pub(crate) remote: SocketAddr,
     /// The gate's handle for this connection, which identifies the client and its account.
     port_client: RefCell<PortClient>,
@@ -52,7 +54,8 @@ impl<'a> Client<'a> {
     /// connection must be closed for its memory.
     pub(crate) fn connect(
         gateway: &'a Gateway,
-        identity: Option<VerifiedIdentity>,
+        listener: &'a Listener,
+        identity: PortIdentity,
         remote: SocketAddr,
     ) -> Result<(Client<'a>, oneshot::Receiver<()>), String> {
         let mut gate = gateway.gate();
@@ -65,7 +68,7 @@ impl<'a> Client<'a> {
         gateway.connections.fetch_add(1, Ordering::Relaxed);
         let (connection, memory_reclaimed) = gateway.ledger().connect(port_client.borrow().id());
         Ok((
-            Client { gateway, remote, port_client, connection, uncharged_time: Cell::default() },
+            Client { gateway, listener, remote, port_client, connection, uncharged_time: Cell::default() },
             memory_reclaimed,
         ))
     }
@@ -80,6 +83,22 @@ impl<'a> Client<'a> {
     pub(crate) fn charge_traffic(&self, bytes: usize) -> Result<(), String> {
         let (mut gate, port_client) = (self.gateway.gate(), &mut *self.port_client.borrow_mut());
         gate.refresh(port_client).map(|()| gate.charge(port_client, 0, bytes))
+    }
+
+    /// Completes when the client has lost a permission or its user, with the reason why the connection must be closed.
+    /// An idle connection would not notice that otherwise.
+    pub(crate) async fn await_loss_of_access(&self) -> String {
+        if self.id() == PrincipalId::NONE {
+            return std::future::pending().await;
+        }
+        loop {
+            // The subscription comes before the check, so that no change in between is missed.
+            let changed = self.gateway.access_changed.subscribe();
+            if let Err(reason) = self.charge_traffic(0) {
+                return reason;
+            }
+            _ = changed.await;
+        }
     }
 
     /// Whether the client has one of `permissions` on `name`, or on any name if `name` is `None`.

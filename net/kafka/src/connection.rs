@@ -1,4 +1,4 @@
-//! Serves one connection: the TLS handshake, request framing, dispatch, and request ordering.
+//! Serves one connection: its authentication, request framing, dispatch, and request ordering.
 //!
 //! Consecutive Produce requests are pipelined. Every other request runs alone, as in Kafka. Responses are sent in
 //! request order.
@@ -7,19 +7,20 @@
 //! to the account, and a connection reads no further request while the account is exhausted. A connection that
 //! is too slow is closed when another one needs its memory (see `memory`).
 
+use crate::authentication::authenticate;
 use crate::channel::{Channel, CloseReason, Response, Socket};
 use crate::client::{Client, Reservation};
 use crate::fetch::Fetcher;
 use crate::gateway::Gateway;
+use crate::listener::Listener;
 use crate::memory::{
     BUFFER_BYTES, Direction, Purpose, SMALL_REQUEST_BYTES_MAX, upload_buffer_bytes, upload_purpose,
 };
 use crate::produce::Producer;
 use crate::wire::messages::{self as m, APIS};
 use crate::wire::{Api, ApiRequest, Code, Decoder, Encoder, Wire};
-use crate::{admin, configs, groups, lock, offsets, produce, topics};
+use crate::{admin, configs, groups, offsets, produce, topics, users};
 use bytes::{Buf, Bytes, BytesMut};
-use futures_channel::oneshot;
 use futures_util::future::{Either, LocalBoxFuture, select};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
@@ -27,7 +28,6 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 use tidelog_net::internal::Pool;
-use tidelog_node::config::KafkaSection;
 
 /// The maximum size of a Produce request (the same as in Kafka), and of any other request.
 const PRODUCE_BYTES_MAX: usize = 100 << 20;
@@ -40,8 +40,7 @@ const ELEMENT_BYTES: usize = 512;
 const ELEMENT_CPU_TIME: Duration = Duration::from_micros(2);
 /// The maximum number of pipelined Produce requests on one connection.
 const IN_FLIGHT_MAX: usize = 16;
-/// The timeouts for a handshake and for the wait between requests.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for the wait between requests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Receives the next request.
@@ -250,22 +249,25 @@ impl Frame<'_> {
             m::offset_commit::KEY => call!(groups::commits::store),
             m::offset_fetch::KEY => call!(groups::commits::fetch),
             m::offset_delete::KEY => call!(groups::commits::delete),
+            m::describe_user_scram_credentials::KEY => call!(users::describe),
+            m::alter_user_scram_credentials::KEY => call!(users::alter),
+            // The listener does not use SASL, or the client has logged in already.
+            m::sasl_handshake::KEY => self.encode(&m::sasl_handshake::Response {
+                code: Code::ILLEGAL_SASL_STATE,
+                mechanisms: Vec::new(),
+            }),
+            m::sasl_authenticate::KEY => self.encode(&m::sasl_authenticate::Response {
+                code: Code::ILLEGAL_SASL_STATE,
+                message: Some("this connection expects no login".into()),
+                ..Default::default()
+            }),
             _ => self.api_versions(),
         })
     }
 
     fn api_versions(mut self) -> Response {
-        // Older versions of librdkafka compress only if Produce is advertised from version 0.
-        let min = |api: &Api| if api.key == m::produce::KEY { 0 } else { *api.versions.start() };
-        let apis = APIS.iter().map(|api| m::api_versions::Versions {
-            key: api.key,
-            min: min(api),
-            max: *api.versions.end(),
-        });
-        let mut response = m::api_versions::Response { apis: apis.collect(), ..Default::default() };
-        if !self.api.versions.contains(&self.version) {
-            (self.version, response.code) = (0, Code::UNSUPPORTED_VERSION);
-        }
+        let (version, response) = crate::wire::supported_versions(self.version);
+        self.version = version;
         self.encode(&response)
     }
 }
@@ -274,10 +276,15 @@ impl Frame<'_> {
 type InFlightProduces<'a> = FuturesOrdered<LocalBoxFuture<'a, Result<Response, CloseReason>>>;
 
 impl Gateway {
-    /// Serves a connection until it ends.
-    pub fn serve<'a>(&'a self, socket: &'a dyn Socket, remote: SocketAddr) -> LocalBoxFuture<'a, ()> {
+    /// Serves a connection that has arrived at `listener`, until it ends.
+    pub fn serve<'a>(
+        &'a self,
+        listener: &'a Listener,
+        socket: &'a dyn Socket,
+        remote: SocketAddr,
+    ) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let result = run_connection(Channel::new(self, socket), remote).await;
+            let result = run_connection(Channel::new(self, socket), listener, remote).await;
             if let Err(CloseReason::Rejected(reason)) = result {
                 self.gate().audit_rejection(None, remote, &reason);
             }
@@ -285,38 +292,27 @@ impl Gateway {
     }
 }
 
-/// Registers a pending handshake. The returned receiver completes when too many newer handshakes have started, which
-/// evicts this one, so unauthenticated connections cannot use up the slots of real clients.
-fn begin_handshake(gateway: &Gateway) -> oneshot::Receiver<()> {
-    let ((slot, eviction_receiver), mut slots) = (oneshot::channel(), lock(&gateway.handshakes));
-    slots.retain(|slot| !slot.is_canceled());
-    slots.insert(0, slot);
-    slots.truncate(KafkaSection::HANDSHAKES_MAX);
-    eviction_receiver
-}
-
-async fn run_connection(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), CloseReason> {
+async fn run_connection(
+    mut channel: Channel<'_>,
+    listener: &Listener,
+    remote: SocketAddr,
+) -> Result<(), CloseReason> {
     let (gateway, buffer) = (channel.gateway, &mut BytesMut::new());
-    let timeout = if gateway.accepts_plaintext { IDLE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
-    let identity = match select(
-        pin!(gateway.node.with_timeout(timeout, channel.handshake(buffer))),
-        begin_handshake(gateway),
-    )
-    .await
-    {
-        Either::Left((Some(identity), _)) => identity?,
-        _ => return Err(CloseReason::Closed),
-    };
-    let (client, memory_reclaimed) = Client::connect(gateway, identity, remote)?;
+    // The future is boxed, so that its memory is freed for the rest of the connection's life.
+    let identity = Box::pin(authenticate(&mut channel, listener, remote, buffer)).await?;
+    let (client, memory_reclaimed) = Client::connect(gateway, listener, identity, remote)?;
     // Kafka has no error code that sends a client to another broker for its metadata, but a closed connection does.
     let must_close = gateway.brokers.admit(&gateway.node).await.ok_or(CloseReason::Closed)?;
+    let access_lost = pin!(client.await_loss_of_access());
+    let ended = select(must_close, select(memory_reclaimed, access_lost));
     let requests = pin!(serve_requests(&channel, &client, buffer));
-    let result = match select(select(must_close, memory_reclaimed), requests).await {
+    let result = match select(ended, requests).await {
         Either::Left((Either::Left(_), _)) => Err(CloseReason::Closed),
-        Either::Left((Either::Right(_), _)) => Err(CloseReason::Rejected(
+        Either::Left((Either::Right((Either::Left(_), _)), _)) => Err(CloseReason::Rejected(
             "a Kafka client sends or reads too slowly, and other clients need its part of kafka.memory"
                 .into(),
         )),
+        Either::Left((Either::Right((Either::Right((reason, _)), _)), _)) => Err(reason.into()),
         Either::Right((result, _)) => result,
     };
     // The caller audits only the rejections of clients whose identity is not known.

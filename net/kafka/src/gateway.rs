@@ -4,15 +4,17 @@ use crate::auto_creation::AutoCreation;
 use crate::brokers::Brokers;
 use crate::coordinator::Coordinators;
 use crate::failed_batches::FailedBatches;
+use crate::handshakes::Handshakes;
 use crate::lock;
 use crate::memory::Ledger;
 use crate::node::{LocalNode, Time};
+use crate::signal::Signal;
 use crate::subscriptions::Subscriptions;
 use crate::time_index::TimeIndexes;
-use futures_util::future::{LocalBoxFuture, join};
+use futures_util::future::{LocalBoxFuture, join4};
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, MutexGuard};
-use tidelog_connection::LayerFactory;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 use tidelog_net::internal::PortGate;
 use tidelog_node::Cluster;
 use tidelog_node::config::Config;
@@ -21,17 +23,19 @@ use tidelog_node::internal::engine::Handles;
 /// The subscriptions of consumers get `kafka.memory` divided by this number. They last as long as their connections, so
 /// they must not share a pool with requests and responses, which wait for their memory.
 const SUBSCRIPTIONS_MEMORY_DIVISOR: usize = 5;
+/// The interval at which the gateway looks for changes to permissions and users.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The Kafka broker of one node. Call [`Self::run`], [`Self::wake_fetches`] and [`Self::compact`] once, and
 /// [`Self::serve`] for each connection, on any threads.
 pub struct Gateway {
     pub(crate) node: LocalNode,
-    pub(crate) tls: Option<Arc<dyn LayerFactory>>,
-    pub(crate) accepts_plaintext: bool,
     /// The number of admitted connections.
     pub(crate) connections: AtomicUsize,
-    /// The connections that are not yet authenticated, newest first. Dropping a sender evicts its connection.
-    pub(crate) handshakes: Mutex<Vec<futures_channel::oneshot::Sender<()>>>,
+    /// The connections that are not yet authenticated.
+    pub(crate) handshakes: Mutex<Handshakes>,
+    /// Raised after a change to the permissions or the users.
+    pub(crate) access_changed: Signal,
     pub(crate) brokers: Brokers,
     pub(crate) auto_creation: AutoCreation,
     pub(crate) failed_batches: Mutex<FailedBatches>,
@@ -45,22 +49,15 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Creates the gateway of a node, from that node's configuration, handles and TLS credentials.
-    pub fn new(
-        config: &Config,
-        handles: Handles,
-        cluster: Cluster,
-        tls: Option<Arc<dyn LayerFactory>>,
-        time: Box<dyn Time>,
-    ) -> Gateway {
+    /// Creates the gateway of a node, from that node's configuration and handles.
+    pub fn new(config: &Config, handles: Handles, cluster: Cluster, time: Box<dyn Time>) -> Gateway {
         let subscription_bytes = config.kafka.memory / SUBSCRIPTIONS_MEMORY_DIVISOR;
         let pooled_bytes = config.kafka.memory - subscription_bytes;
         Gateway {
             node: LocalNode::new(config, handles, cluster, time),
-            tls,
-            accepts_plaintext: config.security.accepts_plaintext(),
             connections: AtomicUsize::new(0),
-            handshakes: Mutex::default(),
+            handshakes: Mutex::new(Handshakes::new(config.kafka.threads as u32)),
+            access_changed: Signal::default(),
             brokers: Brokers::new(config.node.id, config.replication.election_timeout),
             auto_creation: AutoCreation::default(),
             failed_batches: Mutex::default(),
@@ -73,14 +70,25 @@ impl Gateway {
         }
     }
 
-    /// Tracks the other brokers, runs this node's group coordinators, and maintains its time indexes. The future never
-    /// completes.
+    /// Tracks the other brokers and the permissions, runs this node's group coordinators, and maintains its time
+    /// indexes. The future never completes.
     pub fn run(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
-            let tasks =
-                join(self.brokers.run(&self.node, &self.connections), self.coordinators.run(&self.node));
-            _ = join(tasks, self.time_indexes.run(&self.node)).await
+            let (node, brokers) = (&self.node, self.brokers.run(&self.node, &self.connections));
+            _ = join4(brokers, self.coordinators.run(node), self.time_indexes.run(node), self.watch_access())
+                .await
         })
+    }
+
+    async fn watch_access(&self) {
+        let mut known_version = 0;
+        loop {
+            let version = self.node.catalog().map.access().version();
+            if std::mem::replace(&mut known_version, version) != version {
+                self.access_changed.raise();
+            }
+            self.node.time.sleep(ACCESS_CHECK_INTERVAL).await;
+        }
     }
 
     /// Wakes the Fetch requests that wait for partitions which have changed. The future never completes. On a thread

@@ -10,17 +10,19 @@
 //!
 //! | Layer | Modules |
 //! |---|---|
-//! | Connections | `port`, `connection`, `channel` |
-//! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups`, `admin` |
+//! | Connections | `port`, `connection`, `authentication`, `channel` |
+//! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups`, `admin`, `users` |
 //! | Authorization and accounting for one connection | `client` |
-//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `memory`, `subscriptions` and `time_index` |
+//! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `handshakes`, `memory`, `subscriptions` and `time_index` |
+//! | The settings of a port, and the exchange of a login | `listener`, [`sasl`] |
 //! | Access to the engine | `node`, `catalog`, `reads`, `shard_set` |
-//! | Formats | [`wire`], `batches`, `topic_config` |
+//! | Formats and helpers | [`wire`], `batches`, `topic_config`, `signal` |
 //!
 //! See `docs/guide/kafka-clients.md` for the user documentation, and `docs/internals/design/kafka.md` for the design
 //! rationale.
 
 mod admin;
+mod authentication;
 mod auto_creation;
 mod batches;
 mod brokers;
@@ -35,17 +37,22 @@ mod failed_batches;
 mod fetch;
 mod gateway;
 mod groups;
+mod handshakes;
+mod listener;
 mod memory;
 mod node;
 mod offsets;
 mod port;
 mod produce;
 mod reads;
+pub mod sasl;
 mod shard_set;
+mod signal;
 mod subscriptions;
 mod time_index;
 mod topic_config;
 mod topics;
+mod users;
 pub mod wire;
 
 pub use channel::Socket;
@@ -53,6 +60,7 @@ pub use coordinator::records::{
     Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups,
 };
 pub use gateway::Gateway;
+pub use listener::Listener;
 pub use node::Time;
 pub use port::Port;
 

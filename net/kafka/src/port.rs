@@ -1,7 +1,8 @@
 //! [`Port`] runs a gateway on real threads and TCP sockets.
 
-use crate::{Gateway, Socket, Time};
+use crate::{Gateway, Listener, Socket, Time};
 use bytes::BytesMut;
+use futures_channel::mpsc;
 use futures_util::future::{LocalBoxFuture, select};
 use futures_util::{StreamExt, ready};
 use std::io::{self, IoSlice};
@@ -9,112 +10,149 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidelog_net::internal::{ServiceSocket, credentials};
-use tidelog_node::config::{Config, SecurityMode};
+use tidelog_net::internal::{ServiceSocket, listener_tls};
+use tidelog_node::config::{Config, Diagnostic, KafkaListener, KafkaProtocol, SecurityMode};
 use tidelog_node::embedded::OpenedNode;
 use tidelog_node::internal::engine::Service;
 use tidelog_node::{Engine, EngineError};
 use tokio::net::TcpStream;
 
-/// The port `kafka.listen`. It accepts connections from the moment when the node serves its log. When the node has
-/// stopped, its threads exit and close their connections.
+/// The ports `kafka.listen` and `kafka.listeners`. They accept connections from the moment when the node serves its log.
+/// When the node has stopped, their threads exit and close their connections.
 pub struct Port {
-    socket: Arc<ServiceSocket>,
+    /// The listener of `kafka.listen` is the first.
+    listeners: Vec<(Arc<Listener>, Arc<ServiceSocket>)>,
     config: Config,
 }
 
-/// Returns the reason why the gateway must not listen on `address`, if any. Without TLS every client has all
-/// permissions, so only loopback is allowed unless the operator has chosen plaintext mode.
-fn bind_rejection(config: &Config, address: SocketAddr) -> Option<&'static str> {
+/// An accepted connection: its listener, its socket, and the client's address.
+type Accepted = (Arc<Listener>, std::net::TcpStream, SocketAddr);
+
+/// The configuration key that has a listener's address.
+fn key_of(listener: &KafkaListener) -> &'static str {
+    if listener.name == KafkaListener::DEFAULT_NAME { "kafka.listen" } else { "kafka.listeners" }
+}
+
+/// Returns the reason why a listener must not use `address`, if any. A client that does not authenticate has all
+/// permissions, so only loopback is allowed for it unless the operator has chosen plaintext mode.
+fn bind_rejection(config: &Config, listener: &KafkaListener, address: SocketAddr) -> Option<&'static str> {
     let may_expose = config.security.certificate.is_some() || config.security.mode == SecurityMode::Plaintext;
-    (!may_expose && !address.ip().to_canonical().is_loopback()).then_some(
-        "without TLS, only loopback addresses are allowed. Set up TLS, or set security.mode = \"open\"",
+    (listener.is_open(&config.security) && !may_expose && !address.ip().to_canonical().is_loopback()).then_some(
+        "without authentication, only loopback addresses are allowed. Set up TLS or SASL, or set security.mode = \"open\"",
     )
 }
 
 impl Port {
-    /// Returns the reason why [`Port::bind`] would reject this configuration, if any, without binding a socket.
-    pub fn rejection(config: &Config) -> Option<&'static str> {
-        bind_rejection(config, config.kafka.listen.as_ref()?.to_string().to_socket_addrs().ok()?.next()?)
+    /// Returns the reasons why [`Port::bind`] would reject this configuration, without binding a socket.
+    pub fn rejections(config: &Config) -> Vec<Diagnostic> {
+        let check = |listener: KafkaListener| {
+            let address = listener.listen.to_string().to_socket_addrs().ok().and_then(|mut all| all.next());
+            let exposure =
+                address.and_then(|address| bind_rejection(config, &listener, address)).map(String::from);
+            // The files of the section `[security]` are checked together with the node's own port.
+            let has_files = listener.tls_certificate.is_some() || listener.tls_client_ca.is_some();
+            let tls_error = || has_files.then(|| listener_tls(config, &listener).err()).flatten();
+            let problem = exposure.or_else(|| tls_error().map(|error| error.to_string()))?;
+            Some(Diagnostic {
+                at: None,
+                key: key_of(&listener).into(),
+                value: listener.listen.to_string(),
+                problem,
+            })
+        };
+        config.kafka.all_listeners().filter_map(check).collect()
     }
 
-    /// Binds the listening socket. Returns `None` if `kafka.listen` is not set.
+    /// Binds the listening sockets, and loads their certificates. Returns `None` if `kafka.listen` is not set.
     ///
     /// # Errors
-    /// Fails if the address is in use, or if it would give other hosts full access without authentication.
+    /// Fails if an address is in use, if it would give other hosts full access without authentication, or if the
+    /// certificates cannot be used.
     pub fn bind(config: &Config) -> Result<Option<Port>, EngineError> {
-        let Some(address) = &config.kafka.listen else { return Ok(None) };
-        let (socket, mut config) = (ServiceSocket::bind(address, "kafka.listen")?, config.clone());
-        if let Some(reason) = bind_rejection(&config, socket.address()) {
-            return Err(EngineError::Listen {
-                address: format!("{address} (kafka.listen)"),
-                reason: reason.into(),
-            });
+        if config.kafka.listen.is_none() {
+            return Ok(None);
         }
-        config.kafka.listen = Some(socket.address().into());
-        Ok(Some(Port { socket: Arc::new(socket), config }))
+        let mut listeners = Vec::new();
+        for mut settings in config.kafka.all_listeners() {
+            let socket = ServiceSocket::bind(&settings.listen, key_of(&settings))?;
+            let address = socket.address();
+            if let Some(reason) = bind_rejection(config, &settings, address) {
+                return Err(EngineError::Listen {
+                    address: format!("{} ({})", settings.listen, key_of(&settings)),
+                    reason: reason.into(),
+                });
+            }
+            tracing::info!(name = %settings.name, %address, "listening for Kafka clients");
+            if settings.protocol == KafkaProtocol::SaslPlaintext && !address.ip().to_canonical().is_loopback()
+            {
+                tracing::warn!("the Kafka port {address} does not encrypt passwords or records");
+            }
+            settings.listen = address.into();
+            let tls = listener_tls(config, &settings)?;
+            listeners.push((Arc::new(Listener::new(settings, &config.security, tls)), Arc::new(socket)));
+        }
+        Ok(Some(Port { listeners, config: config.clone() }))
     }
 
-    fn spawn_threads(&self, gateway: Arc<Gateway>, engine: Engine) -> io::Result<()> {
+    fn spawn_threads(&self, gateway: Arc<Gateway>, engine: &Engine) -> io::Result<()> {
         let mut thread_queues = Vec::new();
         for thread_index in 0..self.config.kafka.threads {
-            let (gateway, (sender, connections)) = (Arc::clone(&gateway), futures_channel::mpsc::channel(16));
+            let (gateway, (sender, connections)) = (Arc::clone(&gateway), mpsc::channel::<Accepted>(16));
             thread_queues.push(sender);
             spawn(
                 "kafka",
-                &engine,
+                engine,
                 Box::new(move || {
                     if thread_index == 0 {
                         let gateway = Arc::clone(&gateway);
                         tokio::task::spawn_local(async move { gateway.wake_fetches().await });
                     }
-                    Box::pin(connections.for_each(move |(socket, remote)| {
-                        tokio::task::spawn_local(serve(Arc::clone(&gateway), socket, remote));
+                    Box::pin(connections.for_each(move |accepted| {
+                        tokio::task::spawn_local(serve(Arc::clone(&gateway), accepted));
                         std::future::ready(())
                     }))
                 }),
             )?;
         }
         let compactor = Arc::clone(&gateway);
-        spawn(
-            "kafka-compact",
-            &engine,
-            Box::new(move || Box::pin(async move { compactor.compact().await })),
-        )?;
-        spawn("kafka-groups", &engine, Box::new(move || Box::pin(async move { gateway.run().await })))?;
-        let (acceptor, socket) =
-            (tokio::runtime::Builder::new_current_thread().build()?, Arc::clone(&self.socket));
-        std::thread::Builder::new().name("kafka-accept".into()).spawn(move || {
-            // After an error the node has stopped, so the socket is closed.
-            _ = engine.wait_serving(|_| {}).wait();
-            // Hand the connections to the threads round-robin, and accept one only when the next thread's queue has
-            // room.
-            for thread_index in (0..thread_queues.len()).cycle() {
-                _ = acceptor.block_on(std::future::poll_fn(|cx| thread_queues[thread_index].poll_ready(cx)));
-                let Some(connection) = socket.accept() else { break };
-                drop(thread_queues[thread_index].try_send(connection));
-            }
-        })?;
+        spawn("kafka-compact", engine, Box::new(move || Box::pin(async move { compactor.compact().await })))?;
+        spawn("kafka-groups", engine, Box::new(move || Box::pin(async move { gateway.run().await })))?;
+        for (listener, socket) in self.listeners.iter().cloned() {
+            let acceptor = tokio::runtime::Builder::new_current_thread().build()?;
+            let (serving, mut thread_queues) = (engine.wait_serving(|_| {}), thread_queues.clone());
+            std::thread::Builder::new().name("kafka-accept".into()).spawn(move || {
+                // After an error the node has stopped, so the socket is closed.
+                _ = serving.wait();
+                // Hand the connections to the threads round-robin, and accept one only when the next thread's queue has
+                // room.
+                for thread_index in (0..thread_queues.len()).cycle() {
+                    _ = acceptor
+                        .block_on(std::future::poll_fn(|cx| thread_queues[thread_index].poll_ready(cx)));
+                    let Some((stream, remote)) = socket.accept() else { break };
+                    drop(thread_queues[thread_index].try_send((Arc::clone(&listener), stream, remote)));
+                }
+            })?;
+        }
         Ok(())
     }
 }
 
 impl Service for Port {
     fn describe(&self, opened: &mut OpenedNode) {
-        opened.kafka_address = Some(self.socket.address());
+        opened.kafka_address = self.listeners.first().map(|(_, socket)| socket.address());
     }
 
     fn start(&self, engine: Engine) -> Result<(), EngineError> {
-        let tls = credentials(&self.config)?;
-        let gateway =
-            Gateway::new(&self.config, engine.handles(), engine.cluster(), tls, Box::new(SystemTime));
-        self.spawn_threads(Arc::new(gateway), engine).map_err(|error| EngineError::Host {
+        let gateway = Gateway::new(&self.config, engine.handles(), engine.cluster(), Box::new(SystemTime));
+        self.spawn_threads(Arc::new(gateway), &engine).map_err(|error| EngineError::Host {
             reason: format!("cannot start the threads for kafka.listen: {error}"),
         })
     }
 
     fn stop(&self) {
-        self.socket.close();
+        for (_, socket) in &self.listeners {
+            socket.close();
+        }
     }
 }
 
@@ -136,11 +174,11 @@ fn spawn(
     std::thread::Builder::new().name(name.into()).spawn(run).map(drop)
 }
 
-async fn serve(gateway: Arc<Gateway>, socket: std::net::TcpStream, remote: SocketAddr) {
+async fn serve(gateway: Arc<Gateway>, (listener, socket, remote): Accepted) {
     if let Ok(socket) =
         socket.set_nonblocking(true).and(socket.set_nodelay(true)).and_then(|()| TcpStream::from_std(socket))
     {
-        gateway.serve(&socket, remote).await;
+        gateway.serve(&listener, &socket, remote).await;
     }
 }
 

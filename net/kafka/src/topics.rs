@@ -217,7 +217,7 @@ pub(crate) async fn metadata(
         };
         metadata::TopicMetadata { code, ..response }
     }));
-    let (brokers, controller) = gateway.brokers.with_layout(&gateway.node, &catalog.map, |layout| {
+    let (brokers, controller) = gateway.brokers.with_layout(&gateway.node, client.listener, &catalog.map, |layout| {
         for topic in topics.iter_mut().filter(|topic| topic.code == Code::NONE) {
             let log = topic.name.as_ref().and_then(|name| catalog.topic(name));
             topic.partitions =
@@ -324,9 +324,10 @@ pub(crate) async fn describe_cluster(
     let (node, to_described) = (&client.gateway.node, |metadata::Broker { id, host, port, rack }| {
         describe_cluster::Broker { id, host, port, rack }
     });
-    let (brokers, controller) = client.gateway.brokers.with_layout(node, &node.catalog().map, |layout| {
-        (layout.brokers().cloned().map(to_described).collect(), layout.controller())
-    });
+    let (brokers, controller) =
+        client.gateway.brokers.with_layout(node, client.listener, &node.catalog().map, |layout| {
+            (layout.brokers().cloned().map(to_described).collect(), layout.controller())
+        });
     describe_cluster::Response {
         cluster: cluster_id(client.gateway).unwrap_or_default(),
         controller,

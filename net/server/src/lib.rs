@@ -26,6 +26,7 @@ mod handshakes;
 #[cfg(test)]
 mod harness;
 mod listener;
+mod listener_tls;
 mod open;
 mod options;
 mod peers;
@@ -37,10 +38,11 @@ mod wire;
 /// version.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::access::gateway::{PortClient, PortGate};
+    pub use crate::access::gateway::{PortClient, PortGate, PortIdentity};
     pub use crate::accounts::Pool;
     pub use crate::audit::{Audit, CLIENT_LINE, allowed as audit_allowed};
     pub use crate::descriptors::descriptors_max;
+    pub use crate::listener_tls::{TlsServer, listener_tls};
     pub use crate::open::{config_errors, credentials, preflight_errors, prepare};
     pub use crate::options::{Limits, NetOptions, Security, Tls};
     pub use crate::service_socket::ServiceSocket;

@@ -2,14 +2,12 @@
 
 use crate::directory_secret::DirectorySecret;
 use crate::files::{Files, Pems, TlsError};
+use crate::reload;
 use crate::session::TlsEndpoint;
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tidelog_connection::{ByteLayer, LayerFactory};
 use tidelog_types::{DirectoryKey, NodeId, Principal, WallMs};
-
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A certificate with its private key, and the trusted CAs.
 ///
@@ -55,12 +53,10 @@ impl Credentials {
     }
 
     fn start(files: Files, node: Option<NodeId>) -> Result<Arc<Credentials>, TlsError> {
-        let pems = files.read()?;
+        let mut pems = files.read()?;
         let endpoint = Mutex::new(Arc::new(TlsEndpoint::new(&files, &pems, node)?));
         let credentials = Arc::new(Credentials { files, node, endpoint, directory_secret: OnceLock::new() });
-        let weak = Arc::downgrade(&credentials);
-        let thread =
-            std::thread::Builder::new().name("certificates".into()).spawn(move || reload_loop(&weak, pems));
+        let thread = reload::spawn(&credentials, move |credentials| credentials.reload(&mut pems));
         thread.map_err(TlsError::for_file(&credentials.files.certificate))?;
         Ok(credentials)
     }
@@ -114,18 +110,5 @@ impl LayerFactory for Credentials {
 impl core::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         self.files.fmt(f)
-    }
-}
-
-fn reload_loop(credentials: &Weak<Credentials>, mut current_pems: Pems) {
-    let mut last_failure = None;
-    loop {
-        std::thread::park_timeout(RELOAD_INTERVAL);
-        let Some(credentials) = credentials.upgrade() else { return };
-        let failure = credentials.reload(&mut current_pems).err();
-        if let Some(error) = failure.as_ref().filter(|_| failure != last_failure) {
-            tracing::warn!("certificate reload failed, so the previous certificates stay in use: {error}");
-        }
-        last_failure = failure;
     }
 }

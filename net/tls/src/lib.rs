@@ -10,16 +10,22 @@
 //!
 //! `docs/operations/security.md` describes the setup.
 
+mod acceptor;
 #[cfg(feature = "authority")]
 mod authority;
 mod credentials;
+mod der;
 mod directory_secret;
 mod files;
 mod name;
+mod reload;
 mod roots;
 mod session;
 mod uri_constraints;
+mod version_1;
 
+#[doc(hidden)]
+pub use acceptor::{Acceptor, AcceptorSettings, ClientCertificates};
 #[cfg(feature = "authority")]
 pub use authority::Authority;
 pub use credentials::Credentials;

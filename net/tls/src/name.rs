@@ -1,5 +1,7 @@
 //! The identity in a certificate's subject alternative name: a cluster, and a *principal*, which is a node or a client.
+//! A Kafka listener may take a client's name from the subject's common name instead.
 
+use crate::der::elements;
 use tidelog_types::{NodeId, Principal};
 
 const SCHEME: &str = "tidelog://";
@@ -72,6 +74,25 @@ impl core::fmt::Display for CertificateName {
             Principal::Client(name) => write!(f, "{SCHEME}{}/client/{name}", self.cluster),
         }
     }
+}
+
+/// Returns the client that the only common name (CN) in a certificate's `subject` names.
+pub(crate) fn client_by_common_name(subject: &[u8]) -> Result<Principal, String> {
+    /// The encoded object identifier 2.5.4.3.
+    const COMMON_NAME: &[u8] = &[0x06, 3, 85, 4, 3];
+    let attributes = elements(subject, 0..subject.len()).flat_map(|set| set.children(subject));
+    let values = attributes
+        .filter(|attribute| subject[attribute.content.clone()].starts_with(COMMON_NAME))
+        .map(|attribute| attribute.children(subject).nth(1));
+    let values = Vec::from_iter(values);
+    let [Some(value)] = &values[..] else {
+        return Err("must have exactly one common name (CN), which is the client's name".into());
+    };
+    let name = String::from_utf8_lossy(&subject[value.content.clone()]);
+    Principal::check_name(&name).map_err(|reason| {
+        format!("has the common name \"{:.100}\", but {reason}", name.escape_debug().to_string())
+    })?;
+    Ok(Principal::Client(name.into()))
 }
 
 #[cfg(test)]

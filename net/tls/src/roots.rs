@@ -7,6 +7,7 @@
 //! constraints, because the copy's signature is only valid if the original is presented as well.
 
 use crate::uri_constraints::UriConstraints;
+use crate::version_1;
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm, TrustAnchor,
     UnixTime,
@@ -41,10 +42,11 @@ impl TrustedRoots {
         now: UnixTime,
         usage: KeyUsage,
     ) -> Result<(), Error> {
-        let leaf = EndEntityCert::try_from(leaf)?;
+        let parsable_leaf = version_1::parsable(leaf);
+        let mut originals = Vec::from_iter(version_1::convert(leaf).map(|converted| converted.signed_parts));
+        let leaf = EndEntityCert::try_from(&parsable_leaf)?;
         let allows = |constraints: &UriConstraints| leaf.valid_uri_names().all(|uri| constraints.allows(uri));
         let mut masked = Vec::from_iter(intermediates.iter().map(|der| der.to_vec()));
-        let mut originals = Vec::new();
         for (der, original) in masked.iter_mut().zip(intermediates) {
             let Some((constraints, signed_range)) = UriConstraints::extract_from_certificate(der) else {
                 continue;
@@ -83,7 +85,7 @@ impl TrustedRoots {
 #[derive(Debug)]
 struct UnmaskingAlgorithm<'a> {
     algorithm: &'static dyn SignatureVerificationAlgorithm,
-    /// The masked and the original signed part of each certificate with name constraints.
+    /// The masked and the original signed part of each certificate with name constraints, or of version 1.
     originals: &'a [(Vec<u8>, &'a [u8])],
 }
 

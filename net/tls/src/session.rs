@@ -1,12 +1,13 @@
-//! All use of rustls: its configuration, certificate verification, and the TLS session that implements [`ByteLayer`].
+//! The use of rustls: its configuration for the nodes' own ports, certificate verification, and the TLS session that implements [`ByteLayer`].
 //!
 //! The session uses the buffered API of rustls. It copies a payload twice on the way out (into a TLS record, and into
 //! the send buffer), and at least three times on the way in (into the record, out of it, and into the frame buffer).
 
 use crate::directory_secret::{self, DirectorySecret, PROOF_BYTES};
 use crate::files::{Files, Pems, TlsError};
-use crate::name::CertificateName;
+use crate::name::{CertificateName, client_by_common_name};
 use crate::roots::TrustedRoots;
+use crate::version_1;
 use bytes::Bytes;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
@@ -69,7 +70,7 @@ impl TlsEndpoint {
         let certificate_error =
             |problem: String| TlsError::for_file(&files.certificate)(format!("the certificate {problem}"));
         let name = certificate_name(&chain[0]).map_err(certificate_error)?;
-        let verifier = Arc::new(CertificateVerifier::new(&files.ca, ca, &name, &provider)?);
+        let verifier = Arc::new(CertificateVerifier::new(&files.ca, ca, Some(name.clone()), &provider)?);
         let (leaf, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
         if let Some(node) = node {
             if name.principal != Principal::Node(node) {
@@ -81,14 +82,7 @@ impl TlsEndpoint {
             verification.map_err(|error| certificate_error(describe_rejection(&error)))?;
         }
         let validity = verifier.validity(leaf, intermediates);
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|_| "it contains no unencrypted private key in PEM format");
-        let key = key.map_err(TlsError::for_file(&files.key))?;
-        if provider.key_provider.load_private_key(key.clone_key()).is_err() {
-            return Err(TlsError::for_file(&files.key)(format!(
-                "the type of this key is not supported: {SUPPORTED_KEYS}"
-            )));
-        }
+        let key = parse_key(&files.key, key, &provider)?;
         let build = || {
             let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -104,17 +98,12 @@ impl TlsEndpoint {
             client.resumption = rustls::client::Resumption::disabled();
             Ok(TlsEndpoint { name, validity, server: Arc::new(server), client: Arc::new(client) })
         };
-        build().map_err(|error: Error| {
-            TlsError::for_file(&files.key)(format!(
-                "the key does not match the certificate {} ({error})",
-                files.certificate.display()
-            ))
-        })
+        build().map_err(|error: Error| key_mismatch(&files.key, &files.certificate, &error))
     }
 
     pub(crate) fn accept(&self, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
         let tls = ServerConnection::new(Arc::clone(&self.server));
-        TlsSession::boxed(tls.expect("the settings are valid").into(), secret)
+        TlsSession::boxed(tls.expect("the settings are valid").into(), secret, PeerName::Uri)
     }
 
     /// Returns the TLS layer for an outbound connection. Only a node has a `secret`. It offers the node protocol
@@ -129,12 +118,37 @@ impl TlsEndpoint {
         TlsSession::boxed(
             tls.expect("the settings are valid, and the kernel has random bytes").into(),
             secret,
+            PeerName::Uri,
         )
     }
 }
 
+/// Parses a PEM file that must contain a private key of a supported type.
+pub(crate) fn parse_key(
+    path: &Path,
+    pem: &[u8],
+    provider: &CryptoProvider,
+) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let key = PrivateKeyDer::from_pem_slice(pem)
+        .map_err(|_| "it contains no unencrypted private key in PEM format");
+    let key = key.map_err(TlsError::for_file(path))?;
+    if provider.key_provider.load_private_key(key.clone_key()).is_err() {
+        return Err(TlsError::for_file(path)(format!(
+            "the type of this key is not supported: {SUPPORTED_KEYS}"
+        )));
+    }
+    Ok(key)
+}
+
+pub(crate) fn key_mismatch(key: &Path, certificate: &Path, error: &Error) -> TlsError {
+    TlsError::for_file(key)(format!(
+        "the key does not match the certificate {} ({error})",
+        certificate.display()
+    ))
+}
+
 /// Parses a PEM file that must contain at least one certificate.
-fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(crate) fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let certificates: Vec<_> =
         CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().unwrap_or_default();
     if certificates.is_empty() {
@@ -144,26 +158,34 @@ fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'sta
     }
 }
 
-fn certificate_name(certificate: &CertificateDer<'_>) -> Result<CertificateName, String> {
+pub(crate) fn certificate_name(certificate: &CertificateDer<'_>) -> Result<CertificateName, String> {
     let parsed = webpki::EndEntityCert::try_from(certificate);
     CertificateName::from_uris(
         parsed.map_err(|error| format!("is not valid X.509 version 3 ({error})"))?.valid_uri_names(),
     )
 }
 
+fn certificate_common_name(certificate: &CertificateDer<'_>) -> Result<Principal, String> {
+    let certificate = version_1::parsable(certificate);
+    let parsed =
+        webpki::EndEntityCert::try_from(&certificate).map_err(|error| format!("is not valid ({error})"))?;
+    client_by_common_name(parsed.subject())
+}
+
 /// Verifies the other end's certificate: its chain, validity period, key usage and identity.
 #[derive(Debug)]
-struct CertificateVerifier {
-    local_name: CertificateName,
+pub(crate) struct CertificateVerifier {
+    /// The name whose cluster the other end must share, or `None` if clients are identified by their common names.
+    local_name: Option<CertificateName>,
     roots: TrustedRoots,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl CertificateVerifier {
-    fn new(
+    pub(crate) fn new(
         path: &Path,
         ca: &[u8],
-        local_name: &CertificateName,
+        local_name: Option<CertificateName>,
         provider: &Arc<CryptoProvider>,
     ) -> Result<CertificateVerifier, TlsError> {
         let mut roots = RootCertStore::empty();
@@ -173,18 +195,23 @@ impl CertificateVerifier {
             .map_err(TlsError::for_file(path))?;
         let algorithms = provider.signature_verification_algorithms;
         Ok(CertificateVerifier {
-            local_name: local_name.clone(),
+            local_name,
             roots: TrustedRoots::new(roots.roots, algorithms.all),
             algorithms,
         })
     }
 
     fn check_name(&self, certificate: &CertificateDer<'_>, must_be_node: bool) -> Result<(), Error> {
+        let Some(local_name) = &self.local_name else {
+            return certificate_common_name(certificate)
+                .map(drop)
+                .map_err(|reason| RejectedCertificate(reason).into());
+        };
         let reason = match certificate_name(certificate) {
-            Ok(peer_name) if !peer_name.shares_cluster(&self.local_name) => {
+            Ok(peer_name) if !peer_name.shares_cluster(local_name) => {
                 format!(
                     "is for cluster {:?}, but the local certificate is for {:?}",
-                    peer_name.cluster, self.local_name.cluster
+                    peer_name.cluster, local_name.cluster
                 )
             }
             Ok(CertificateName { principal: client @ Principal::Client(_), .. }) if must_be_node => {
@@ -281,11 +308,12 @@ macro_rules! signature_methods {
     () => {
         fn verify_tls12_signature(
             &self,
-            _: &[u8],
-            _: &CertificateDer<'_>,
-            _: &DigitallySignedStruct,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+            let certificate = &version_1::parsable(certificate);
+            rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
         }
 
         fn verify_tls13_signature(
@@ -294,6 +322,7 @@ macro_rules! signature_methods {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
+            let certificate = &version_1::parsable(certificate);
             rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
         }
 
@@ -337,10 +366,20 @@ impl ClientCertVerifier for CertificateVerifier {
     signature_methods!();
 }
 
+/// The part of the other end's certificate that names it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PeerName {
+    Uri,
+    CommonName,
+    /// The other end is not asked for a certificate.
+    Absent,
+}
+
 /// The TLS state of one end of a connection.
 #[derive(Debug)]
-struct TlsSession {
+pub(crate) struct TlsSession {
     tls: Connection,
+    peer_name: PeerName,
     secret: Option<Arc<DirectorySecret>>,
     stage: TlsStage,
     /// Whether the other end has sent `close_notify`.
@@ -355,14 +394,20 @@ enum TlsStage {
     /// Both ends are nodes, so each must also prove possession of its data directory's key. Contains the bytes of the
     /// other end's proof that have arrived so far.
     AwaitingProof(Principal, Vec<u8>),
-    Authenticated(VerifiedIdentity),
+    /// The identity is `None` only with [`PeerName::Absent`].
+    Established(Option<VerifiedIdentity>),
 }
 
 impl TlsSession {
-    fn boxed(mut tls: Connection, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
+    pub(crate) fn boxed(
+        mut tls: Connection,
+        secret: Option<Arc<DirectorySecret>>,
+        peer_name: PeerName,
+    ) -> Box<dyn ByteLayer> {
         tls.set_buffer_limit(None); // the connection already limits itself to one bounded send at a time
         Box::new(TlsSession {
             tls,
+            peer_name,
             secret,
             stage: TlsStage::Handshake,
             is_remote_closed: false,
@@ -384,10 +429,14 @@ impl TlsSession {
 
     fn finish_handshake(&mut self) -> Result<TlsStage, String> {
         let certificate = self.tls.peer_certificates().and_then(<[_]>::first);
-        let CertificateName { principal, .. } =
-            certificate_name(certificate.ok_or_else(|| describe_error(&Error::NoCertificatesPresented))?)?;
+        let certificate = || certificate.ok_or_else(|| describe_error(&Error::NoCertificatesPresented));
+        let principal = match self.peer_name {
+            PeerName::Uri => certificate_name(certificate()?)?.principal,
+            PeerName::CommonName => certificate_common_name(certificate()?)?,
+            PeerName::Absent => return Ok(TlsStage::Established(None)),
+        };
         if self.tls.alpn_protocol() != Some(NODE_PROTOCOL) {
-            return Ok(TlsStage::Authenticated(VerifiedIdentity { principal, key: None }));
+            return Ok(TlsStage::Established(Some(VerifiedIdentity { principal, key: None })));
         }
         let proof = self
             .secret
@@ -409,7 +458,7 @@ impl TlsSession {
                     bytes = &bytes[..bytes.len().min(PROOF_BYTES - proof.len())];
                     proof.extend_from_slice(bytes);
                 }
-                TlsStage::Authenticated(_) => frames(bytes),
+                TlsStage::Established(_) => frames(bytes),
             }
             let consumed = bytes.len();
             reader.consume(consumed);
@@ -422,10 +471,10 @@ impl TlsSession {
                         "{principal} failed to prove that it holds its data directory's key (directory.key)"
                     )
                 })?;
-                self.stage = TlsStage::Authenticated(VerifiedIdentity {
+                self.stage = TlsStage::Established(Some(VerifiedIdentity {
                     principal: principal.clone(),
                     key: Some(key),
-                });
+                }));
             }
         }
     }
@@ -443,7 +492,7 @@ impl ByteLayer for TlsSession {
                 self.stage = self.finish_handshake()?;
             }
             self.drain_plaintext(frames)?;
-            if self.verified_identity().is_none() {
+            if !self.is_established() {
                 self.unauthenticated_bytes += bytes;
                 if self.unauthenticated_bytes > HANDSHAKE_BYTES_MAX {
                     return Err(format!("TLS: the remote handshake exceeds {HANDSHAKE_BYTES_MAX} bytes"));
@@ -460,7 +509,7 @@ impl ByteLayer for TlsSession {
         }
         let mut out = Vec::with_capacity(encrypted_len(frames.iter().map(Bytes::len).sum()));
         if !frames.is_empty() {
-            assert!(self.verified_identity().is_some(), "frames wait until the other end is authenticated");
+            assert!(self.is_established(), "frames wait until the other end is authenticated");
             let slices: Vec<_> = frames.iter().map(|buffer| IoSlice::new(buffer)).collect();
             let written = self.tls.writer().write_vectored(&slices).ok();
             assert_eq!(
@@ -480,7 +529,11 @@ impl ByteLayer for TlsSession {
     }
 
     fn verified_identity(&self) -> Option<&VerifiedIdentity> {
-        if let TlsStage::Authenticated(identity) = &self.stage { Some(identity) } else { None }
+        if let TlsStage::Established(identity) = &self.stage { identity.as_ref() } else { None }
+    }
+
+    fn is_established(&self) -> bool {
+        matches!(self.stage, TlsStage::Established(_))
     }
 }
 

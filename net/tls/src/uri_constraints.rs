@@ -5,10 +5,10 @@
 //! constraints, and *masks* them in the bytes that webpki gets by changing their tag. Anything that this module cannot
 //! parse stays unmasked, so webpki still rejects it.
 
+use crate::der::{SEQUENCE, elements};
 use std::ops::Range;
 
 // The DER tags of the X.509 elements that lead to a URI constraint.
-const SEQUENCE: u8 = 0x30;
 const EXTENSIONS: u8 = 0xa3;
 const PERMITTED: u8 = 0xa0;
 const EXCLUDED: u8 = 0xa1;
@@ -89,32 +89,4 @@ fn host_of(uri: &str) -> Option<Vec<u8>> {
     };
     (host.split('.').all(is_label) && port.bytes().all(|byte| byte.is_ascii_digit()))
         .then(|| host.to_ascii_lowercase().into())
-}
-
-/// A DER element. Its offsets are within the bytes that it was parsed from.
-struct Element {
-    tag: u8,
-    start: usize,
-    content: Range<usize>,
-}
-
-impl Element {
-    fn children<'a>(&self, der: &'a [u8]) -> impl Iterator<Item = Element> + use<'a> {
-        elements(der, self.content.clone())
-    }
-}
-
-/// Returns the elements in a range of `der`, up to the first malformed one.
-fn elements(der: &[u8], mut range: Range<usize>) -> impl Iterator<Item = Element> {
-    std::iter::from_fn(move || {
-        let (tag, header_len, length) = match *der.get(range.clone())? {
-            [tag, length @ ..=0x7f, ..] => (tag, 2, usize::from(length)),
-            [tag, 0x81, length, ..] => (tag, 3, usize::from(length)),
-            [tag, 0x82, high, low, ..] => (tag, 4, usize::from(u16::from_be_bytes([high, low]))),
-            _ => return None,
-        };
-        let (start, content) = (range.start, range.start + header_len..range.start + header_len + length);
-        range.start = content.end;
-        (content.end <= range.end).then_some(Element { tag, start, content })
-    })
 }

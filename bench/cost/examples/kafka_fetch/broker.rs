@@ -18,7 +18,7 @@ use tidelog::internal::engine::command_channel;
 use tidelog::{Cluster, LogOptions};
 use tidelog_io::Io;
 use tidelog_kafka::wire::{ApiRequest, Decoder, Encoder, Wire};
-use tidelog_kafka::{Gateway, Socket, Time};
+use tidelog_kafka::{Gateway, Listener, Socket, Time};
 use tidelog_net::internal::NetTransport;
 use tidelog_sim::World;
 use tidelog_testing::internal::{SimNodes, SimProcess, net_options};
@@ -34,6 +34,7 @@ type Tasks = FuturesUnordered<LocalBoxFuture<'static, ()>>;
 pub(crate) struct Broker {
     nodes: SimNodes,
     gateway: &'static Gateway,
+    listener: &'static Listener,
     /// The tasks that take part in serving requests, and the periodic ones, which are never counted.
     tasks: Tasks,
     background_tasks: Tasks,
@@ -66,11 +67,13 @@ impl Broker {
         nodes.running.insert(NODE, process);
         let cluster = handles.cluster();
         let gateway =
-            Gateway::new(&config, handles, cluster.clone(), None, Box::new(SimulatedTime(cluster.clone())));
+            Gateway::new(&config, handles, cluster.clone(), Box::new(SimulatedTime(cluster.clone())));
         let gateway: &'static Gateway = Box::leak(Box::new(gateway));
+        let settings = config.kafka.all_listeners().next().expect("kafka.listen is set");
         let mut broker = Broker {
             nodes,
             gateway,
+            listener: Box::leak(Box::new(Listener::new(settings, &config.security, None))),
             tasks: Tasks::from_iter([gateway.wake_fetches()]),
             background_tasks: Tasks::from_iter([gateway.run()]),
             counts_gateway: false,
@@ -88,9 +91,10 @@ impl Broker {
     }
 
     pub(crate) fn connect(&mut self) -> Connection {
-        let (gateway, pipe) = (self.gateway, Rc::<Pipe>::default());
+        let (gateway, listener, pipe) = (self.gateway, self.listener, Rc::<Pipe>::default());
         let connection = Connection(Rc::clone(&pipe));
-        self.tasks.push(Box::pin(async move { gateway.serve(&*pipe, ([127, 0, 0, 1], 1).into()).await }));
+        self.tasks
+            .push(Box::pin(async move { gateway.serve(listener, &*pipe, ([127, 0, 0, 1], 1).into()).await }));
         connection
     }
 

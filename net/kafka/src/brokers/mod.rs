@@ -4,14 +4,18 @@
 //! The decisions are made by [`BrokerView`], which does no I/O. This module feeds it: it watches the local node, probes
 //! the shards of the other nodes, and asks the consistent core for the current version of the catalog.
 
+mod addresses;
 mod peers;
 mod view;
 
+use crate::listener::Listener;
 use crate::lock;
 use crate::node::{CORE_TIMEOUT, LocalNode, VERSION_QUERY, catalog_version};
+use crate::signal::Signal;
 use crate::wire::messages::metadata::Broker;
+use addresses::Addresses;
 use futures_channel::oneshot;
-use futures_util::future::{LocalBoxFuture, join4, select_ok};
+use futures_util::future::{LocalBoxFuture, join_all, join5, select_ok};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use std::collections::BTreeMap;
@@ -21,7 +25,7 @@ use std::time::Duration;
 use tidelog_metadata::{PartitionMap, QueryResponse};
 use tidelog_node::reads::Target;
 use tidelog_node::{ConsistencyLevel, Error, NodeId, Partition, PartitionId, Pending};
-use tidelog_protocol::{Host, Read, Reply, Request, Routes, Until, WaitPolicy};
+use tidelog_protocol::{Host, NodeStatus, Read, Reply, Request, Routes, Until, WaitPolicy};
 use tidelog_types::Address;
 use view::{Answers, Availability, BrokerView, FAULT_TIMEOUT_MIN, LocalState};
 
@@ -31,11 +35,16 @@ const TICK: Duration = Duration::from_millis(200);
 const INTERVAL_PER_PROBE: Duration = Duration::from_millis(5);
 /// The interval between the ticks while connections wait for the broker to start.
 const STARTING_TICK: Duration = Duration::from_millis(10);
+/// The pause between two rounds of requests for the peers' listeners. It grows with the number of peers, because a
+/// status costs a node much more than a probe.
+const LISTENERS_PAUSE: Duration = Duration::from_secs(2);
+const LISTENERS_PAUSE_PER_PEER: Duration = Duration::from_millis(200);
 
 pub(crate) struct Brokers {
     view: Mutex<BrokerView>,
-    /// Dropping a sender closes its connection.
-    connections: Mutex<Vec<oneshot::Sender<()>>>,
+    addresses: Mutex<Addresses>,
+    /// Raised when all connections must be closed.
+    must_close: Signal,
 }
 
 /// Returns the broker ID of a node, or -1 if the node ID does not fit into Kafka's 31 bits. Such a node has no gateway.
@@ -47,7 +56,8 @@ impl Brokers {
     pub(crate) fn new(local_node: NodeId, election_timeout: Duration) -> Brokers {
         Brokers {
             view: Mutex::new(BrokerView::new(local_node, election_timeout)),
-            connections: Mutex::default(),
+            addresses: Mutex::new(Addresses::new(local_node)),
+            must_close: Signal::default(),
         }
     }
 
@@ -68,27 +78,23 @@ impl Brokers {
             local_node.time.sleep(STARTING_TICK).await;
         }
         // The connection is registered before the check, so that it cannot miss a change in between.
-        let (sender, receiver) = oneshot::channel();
-        let mut connections = lock(&self.connections);
-        if connections.len() == connections.capacity() {
-            connections.retain(|sender| !sender.is_canceled());
-        }
-        connections.push(sender);
-        drop(connections);
+        let receiver = self.must_close.subscribe();
         (lock(&self.view).availability() == Availability::Serving).then_some(receiver)
     }
 
-    /// Calls `describe` with the brokers and leaders to report. Other requests for metadata wait for the call.
+    /// Calls `describe` with the brokers and leaders to report to the clients of `listener`. Other requests for
+    /// metadata wait for the call.
     pub(crate) fn with_layout<T>(
         &self,
         local_node: &LocalNode,
+        listener: &Listener,
         map: &PartitionMap,
         describe: impl FnOnce(&Layout<'_>) -> T,
     ) -> T {
         let view = lock(&self.view);
         let answers = view.answers(map, local_node.known_leader(PartitionId::CORE));
         let brokers = answers.hosts().filter_map(|Host { node, address, .. }| {
-            let address = local_node.options.advertised_address(*node, address)?;
+            let address = lock(&self.addresses).get(&listener.settings, *node, address)?;
             let host = address
                 .name()
                 .map(String::from)
@@ -103,8 +109,15 @@ impl Brokers {
     /// Keeps the view up to date. Never returns. The tasks are separate, because any of their requests may hang.
     pub(crate) async fn run(&self, local_node: &LocalNode, connections: &AtomicUsize) {
         let probe_peers = self.probe_peers(local_node, connections);
-        join4(self.tick(local_node), self.list_hosts(local_node), probe_peers, self.query_core(local_node))
-            .await;
+        let learn_listeners = self.learn_listeners(local_node);
+        join5(
+            self.tick(local_node),
+            self.list_hosts(local_node),
+            probe_peers,
+            self.query_core(local_node),
+            learn_listeners,
+        )
+        .await;
     }
 
     /// Ticks the view with the state of the local node, and acts on its decisions.
@@ -127,7 +140,7 @@ impl Brokers {
             // Any connection may be waiting for a shard that has just hung. Later requests are rejected at once.
             let has_new_hang = !hung_shards.is_subset_of(local_node.replace_hung_shards(hung_shards));
             if has_new_hang || matches!(availability, Availability::Unavailable(_)) {
-                lock(&self.connections).clear();
+                self.must_close.raise();
             }
             match (previous, availability) {
                 (_, Availability::Unavailable(fault)) if previous != availability => {
@@ -183,6 +196,31 @@ impl Brokers {
             let round = TICK + INTERVAL_PER_PROBE * lock(&self.view).peers.probe_count() as u32;
             let is_idle = map.is_bootstrapped() && connections.load(Ordering::Relaxed) == 0;
             local_node.with_timeout(round * if is_idle { 4 } else { 1 }, receive_responses).await;
+        }
+    }
+
+    /// Keeps asking the peers for the addresses of their listeners, if this node has more than the default one.
+    async fn learn_listeners(&self, local_node: &LocalNode) {
+        if local_node.options.listeners.is_empty() {
+            return;
+        }
+        while !lock(&self.view).peers.knows_hosts() {
+            local_node.time.sleep(STARTING_TICK).await;
+        }
+        loop {
+            let peers = Vec::from_iter(
+                lock(&self.view).peers.hosts().filter(|host| host.node != local_node.id).cloned(),
+            );
+            lock(&self.addresses).retain(|node| peers.iter().any(|peer| peer.node == node));
+            let requests = peers.iter().map(async |peer| {
+                if let Ok(status) = status_at(local_node, peer.address.clone()).await
+                    && status.node == peer.node
+                {
+                    lock(&self.addresses).record(peer.node, &status.settings);
+                }
+            });
+            join_all(requests).await;
+            local_node.time.sleep(LISTENERS_PAUSE + LISTENERS_PAUSE_PER_PEER * peers.len() as u32).await;
         }
     }
 
@@ -254,6 +292,17 @@ impl Layout<'_> {
 fn request_routes(partition: &Partition) -> Pending<Arc<Routes>> {
     partition.request(Request::Read(Read::Routes { around: partition.id() }), |reply| match reply {
         Reply::Routes(routes) => Ok(routes),
+        _ => Err(Error::unexpected_reply()),
+    })
+}
+
+/// Requests the status of the node at `address`, with as few of its partitions as possible.
+fn status_at(local_node: &LocalNode, address: Address) -> Pending<Box<NodeStatus>> {
+    let first = PartitionId(0);
+    let shard =
+        local_node.cluster.partition_by_id(first).at(Target::Address(address)).within(FAULT_TIMEOUT_MIN);
+    shard.request(Request::Read(Read::Status { first, partitions_max: 1 }), |reply| match reply {
+        Reply::Status(status) => Ok(status),
         _ => Err(Error::unexpected_reply()),
     })
 }

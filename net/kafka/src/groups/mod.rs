@@ -3,12 +3,12 @@
 
 pub(crate) mod commits;
 
-use crate::coordinator::group::{Context, Group, JoinRequest, is_provisional};
 use crate::client::{Client, DESCRIBE_GROUP, Reservation, WRITE_GROUP};
+use crate::coordinator::group::{Context, Group, JoinRequest, is_provisional};
 use crate::coordinator::records::{PARTITIONS, StoredMember, partition_of_group};
 use crate::coordinator::{Coordinator, NOT_STORED};
-use crate::memory::Purpose;
 use crate::gateway::Gateway;
+use crate::memory::Purpose;
 use crate::topics::authorized_operations;
 use crate::wire::messages::{
     self as m, delete_groups, describe_groups, find_coordinator, join_group, leave_group, list_groups,
@@ -116,7 +116,7 @@ pub(crate) async fn find_coordinator(
     let creation =
         if partitions.iter().any(Result::is_ok) { create_offsets_topic(gateway).await } else { Ok(()) };
     let catalog = gateway.node.catalog();
-    let leaders = gateway.brokers.with_layout(&gateway.node, &catalog.map, |layout| {
+    let leaders = gateway.brokers.with_layout(&gateway.node, client.listener, &catalog.map, |layout| {
         let leader = |index| layout.leader(catalog.partition(LogName::GROUPS, index)?.1).cloned();
         Vec::from_iter((0..PARTITIONS.cast_signed()).map(leader))
     });

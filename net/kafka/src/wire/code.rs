@@ -34,6 +34,8 @@ impl Code {
     pub const TOPIC_AUTHORIZATION_FAILED: Code = Code(29);
     pub const GROUP_AUTHORIZATION_FAILED: Code = Code(30);
     pub const CLUSTER_AUTHORIZATION_FAILED: Code = Code(31);
+    pub const UNSUPPORTED_SASL_MECHANISM: Code = Code(33);
+    pub const ILLEGAL_SASL_STATE: Code = Code(34);
     pub const UNSUPPORTED_VERSION: Code = Code(35);
     pub const TOPIC_ALREADY_EXISTS: Code = Code(36);
     pub const INVALID_PARTITIONS: Code = Code(37);
@@ -46,6 +48,7 @@ impl Code {
     pub const INVALID_PRODUCER_EPOCH: Code = Code(47);
     pub const TRANSACTIONAL_ID_AUTHORIZATION_FAILED: Code = Code(53);
     pub const STORAGE_ERROR: Code = Code(56);
+    pub const SASL_AUTHENTICATION_FAILED: Code = Code(58);
     pub const NON_EMPTY_GROUP: Code = Code(68);
     pub const GROUP_ID_NOT_FOUND: Code = Code(69);
     pub const FETCH_SESSION_ID_NOT_FOUND: Code = Code(70);
@@ -59,6 +62,9 @@ impl Code {
     pub const ELECTION_NOT_NEEDED: Code = Code(84);
     pub const GROUP_SUBSCRIBED_TO_TOPIC: Code = Code(86);
     pub const INVALID_RECORD: Code = Code(87);
+    pub const RESOURCE_NOT_FOUND: Code = Code(91);
+    pub const DUPLICATE_RESOURCE: Code = Code(92);
+    pub const UNACCEPTABLE_CREDENTIAL: Code = Code(93);
     pub const UNKNOWN_TOPIC_ID: Code = Code(100);
 
     pub(crate) fn with_message(self, reason: impl ToString) -> Rejection {

@@ -427,6 +427,16 @@ messages! {
         }
     }
 
+    sasl_handshake = 17, versions 0..=1, flexible from 2 {
+        Request {
+            mechanism: String,
+        }
+        Response {
+            code: Code,
+            mechanisms: Vec<String>,
+        }
+    }
+
     api_versions = 18, versions 0..=3, flexible from 3 {
         Request {
             software: String [3..],
@@ -624,6 +634,18 @@ messages! {
         }
     }
 
+    sasl_authenticate = 36, versions 0..=2, flexible from 2 {
+        Request {
+            token: Bytes,
+        }
+        Response {
+            code: Code,
+            message: Option<String>,
+            token: Bytes,
+            session_lifetime_ms: i64 [1..],
+        }
+    }
+
     create_partitions = 37, versions 0..=3, flexible from 2 {
         Request {
             topics: Vec<CreatePartitionsTopic>,
@@ -748,6 +770,58 @@ messages! {
             code: Code,
             message: Option<String>,
             entries: Vec<Absent>,
+        }
+    }
+
+    describe_user_scram_credentials = 50, versions 0..=0, flexible from 0 {
+        Request {
+            users: Option<Vec<UserName>>,
+        }
+        UserName {
+            name: String,
+        }
+        Response {
+            throttle_ms: i32,
+            code: Code,
+            message: Option<String>,
+            users: Vec<UserResult>,
+        }
+        UserResult {
+            name: String,
+            code: Code,
+            message: Option<String>,
+            credentials: Vec<Credential>,
+        }
+        Credential {
+            mechanism: i8,
+            iterations: i32,
+        }
+    }
+
+    alter_user_scram_credentials = 51, versions 0..=0, flexible from 0 {
+        Request {
+            deletions: Vec<Deletion>,
+            upsertions: Vec<Upsertion>,
+        }
+        Deletion {
+            name: String,
+            mechanism: i8,
+        }
+        Upsertion {
+            name: String,
+            mechanism: i8,
+            iterations: i32,
+            salt: Bytes,
+            salted_password: Bytes,
+        }
+        Response {
+            throttle_ms: i32,
+            users: Vec<UserResult>,
+        }
+        UserResult {
+            name: String,
+            code: Code,
+            message: Option<String>,
         }
     }
 

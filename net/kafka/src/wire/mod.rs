@@ -27,6 +27,21 @@ pub struct Api {
     pub flexible_from: i16,
 }
 
+/// Returns the response to an ApiVersions request of any version, and the version in which to encode it.
+pub(crate) fn supported_versions(version: i16) -> (i16, messages::api_versions::Response) {
+    use messages::api_versions::{Request, Response, Versions};
+    // Older versions of librdkafka compress only if Produce is advertised from version 0.
+    let min = |api: &Api| if api.key == messages::produce::KEY { 0 } else { *api.versions.start() };
+    let apis =
+        messages::APIS.iter().map(|api| Versions { key: api.key, min: min(api), max: *api.versions.end() });
+    let response = Response { apis: apis.collect(), ..Default::default() };
+    if Request::API.versions.contains(&version) {
+        (version, response)
+    } else {
+        (0, Response { code: Code::UNSUPPORTED_VERSION, ..response })
+    }
+}
+
 /// A request message of a Kafka API.
 pub trait ApiRequest: Wire {
     /// The API that this request belongs to.

@@ -11,7 +11,11 @@ const HANDSHAKE: &[u8] = &[0x16, 0x03];
 
 /// Connects as the client `name` to a gateway that has [`FakeTls`] as its credentials.
 pub(crate) fn connect_as(net: &Network, broker: i32, name: &str) -> Connection {
-    let connection = net.connect(broker);
+    begin_tls(net.connect(broker), name)
+}
+
+/// Sends the handshake on a new connection. With an empty name, the client presents no certificate.
+pub(crate) fn begin_tls(connection: Connection, name: &str) -> Connection {
     connection.requests.unbounded_send([HANDSHAKE, name.as_bytes()].concat().into()).unwrap();
     connection
 }
@@ -51,6 +55,9 @@ impl ByteLayer for Layer {
         frames.concat()
     }
     fn verified_identity(&self) -> Option<&VerifiedIdentity> {
-        self.0.as_ref()
+        self.0.as_ref().filter(|identity| identity.principal != Principal::Client(String::new()))
+    }
+    fn is_established(&self) -> bool {
+        self.0.is_some()
     }
 }

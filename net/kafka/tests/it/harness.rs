@@ -14,12 +14,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
-use tidelog::{Cluster, NodeId, Partition, state_machine as machine};
+use tidelog::config::KafkaProtocol;
+use tidelog::{Cluster, Config, NodeId, Partition, state_machine as machine};
 use tidelog_connection::LayerFactory;
 pub(crate) use tidelog_kafka::wire::messages::*;
 pub(crate) use tidelog_kafka::wire::{ApiRequest, Code, Topic};
 use tidelog_kafka::wire::{Decoder, Encoder, Wire};
-use tidelog_kafka::{Gateway, Socket, Time};
+use tidelog_kafka::{Gateway, Listener, Socket, Time};
+use tidelog_net::internal::TlsServer;
 use tidelog_protocol::kafka::KafkaBatch;
 use tidelog_testing::TestCluster;
 
@@ -66,6 +68,14 @@ struct ServerEnd {
     received: RefCell<(Bytes, UnboundedReceiver<Bytes>)>,
     responses: UnboundedSender<Bytes>,
     link: Rc<Link>,
+    origin: Origin,
+}
+
+/// The listener at which a connection arrives, and the last byte of the client's IP address.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin {
+    pub(crate) listener: &'static str,
+    pub(crate) host: u8,
 }
 
 impl Drop for ServerEnd {
@@ -153,12 +163,17 @@ impl Network {
 
     /// Like [`Self::connect`]. If the link has a window, a response may arrive in several chunks.
     pub(crate) fn connect_over(&self, broker: i32, link: Rc<Link>) -> Connection {
+        self.connect_from(broker, Origin { listener: "default", host: 1 }, link)
+    }
+
+    pub(crate) fn connect_from(&self, broker: i32, origin: Origin, link: Rc<Link>) -> Connection {
         let ((requests, request_receiver), (response_sender, responses)) = (unbounded(), unbounded());
         if let Some(listener) = self.listeners.borrow().get(&broker) {
             _ = listener.unbounded_send(ServerEnd {
                 received: RefCell::new((Bytes::new(), request_receiver)),
                 responses: response_sender,
                 link,
+                origin,
             });
         }
         Connection { requests, responses }
@@ -208,6 +223,8 @@ pub(crate) struct Harness {
     pub(crate) net: Network,
     /// The TLS credentials of the gateways that start from now on.
     pub(crate) tls: Option<Arc<dyn LayerFactory>>,
+    /// The settings in which the gateways that start from now on differ from their nodes.
+    pub(crate) gateway_settings: Vec<(&'static str, &'static str)>,
     /// The tasks of the running gateways, by broker ID.
     gateways: BTreeMap<i32, LocalBoxFuture<'static, ()>>,
 }
@@ -225,6 +242,7 @@ impl Harness {
             net: Network { listeners: Rc::default(), cluster: cluster.client().cluster() },
             cluster,
             tls: None,
+            gateway_settings: Vec::new(),
             gateways: BTreeMap::new(),
         };
         (1..=nodes).for_each(|node| harness.start(node));
@@ -238,24 +256,39 @@ impl Harness {
         let cluster = self.cluster.client_on(NodeId(broker as u64)).cluster();
         let ((config, handles), (listener, new_connections)) =
             (self.cluster.config_and_handles(NodeId(broker as u64)), unbounded::<ServerEnd>());
-        let gateway = Gateway::new(
-            config,
-            handles.clone(),
-            cluster.clone(),
-            self.tls.clone(),
-            Box::new(SimulatedTime(cluster.clone())),
-        );
+        let mut config = config.clone();
+        self.gateway_settings.iter().for_each(|(key, value)| config.set(key, value).unwrap());
+        let listeners = self.listeners(&config);
+        let gateway =
+            Gateway::new(&config, handles.clone(), cluster.clone(), Box::new(SimulatedTime(cluster.clone())));
         self.net.listeners.borrow_mut().insert(broker, listener);
         self.gateways.insert(
             broker,
             only_when_woken(async move {
-                let serve = async |socket| gateway.serve(&socket, ([127, 0, 0, 1], 1).into()).await;
+                let serve = async |socket: ServerEnd| {
+                    let Origin { listener, host } = socket.origin;
+                    gateway.serve(&listeners[listener], &socket, ([127, 0, 0, host], 1).into()).await
+                };
                 let background =
                     join(only_when_woken(gateway.run()), only_when_woken(gateway.wake_fetches()));
                 let background = join(background, only_when_woken(gateway.compact()));
                 join(background, new_connections.for_each_concurrent(None, serve)).await;
             }),
         );
+    }
+
+    /// Returns the listeners of a configuration by their names.
+    fn listeners(&self, config: &Config) -> BTreeMap<String, Listener> {
+        let listeners = config.kafka.all_listeners().map(|settings| {
+            let uses_tls = settings.protocol == KafkaProtocol::Auto || settings.protocol.requires_tls();
+            let tls = self
+                .tls
+                .clone()
+                .filter(|_| uses_tls)
+                .map(|tls| Arc::new(move || tls.server_layer()) as TlsServer);
+            (settings.name.clone(), Listener::new(settings, &config.security, tls))
+        });
+        listeners.collect()
     }
 
     pub(crate) fn lose_power(&mut self, broker: i32) {

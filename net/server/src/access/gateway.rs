@@ -2,17 +2,18 @@
 //! for that protocol uses the node's own handles, which have all permissions, so it must check its clients here.
 //!
 //! A [`PortGate`] does for the gateway's port what the client server does for the native port: it checks permissions,
-//! and charges each client's memory and CPU time to the *account* of that client's certificate.
+//! and charges each client's memory and CPU time to the *account* of the name in its certificate or login.
 
 use super::{AccessGate, Caller, CallerPermissions, Rank, metadata_not_ready, truncated_name};
 use crate::accounts::{AccountId, Accounts, Pool, PoolUsage};
 use crate::audit::Audit;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tidelog_connection::VerifiedIdentity;
-use tidelog_metadata::PermissionKind;
+use tidelog_metadata::{Access, PermissionKind, User};
 use tidelog_node::internal::engine::CatalogView;
 use tidelog_protocol::{Cost, Request, RequestError};
-use tidelog_types::{Monotonic, PrincipalId};
+use tidelog_types::{Monotonic, Principal, PrincipalId};
 
 /// Access control and resource accounting for one gateway port.
 #[derive(Debug)]
@@ -22,11 +23,24 @@ pub struct PortGate {
     audit: Audit,
 }
 
+/// The way in which the client of a connection has authenticated.
+#[derive(Debug)]
+pub enum PortIdentity {
+    /// It has not authenticated, and has all permissions.
+    Anonymous,
+    /// It has presented a certificate.
+    Certificate(VerifiedIdentity),
+    /// It has logged in as this user.
+    User(Arc<User>),
+}
+
 /// A client connection that the gate has admitted.
 #[derive(Debug)]
 pub struct PortClient {
     caller: Caller,
     account: AccountId,
+    /// The user as of the login, if the client has logged in with a password.
+    user: Option<Arc<User>>,
 }
 
 impl PortClient {
@@ -53,6 +67,11 @@ impl PortGate {
         self.audit.tick(now);
     }
 
+    /// Returns the users and their accounts, unless the node knows that its copy of them is outdated.
+    pub fn current_access(&self) -> Option<Access> {
+        self.gate.current_map().map(|map| map.access().clone())
+    }
+
     /// Admits a connection. A non-admin client may have at most as many connections as the port has left, which is
     /// `free_connections`, so that a single client cannot take them all.
     ///
@@ -60,16 +79,24 @@ impl PortGate {
     /// The reason why the connection must be closed.
     pub fn connect(
         &mut self,
-        identity: Option<VerifiedIdentity>,
+        identity: PortIdentity,
         remote: SocketAddr,
         free_connections: u64,
     ) -> Result<PortClient, String> {
+        let (identity, user) = match identity {
+            PortIdentity::Anonymous => (None, None),
+            PortIdentity::Certificate(identity) => (Some(identity), None),
+            PortIdentity::User(user) => (
+                Some(VerifiedIdentity { principal: Principal::Client(user.name.clone()), key: None }),
+                Some(user),
+            ),
+        };
         let caller = self.gate.admit_caller(identity, remote)?;
         let mut limits = self.gate.account_limits(&caller);
         if limits.rank < Rank::Admin {
             limits.connections = Some(limits.connections.unwrap_or(free_connections).min(free_connections));
         }
-        let client = PortClient { account: self.accounts.connect(caller.name(), limits), caller };
+        let client = PortClient { account: self.accounts.connect(caller.name(), limits), caller, user };
         let Some(limit) = self.accounts.exceeded_connections(client.account) else { return Ok(client) };
         self.disconnect(&client);
         Err(format!(
@@ -94,6 +121,12 @@ impl PortGate {
     /// # Errors
     /// The reason why its connection must be closed.
     pub fn refresh(&mut self, client: &mut PortClient) -> Result<(), String> {
+        if let Some(user) = &client.user {
+            let current = self.gate.map().and_then(|map| map.access().users().get(&user.name));
+            if current.is_none_or(|current| current.created_version != user.created_version) {
+                return Err(format!("user {} was removed", user.name));
+            }
+        }
         self.gate.refresh(&mut client.caller)?;
         self.accounts.set_limits(client.account, self.gate.account_limits(&client.caller));
         match (&client.caller.permissions, self.gate.current_map()) {

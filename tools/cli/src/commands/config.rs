@@ -180,17 +180,9 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
             tls_file_named_in(&config, &problem).unwrap_or(("node.id", config.node.id.to_string()));
         Diagnostic { at: None, key: key.into(), value, problem }
     };
-    let kafka_diagnostic =
-        tidelog_kafka::Port::rejection(&config).zip(config.kafka.listen.as_ref()).map(|(reason, address)| {
-            Diagnostic {
-                at: None,
-                key: "kafka.listen".into(),
-                value: address.to_string(),
-                problem: reason.into(),
-            }
-        });
+    let kafka_diagnostics = tidelog_kafka::Port::rejections(&config);
     let diagnostics =
-        Vec::from_iter(network_errors.chain(missing_address).map(node_diagnostic).chain(kafka_diagnostic));
+        Vec::from_iter(network_errors.chain(missing_address).map(node_diagnostic).chain(kafka_diagnostics));
     if !diagnostics.is_empty() {
         return Err(ConfigError::Invalid { source_name: file.display().to_string(), diagnostics });
     }

@@ -34,6 +34,12 @@ pub(crate) fn message(data: &[u8]) {
     check_api::<ours::delete_groups::Request, theirs::DeleteGroupsRequest>(data);
     check_api::<ours::incremental_alter_configs::Request, theirs::IncrementalAlterConfigsRequest>(data);
     check_api::<ours::offset_delete::Request, theirs::OffsetDeleteRequest>(data);
+    check_api::<ours::sasl_handshake::Request, theirs::SaslHandshakeRequest>(data);
+    check_api::<ours::sasl_authenticate::Request, theirs::SaslAuthenticateRequest>(data);
+    check_api::<ours::describe_user_scram_credentials::Request, theirs::DescribeUserScramCredentialsRequest>(
+        data,
+    );
+    check_api::<ours::alter_user_scram_credentials::Request, theirs::AlterUserScramCredentialsRequest>(data);
     check_api::<ours::describe_cluster::Request, theirs::DescribeClusterRequest>(data);
     check_api::<ours::describe_log_dirs::Request, theirs::DescribeLogDirsRequest>(data);
     check_api::<ours::elect_leaders::Request, theirs::ElectLeadersRequest>(data);

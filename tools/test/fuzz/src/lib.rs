@@ -5,6 +5,7 @@
 
 mod connection;
 mod kafka;
+mod kafka_login;
 mod tls;
 
 pub use connection::peer_hello;
@@ -47,6 +48,7 @@ pub const TARGETS: &[Target] = &[
     ("tls", tls::tls, 30),
     ("kafka_message", kafka::message, 10),
     ("kafka_batch", kafka::batch, 1),
+    ("kafka_login", kafka_login::login, 30),
 ];
 
 /// Returns `data` with the CRC of the range `checksummed` written at `crc_offset`, or `None` if `data` is too short.
