@@ -8,7 +8,7 @@ mod tips;
 
 use crate::commands::{
     access, append, backup, bench, cluster, config, context, cursor, debug, demo, dev, doctor, group, init,
-    keys, leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, wal,
+    keys, leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, user, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -145,6 +145,9 @@ pub(crate) enum Command {
     /// Create a CA and certificates for mTLS
     #[command(subcommand, after_help = pki::EXAMPLES)]
     Pki(pki::Command),
+    /// Manage the passwords of Kafka clients
+    #[command(subcommand, after_help = user::EXAMPLES)]
+    User(user::Command),
     /// Grant and revoke client permissions
     #[command(subcommand, after_help = access::ACL_EXAMPLES)]
     Acl(access::AclCommand),
@@ -215,6 +218,7 @@ impl Command {
             Command::Config(command) => config::run(command),
             Command::Context(command) => context::run(command),
             Command::Pki(command) => pki::run(command),
+            Command::User(command) => user::run(command),
             Command::Acl(command) => access::run_acl(command),
             Command::Quota(command) => access::run_quota(command),
             Command::Bench(command) => bench::run(command),

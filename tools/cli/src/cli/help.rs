@@ -15,7 +15,7 @@ pub(super) const TOP_LEVEL_GROUPS: &[Group] = &[
     ("Coordination", &["kv", "lease", "task"]),
     ("Cluster", &["config", "init", "serve", "status", "top", "node", "partition", "cluster"]),
     ("Backup", &["backup", "restore"]),
-    ("Security", &["pki", "acl", "quota"]),
+    ("Security", &["pki", "user", "acl", "quota"]),
     ("Performance", &["doctor", "bench", "tune"]),
     ("Shell", &["completions", "man"]),
     ("Expert", &["debug", "snapshot", "wal", "recover"]),

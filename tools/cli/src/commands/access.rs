@@ -5,22 +5,20 @@
 //! that changes an account waits until every node has the change.
 
 use super::ClusterArgs;
-use crate::clock;
+use super::enforcement::EnforcementArgs;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
+use crate::logging;
 use crate::output::{OutputArgs, count};
-use crate::{logging, node_survey};
 use serde_json::json;
-use std::time::Duration;
 use tidelog_metadata::{Account, AccountChange, EVERY_CLIENT, Grant, PermissionKind, Quota};
-use tidelog_types::NodeId;
 
 pub(crate) const ACL_EXAMPLES: &str = "Examples:
   tidelog acl grant shop read,append --log orders --cluster 127.0.0.1:7101
   tidelog acl list --cluster 127.0.0.1:7101
 
-A client is identified by the name in its TLS certificate (see `tidelog pki issue`), and has no permissions until \
-you grant them. The exception is the clients listed in the nodes' security.admins setting, which may do everything. \
+A client is identified by the name in its TLS certificate (see `tidelog pki issue`) or by its user name (see `tidelog \
+user`), and has no permissions until you grant them. The exception is the clients listed in the nodes' security.admins setting, which may do everything. \
 If a node accepts connections without TLS, those connections have all permissions.
 
 Each change waits until all nodes enforce it. The exit code is 1 if a node has not confirmed the change within \
@@ -68,9 +66,6 @@ the resource.
 A client that exceeds --bytes-per-second is throttled, and a request that would exceed any other limit is rejected. \
 Lowering a limit deletes nothing.";
 
-/// The interval between polls of the nodes while waiting for them to confirm a change.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum AclCommand {
     /// Grant permissions to a client
@@ -107,12 +102,11 @@ pub(crate) struct ListArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ChangeArgs {
-    /// The client's name, as in its TLS certificate
+    /// The client's name, as in its TLS certificate or login
     #[arg(value_name = "CLIENT", value_parser = |name: &str| if name == EVERY_CLIENT { Ok(name.into()) } else { flag::principal(name) })]
     name: String,
-    /// How long to wait for all nodes to confirm the change
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = flag::duration)]
-    wait: Duration,
+    #[command(flatten)]
+    enforcement: EnforcementArgs,
     #[command(flatten)]
     common: ListArgs,
 }
@@ -374,38 +368,16 @@ impl ChangeArgs {
     /// Applies a change, and waits until every node of the cluster enforces it. `outcome` is printed after the client's
     /// name.
     fn apply(&self, outcome: &str, change: AccountChange) -> Result<Exit, Failure> {
-        let ChangeArgs { name, wait, common: ListArgs { cluster, output } } = self;
+        let ChangeArgs { name, enforcement, common: ListArgs { cluster, output } } = self;
         let client = cluster.connect()?;
         let version =
             client.consistent_core().change_account(name, change).wait().map_err(Failure::failed)?;
-        let deadline = clock::now().after(*wait);
-        let (confirmed, unconfirmed) = loop {
-            let reports = node_survey::query_members(&client, &cluster.cluster, node_survey::SHORT_TIMEOUT)?;
-            // A node has the change once its copy of the cluster's metadata has reached the version of the change.
-            let has_confirmed = |node: &NodeId| {
-                reports
-                    .iter()
-                    .any(|report| report.status.node == *node && report.status.map_version >= Some(version))
-            };
-            let members =
-                node_survey::core_members(&reports).unwrap_or_else(|| client.nodes().into_keys().collect());
-            let (confirmed, unconfirmed): (Vec<_>, Vec<_>) = members.into_iter().partition(has_confirmed);
-            if unconfirmed.is_empty() || clock::now() >= deadline {
-                break (confirmed, unconfirmed);
-            }
-            std::thread::park_timeout(POLL_INTERVAL);
-        };
-        output.print(
-            &json!({ "name": name, "version": version, "confirmed": confirmed, "unconfirmed": unconfirmed }),
-            format!("client {name} {outcome}, confirmed by {}", count(confirmed.len() as u64, "node")),
-        )?;
-        if unconfirmed.is_empty() {
-            return Ok(Exit::Success);
-        }
-        let nodes = comma_separated(unconfirmed.iter().map(|node| format!("node {node}")));
-        Err(Failure::failed(format!("the change is committed, but not confirmed by {nodes}")).advise(
-            "an unconfirmed node enforces the old permissions and quotas until it reaches another node. Stop \
-                it, or repeat this command when it is back",
-        ))
+        enforcement.await_version(
+            &client,
+            cluster,
+            *output,
+            (name, version),
+            &format!("client {name} {outcome}"),
+        )
     }
 }

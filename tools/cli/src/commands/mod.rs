@@ -17,6 +17,7 @@ pub(crate) mod debug;
 pub(crate) mod demo;
 pub(crate) mod dev;
 pub(crate) mod doctor;
+mod enforcement;
 mod fence;
 pub(crate) mod group;
 pub(crate) mod init;
@@ -41,6 +42,7 @@ pub(crate) mod status;
 pub(crate) mod tail;
 pub(crate) mod top;
 pub(crate) mod tune;
+pub(crate) mod user;
 pub(crate) mod wal;
 
 use crate::failure::Failure;

@@ -130,3 +130,42 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     node.wait_exit();
     assert_private(&dir.path().join("data"));
 }
+
+/// Logs in to a Kafka port with PLAIN, and returns the connection unless the node closes it.
+fn log_in(address: &str, name: &str, password: &str) -> Option<std::net::TcpStream> {
+    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    // Version 0 of SaslHandshake (API key 17), after which the token is a frame of its own.
+    for frame in ["\0\x11\0\0\0\0\0\x01\0\0\0\x05PLAIN", &format!("\0{name}\0{password}")] {
+        let mut length = (frame.len() as u32).to_be_bytes();
+        stream.write_all(&[&length, frame.as_bytes()].concat()).ok()?;
+        stream.read_exact(&mut length).ok()?;
+        stream.read_exact(&mut vec![0; u32::from_be_bytes(length) as usize]).ok()?;
+    }
+    Some(stream)
+}
+
+#[test]
+fn user_is_set_listed_audited_and_removed() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
+    let user = |line: &str, input: &str| {
+        run(&mut tidelog_command(dir.path(), &format!("user {line} --cluster {address}")), input.into())
+    };
+    std::fs::create_dir(dir.path().join("data")).unwrap();
+    let mut serve = tidelog_command(dir.path(), &format!("serve --dev --dir data --listen {address}"));
+    serve.envs([("TIDELOG_KAFKA_LISTEN", "127.0.0.1:0"), ("TIDELOG_KAFKA_PROTOCOL", "sasl_plaintext")]);
+    let mut node = node::spawn(serve);
+    let kafka = node.wait_ready()["kafka"].as_str().unwrap().to_owned();
+
+    assert_output(&user("set shop", "\n"), 2, "must have one line with a password");
+    assert_output(&user("set shop --wait 60s", "correct horse\n"), 0, "user shop has its new password");
+    assert_output(&user("list", ""), 0, "shop: SCRAM-SHA-256, SCRAM-SHA-512");
+    let mut connection = crate::clock::wait_for("a login", || log_in(&kafka, "shop", "correct horse"));
+    assert!(log_in(&kafka, "shop", "wrong").is_none());
+    node.wait_logged(&["change users", "PLAIN login of user", "failed: the password is wrong"]);
+    assert_output(&user("remove shop --wait 60s", ""), 0, "user shop is removed");
+    node.wait_logged(&["user shop was removed"]);
+    assert_eq!(connection.read(&mut [0]).unwrap(), 0);
+    assert!(log_in(&kafka, "shop", "correct horse").is_none());
+    node.signal(nix::sys::signal::SIGTERM);
+    node.wait_exit();
+}
