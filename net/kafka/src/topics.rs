@@ -217,14 +217,15 @@ pub(crate) async fn metadata(
         };
         metadata::TopicMetadata { code, ..response }
     }));
-    let (brokers, controller) = gateway.brokers.with_layout(&gateway.node, client.listener, &catalog.map, |layout| {
-        for topic in topics.iter_mut().filter(|topic| topic.code == Code::NONE) {
-            let log = topic.name.as_ref().and_then(|name| catalog.topic(name));
-            topic.partitions =
-                log.map(|log| partition_metadata(layout, &catalog.map, log)).unwrap_or_default();
-        }
-        (layout.brokers().cloned().collect(), layout.controller())
-    });
+    let (brokers, controller) =
+        gateway.brokers.with_layout(&gateway.node, client.listener, &catalog.map, |layout| {
+            for topic in topics.iter_mut().filter(|topic| topic.code == Code::NONE) {
+                let log = topic.name.as_ref().and_then(|name| catalog.topic(name));
+                topic.partitions =
+                    log.map(|log| partition_metadata(layout, &catalog.map, log)).unwrap_or_default();
+            }
+            (layout.brokers().cloned().collect(), layout.controller())
+        });
     topics.extend(unknown_ids);
     client.charge_cpu(gateway.node.now().since(started_at));
     let operation_bits = authorized_operations(

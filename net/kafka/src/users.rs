@@ -10,7 +10,7 @@ use crate::wire::messages::{
 use crate::wire::{Code, Rejection};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_metadata::{Command, DecoyKey, Outcome, PermissionKind, Query, ScramMechanism, User, UserChange};
+use tidelog_metadata::{Command, DecoyKey, Outcome, Query, ScramMechanism, User, UserChange};
 use tidelog_node::{ConsistencyLevel, Error, PartitionId, RequestError};
 use tidelog_protocol::{Read, Reply, Request, WaitPolicy, Write};
 use tidelog_types::{Monotonic, Principal, PrincipalId};
@@ -29,12 +29,6 @@ fn number_of(mechanism: ScramMechanism) -> i8 {
 fn mechanism_with(number: i8) -> Result<ScramMechanism, Rejection> {
     let mechanism = ScramMechanism::ALL.into_iter().find(|mechanism| number_of(*mechanism) == number);
     mechanism.ok_or_else(|| Code::UNSUPPORTED_SASL_MECHANISM.with_message("unknown SCRAM mechanism"))
-}
-
-fn require_admin(client: &Client<'_>) -> Result<(), Rejection> {
-    let denied =
-        |_| Code::CLUSTER_AUTHORIZATION_FAILED.with_message("managing users requires the permission admin");
-    client.require(&[PermissionKind::Admin], "").map_err(denied)
 }
 
 fn duplicate() -> Rejection {
@@ -80,7 +74,7 @@ pub(crate) async fn describe(client: &Client<'_>, request: describe::Request) ->
 
 /// Authorizes and audits the request as the query with which a native client lists the users.
 async fn authorize_listing(client: &Client<'_>) -> Result<(), Rejection> {
-    require_admin(client)?;
+    client.require_admin()?;
     let query = Read::Query {
         partition: PartitionId::CORE,
         consistency: ConsistencyLevel::Linearizable,
@@ -107,9 +101,9 @@ pub(crate) async fn alter(client: &Client<'_>, request: alter::Request) -> alter
     let node = &client.gateway.node;
     let deletions = request.deletions.into_iter().map(|it| (it.name.clone(), Alteration::Deletion(it)));
     let upsertions = request.upsertions.into_iter().map(|it| (it.name.clone(), Alteration::Upsertion(it)));
-    let catalog = match require_admin(client) {
+    let catalog = match client.require_admin() {
         Ok(()) => Ok(node.fresh_catalog().await),
-        Err(rejection) => Err(rejection),
+        Err(code) => Err(Rejection::from(code)),
     };
     let (deadline, mut users) = (node.now().after(ALTER_TIMEOUT), Vec::new());
     for (name, alteration) in by_user(deletions.chain(upsertions)) {
