@@ -725,6 +725,12 @@ impl ReadHandler<'_> {
 
     /// Continues a client's read after its disk read.
     pub(crate) fn on_disk_read(&mut self, mut read: PendingRead, result: Result<RecordRange, ReadError>) {
+        // If a round of compaction has replaced the records during the disk read, the WAL has continued its search at the
+        // first retained entry. The reader would miss the survivors, or get the error for a trim.
+        let is_replaced = self.replica.state().carried().is_some_and(|set| read.min_offset < set.end);
+        if is_replaced && !read.search.is_carried {
+            return self.schedule(read);
+        }
         let error = match result {
             Ok(range) if range.last <= self.replica.watermarks().high_water => {
                 if read.search.is_carried {
@@ -765,9 +771,11 @@ impl ReadHandler<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{CLIENT, CLOCK, ID, TestClients, TestWal, follower, header};
+    use crate::replica::testing::{CLIENT, CLOCK, ID, TestClients, TestWal, entry_range, follower, header};
     use crate::request::{ReadToken, WaitPolicy};
-    use tidelog_types::RecoveryEpoch;
+    use tidelog_types::{
+        BatchHead, Carried, CarriedSet, Control, EntryMeta, RecordKind, RecoveryEpoch, ReplicatedMs,
+    };
 
     const LONG_POLL: WaitPolicy = WaitPolicy { time: Duration::from_secs(1), until: Until::FirstRecord };
 
@@ -781,10 +789,19 @@ mod tests {
     impl Fixture {
         /// Calls the read handler of a follower that has committed the entries up to `last`.
         fn with_handler<T>(&mut self, last: u64, call: impl FnOnce(&mut ReadHandler<'_>) -> T) -> T {
-            let mut replica = follower(|log| {
+            let replica = follower(|log| {
                 (11..=last).for_each(|index| log.entry(&header(index).meta()));
                 log.high_water(Index(last));
             });
+            self.with_handler_of(replica, call)
+        }
+
+        fn with_handler_of<T>(
+            &mut self,
+            mut replica: Replica,
+            call: impl FnOnce(&mut ReadHandler<'_>) -> T,
+        ) -> T {
+            let last = replica.watermarks().high_water.0;
             call(&mut ReadHandler {
                 is_held_back: false,
                 id: ID,
@@ -857,6 +874,42 @@ mod tests {
             fixture.clients.responses(),
             [Err(RequestError::NotLeader { .. }), Err(RequestError::Unavailable { .. })]
         ));
+    }
+
+    #[test]
+    fn disk_read_that_a_round_has_overtaken_starts_again() {
+        // Entry 11 carries the survivors of the offsets 0 to 8, and entry 12 releases the entries before entry 10.
+        let (offsets, newest) = (Offsets::new(Offset::ZERO, 9), ReplicatedMs(0));
+        let (first, last, bytes) = (Index(11), Index(11), std::num::NonZeroU64::MIN);
+        let set = CarriedSet { first, last, end: offsets.end, bytes, oldest_tombstone: newest };
+        let round = [
+            (
+                11,
+                RecordKind::Carried,
+                Control::Carried(Carried { offsets, round: 1, newest, batch_bytes: 40 }),
+            ),
+            (
+                12,
+                RecordKind::LogStart,
+                Control::LogStart { index: Index(10), offset: Offset::ZERO, carried: Some(set) },
+            ),
+        ];
+        for from in [Start::First, Offset::ZERO.into()] {
+            let replica = follower(|log| {
+                for (index, kind, control) in round {
+                    let (offset, batch) = (Offset(10), BatchHead::NONE);
+                    log.entry(&EntryMeta { kind, control, offset, batch, ..header(index).meta() });
+                }
+                log.high_water(Index(12));
+            });
+            let read = PendingRead {
+                from,
+                ..PendingRead::new(CLOCK.now, CLIENT, ConsistencyLevel::Local, WaitPolicy::NONE)
+            };
+            let mut fixture = Fixture::default();
+            fixture.with_handler_of(replica, |reader| reader.on_disk_read(read, Ok(entry_range(10, 10))));
+            assert_eq!((fixture.clients.responses().len(), fixture.wal.reads.queued_count()), (0, 1));
+        }
     }
 
     #[test]
