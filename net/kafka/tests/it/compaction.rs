@@ -13,7 +13,7 @@ type KeyValue = (Option<Bytes>, Option<Bytes>);
 type Records = BTreeMap<u64, KeyValue>;
 
 /// Returns a cluster of three brokers whose topic is compacted as soon as it has records that are a second old.
-fn start(seed: u64) -> Harness {
+pub(crate) fn start(seed: u64) -> Harness {
     let mut harness = Harness::new(seed, 3, &[("kafka.compaction_rate", "1MiB")]);
     let configs = [
         ("cleanup.policy", "compact"),

@@ -12,8 +12,8 @@ const MAX_TIMESTAMP: i64 = -3;
 const NOT_FOUND: (i64, i64) = (-1, -1);
 const MIB: u64 = 1 << 20;
 
-/// Returns a batch whose records have these timestamps, and values of `value_bytes`. Its header claims that the highest
-/// timestamp is 1000, which a broker must not believe.
+/// Returns a batch whose records have these timestamps, their index as the key, and values of `value_bytes`. Its header
+/// claims that the highest timestamp is 1000, which a broker must not believe.
 fn timed_batch(timestamps: &[i64], value_bytes: usize) -> Bytes {
     let varint = |number: i64| {
         let zigzag = (number << 1 ^ number >> 63).cast_unsigned();
@@ -21,8 +21,8 @@ fn timed_batch(timestamps: &[i64], value_bytes: usize) -> Bytes {
         Vec::from_iter(parts.map(|rest| rest.min(rest & 127 | 128) as u8))
     };
     let records = (0..).zip(timestamps).flat_map(|(index, timestamp)| {
-        // The attributes, the timestamp delta, the offset delta, a null key, the value, and no headers.
-        let fields = [0, timestamp - 1000, index, -1, value_bytes as i64].map(varint).concat();
+        // The attributes, the timestamp delta, the offset delta, a key of one byte, the value, and no headers.
+        let fields = [0, timestamp - 1000, index, 1, index, value_bytes as i64].map(varint).concat();
         let record = [fields, vec![0; value_bytes + 1]].concat();
         [varint(record.len() as i64), record]
     });
@@ -91,6 +91,29 @@ fn lookups_by_time_are_exact_after_trims_failovers_and_restarts() {
         harness.wait(3 * SECOND);
         check(&mut harness, start);
     }
+}
+
+#[test]
+fn lookups_by_time_find_only_the_survivors_of_compaction() {
+    let mut harness = crate::compaction::start(1);
+    let produce = |harness: &mut Harness, timestamps: &[i64]| {
+        let leader = harness.leader();
+        harness.produce(leader, timed_batch(timestamps, 1)).unwrap();
+    };
+    let look_up_all =
+        |harness: &mut Harness| [MAX_TIMESTAMP, 0, 25, 31].map(|it| look_up_at_leader(harness, it).unwrap());
+    produce(&mut harness, &[900, 10, 20, 30]);
+    assert_eq!(look_up_all(&mut harness), [(0, 900); 4]);
+    // These records replace the first two, whose timestamps are still in the leader's index.
+    produce(&mut harness, &[5, 15]);
+    harness.wait(14 * SECOND);
+    assert_eq!(look_up_all(&mut harness), [(3, 30), (2, 20), (3, 30), NOT_FOUND]);
+    // The next leader has no index, and the log has a record after the compacted ones.
+    let leader = harness.leader();
+    harness.lose_power(leader);
+    harness.wait(5 * SECOND);
+    produce(&mut harness, &[40]);
+    assert_eq!(look_up_all(&mut harness), [(6, 40), (2, 20), (3, 30), (6, 40)]);
 }
 
 /// The log has 24 MiB, of which the node caches the last 8 MiB.
