@@ -99,11 +99,13 @@ pub(crate) struct DiskChecker {
 
 static EMPTY_LOG: DurableLog = DurableLog::empty();
 
-/// Returns the node's new replica number if the record is a lost-quorum recovery that makes this node the remaining
-/// voter.
-fn recovered_replica_number(node: u64, record: &Record) -> Option<(u64, u64)> {
+/// Returns the node's new replica number if the record is a lost-quorum recovery that makes the replica with this `log`
+/// the remaining voter. A replica that was added later receives the same entry when it catches up, and keeps its number.
+fn recovered_replica_number(node: u64, log: &DurableLog, record: &Record) -> Option<(u64, u64)> {
     let (members, number) = (record.members.as_ref()?, (record.index, record.generation));
-    (members.is_forced && members.voters.first() == Some(&(node, number))).then_some(number)
+    let (added_index, added_generation) = log.replica.0;
+    let is_newer = (record.generation, record.index) > (added_generation, added_index);
+    (is_newer && members.is_forced && members.voters.first() == Some(&(node, number))).then_some(number)
 }
 
 impl DiskChecker {
@@ -396,14 +398,9 @@ impl DiskChecker {
 
     /// Tracks a recovery from a lost quorum. From this entry on, the replica is a new member with the same log.
     fn track_quorum_recovery(&mut self, record: &Record, contents: &mut Contents) {
-        let (partition, Some(number)) = (record.partition, recovered_replica_number(self.node, record))
-        else {
-            return;
-        };
+        let partition = record.partition;
+        let Some(number) = recovered_replica_number(self.node, self.log(partition), record) else { return };
         let log = self.logs.entry(partition).or_default();
-        if log.replica.0 == number {
-            return;
-        }
         log.replica.0 = number;
         contents.record_sole_survivor(partition, (self.node, number));
         for (index, stored) in log.live_entries() {
@@ -511,7 +508,7 @@ impl DiskChecker {
             let previous_log =
                 self.logs_before_recovery.as_ref().and_then(|logs| logs.get(&written.record.partition));
             if let Some(number) =
-                recovered_replica_number(self.node, &written.record).filter(|_| !written.moved)
+                recovered_replica_number(self.node, log, &written.record).filter(|_| !written.moved)
             {
                 log.replica.0 = number;
             }
@@ -609,6 +606,7 @@ impl DiskChecker {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::members::Members;
 
     /// Builds a record of partition 0. `index` is the vote in a `HARD_STATE` record (0 for none), and the number of
     /// copies that follow in a `MOVED` record.
@@ -708,6 +706,21 @@ mod tests {
             1,
             "a second vote"
         );
+    }
+
+    /// Seed 864462: the survivor of a recovery left the partition, was added again, and caught up from the first entry.
+    #[test]
+    fn replica_keeps_its_number_when_it_receives_the_recovery_of_its_predecessor() {
+        let survivor =
+            Members { voters: vec![(1, (1, 1))], outgoing: vec![], learners: vec![], is_forced: true };
+        let recovery = Record { members: Some(survivor.into()), ..record(kind::MEMBERS, 1, 1, 0) };
+        let mut wal = TestWal::new();
+        wal.write(vec![record(kind::HARD_STATE, 0, 1, 0), recovery.clone()]).unwrap();
+        assert_eq!(wal.disk.log(0).replica.0, (1, 1));
+        wal.write(vec![record(kind::LEFT, 1, 1, 0), record(kind::JOINED, 9, 1, 0), recovery]).unwrap();
+        assert_eq!(wal.disk.log(0).replica.0, (9, 1));
+        wal.open(wal.next_lsn, vec![]).unwrap();
+        assert_eq!(wal.disk.log(0).replica.0, (9, 1), "after a restart");
     }
 
     #[test]
