@@ -37,6 +37,11 @@ const PENDING_LISTED_MAX: usize = 64;
 type PlacementNodes = BTreeMap<NodeId, PlacementNode>;
 
 impl PartitionMap {
+    /// The number of replicas of a log whose creator specifies none, if the cluster has that many hosts.
+    pub fn default_replicas(&self) -> u32 {
+        self.replication.max(REPLICAS_DEFAULT)
+    }
+
     /// Describes a log, with the numbers of its first pending partitions.
     pub(crate) fn log_view(&self, log: &LogInfo) -> LogView {
         let pending = log.partitions.iter().filter_map(|id| self.entry(id)).filter(|entry| entry.pending);
@@ -101,8 +106,7 @@ impl PartitionMap {
             }
             None => {}
         }
-        let replicas =
-            self.replication.max(REPLICAS_DEFAULT).min(self.candidate_host_count(placement_nodes).max(1));
+        let replicas = self.default_replicas().min(self.candidate_host_count(placement_nodes).max(1));
         self.apply_spec(
             LogInfo { settings: spec.settings, properties, ..LogInfo::new(id, name, owner, 0, replicas) },
             spec,

@@ -10,8 +10,6 @@ use std::time::Duration;
 use tidelog_metadata::{Command, LogSpec, PartitionMap};
 use tidelog_types::LogName;
 
-/// The number of replicas of a new log, unless the cluster was bootstrapped with more.
-const REPLICAS_DEFAULT: usize = 3;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -20,17 +18,17 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A log whose settings were ever altered is left alone, because its number may be an operator's choice. The catalog
 /// shows this also for a log that an older version has created. The command fails if an operator alters the log first.
 fn growth_command(map: &PartitionMap) -> Option<Command> {
-    let (log, replicas) = (map.log_named(LogName::GROUPS)?, map.replication().max(REPLICAS_DEFAULT));
+    let (log, replicas) = (map.log_named(LogName::GROUPS)?, map.default_replicas());
     let is_unaltered = log.version == map.entry(log.partitions.get(0)?)?.created_version;
-    if !is_unaltered || log.replicas as usize >= replicas {
+    if !is_unaltered || log.replicas >= replicas {
         return None;
     }
     let nodes = map.registry().iter().map(|(node, _)| node);
     let nodes = nodes.filter(|node| map.accepts_replicas(*node) && map.joining().all(|other| other != *node));
     // A node without a host name counts as a host of its own.
     let hosts = BTreeSet::from_iter(nodes.map(|node| map.nodes().host(node).ok_or(node)));
-    let spec = LogSpec { replicas: Some(replicas as u32), ..log.spec() };
-    (hosts.len() >= replicas).then(|| Command::alter_log(log.id, Some(log.version), spec))
+    let spec = LogSpec { replicas: Some(replicas), ..log.spec() };
+    (hosts.len() >= replicas as usize).then(|| Command::alter_log(log.id, Some(log.version), spec))
 }
 
 /// Raises the number of replicas when that is due. Never returns. Several nodes may send the same command, and all but
