@@ -147,7 +147,8 @@ impl core::ops::Deref for Appended {
 pub struct Records {
     /// The offsets of the returned records. The next read starts at the end of this range, even if the range is empty.
     pub offsets: Offsets,
-    /// The bounds of the partition on the responding node.
+    /// The bounds of the partition on the responding node. While its last entries await repair, the end is only a lower
+    /// bound.
     pub bounds: Bounds,
     /// The responding node's high-water mark (commit index). The result of a linearizable read reflects the log at this
     /// index or at a lower one.
@@ -319,7 +320,8 @@ pub struct Page {
     pub is_compacted: bool,
     /// The location at which the next read continues.
     pub next: OffsetAndEpoch,
-    /// The bounds of the partition on the responding node.
+    /// The bounds of the partition on the responding node. While its last entries await repair, the end is only a lower
+    /// bound.
     pub bounds: Bounds,
     /// The responding node's high-water mark (commit index).
     pub high_water: Index,

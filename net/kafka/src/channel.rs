@@ -108,7 +108,8 @@ impl<'a> Channel<'a> {
         Ok(())
     }
 
-    /// Sends a response, and charges it until it is sent. Its handler has made sure that there is room for it.
+    /// Sends a response, and charges it until it is sent. A handler whose response can be much larger than its request
+    /// has waited for room. Any other response is covered by the memory that the request has just released.
     pub(crate) async fn send_response(
         &self,
         client: &Client<'_>,
