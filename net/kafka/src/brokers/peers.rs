@@ -185,8 +185,7 @@ impl Peers {
     /// Returns the peers that answer but lead nothing, and whose catalog has lagged for `lag_max`, as it does on a
     /// full disk. Such a peer closes the connections of its clients.
     pub(super) fn outdated_nodes(&self, lag_max: Duration) -> BTreeSet<NodeId> {
-        let lagging =
-            self.answered().filter(|(_, state)| state.lag.is_some_and(|(_, time)| time >= lag_max));
+        let lagging = self.answered().filter(|(_, state)| state.lag.is_some_and(|(_, time)| time >= lag_max));
         let mut nodes = BTreeSet::from_iter(lagging.map(|(id, _)| id.node));
         let leading = self.answered().filter(|(_, state)| state.report.as_ref().is_some_and(|it| it.leads));
         leading.for_each(|(id, _)| _ = nodes.remove(&id.node));

@@ -26,6 +26,13 @@ pub(super) struct Entries {
     pub(super) entries: Vec<(RecordHeader, Bytes)>,
 }
 
+impl Entries {
+    /// The entries that begin below `end`.
+    pub(super) fn entries_below(&self, end: Offset) -> impl Iterator<Item = &(RecordHeader, Bytes)> {
+        self.entries.iter().take_while(move |(header, _)| header.covered_offsets().start < end)
+    }
+}
+
 pub(super) struct Leader<'a> {
     pub(super) node: &'a LocalNode,
     pub(super) replica: &'a LocalReplica,

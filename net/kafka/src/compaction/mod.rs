@@ -116,8 +116,8 @@ async fn compact_if_due(
     }
 
     let survivors = Survivors::new(policy, now, node.random(), node.options.memory / KEYS_MEMORY_DIVISOR);
-    let mut round = Round { leader, survivors };
-    let end = round.scan(Offsets { end: backlog.limit, ..backlog.dirty }).await?;
+    let mut round = Round { leader, survivors, backlog };
+    let end = round.scan().await?;
     // The limit is a cursor within the first dirty batch.
     if end == backlog.dirty.start && !policy.are_tombstones_due(&backlog, now) {
         schedule.on_idle(observation, node.now());
@@ -139,6 +139,7 @@ async fn compact_if_due(
         oldest_tombstone: round.survivors.oldest_tombstone(),
     };
     round.leader.end_round(compaction).await?;
+    schedule.end_at_last_round = backlog.dirty.end;
     Ok(Some(offsets))
 }
 
@@ -163,7 +164,14 @@ async fn observe(
         time: time.ok_or("the replica has not reported its time")?,
         high_water,
         valid_for: cursors.iter().filter_map(|cursor| cursor.expires_in).min(),
-        backlog: Backlog { set, dirty, dirty_bytes, oldest_dirty, limit },
+        backlog: Backlog {
+            set,
+            dirty,
+            dirty_bytes,
+            oldest_dirty,
+            limit,
+            end_at_last_round: schedule.end_at_last_round,
+        },
     })
 }
 

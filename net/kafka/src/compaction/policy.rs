@@ -23,6 +23,9 @@ pub(super) struct Backlog {
     pub(super) oldest_dirty: Option<ReplicatedMs>,
     /// The offset that a round must not pass. A cursor can put it below the dirty records.
     pub(super) limit: Offset,
+    /// The end that the log had when this node's last round began, or 0. That round's entries come after this offset,
+    /// so they stay on the disks until a later round has passed it.
+    pub(super) end_at_last_round: Offset,
 }
 
 impl Backlog {
@@ -35,6 +38,22 @@ impl Backlog {
         let records = Offsets { end: end.min(self.dirty.end), ..self.dirty }.len();
         let bytes = u128::from(self.dirty_bytes) * u128::from(records) / u128::from(self.dirty.len().max(1));
         u64::try_from(bytes).unwrap_or(u64::MAX)
+    }
+
+    /// Whether a round may end at `end`, and leave the rest to the next one. Its set then stays on the disks until all
+    /// dirty records are compacted. So the round must free at least the size of a set, and the rest must be large
+    /// enough for another round.
+    pub(super) fn may_divide_at(&self, end: Offset) -> bool {
+        let (taken_bytes, set_bytes) = (self.dirty_bytes_below(end), self.set_bytes());
+        let rest_bytes = self.dirty_bytes_below(self.limit).saturating_sub(taken_bytes);
+        taken_bytes >= set_bytes && rest_bytes >= set_bytes.saturating_add(taken_bytes)
+    }
+
+    /// Whether a round frees about as much as it writes. Otherwise, sets would pile up on the disks while a minimum lag
+    /// or a cursor keeps the limit far below the end of the log.
+    fn frees_a_set(&self) -> bool {
+        self.limit >= self.end_at_last_round.min(self.dirty.end)
+            || self.dirty_bytes_below(self.limit) >= self.set_bytes()
     }
 }
 
@@ -84,8 +103,8 @@ impl Policy {
             .settings
             .quota_bytes
             .is_some_and(|quota| dirty_bytes >= quota.get().saturating_sub(set_bytes) / 2);
-        backlog.limit > backlog.dirty.start
-            && (is_worthwhile && exceeds_ratio || nears_quota || oldest_age_ms >= self.compaction.max_lag_ms)
+        let is_requested = is_worthwhile && exceeds_ratio || oldest_age_ms >= self.compaction.max_lag_ms;
+        backlog.limit > backlog.dirty.start && (is_requested && backlog.frees_a_set() || nears_quota)
     }
 
     /// Whether a round is due only to remove tombstones. It waits a quarter longer than it must, because every round of
@@ -95,6 +114,7 @@ impl Policy {
             self.compaction.delete_retention_ms.saturating_add(self.compaction.delete_retention_ms / 4);
         backlog.set.is_some_and(|set| {
             backlog.limit >= set.end
+                && backlog.frees_a_set()
                 && set.oldest_tombstone.0 > 0
                 && age_ms(set.oldest_tombstone, now) >= wait_ms
         })

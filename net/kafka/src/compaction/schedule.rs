@@ -32,6 +32,8 @@ pub(super) struct Schedule {
     not_before: Monotonic,
     failures: u32,
     observation: Option<Observation>,
+    /// See [`Backlog::end_at_last_round`].
+    pub(super) end_at_last_round: Offset,
 }
 
 impl Schedule {

@@ -17,9 +17,10 @@ pub(super) struct Survivors {
     salt: u128,
     newest: FixedMap<(u64, u64), Offset>,
     keys_max: usize,
-    /// The number of dirty records, and of those among them that have no key.
+    /// The number of noted records, of those that have no key, and of those whose key did not fit into the table.
     noted_records: u64,
     keyless_records: u64,
+    missed_records: u64,
     oldest_tombstone: Option<ReplicatedMs>,
 }
 
@@ -33,6 +34,7 @@ impl Survivors {
             keys_max: (bytes_max / BYTES_PER_KEY).max(1),
             noted_records: 0,
             keyless_records: 0,
+            missed_records: 0,
             oldest_tombstone: None,
         }
     }
@@ -48,24 +50,38 @@ impl Survivors {
         (first_half, hasher.finish())
     }
 
-    /// Whether the round must end before the next batch. It can only end between two batches, so the table may hold the
+    /// Whether the table must take no keys from further batches. A batch is never divided, so the table may hold the
     /// keys of one batch more than its limit.
     pub(super) fn is_full(&self) -> bool {
         self.newest.len() >= self.keys_max
     }
 
-    /// Records a dirty record. They must come in order.
-    pub(super) fn note(&mut self, record: &StoredRecord<'_>) {
+    /// Notes a record as the newest of its key, unless the key is new and `accepts_new_key` is false. The records must
+    /// come in order.
+    pub(super) fn note(&mut self, record: &StoredRecord<'_>, accepts_new_key: bool) {
         self.noted_records += 1;
         match record.view.key.map(|key| self.hash(key)) {
-            Some(hash) => drop(self.newest.insert(hash, record.offset)),
+            Some(hash) if accepts_new_key || self.newest.contains_key(&hash) => {
+                self.newest.insert(hash, record.offset);
+            }
+            Some(_) => self.missed_records += 1,
             None => self.keyless_records += 1,
         }
     }
 
+    /// Whether a noted key is not in the table, so that [`Self::select`] could keep an older record of that key.
+    pub(super) fn has_missed_keys(&self) -> bool {
+        self.missed_records > 0
+    }
+
+    /// Empties the table.
+    pub(super) fn forget_keys(&mut self) {
+        self.newest.clear();
+    }
+
     /// Estimates how many of the dirty bytes survive.
     pub(super) fn surviving_bytes(&self, dirty_bytes: u64) -> u64 {
-        let records = self.newest.len() as u64 + self.keyless_records;
+        let records = self.newest.len() as u64 + self.keyless_records + self.missed_records;
         (dirty_bytes / self.noted_records.max(1)).saturating_mul(records)
     }
 

@@ -30,6 +30,7 @@ fn backlog(dirty_bytes: u64, oldest_tombstone: u64) -> Backlog {
         dirty_bytes,
         oldest_dirty: Some(ReplicatedMs(0)),
         limit: Offset(200),
+        end_at_last_round: Offset::ZERO,
     }
 }
 
@@ -62,6 +63,25 @@ fn round_is_due_by_ratio_lag_or_quota() {
 }
 
 #[test]
+fn round_that_cannot_release_the_last_set_must_free_as_much() {
+    let policy = policy(&[("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "1")]);
+    for (dirty_bytes, limit, is_due) in [(MIB, 150, false), (MIB, 180, true), (2 * MIB, 150, true)] {
+        let backlog =
+            Backlog { limit: Offset(limit), end_at_last_round: Offset(180), ..backlog(dirty_bytes, 1) };
+        assert_eq!(due_at(&policy, &backlog).is_some(), is_due, "{backlog:?}");
+    }
+}
+
+#[test]
+fn backlog_is_divided_only_into_parts_that_outweigh_their_sets() {
+    let backlog = backlog(10 * MIB, 0);
+    assert_eq!(
+        [109, 110, 145, 146].map(|end| backlog.may_divide_at(Offset(end))),
+        [false, true, true, false]
+    );
+}
+
+#[test]
 fn expired_tombstone_causes_a_round_unless_a_cursor_is_in_the_set() {
     let (policy, backlog) = (policy(&[("delete.retention.ms", "8000")]), backlog(0, 1000));
     assert_eq!(due_at(&policy, &backlog), Some(11));
@@ -74,7 +94,7 @@ fn newest_record_of_each_key_and_keyless_records_survive() {
     let records = Vec::from_iter((0..).zip(keys).map(|(offset, key)| record(offset, key, true)));
     let mut survivors = Survivors::new(policy(&[]), ReplicatedMs(100), 7, 1000);
     // The first three records are the old set.
-    records[3..].iter().for_each(|record| survivors.note(record));
+    records[3..].iter().for_each(|record| survivors.note(record, true));
     let selected = records.iter().filter_map(|record| survivors.select(*record));
     assert_eq!(Vec::from_iter(selected.map(|record| record.offset.0)), [1, 2, 4, 5, 6]);
 }
@@ -101,7 +121,7 @@ fn retention_drops_even_the_newest_record_of_a_key() {
 fn table_of_keys_is_bounded() {
     let mut survivors = Survivors::new(policy(&[]), ReplicatedMs(0), 7, 200);
     let is_full = ["a", "a", "b"].map(|key| {
-        survivors.note(&record(0, Some(key), true));
+        survivors.note(&record(0, Some(key), true), true);
         survivors.is_full()
     });
     assert_eq!(is_full, [false, false, true]);

@@ -14,7 +14,7 @@ type Records = BTreeMap<u64, KeyValue>;
 
 /// Returns a cluster of three brokers whose topic is compacted as soon as it has records that are a second old.
 pub(crate) fn start(seed: u64) -> Harness {
-    let mut harness = Harness::new(seed, 3, &[("kafka.compaction_rate", "1MiB")]);
+    let mut harness = Harness::new(seed, 3, &[("kafka.compaction_rate", "1MiB"), ("kafka.memory", "16MiB")]);
     let configs = [
         ("cleanup.policy", "compact"),
         ("segment.ms", "1000"),
@@ -165,6 +165,25 @@ fn records_from_a_cursor_on_are_not_compacted() {
     let leader = harness.leader();
     let response = harness.call(leader, &list_offsets::Request { topics, ..Default::default() });
     assert_eq!(response.topics[0].partitions[0].offset, 10);
+}
+
+#[test]
+fn more_keys_than_the_table_holds_are_compacted_into_one_set() {
+    let (mut harness, mut produced) = (start(4), Records::new());
+    let log = harness.log();
+    harness.run(log.set_cursor("writer", Offset(0))).unwrap();
+    // The table holds 43,690 keys. Each of the two windows has keys that are overwritten at the end.
+    for first_key in (0..50_000).step_by(5000).chain([2500, 44_000]) {
+        produce(&mut harness, &mut produced, first_key..first_key + 5000, 1);
+    }
+    harness.wait(2 * SECOND);
+    harness.run(log.set_cursor("writer", Offset(60_000))).unwrap();
+    let leader = NodeId(harness.leader() as u64);
+    let last_index = harness.cluster.replica(leader, log.id()).watermarks().high_water;
+    harness.wait(25 * SECOND);
+    assert!(consume(&mut harness) == survivors(&produced));
+    let first_record = harness.run(log.read(..Offset(1)).try_collect::<Vec<_>>()).unwrap();
+    assert_eq!(first_record[0].index, last_index.next(), "the first set is the only one");
 }
 
 #[test]
