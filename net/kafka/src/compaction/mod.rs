@@ -115,7 +115,13 @@ async fn compact_if_due(
         return Ok(None);
     }
 
-    let survivors = Survivors::new(policy, now, node.random(), node.options.memory / KEYS_MEMORY_DIVISOR);
+    let survivors = Survivors::new(
+        policy,
+        now,
+        backlog.dirty.end,
+        node.random(),
+        node.options.memory / KEYS_MEMORY_DIVISOR,
+    );
     let mut round = Round { leader, survivors, backlog };
     let end = round.scan().await?;
     // The limit is a cursor within the first dirty batch.

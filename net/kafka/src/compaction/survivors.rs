@@ -13,6 +13,8 @@ pub(super) struct Survivors {
     policy: Policy,
     /// The time of the round.
     now: ReplicatedMs,
+    /// The end of the log when the round began.
+    log_end: Offset,
     /// A collision of two hashes would drop a key, so producers must not be able to compute them.
     salt: u128,
     newest: FixedMap<(u64, u64), Offset>,
@@ -25,10 +27,17 @@ pub(super) struct Survivors {
 }
 
 impl Survivors {
-    pub(super) fn new(policy: Policy, now: ReplicatedMs, salt: u128, bytes_max: usize) -> Survivors {
+    pub(super) fn new(
+        policy: Policy,
+        now: ReplicatedMs,
+        log_end: Offset,
+        salt: u128,
+        bytes_max: usize,
+    ) -> Survivors {
         Survivors {
             policy,
             now,
+            log_end,
             salt,
             newest: FixedMap::default(),
             keys_max: (bytes_max / BYTES_PER_KEY).max(1),
@@ -94,7 +103,8 @@ impl Survivors {
         if self.newest.get(&self.hash(key)).is_some_and(|newest| *newest > record.offset) {
             return None;
         }
-        if record.view.value.is_none() {
+        // As in Kafka, the last record of the log stays. Karapace and goka wait for its offset when they start.
+        if record.view.value.is_none() && record.offset.next() < self.log_end {
             // A tombstone survives its first round in any case, because a consumer may just have read the value that
             // this round drops.
             if record.carried_since.is_some_and(|since| self.policy.has_tombstone_expired(since, self.now)) {

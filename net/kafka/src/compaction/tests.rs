@@ -92,7 +92,7 @@ fn expired_tombstone_causes_a_round_unless_a_cursor_is_in_the_set() {
 fn newest_record_of_each_key_and_keyless_records_survive() {
     let keys = [Some("a"), None, Some("b"), Some("a"), None, Some("c"), Some("a")];
     let records = Vec::from_iter((0..).zip(keys).map(|(offset, key)| record(offset, key, true)));
-    let mut survivors = Survivors::new(policy(&[]), ReplicatedMs(100), 7, 1000);
+    let mut survivors = Survivors::new(policy(&[]), ReplicatedMs(100), Offset(100), 7, 1000);
     // The first three records are the old set.
     records[3..].iter().for_each(|record| survivors.note(record, true));
     let selected = records.iter().filter_map(|record| survivors.select(*record));
@@ -102,7 +102,7 @@ fn newest_record_of_each_key_and_keyless_records_survive() {
 #[test]
 fn tombstone_expires_from_its_first_round() {
     let policy = policy(&[("delete.retention.ms", "100")]);
-    let round_at = |time| Survivors::new(policy, ReplicatedMs(time), 7, 1000);
+    let round_at = |time| Survivors::new(policy, ReplicatedMs(time), Offset(100), 7, 1000);
     let mut first_round = round_at(5000);
     let carried = first_round.select(record(0, Some("a"), false)).unwrap();
     assert_eq!(first_round.oldest_tombstone(), ReplicatedMs(5000));
@@ -113,13 +113,13 @@ fn tombstone_expires_from_its_first_round() {
 #[test]
 fn retention_drops_even_the_newest_record_of_a_key() {
     let settings = LogSettings { retention_age_ms: NonZeroU64::new(100), ..LogSettings::default() };
-    let mut survivors = Survivors::new(policy_with(&[], settings), ReplicatedMs(110), 7, 1000);
+    let mut survivors = Survivors::new(policy_with(&[], settings), ReplicatedMs(110), Offset(100), 7, 1000);
     assert_eq!([9, 10].map(|time| survivors.select(record(time, Some("a"), true)).is_some()), [false, true]);
 }
 
 #[test]
 fn table_of_keys_is_bounded() {
-    let mut survivors = Survivors::new(policy(&[]), ReplicatedMs(0), 7, 200);
+    let mut survivors = Survivors::new(policy(&[]), ReplicatedMs(0), Offset(100), 7, 200);
     let is_full = ["a", "a", "b"].map(|key| {
         survivors.note(&record(0, Some(key), true), true);
         survivors.is_full()

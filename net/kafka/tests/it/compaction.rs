@@ -140,9 +140,9 @@ fn compacted_topic_keeps_newest_values_at_their_offsets_on_every_replica() {
     assert_eq!(consume(&mut harness), expected);
     assert!(harness.run(log.describe()).unwrap().bytes < 3 * 45 * 100);
 
-    // The tombstones are the last records, so their removal leaves a gap before the end of the log.
+    // The tombstones expire, except for the one that is the last record of the log.
     harness.wait(25 * SECOND);
-    expected.retain(|_, (_, value)| value.is_some());
+    expected.retain(|offset, (_, value)| value.is_some() || *offset + 1 == produced.len() as u64);
     assert_eq!(consume(&mut harness), expected);
     harness.cluster.replace(NodeId(2)).unwrap();
     harness.start(2);
