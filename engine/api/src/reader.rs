@@ -46,6 +46,8 @@ pub struct Reader {
     progress: ReadProgress,
     /// The exclusive end of the range. The first page limits it to the end that the log had then.
     to: Option<Offset>,
+    /// Whether the caller has named no end.
+    is_open_ended: bool,
     consistency: ConsistencyLevel,
     bytes_max: u32,
     /// Whether there is nothing more to fetch.
@@ -56,7 +58,15 @@ impl Reader {
     pub(crate) fn new(partition: Partition, from: Start, to: Option<Offset>) -> Reader {
         let (bytes_max, consistency) = (partition.read_bytes_max(), ConsistencyLevel::Linearizable);
         let (fetcher, progress) = (PageFetcher::new(partition), ReadProgress::new(from));
-        Reader { fetcher, progress, to, consistency, bytes_max, is_exhausted: false }
+        Reader {
+            fetcher,
+            progress,
+            to,
+            is_open_ended: to.is_none(),
+            consistency,
+            bytes_max,
+            is_exhausted: false,
+        }
     }
 
     /// Sets the consistency level, which determines how fresh the read must be.
@@ -66,7 +76,7 @@ impl Reader {
 
     /// Ends the read before this offset.
     pub fn until(self, end: Offset) -> Reader {
-        Reader { to: Some(end), ..self }
+        Reader { to: Some(end), is_open_ended: false, ..self }
     }
 
     /// Fetches at most this many bytes per request, or a single larger batch.
@@ -112,6 +122,8 @@ impl Reader {
         let is_first_page = !self.progress.has_first_page;
         let (next_offset, log_end, is_empty) =
             (page.next.offset, page.bounds.end, page.records.is_empty() && !page.is_compacted);
+        // Compaction may have removed records in favour of newer ones after the end that the first page had.
+        self.to.take_if(|_| self.is_open_ended && page.is_compacted);
         self.progress.on_page(page)?;
         let to = self.to.map_or(log_end, |to| if is_first_page { to.min(log_end) } else { to });
         (self.to, self.is_exhausted) = (Some(to), next_offset >= to);

@@ -187,6 +187,18 @@ fn more_keys_than_the_table_holds_are_compacted_into_one_set() {
 }
 
 #[test]
+fn native_read_that_a_round_overtakes_misses_no_key() {
+    let (mut harness, mut produced) = (start(5), Records::new());
+    (0..3).for_each(|key| produce(&mut harness, &mut produced, key..key + 1, 10));
+    let mut reader = harness.log().read(..).at_most(1);
+    assert_eq!(harness.run(reader.next()).unwrap().unwrap().offset, Offset(0));
+    produce(&mut harness, &mut produced, 2..3, 10);
+    harness.wait(14 * SECOND);
+    let records = harness.run(reader.try_collect::<Vec<_>>()).unwrap();
+    assert_eq!(Vec::from_iter(records.iter().map(|record| record.offset.0)), [1, 3]);
+}
+
+#[test]
 fn power_loss_during_a_round_loses_no_key() {
     let (mut harness, mut produced) = (start(3), Records::new());
     let id = harness.log().id();
