@@ -199,6 +199,20 @@ fn native_read_that_a_round_overtakes_misses_no_key() {
 }
 
 #[test]
+fn read_from_a_time_before_a_round_begins_at_the_next_record() {
+    let (mut harness, mut produced) = (start(6), Records::new());
+    let log = harness.log();
+    produce(&mut harness, &mut produced, 0..1, 10);
+    let appended_at = harness.run(log.read(..).try_collect::<Vec<_>>()).unwrap()[0].timestamp;
+    harness.wait(14 * SECOND);
+    harness.run(log.set_cursor("reader", Offset(1))).unwrap();
+    produce(&mut harness, &mut produced, 1..2, 10);
+    let from = tidelog_protocol::Start::Time(tidelog_types::ReplicatedMs(appended_at.0 + 500));
+    let records = harness.run(log.read_from(from).try_collect::<Vec<_>>()).unwrap();
+    assert_eq!(Vec::from_iter(records.iter().map(|record| record.offset.0)), [1]);
+}
+
+#[test]
 fn power_loss_during_a_round_loses_no_key() {
     let (mut harness, mut produced) = (start(3), Records::new());
     let id = harness.log().id();

@@ -125,8 +125,8 @@ pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> 
 }
 
 /// Truncates a sequence of entries after the entry at `last`, or after the entry that holds the record before `to` if
-/// that comes first. It also ends before a carried entry, unless that is the first entry. Returns the offsets of the
-/// remaining entries, or `None` if there are none.
+/// that comes first. A carried entry never shares the sequence with others: it is either the only entry, or the first
+/// one to be removed. Returns the offsets of the remaining entries, or `None` if there are none.
 pub(super) fn truncate_entries(buffers: &mut BufferList, last: Index, to: Option<Offset>) -> Option<Offsets> {
     let (mut offsets, mut retained_bytes) = (None::<Offsets>, 0);
     for record in record::records_in_buffers(buffers) {
@@ -139,6 +139,9 @@ pub(super) fn truncate_entries(buffers: &mut BufferList, last: Index, to: Option
         }
         offsets.get_or_insert(header.offsets()).end = header.offsets().end;
         retained_bytes += header.record_bytes();
+        if header.kind == RecordKind::Carried {
+            break;
+        }
     }
     buffers.retain(|buffer| {
         buffer.truncate(retained_bytes);
