@@ -440,7 +440,8 @@ impl Planner<'_> {
         // A carried set replaces the records below the saved start, if none of them is newer than the target time.
         let usable_set =
             |partition: &SavedPartition| partition.carried.clone().filter(|set| set.is_complete_at(until));
-        let has_later_set = usable_set(saved).is_some();
+        // It must not begin after the base's start, because a later trim is to be undone.
+        let has_later_set = usable_set(saved).is_some_and(|set| set.start <= at_base.log_start());
         let start =
             if has_later_set { saved.bounds.start } else { at_base.bounds.start.min(saved.bounds.start) };
         let mut plan = self.plan_as_saved(saved, start).await?;
@@ -518,7 +519,7 @@ impl Planner<'_> {
             let SavedPartition { bounds, cursors, carried, .. } = &mut plan.saved;
             bounds.sealed = at_base.bounds.sealed && end == bounds.end;
             (bounds.start, bounds.end) = (start.clamp(first_offset, end), end);
-            *carried = [saved, at_base]
+            *carried = [at_base, saved]
                 .into_iter()
                 .filter(|it| it.bounds.start == bounds.start)
                 .find_map(usable_set);

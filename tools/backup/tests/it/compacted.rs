@@ -5,6 +5,7 @@ use crate::harness::{
     start_cluster,
 };
 use futures_util::TryStreamExt;
+use tidelog_backup::RestoreOptions;
 use tidelog_client::wire::ClientRequest;
 use tidelog_client::{LogOptions, Offset, Partition};
 use tidelog_protocol::carried::{SetBuilder, StoredRecord};
@@ -32,6 +33,24 @@ fn compact(cluster: &mut TestCluster, log: &Partition, replaces: Index) -> Index
         cluster.run(client.request(ClientRequest::new(request))).unwrap();
     }
     cluster.run(log.read(..).try_collect::<Vec<_>>()).unwrap().last().unwrap().index
+}
+
+#[test]
+fn point_in_time_restore_undoes_a_trim_within_the_set() {
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = create_log(&mut source, "table", LogOptions::until_trimmed());
+    append_batches(&mut source, &log, 4, 10);
+    compact(&mut source, &log, Index::ZERO);
+    destination.back_up(&mut source);
+    append_batches(&mut source, &log, 1, 10);
+    let expected = log_content(&mut source, &log);
+    source.run(log.trim(Offset(7))).unwrap();
+    append_batches(&mut source, &log, 1, 10);
+    destination.back_up(&mut source);
+    let until = expected.last().map(|record| record.timestamp);
+    destination.restore(&mut source, RestoreOptions { until, ..single_log("table", "earlier") }).unwrap();
+    let restored = open_log(&mut source, "earlier");
+    assert_eq!(log_content(&mut source, &restored), expected);
 }
 
 #[test]
