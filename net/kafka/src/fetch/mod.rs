@@ -211,8 +211,19 @@ impl<'a> Fetcher<'a> {
 
     /// Records a partition's error, and ends its subscription. The next request starts over with that partition.
     fn fail(&mut self, slot: Slot, code: Code, draft: &mut Draft) {
-        self.session.partition(slot).reader = None;
+        let (Client { gateway, listener, .. }, reader) =
+            (self.client, self.session.partition(slot).reader.take());
         draft.fail(slot, code);
+        // After `NOT_LEADER`, franz-go and kcat stay with their follower for minutes, because the leader has not changed.
+        if let Some(reader) = reader.filter(|_| code == Code::NOT_LEADER && self.is_nearby) {
+            let (node, map) = (&gateway.node, gateway.node.catalog().map);
+            let leader = gateway.brokers.with_layout(node, listener, &map, |layout| {
+                layout.leader(reader.partition()).map(|broker| broker.id)
+            });
+            if let Some(leader) = leader.filter(|leader| *leader != broker_id(node.id)) {
+                draft.redirect(slot, leader);
+            }
+        }
     }
 
     fn reader(&mut self, slot: Slot) -> &mut Reader<'a> {

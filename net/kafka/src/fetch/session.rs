@@ -281,6 +281,10 @@ fn partition_data(index: i32, outcome: Outcome) -> fetch::PartitionData {
             records: outcome.records.into(),
             ..Default::default()
         },
+        // Clients follow a redirect only if it comes without an error.
+        Err(_) if let Some(preferred_replica) = outcome.redirect => {
+            fetch::PartitionData { index, preferred_replica, ..Default::default() }
+        }
         Err(code) => fetch::PartitionData { index, code, ..Default::default() },
     }
 }

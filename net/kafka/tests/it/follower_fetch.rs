@@ -56,7 +56,7 @@ fn consumer_is_sent_to_follower_in_its_zone_and_follows_the_log_there() {
         (follower, request_near(leader, 0), Err(Code::NOT_LEADER)),
         (follower, fetch_request(0, 1000), Err(Code::NOT_LEADER)),
         // Only the leader decides that an offset is out of range.
-        (follower, request_near(follower, 2), Err(Code::NOT_LEADER)),
+        (follower, request_near(follower, 2), Ok((leader, vec![]))),
         (leader, request_near(follower, 2), Err(Code::OFFSET_OUT_OF_RANGE)),
     ] {
         assert_eq!(outcome(harness.call(broker, &request)), expected, "{broker}: {request:?}");
@@ -83,18 +83,17 @@ fn leader_serves_consumer_that_comes_back_or_whose_follower_is_down() {
 #[test]
 fn follower_that_cannot_keep_up_sends_its_consumer_back() {
     let (harness, leader, follower) = &mut cluster_in_zones();
-    let (connection, request) = (&mut harness.net.connect(*follower), request_near(*follower, 1));
-    assert_eq!(fetch(harness, connection, &request), Ok((-1, vec![])));
-    // A write to another log stalls the follower's disk. It keeps naming its leader, but accepts no more entries, so
-    // nothing marks the consumer's subscription.
-    let other_log = harness.run(harness.net.cluster.open_log("default")).unwrap().partition(0);
+    let (connection, request) = (&mut harness.net.connect(*follower), request_near(*follower, 2));
+    // The first write stalls the follower's disk. It keeps naming its leader, but gets no more entries, so nothing marks
+    // the consumer's subscription.
     harness.cluster.world().hang_disk(*follower as u64, 3600 * SECOND);
-    _ = harness.run(other_log.append("stalls"));
-    harness.wait(3 * SECOND);
+    assert_eq!(fetch(harness, connection, &request_near(*follower, 1)), Ok((-1, vec![])));
     harness.produce(*leader, batch(NO_PRODUCER, &["b"])).unwrap();
-    // Each request without records waits for half a second. A closed connection sends the consumer back too.
-    let first_news = (0..60)
-        .map(|_| harness.run(connection.call(&request)).map_or(Err(Code::NOT_LEADER), outcome))
-        .find(|result| *result != Ok((-1, vec![])));
-    assert_eq!(first_news, Some(Err(Code::NOT_LEADER)));
+    assert_eq!(fetch(harness, connection, &request_near(*follower, 1)), Ok((-1, vec![1])));
+    harness.wait(3 * SECOND);
+    harness.produce(*leader, batch(NO_PRODUCER, &["c"])).unwrap();
+    // Each request without records waits for half a second.
+    let first_news =
+        (0..60).map(|_| fetch(harness, connection, &request)).find(|result| *result != Ok((-1, vec![])));
+    assert_eq!(first_news, Some(Ok((*leader, vec![]))));
 }
