@@ -7,7 +7,7 @@
 //! | Level | Version | What it allows |
 //! |---|---|---|
 //! | 1 | 0.2 | the formats of that version |
-//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels; fragments; pipelined snapshots; compaction; users |
+//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels; fragments; pipelined snapshots; compaction; users; follower fetch |
 //!
 //! Tests set [`Options::feature_level`](crate::internal::Options::feature_level) to a level that no release has yet.
 //!
@@ -29,6 +29,8 @@ pub const FRAGMENTS: u32 = 2;
 pub(crate) const PIPELINED_SNAPSHOTS: u32 = 2;
 /// The level from which logs may be compacted. An earlier version cannot read carried entries.
 pub const COMPACTION: u32 = 2;
+/// The level from which Kafka consumers are sent to followers. An earlier version would not serve them there.
+pub const FOLLOWER_FETCH: u32 = 2;
 /// The level that users (`Command::User`) need. An earlier version could apply neither the command nor the snapshot.
 pub(crate) const USERS: u32 = 2;
 

@@ -26,6 +26,7 @@ use std::time::Duration;
 use tidelog_metadata::PermissionKind;
 use tidelog_net::internal::Pool;
 use tidelog_node::Pending;
+use tidelog_node::internal::feature_level;
 use tidelog_protocol::Records;
 use tidelog_types::Monotonic;
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -138,7 +139,8 @@ impl<'a> Fetcher<'a> {
     /// been read first, because only an offset in range may be redirected.
     fn redirect(&mut self, zone: &str, draft: &mut Draft) {
         let (gateway, now) = (self.client.gateway, self.client.gateway.node.now());
-        if !self.redirects.are_allowed(now) {
+        let feature_level = gateway.node.handles.catalog().feature_level;
+        if feature_level < feature_level::FOLLOWER_FETCH || !self.redirects.are_allowed(now) {
             return;
         }
         let map = gateway.node.catalog().map;
