@@ -40,7 +40,7 @@ pub(crate) async fn authenticate(
         return Ok(PortIdentity::Anonymous);
     }
     let gateway = channel.gateway;
-    let (id, evicted) = lock(&gateway.handshakes).begin(remote.ip().to_canonical(), gateway.node.now());
+    let (id, evicted) = lock(&gateway.handshakes).begin(remote.ip(), gateway.node.now());
     let handshake = Handshake { gateway, remote, id };
     let identify = async {
         match handshake.run_tls(channel, listener, buffer).await? {

@@ -7,7 +7,7 @@
 use futures_channel::oneshot;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::task::Waker;
 use std::time::Duration;
 use tidelog_node::config::KafkaSection;
@@ -79,7 +79,12 @@ impl Handshakes {
 
     /// Registers a connection. The receiver completes if it must be closed because there are too many, which may be at
     /// once.
-    pub(crate) fn begin(&mut self, host: IpAddr, now: Monotonic) -> (HandshakeId, oneshot::Receiver<()>) {
+    pub(crate) fn begin(&mut self, address: IpAddr, now: Monotonic) -> (HandshakeId, oneshot::Receiver<()>) {
+        let host = match address.to_canonical() {
+            // One machine can use all addresses of its /64 network.
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address @ IpAddr::V4(_) => address,
+        };
         self.last_number += 1;
         let (number, (eviction, evicted)) = (self.last_number, oneshot::channel());
         // A new host goes to the back, or it could take every turn by reconnecting.
@@ -96,7 +101,8 @@ impl Handshakes {
     }
 
     /// Chooses the connection to close, from the hosts that have the most: the one that has stalled longest, or else
-    /// the newest.
+    /// the newest. If no host has more than one, it is the oldest, because otherwise the connections of many hosts could
+    /// keep out every newcomer.
     fn victim(&self, now: Monotonic) -> Option<HandshakeId> {
         let candidates = self.hosts.iter().flat_map(|(address, host)| {
             host.connections.iter().map(move |(number, connection)| {
@@ -104,8 +110,9 @@ impl Handshakes {
                     Awaited::Client(since) if now.since(since) >= STALLED_AFTER => Some(Reverse(since)),
                     _ => None,
                 };
+                let age_rank = if host.connections.len() == 1 { u64::MAX - number } else { *number };
                 (
-                    (host.connections.len(), stalled_since, *number),
+                    (host.connections.len(), stalled_since, age_rank),
                     HandshakeId { host: *address, number: *number },
                 )
             })
@@ -259,6 +266,20 @@ mod tests {
         assert_eq!(woken(), [false, true, false]);
         assert_eq!(handshakes.request_turn(ids[1], Waker::noop(), at(1)), Turn::Granted);
         assert_eq!(woken(), [false, false, true]);
+    }
+
+    #[test]
+    fn connections_of_many_addresses_do_not_keep_a_newcomer_out() {
+        let ipv4 = |number: u32| IpAddr::from(std::net::Ipv4Addr::from_bits(number));
+        let ipv6 = |number: u32| IpAddr::from(Ipv6Addr::from_bits(1 << 127 | u128::from(number)));
+        for (address, expected_victim) in [(&ipv4 as &dyn Fn(u32) -> IpAddr, 0), (&ipv6, 255)] {
+            let (handshakes, numbers) = (&mut Handshakes::new(1), 0..KafkaSection::HANDSHAKES_MAX as u32);
+            let mut connections =
+                Vec::from_iter(numbers.map(|number| handshakes.begin(address(number), at(0))));
+            connections.push(begin(handshakes, 1, 1));
+            let victim = connections.iter_mut().position(|(_, evicted)| evicted.try_recv().is_err());
+            assert_eq!(victim, Some(expected_victim));
+        }
     }
 
     #[test]
