@@ -225,7 +225,7 @@ impl Frame<'_> {
             m::describe_configs::KEY => describe!(configs::describe),
             m::alter_configs::KEY => call!(configs::replace),
             m::incremental_alter_configs::KEY => call!(configs::alter),
-            m::describe_log_dirs::KEY => call!(admin::log_dirs::describe),
+            m::describe_log_dirs::KEY => describe!(admin::log_dirs::describe),
             m::elect_leaders::KEY => call!(admin::elections::elect),
             m::describe_producers::KEY => call!(admin::producers::describe),
             m::list_partition_reassignments::KEY => call!(admin::list_reassignments),
@@ -249,7 +249,7 @@ impl Frame<'_> {
             m::offset_commit::KEY => call!(groups::commits::store),
             m::offset_fetch::KEY => call!(groups::commits::fetch),
             m::offset_delete::KEY => call!(groups::commits::delete),
-            m::describe_user_scram_credentials::KEY => call!(users::describe),
+            m::describe_user_scram_credentials::KEY => describe!(users::describe),
             m::alter_user_scram_credentials::KEY => call!(users::alter),
             // The listener does not use SASL, or the client has logged in already.
             m::sasl_handshake::KEY => self.encode(&m::sasl_handshake::Response {

@@ -3,6 +3,7 @@
 
 use crate::catalog::Catalog;
 use crate::client::Client;
+use crate::memory::Purpose;
 use crate::topics::admin_timeout;
 use crate::wire::messages::elect_leaders;
 use crate::wire::{Code, Rejection, Topic, flatten, regroup};
@@ -14,6 +15,8 @@ use tidelog_protocol::{Admin, Request};
 const PREFERRED: i8 = 0;
 const UNCLEAN: i8 = 1;
 const CONCURRENT_ELECTIONS_MAX: usize = 64;
+/// An estimate of the memory for the result of one partition.
+const RESULT_BYTES: usize = 128;
 /// The time after which a partition whose leader does not respond counts as having none.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -26,6 +29,10 @@ pub(crate) async fn elect(client: &Client<'_>, request: elect_leaders::Request) 
     });
     // No list requests all partitions.
     let (catalog, is_for_all) = (node.fresh_catalog().await, request.topics.is_none());
+    let mut memory = client.reservation_for(Purpose::Description);
+    if is_for_all && admission.is_ok() {
+        memory.await_room(catalog.map.partition_count() * RESULT_BYTES).await;
+    }
     let topics = request.topics.unwrap_or_else(|| {
         let logs = catalog.map.logs().filter(|log| admission.is_ok() && catalog.topic(&log.name).is_some());
         logs.map(|log| Topic {
