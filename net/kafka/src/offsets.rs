@@ -183,7 +183,7 @@ async fn search(
         client.charge_and_yield(started_at).await;
         let Some(step) = step else { return Ok(None) };
         if step.is_gap && gap_pages_left == 0 {
-            time_indexes.request_rebuild(replica.id());
+            time_indexes.request_rebuild(replica.id(), target);
             return Err(NOT_READY);
         }
         gap_pages_left -= usize::from(step.is_gap);

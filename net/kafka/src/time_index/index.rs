@@ -12,8 +12,8 @@ use tidelog_types::{Offset, Offsets, RecoveryEpoch};
 /// The size up to which spans grow, and thus about the amount that a lookup has to read and decode.
 pub(super) const SPAN_BYTES: u64 = 1 << 20;
 
-/// The record that a lookup asks for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The record that a lookup asks for. A greater target needs at least as much of the log to be indexed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Target {
     /// The first record whose timestamp is at least this one.
     AtLeast(i64),
@@ -167,9 +167,9 @@ impl TimeIndex {
         (next < end).then_some(Step { from: next, min_ms, is_gap: true }).or(highest)
     }
 
-    /// Returns the start of the first gap below the highest known end.
-    pub(super) fn first_gap(&self) -> Option<Offset> {
-        self.next_step(Target::Highest, self.bounds.end).filter(|step| step.is_gap).map(|step| step.from)
+    /// Returns the start of the first gap below the highest known end, if a lookup of `target` has to read it.
+    pub(super) fn first_gap(&self, target: Target) -> Option<Offset> {
+        self.next_step(target, self.bounds.end).filter(|step| step.is_gap).map(|step| step.from)
     }
 
     /// Reduces the number of spans to about half or less, by joining the small ones. Of two small spans with a gap between them,

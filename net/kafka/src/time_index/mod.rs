@@ -17,7 +17,7 @@ use crate::reads::read;
 use crate::wire::Code;
 use futures_util::future::join;
 use futures_util::task::AtomicWaker;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
@@ -42,8 +42,8 @@ pub(crate) type SharedIndex = Arc<Mutex<TimeIndex>>;
 #[derive(Default)]
 pub(crate) struct TimeIndexes {
     partitions: Mutex<BTreeMap<PartitionId, SharedIndex>>,
-    /// The partitions whose gaps are being read in the background.
-    rebuilds: Mutex<BTreeSet<PartitionId>>,
+    /// The partitions whose gaps are being read in the background, each with the lookup that reaches farthest.
+    rebuilds: Mutex<BTreeMap<PartitionId, Target>>,
     /// Wakes [`Self::rebuild`].
     rebuilder: AtomicWaker,
 }
@@ -53,14 +53,14 @@ impl TimeIndexes {
         Arc::clone(lock(&self.partitions).entry(partition).or_default())
     }
 
-    /// Has the gaps of a partition read, for as long as this node leads it.
-    pub(crate) fn request_rebuild(&self, partition: PartitionId) {
-        lock(&self.rebuilds).insert(partition);
+    /// Has the gaps before `target` read, for as long as this node leads the partition.
+    pub(crate) fn request_rebuild(&self, partition: PartitionId, target: Target) {
+        lock(&self.rebuilds).entry(partition).and_modify(|it| *it = target.max(*it)).or_insert(target);
         self.rebuilder.wake();
     }
 
     pub(crate) fn is_rebuilding(&self, partition: PartitionId) -> bool {
-        lock(&self.rebuilds).contains(&partition)
+        lock(&self.rebuilds).contains_key(&partition)
     }
 
     /// Runs the rebuilds, and bounds the memory of the indexes. Never returns.
@@ -77,12 +77,12 @@ impl TimeIndexes {
                 let partitions = lock(&self.rebuilds).clone();
                 if partitions.is_empty() { Poll::Pending } else { Poll::Ready(partitions) }
             });
-            for partition in partitions.await {
-                match rebuild_page(node, partition, &self.of(partition)).await {
+            for (partition, target) in partitions.await {
+                match rebuild_page(node, partition, &self.of(partition), target).await {
                     Some(Ok(())) => {}
                     Some(Err(Code::NOT_LEADER)) => node.time.sleep(BACKOFF).await,
                     // After a storage error, the next lookup reads the same page, and reports the error.
-                    _ => _ = lock(&self.rebuilds).remove(&partition),
+                    _ => lock(&self.rebuilds).retain(|id, newest| (*id, *newest) != (partition, target)),
                 }
             }
         }
@@ -116,13 +116,15 @@ impl TimeIndexes {
     }
 }
 
-/// Reads the first page of a partition's first gap. Returns `None` if there is no gap, or this node is not the leader.
+/// Reads the first page of a partition's first gap. Returns `None` if there is none before `target`, or this node is
+/// not the leader.
 async fn rebuild_page(
     node: &LocalNode,
     partition: PartitionId,
     index: &Mutex<TimeIndex>,
+    target: Target,
 ) -> Option<Result<(), Code>> {
-    let (replica, from) = (node.handles.replica(partition), lock(index).first_gap()?);
+    let (replica, from) = (node.handles.replica(partition), lock(index).first_gap(target)?);
     node.leader_generation(&replica)?;
     let slice_start = std::cell::Cell::new(node.now());
     let pause = async |_: Monotonic| {

@@ -143,8 +143,13 @@ fn lookup_in_old_timestamps_reads_little_and_is_retriable_while_index_is_rebuilt
     };
     check_cheap_lookups(&mut harness);
 
-    // A request waits for a short rebuild.
+    // A request waits for a short rebuild, which ends at the answer.
     restart(&mut harness);
+    let bytes_before = handles(&harness).metrics().read_bytes;
+    assert_eq!(found(&harness.call(1, &request(115))), Ok((12, 120)));
+    harness.wait(SECOND);
+    let bytes = handles(&harness).metrics().read_bytes - bytes_before;
+    assert!(bytes < 20 * MIB, "the rebuild has read {bytes} bytes");
     assert_eq!(found(&harness.call(1, &request(MAX_TIMESTAMP))), Ok((29, 5000)));
     check_cheap_lookups(&mut harness);
 

@@ -137,7 +137,7 @@ fn records_of_earlier_recovery_epoch_are_not_indexed() {
     index.add_appended(EPOCH, span(0, 1));
     index.add_read(EPOCH, span(1, 1));
     index.observe(Bounds { start: Offset(2), end: Offset(9), ..Bounds::default() });
-    assert_eq!((index.span_count(), index.first_gap()), (0, Some(Offset(0))));
+    assert_eq!((index.span_count(), index.first_gap(Target::Highest)), (0, Some(Offset(0))));
 }
 
 #[test]
