@@ -45,8 +45,7 @@ const IGNORED_GROUP_CONFIGS: &[&str] = &["consumer.", "share.", "streams."];
 const ATTEMPTS_MAX: usize = 8;
 
 fn broker_configs(gateway: &Gateway) -> Vec<Config> {
-    // A topic gets three replicas by default, or one on each broker if there are fewer brokers.
-    let defaults = TopicConfig::new(gateway.brokers.count().min(3) as u32);
+    let defaults = TopicConfig::new(gateway.default_replicas());
     let node_configs = [
         ("broker.id", gateway.node.id.to_string()),
         ("auto.create.topics.enable", gateway.node.options.auto_create.to_string()),

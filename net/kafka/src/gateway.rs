@@ -115,4 +115,9 @@ impl Gateway {
     pub(crate) fn ledger(&self) -> MutexGuard<'_, Ledger> {
         lock(&self.ledger)
     }
+
+    /// The number of replicas that a topic gets if its creator names none.
+    pub(crate) fn default_replicas(&self) -> u32 {
+        self.node.catalog().map.default_replicas().min(self.brokers.count() as u32)
+    }
 }

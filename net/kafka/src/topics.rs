@@ -398,7 +398,7 @@ async fn create_one(
             )));
         }
     };
-    let mut config = TopicConfig::new(replicas.unwrap_or(replicas_max.min(3)));
+    let mut config = TopicConfig::new(replicas.unwrap_or_else(|| client.gateway.default_replicas()));
     config.replace(&requested.configs)?;
     let (settings, properties) = config.to_log_settings(Default::default());
     let mut response = create_topics::TopicResult {
