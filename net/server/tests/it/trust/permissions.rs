@@ -352,7 +352,7 @@ fn node_stops_using_permissions_known_to_be_stale() {
         .unwrap();
     let read = ClientRequest::read(PARTITION, .., ConsistencyLevel::Local)
         .at(Target::Address(cluster.world.address(stale_node, PORT).into()));
-    cluster.connect_with_grants(&pki, "shop", &[ReadLogs], "");
+    let shop = cluster.connect_with_grants(&pki, "shop", &[ReadLogs], "");
     cluster.request(read.clone()).unwrap();
     cluster.crash(stale_node);
     cluster.change_account("shop", AccountChange::Revoke);
@@ -367,7 +367,7 @@ fn node_stops_using_permissions_known_to_be_stale() {
     assert_fails_with(cluster.request(read.clone()), reason);
     // On a slow link, some of these deadlines pass while a retry is on its way. The error must still name the cause.
     let shape = tidelog_sim::LinkShape { round_trip: Duration::from_millis(40), ..Default::default() };
-    cluster.world.shape_link(crate::logs::cluster::CLIENT, stale_node, shape);
+    cluster.world.shape_link(shop, stale_node, shape);
     let mut errors =
         (0..500).map(|n| cluster.request(read.clone().within(Duration::from_millis(500 + 7 * n))));
     let error = errors.find(|result| result.as_ref().unwrap_err().to_string().contains("on the last retry"));
