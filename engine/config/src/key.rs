@@ -344,7 +344,8 @@ impl Key {
                 }
                 return;
             }
-            (_, ValueKind::Listeners(field)) => {
+            // A string, as the builder writes it, has the list in it.
+            (list, ValueKind::Listeners(field)) if !list.is_str() => {
                 if let Some(listeners) = parse_listeners(value, report) {
                     *(field.set)(config) = listeners;
                 }
