@@ -117,11 +117,12 @@ impl LocalNode {
         self.leadership(replica).filter(is_leader).map(|leadership| leadership.generation)
     }
 
-    /// Returns `None` if the replica does not exist, knows no leader, or is on a shard that hangs.
+    /// Returns `None` if the replica does not exist, knows no leader, is on a shard that hangs, or is a follower whose
+    /// disk has stalled. Such a follower would forward each read to the leader, and notice no commits.
     pub(crate) fn replica_state(&self, replica: &LocalReplica) -> Option<ReplicaState> {
         let leadership = self.leadership(replica)?;
         let is_follower = leadership.leader.is_some_and(|leader| leader != self.id);
-        (is_follower || is_leader(&leadership))
+        (is_follower && !replica.is_held_back() || is_leader(&leadership))
             .then_some(ReplicaState { generation: leadership.generation, is_follower })
     }
 

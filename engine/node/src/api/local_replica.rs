@@ -113,6 +113,12 @@ impl LocalReplica {
         self.backend.watermarks.leadership()
     }
 
+    /// Whether this is a follower that cannot keep up with its leader until its disk completes a write. Its watermarks
+    /// may then stand still, and its reads of records are forwarded to the leader.
+    pub fn is_held_back(&self) -> bool {
+        self.backend.watermarks.is_held_back()
+    }
+
     /// Waits until this node knows the partition's leader. Fails if the node has stopped.
     ///
     /// # Examples

@@ -83,17 +83,18 @@ fn leader_serves_consumer_that_comes_back_or_whose_follower_is_down() {
 #[test]
 fn follower_that_cannot_keep_up_sends_its_consumer_back() {
     let (harness, leader, follower) = &mut cluster_in_zones();
-    let (connection, request) = (&mut harness.net.connect(*follower), request_near(*follower, 2));
-    // The first write stalls the follower's disk. It keeps naming its leader, but gets no more entries, so nothing marks
-    // the consumer's subscription.
+    let (connection, request) = (&mut harness.net.connect(*follower), request_near(*follower, 1));
+    let first_request = fetch::Request { session_epoch: 0, ..request.clone() };
+    let session = harness.run(connection.call(&first_request)).unwrap().session;
+    assert_ne!(session, 0);
+    // A write to another log stalls the follower's disk. It keeps naming its leader, and nothing marks the subscription.
+    let other_log = harness.run(harness.net.cluster.open_log("default")).unwrap().partition(0);
     harness.cluster.world().hang_disk(*follower as u64, 3600 * SECOND);
-    assert_eq!(fetch(harness, connection, &request_near(*follower, 1)), Ok((-1, vec![])));
-    harness.produce(*leader, batch(NO_PRODUCER, &["b"])).unwrap();
-    assert_eq!(fetch(harness, connection, &request_near(*follower, 1)), Ok((-1, vec![1])));
-    harness.wait(3 * SECOND);
-    harness.produce(*leader, batch(NO_PRODUCER, &["c"])).unwrap();
-    // Each request without records waits for half a second.
-    let first_news =
-        (0..60).map(|_| fetch(harness, connection, &request)).find(|result| *result != Ok((-1, vec![])));
-    assert_eq!(first_news, Some(Ok((*leader, vec![]))));
+    harness.run(other_log.append("stalls")).unwrap();
+    // Each request without news waits for half a second.
+    let first_news = (1..60).find_map(|session_epoch| {
+        let request = fetch::Request { session, session_epoch, topics: Vec::new(), ..request.clone() };
+        harness.run(connection.call(&request)).filter(|response| !response.topics.is_empty())
+    });
+    assert_eq!(first_news.map(outcome), Some(Ok((*leader, vec![]))));
 }
