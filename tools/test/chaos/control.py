@@ -93,8 +93,9 @@ class Client:
             (found,) = await self.results(self.admin.list_offsets({self.library.TopicPartition(topic, partition): spec}, request_timeout=30))
             return found.offset, found.timestamp
         except self.library.KafkaException as failure:
-            retriable = 'LEADER_NOT_AVAILABLE', 'NOT_LEADER_FOR_PARTITION', '_TRANSPORT', '_TIMED_OUT'
+            retriable = 'LEADER_NOT_AVAILABLE', 'NOT_LEADER_FOR_PARTITION', 'FENCED_LEADER_EPOCH', '_TRANSPORT', '_TIMED_OUT'
             require(failure.args[0].name() in retriable, 'a lookup has failed for good', topic, timestamp, failure)
+            await self.topics()  # refreshes the leaders and their epochs
 
     async def look_up(self, topic, timestamp, partition=0):
         return await until('the answer to a lookup', lambda: self.try_look_up(topic, timestamp, partition), 300)

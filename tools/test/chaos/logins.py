@@ -1,6 +1,6 @@
 """Kafka clients that log in with passwords, on two listeners."""
 
-import asyncio, contextlib, itertools, json, pathlib, struct, sys
+import asyncio, contextlib, itertools, json, os, pathlib, struct, sys
 import tidelog
 from backups import run_json
 from control import Apache, Client, System
@@ -95,6 +95,8 @@ class Logins:
 
     async def start_apache(self):
         """Kafka's PLAIN users are part of its configuration. Its own listener on port 9092 needs no login."""
+        # Kafka 4.4 rejects the SCRAM nonce of librdkafka before 2.6.1, which Debian's kcat uses.
+        os.environ['LD_LIBRARY_PATH'] = str(JUDGES / 'librdkafka/installed/lib')
         control, keystore = self.control, pathlib.Path(self.rig.root, 'keystore.pem')
         keystore.write_text(pathlib.Path(self.key).read_text() + pathlib.Path(self.certificate).read_text())
         listeners = ''.join(f',{protocol}://{address(1, protocol)}' for protocol in LISTENERS)
