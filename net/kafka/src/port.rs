@@ -117,7 +117,7 @@ impl Port {
         let compactor = Arc::clone(&gateway);
         spawn("kafka-compact", engine, Box::new(move || Box::pin(async move { compactor.compact().await })))?;
         spawn("kafka-groups", engine, Box::new(move || Box::pin(async move { gateway.run().await })))?;
-        for (listener, socket) in self.listeners.iter().cloned() {
+        for (listener, socket) in self.listeners.clone() {
             let acceptor = tokio::runtime::Builder::new_current_thread().build()?;
             let (serving, mut thread_queues) = (engine.wait_serving(|_| {}), thread_queues.clone());
             std::thread::Builder::new().name("kafka-accept".into()).spawn(move || {
