@@ -91,11 +91,14 @@ class Client:
         spec = self.api.OffsetSpec.max_timestamp() if timestamp is None else self.api.OffsetSpec.for_timestamp(timestamp)
         try:
             (found,) = await self.results(self.admin.list_offsets({self.library.TopicPartition(topic, partition): spec}, request_timeout=30))
-            return found.offset, found.timestamp
+            # librdkafka reports this offset, without an error, when a request to a dead leader has timed out.
+            if found.offset != self.library.OFFSET_INVALID:
+                return found.offset, found.timestamp
         except self.library.KafkaException as failure:
             retriable = 'LEADER_NOT_AVAILABLE', 'NOT_LEADER_FOR_PARTITION', 'FENCED_LEADER_EPOCH', '_TRANSPORT', '_TIMED_OUT'
             require(failure.args[0].name() in retriable, 'a lookup has failed for good', topic, timestamp, failure)
-            await self.topics()  # refreshes the leaders and their epochs
+        # The admin client keeps the leaders and their epochs that it has once cached.
+        self.admin = self.api.AdminClient(self.settings)
 
     async def look_up(self, topic, timestamp, partition=0):
         return await until('the answer to a lookup', lambda: self.try_look_up(topic, timestamp, partition), 300)
