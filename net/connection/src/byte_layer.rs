@@ -63,6 +63,9 @@ pub trait ByteLayer: Debug + Send {
     fn is_remote_closed(&self) -> bool {
         false
     }
+
+    /// Makes the next [`Self::encode`] announce the end of this side's stream. No frames may follow.
+    fn close(&mut self) {}
 }
 
 /// Creates a [`ByteLayer`] for each connection, from the credentials of a node or a client.

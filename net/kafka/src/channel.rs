@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use tidelog_connection::ByteLayer;
 
 /// A bidirectional byte stream, such as a TCP connection.
@@ -73,6 +73,9 @@ impl<'a> Channel<'a> {
         let mut ciphertext = BytesMut::with_capacity(if self.tls.is_some() { BUFFER_BYTES / 2 } else { 0 });
         let mut pace = client.map(|client| client.pace(Direction::Inbound, bytes));
         while buffer.len() < bytes {
+            if self.tls.as_ref().is_some_and(|tls| tls.borrow().is_remote_closed()) {
+                return Err(CloseReason::Closed);
+            }
             let done_bytes = buffer.len();
             let target = if self.tls.is_some() { &mut ciphertext } else { &mut *buffer };
             transferred(&mut pace, done_bytes, poll_fn(|cx| self.socket.poll_read(cx, target))).await?;
@@ -119,6 +122,19 @@ impl<'a> Channel<'a> {
         memory.set(if bytes > BUFFER_BYTES { bytes } else { 0 });
         client.charge_traffic(bytes)?;
         self.send(frame, Some(client)).await
+    }
+}
+
+impl Drop for Channel<'_> {
+    /// Answers the client's `close_notify`, for which some clients wait. The socket is closed next, so nothing is lost if
+    /// it has no room.
+    fn drop(&mut self) {
+        if let Some(tls) = self.tls.as_mut().map(RefCell::get_mut).filter(|tls| tls.is_remote_closed()) {
+            tls.close();
+            _ = self
+                .socket
+                .poll_write(&mut Context::from_waker(Waker::noop()), &[IoSlice::new(&tls.encode(&[]))]);
+        }
     }
 }
 

@@ -528,6 +528,10 @@ impl ByteLayer for TlsSession {
         self.is_remote_closed
     }
 
+    fn close(&mut self) {
+        self.tls.send_close_notify();
+    }
+
     fn verified_identity(&self) -> Option<&VerifiedIdentity> {
         if let TlsStage::Established(identity) = &self.stage { identity.as_ref() } else { None }
     }

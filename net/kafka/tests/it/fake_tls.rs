@@ -25,7 +25,7 @@ pub(crate) struct FakeTls;
 
 impl LayerFactory for FakeTls {
     fn server_layer(&self) -> Box<dyn ByteLayer> {
-        Box::new(Layer(None))
+        Box::new(Layer::default())
     }
     fn client_layer(&self) -> Box<dyn ByteLayer> {
         unreachable!("a gateway opens no connections")
@@ -38,26 +38,41 @@ impl LayerFactory for FakeTls {
     }
 }
 
-#[derive(Debug)]
-struct Layer(Option<VerifiedIdentity>);
+/// The message with which each side ends its stream.
+pub(crate) const CLOSE_NOTIFY: &[u8] = b"close_notify";
+
+#[derive(Debug, Default)]
+struct Layer {
+    identity: Option<VerifiedIdentity>,
+    is_remote_closed: bool,
+    is_closed: bool,
+}
 
 impl ByteLayer for Layer {
     fn decode(&mut self, received: &[u8], frames: &mut dyn FnMut(&[u8])) -> Result<(), String> {
-        if self.0.is_some() {
+        if received == CLOSE_NOTIFY {
+            self.is_remote_closed = true;
+        } else if self.identity.is_some() {
             frames(received);
         } else {
             let name = String::from_utf8_lossy(&received[HANDSHAKE.len()..]).into();
-            self.0 = Some(VerifiedIdentity { principal: Principal::Client(name), key: None });
+            self.identity = Some(VerifiedIdentity { principal: Principal::Client(name), key: None });
         }
         Ok(())
     }
     fn encode(&mut self, frames: &[Bytes]) -> Vec<u8> {
-        frames.concat()
+        if self.is_closed { CLOSE_NOTIFY.into() } else { frames.concat() }
+    }
+    fn is_remote_closed(&self) -> bool {
+        self.is_remote_closed
+    }
+    fn close(&mut self) {
+        self.is_closed = true;
     }
     fn verified_identity(&self) -> Option<&VerifiedIdentity> {
-        self.0.as_ref().filter(|identity| identity.principal != Principal::Client(String::new()))
+        self.identity.as_ref().filter(|identity| identity.principal != Principal::Client(String::new()))
     }
     fn is_established(&self) -> bool {
-        self.0.is_some()
+        self.identity.is_some()
     }
 }

@@ -1,7 +1,8 @@
 //! Tests of the addresses that a broker reports on each of its listeners, and of the listeners without SASL.
 
-use crate::fake_tls::{FakeTls, begin_tls};
+use crate::fake_tls::{CLOSE_NOTIFY, FakeTls, begin_tls};
 use crate::harness::*;
+use futures_util::StreamExt;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -35,6 +36,17 @@ fn broker_reports_addresses_that_peers_announce_for_the_clients_listener() {
         (response.node, &format!("{}:{}", response.host, response.port)),
         (coordinator, &outside[coordinator as usize - 1])
     );
+}
+
+#[test]
+fn broker_answers_close_notify_and_closes_the_connection() {
+    let harness = &mut Harness::new(1, 1, &[]);
+    harness.tls = Some(Arc::new(FakeTls));
+    harness.start(1);
+    let mut connection = begin_tls(connect(harness, "default"), "shop");
+    assert!(harness.run(connection.call(&metadata_request(TOPIC))).is_some());
+    connection.requests.unbounded_send(CLOSE_NOTIFY.into()).unwrap();
+    assert_eq!(harness.run(connection.responses.collect::<Vec<_>>()), [CLOSE_NOTIFY]);
 }
 
 #[test]
