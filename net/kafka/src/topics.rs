@@ -322,8 +322,13 @@ pub(crate) async fn describe_cluster(
     client: &Client<'_>,
     request: describe_cluster::Request,
 ) -> describe_cluster::Response {
+    const BROKERS: i8 = 1;
+    if request.endpoint_type != BROKERS {
+        let (code, message) = (Code::MISMATCHED_ENDPOINT_TYPE, Some("Tidelog has no controllers".into()));
+        return describe_cluster::Response { code, message, ..Default::default() };
+    }
     let (node, to_described) = (&client.gateway.node, |metadata::Broker { id, host, port, rack }| {
-        describe_cluster::Broker { id, host, port, rack }
+        describe_cluster::Broker { id, host, port, rack, is_fenced: false }
     });
     let (brokers, controller) =
         client.gateway.brokers.with_layout(node, client.listener, &node.catalog().map, |layout| {

@@ -66,6 +66,7 @@ impl Code {
     pub const DUPLICATE_RESOURCE: Code = Code(92);
     pub const UNACCEPTABLE_CREDENTIAL: Code = Code(93);
     pub const UNKNOWN_TOPIC_ID: Code = Code(100);
+    pub const MISMATCHED_ENDPOINT_TYPE: Code = Code(114);
 
     pub(crate) fn with_message(self, reason: impl ToString) -> Rejection {
         Rejection { code: self, message: Some(reason.to_string()) }

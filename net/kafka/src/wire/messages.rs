@@ -825,14 +825,17 @@ messages! {
         }
     }
 
-    describe_cluster = 60, versions 0..=0, flexible from 0 {
+    describe_cluster = 60, versions 0..=2, flexible from 0 {
         Request {
             include_authorized_operations: bool,
+            endpoint_type: i8 [1..] = 1,
+            include_fenced_brokers: bool [2..],
         }
         Response {
             throttle_ms: i32,
             code: Code,
             message: Option<String>,
+            endpoint_type: i8 [1..] = 1,
             cluster: String,
             controller: i32,
             brokers: Vec<Broker>,
@@ -843,6 +846,7 @@ messages! {
             host: String,
             port: i32,
             rack: Option<String>,
+            is_fenced: bool [2..],
         }
     }
 

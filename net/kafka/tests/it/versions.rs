@@ -75,6 +75,16 @@ fn metadata_finds_topics_by_id() {
 }
 
 #[test]
+fn cluster_has_brokers_but_no_controllers() {
+    let harness = &mut Harness::new(1, 1, &[]);
+    let responses = [1, 2].map(|endpoint_type| {
+        let response = harness.call(1, &describe_cluster::Request { endpoint_type, ..Default::default() });
+        (response.code, response.endpoint_type, response.brokers.len())
+    });
+    assert_eq!(responses, [(Code::NONE, 1, 1), (Code::MISMATCHED_ENDPOINT_TYPE, 1, 0)]);
+}
+
+#[test]
 fn groups_are_listed_as_classic() {
     let harness = &mut Harness::new(1, 1, &[]);
     harness.coordinator();
