@@ -245,6 +245,7 @@ impl BackupAttempt<'_> {
             after_prune: 0,
             kind,
             keys: self.save_core(&core, &cluster).await?,
+            has_users: core.map().access().users().iter().next().is_some(),
             cluster,
             cluster_name: self.nodes.cluster_name(),
             began_ms,

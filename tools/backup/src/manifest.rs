@@ -66,6 +66,9 @@ pub(crate) struct Manifest {
     pub(crate) recovery_epoch: RecoveryEpoch,
     /// The file that contains the [`SavedCore`].
     pub(crate) keys: BackupFile,
+    /// Whether that file has users.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_users: bool,
     pub(crate) logs: Vec<SavedLog>,
 }
 
@@ -234,9 +237,9 @@ impl Manifest {
             .flat_map(|log| (0..).zip(&log.partitions).map(|(number, it)| (&*log.name, number, it)))
     }
 
-    /// The oldest format that can describe this backup. Version 0.2 would restore a compacted log without its set.
+    /// The oldest format that can describe this backup. Version 0.2 would restore neither a carried set nor users.
     pub(crate) fn format(&self) -> u32 {
-        if self.partitions().any(|it| it.carried.is_some()) { 3 } else { 2 }
+        if self.has_users || self.partitions().any(|it| it.carried.is_some()) { 3 } else { 2 }
     }
 
     pub(crate) fn is_version_0_1(&self) -> bool {

@@ -146,6 +146,8 @@ fn users_are_restored_with_their_verifiers_and_decoy_key() {
     source.run(core.change_user("shop", UserChange::Set(vec![verifier], DecoyKey([8; 32])))).unwrap();
     destination.back_up(&mut source);
     assert_eq!(destination.restore(&mut target, RestoreOptions::default()).unwrap().users, 1);
+    let has_format_3 = destination.files().iter().any(|(_, bytes)| bytes.starts_with(b"{\"format\":3"));
+    assert!(has_format_3, "version 0.2 must reject the backup, because it would drop the users");
     assert_eq!(target.run(target.client().consistent_core().users()), source.run(core.users()));
     // No query returns the secrets, but a backup of the restored cluster shows that they are the same.
     let second_destination = Destination::new();
