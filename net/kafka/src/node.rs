@@ -56,7 +56,8 @@ pub(crate) struct LocalNode {
 impl LocalNode {
     pub(crate) fn new(config: &Config, handles: Handles, cluster: Cluster, time: Box<dyn Time>) -> LocalNode {
         let (id, options) = (config.node.id, config.kafka.clone());
-        let data_dir = config.node.data_dir.display().to_string();
+        let data_dir = &config.node.data_dir;
+        let data_dir = std::path::absolute(data_dir).as_ref().unwrap_or(data_dir).display().to_string();
         LocalNode { id, handles, cluster, time, options, data_dir, hung_shards: AtomicU64::new(0) }
     }
 
