@@ -9,6 +9,7 @@ mod settings;
 mod time;
 
 use super::ClusterArgs;
+use super::confirmation::YesArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -65,6 +66,8 @@ pub(crate) struct FinalizeArgs {
     /// Show what would be done, and change nothing
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    yes: YesArgs,
     /// How long to wait for every node to use the new feature level
     #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = flag::duration)]
     timeout: Duration,
@@ -91,7 +94,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::AcceptTime(args) => return time::run(&args),
     };
     let client = args.cluster.connect()?;
-    let deadline = clock::now().after(args.cluster.remaining(args.timeout));
+    let mut deadline = clock::now().after(args.cluster.remaining(args.timeout));
     let mut has_listed_logs = false;
     loop {
         let nodes = member_statuses(&client, &args.cluster)?;
@@ -111,8 +114,14 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         let enables_compaction = lagging
             .iter()
             .any(|node| (node.feature_level + 1..=target_level).contains(&feature_level::COMPACTION));
-        if enables_compaction && !std::mem::replace(&mut has_listed_logs, true) {
-            list_compacted_logs(&args, &client)?;
+        if enables_compaction
+            && !std::mem::replace(&mut has_listed_logs, true)
+            && list_compacted_logs(&args, &client)?
+        {
+            // Scripts of version 0.2 may rely on the default address, so they need no `--yes`.
+            let confirmation = args.yes.begin_in(&args.cluster, args.dry_run);
+            confirmation.confirm("remove all but the newest record of each key from these logs")?;
+            deadline = clock::now().after(args.timeout);
         }
         if lagging.is_empty() || args.dry_run {
             return print_levels(&args, &nodes, target_level);
@@ -136,8 +145,9 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// Names the logs that have kept every record so far, and will lose the older records of each key.
-fn list_compacted_logs(args: &FinalizeArgs, client: &Client) -> Result<(), Failure> {
+/// Names the logs that have kept every record so far, and will lose the older records of each key. Returns whether
+/// there are any.
+fn list_compacted_logs(args: &FinalizeArgs, client: &Client) -> Result<bool, Failure> {
     let logs = client.cluster().list_logs().wait().map_err(|error| {
         Failure::failed(format!("cannot list the logs that the upgrade would compact: {error}"))
     })?;
@@ -150,7 +160,7 @@ fn list_compacted_logs(args: &FinalizeArgs, client: &Client) -> Result<(), Failu
             Output::Text => args.output.print_summary(line)?,
         }
     }
-    Ok(())
+    Ok(logs.iter().any(|log| log.is_compacted()))
 }
 
 /// Returns the status of every member. Fails if a member is unreachable, because it may be running an earlier version.
