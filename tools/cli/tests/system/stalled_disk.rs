@@ -47,7 +47,8 @@ fn leader_with_stalled_disk_transfers_leadership_without_io_uring() {
 /// acknowledge the appends. Once its disk works again, the node catches up as a follower.
 fn check_stalled_leader(backend: &str) {
     let disks = [(); 3].map(|()| Disk::new(200 << 20).expect(NEEDS_ROOT));
-    let extra_config = &format!("[io]\nbackend = \"{backend}\"\n");
+    // On a busy host, the test can outlast the minute after which the nodes would balance their leaderships.
+    let extra_config = &format!("[io]\nbackend = \"{backend}\"\n[replication]\nbalance_after = \"0ms\"\n");
     let mut cluster = Cluster::prepare(&ClusterSpec { extra_config, ..ClusterSpec::default() });
     for (node, disk) in (1..).zip(&disks) {
         cluster.set_data_dir(node, disk.mount_point.join("data"));
