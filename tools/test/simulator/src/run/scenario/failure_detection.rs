@@ -98,7 +98,7 @@ fn node_whose_disk_hangs_again_and_again_is_replaced() {
     });
 }
 
-/// Node 1 leads the core and a partition, and loses its link to the only node that has no replica of that partition.
+/// A node leads the core and a partition, and loses its link to the only node that has no replica of that partition.
 /// The nodes have different numbers of shards.
 #[test]
 fn moves_and_new_logs_reach_a_node_behind_a_cut_link() {
@@ -107,16 +107,22 @@ fn moves_and_new_logs_reach_a_node_behind_a_cut_link() {
     };
     scenario_with(configure, |s| {
         enable_rereplication(s, REREPLICATE_AFTER);
-        let partition =
-            s.partitions().into_iter().find(|id| s.voters(*id) == [1, 2, 3]).expect("a placement");
-        [CORE, partition].into_iter().for_each(|id| _ = s.make_leader(1, id));
-        s.world.partition(1, 4);
+        // The placement depends on the seed. Most seeds have a partition on the nodes 1 to 3, like the core.
+        let partition = (0..4).map(PartitionId).min_by_key(|id| s.voters(*id)).expect("a partition");
+        let mut voters = s.voters(partition);
+        let (leader, source) = (voters[0], voters[1]);
+        let target = (1..=4).find(|node| !voters.contains(node)).expect("a node without a replica");
+        [CORE, partition].into_iter().for_each(|id| _ = s.make_leader(leader, id));
+        s.world.partition(leader, target);
         let client = s.client();
         s.wait(client.core().set_balancing(false)).unwrap();
-        s.wait(client.core().move_replica(partition, NodeId(2), NodeId(4))).unwrap();
+        s.wait(client.core().move_replica(partition, NodeId(source), NodeId(target))).unwrap();
+        voters[1] = target;
+        voters.sort_unstable();
         s.wait_until(secs(10), "the replica moves", || {
             s.map_satisfies(|map| {
-                map.entry(partition).is_some_and(|entry| entry.members.voters == [1, 3, 4].map(NodeId))
+                map.entry(partition)
+                    .is_some_and(|entry| entry.members.voters.iter().map(|node| node.0).eq(voters.clone()))
             })
         });
         let options = LogOptions::until_trimmed().partitions(4);
@@ -125,9 +131,11 @@ fn moves_and_new_logs_reach_a_node_behind_a_cut_link() {
         let partitions =
             [s.partitions(), log.partitions().map(|partition| partition.id()).collect()].concat();
         s.wait_until(secs(10), "nodes that reach all others lead", || {
-            partitions.iter().all(|id| matches!(s.current_leader(*id), Some(2 | 3)))
+            partitions
+                .iter()
+                .all(|id| s.current_leader(*id).is_some_and(|node| node != leader && node != target))
         });
-        assert!(log.partitions().any(|partition| s.has_replica(4, partition.id())));
+        assert!(log.partitions().any(|partition| s.has_replica(target, partition.id())));
     });
 }
 

@@ -13,6 +13,8 @@ const WIDE_AREA: LinkShape =
 #[test]
 fn small_append_takes_one_round_trip_and_one_flush_despite_a_hung_follower() {
     scenario_with(default_settings, |s| {
+        // A node with a hung disk would rightly give up the leadership of the core, which counts as an election.
+        s.make_leader(s.leader(P0), CORE);
         let (followers, elections) = (s.others(s.leader(P0)), s.elections());
         s.shape_links(WIDE_AREA);
         s.hang_disk(followers[0]);
