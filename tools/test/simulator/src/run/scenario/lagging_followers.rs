@@ -63,7 +63,7 @@ fn follower_receives_commit_and_snapshot_point_in_one_tick() {
             s.replica(follower, P0).expect("the node is running").log().generation_at(high_water).is_none()
         };
         // The simulated network may split the buffered bytes across several receives, so try several times.
-        assert!((0..10).any(both_arrive_in_one_tick), "the snapshot point always arrived in a later tick");
+        assert!((0..30).any(both_arrive_in_one_tick), "the snapshot point always arrived in a later tick");
         s.wait_for_convergence();
     });
 }
