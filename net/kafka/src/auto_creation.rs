@@ -94,6 +94,19 @@ impl AutoCreation {
         }
     }
 
+    /// Ends the block of a name, if it has one, because the topic has been created with acceptable settings. If that
+    /// fails, the block expires as usual.
+    pub(crate) async fn unblock(&self, node: &LocalNode, name: &str) {
+        let resource = topic_resource(name);
+        lock(&self.blocks).0.remove(&resource);
+        let response = node.cluster.clone().within(CORE_TIMEOUT).query_core(Query::Resource(resource)).await;
+        if let Ok(QueryResponse::Resource { lease: lease @ 1.., .. }) = response {
+            let request = Request::Write(Write::Command { command: Command::Revoke(lease).encode().into() });
+            let core = node.cluster.partition_by_id(PartitionId::CORE).within(CORE_TIMEOUT);
+            node.with_timeout(CORE_TIMEOUT, core.request(request, Ok)).await;
+        }
+    }
+
     /// Whether `client` must not have the topic `name` created automatically.
     pub(crate) async fn is_blocked(node: &LocalNode, name: &str, client: PrincipalId) -> Result<bool, Error> {
         let core = node.cluster.clone().within(CORE_TIMEOUT);

@@ -357,6 +357,8 @@ pub(crate) async fn create(client: &Client<'_>, request: create_topics::Request)
             && !request.validate_only
         {
             client.gateway.auto_creation.block(&client.gateway.node, &requested.name, client.id()).await;
+        } else if create_result.is_ok() && !request.validate_only {
+            client.gateway.auto_creation.unblock(&client.gateway.node, &requested.name).await;
         }
         let response = create_result.unwrap_or_else(|Rejection { code, message }| {
             create_topics::TopicResult { code, message, ..Default::default() }

@@ -194,4 +194,8 @@ fn topic_whose_creation_was_rejected_is_not_created_automatically_by_any_broker(
         Code::NONE
     );
     assert_configs(harness, "copy", &[("retention.ms", "-1")]);
+    // The successful creation has ended the block.
+    harness.cluster.run(harness.cluster.client().cluster().delete_log("copy")).unwrap();
+    harness.wait(SECOND);
+    assert_eq!(harness.call(3, &metadata_request("copy")).topics[0].code, Code::NONE);
 }
