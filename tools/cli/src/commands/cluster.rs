@@ -26,6 +26,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog cluster set --cluster 127.0.0.1:7101
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101
   tidelog cluster accept-time --cluster 127.0.0.1:7101";
+const FINALIZE_YES_HELP: &str = "Do not ask for confirmation if the upgrade enables the compaction of existing topics. \
+Scripts are never asked: without a terminal, the command proceeds even without this flag";
 const FINALIZE_EXAMPLES: &str = "Examples:
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101 --dry-run
@@ -60,6 +62,7 @@ pub(crate) enum Command {
 }
 
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("yes", |yes| yes.help(FINALIZE_YES_HELP)))]
 pub(crate) struct FinalizeArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
