@@ -72,7 +72,7 @@ fn churn(cluster: &Cluster, log_count: u64) -> Result<(), Error> {
 
 fn writer(cluster: &Cluster, seconds: u64) -> Result<(), Error> {
     let log = cluster.create_log("bench-writer", LogOptions::until_trimmed()).wait()?;
-    let mut writer = log.partition(0).acquire_writer().wait()?;
+    let writer = log.partition(0).acquire_writer().wait()?;
     let (start, first_offset) = (now(), writer.end());
     while now().since(start) < Duration::from_secs(seconds) {
         // Read the clock only once for many records.

@@ -25,7 +25,7 @@
 //! use tidelog::{Batch, LogOptions};
 //! let cluster = engine.cluster(); // or tidelog_client::connect(["db1:7101"])?
 //! let wal = cluster.create_log("region-7", LogOptions::until_trimmed()).wait()?.partition(0);
-//! let mut writer = wal.acquire_writer().wait()?; // in async code, use .await instead of .wait()
+//! let writer = wal.acquire_writer().wait()?; // in async code, use .await instead of .wait()
 //! let acknowledgement = writer.send(Batch::from_iter(["put a 1", "put b 2"])).wait()?;
 //! let offsets = acknowledgement.wait()?.offsets; // durable on a majority
 //! assert_eq!(wal.read(offsets).wait()?[1].payload, "put b 2");

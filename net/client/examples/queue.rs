@@ -19,7 +19,7 @@ use tidelog_client::{
 const CURSOR: &str = "worker";
 
 fn produce(jobs: &Partition) -> Result<(), Box<dyn Error>> {
-    let mut writer = jobs.writer().wait()?; // several producers may share the log
+    let writer = jobs.writer().wait()?; // several producers may share the log
     for line in std::io::stdin().lines() {
         // This waits only for backpressure. The job's own result is dropped, because the flush below reports any
         // failure.

@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (dir, backup_path) = args.next().zip(args.next()).ok_or("usage: backup DIR COPY")?;
     let engine = tidelog::open(Config::single(dir)).wait()?;
     let log = engine.cluster().create_log("events", LogOptions::until_trimmed()).wait()?.partition(0);
-    let mut writer = log.writer().wait()?;
+    let writer = log.writer().wait()?;
     for number in 0..1000 {
         // The outcome of each record is not needed, because `flush` waits for all records.
         drop(writer.send(format!("record {number}")).wait()?);

@@ -76,7 +76,7 @@
 //! # let dir = tempfile::tempdir()?;
 //! # let engine = tidelog::open(tidelog::Config::single(dir.path())).wait()?;
 //! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
-//! let mut writer = orders.acquire_writer().wait()?;
+//! let writer = orders.acquire_writer().wait()?;
 //! let sent = writer.send("put a 1").wait()?; // waits for buffer space
 //! sent.wait()?; // waits until it is durable
 //! let checkpoint = writer.token().to_string(); // store this with the flushed database, then trim

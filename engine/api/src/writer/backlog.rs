@@ -39,6 +39,7 @@ fn framed_len(batch: &Batch) -> usize {
     if batch.head() == BatchHead::ONE { framed_bytes(batch.payload().len()) } else { batch.payload().len() }
 }
 
+#[inline]
 fn append_framed(buffer: &mut Vec<u8>, batch: &Batch) {
     if batch.head() == BatchHead::ONE {
         frame_record(buffer, batch.payload());
@@ -86,29 +87,40 @@ impl Backlog {
         expected_end: Option<OffsetAndEpoch>,
         entry_bytes_max: usize,
     ) {
-        let (record_count, buffer_cost) = (batch.head().count, buffer_cost(batch.payload().len()));
-        match self.packs.back_mut() {
-            Some(last_pack) if expected_end.is_none() && last_pack.can_add(&batch, entry_bytes_max) => {
-                if last_pack.framed_records.is_empty() {
-                    append_framed(&mut last_pack.framed_records, &last_pack.batch);
-                }
-                append_framed(&mut last_pack.framed_records, &batch);
-                last_pack.record_count += record_count;
-                last_pack.buffer_cost += buffer_cost;
-                last_pack.records_per_send.push(record_count);
-            }
-            _ => {
-                let (framed_records, records_per_send) = (Vec::new(), vec![record_count]);
-                self.packs.push_back(PackedSends {
-                    batch,
-                    framed_records,
-                    record_count,
-                    expected_end,
-                    records_per_send,
-                    buffer_cost,
-                });
-            }
+        if expected_end.is_none() && self.add_to_last(&batch, entry_bytes_max, false) {
+            return;
         }
+        let (record_count, buffer_cost) = (batch.head().count, buffer_cost(batch.payload().len()));
+        let (framed_records, records_per_send) = (Vec::new(), vec![record_count]);
+        self.packs.push_back(PackedSends {
+            batch,
+            framed_records,
+            record_count,
+            expected_end,
+            records_per_send,
+            buffer_cost,
+        });
+    }
+
+    /// Merges an unconditional send into the last pack, if that stays within `entry_bytes_max`. Returns whether it has.
+    /// With `extends_send`, the batch becomes a part of the previous send.
+    #[inline]
+    pub(super) fn add_to_last(&mut self, batch: &Batch, entry_bytes_max: usize, extends_send: bool) -> bool {
+        let Some(last_pack) = self.packs.back_mut().filter(|pack| pack.can_add(batch, entry_bytes_max))
+        else {
+            return false;
+        };
+        if last_pack.framed_records.is_empty() {
+            append_framed(&mut last_pack.framed_records, &last_pack.batch);
+        }
+        append_framed(&mut last_pack.framed_records, batch);
+        last_pack.record_count += batch.head().count;
+        last_pack.buffer_cost += buffer_cost(batch.payload().len());
+        match last_pack.records_per_send.last_mut() {
+            Some(record_count) if extends_send => *record_count += batch.head().count,
+            _ => last_pack.records_per_send.push(batch.head().count),
+        }
+        true
     }
 
     /// Merges the sends that were queued as separate entries, while the writer did not know yet whether it may pack

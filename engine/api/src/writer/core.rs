@@ -27,8 +27,8 @@ use tidelog_protocol::{
 };
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 use tidelog_types::{
-    AppendOptions, Fence, Generation, Monotonic, OffsetAndEpoch, Offsets, PartitionId, RecoveryEpoch,
-    Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
+    AppendOptions, BatchHead, Fence, Generation, Monotonic, OffsetAndEpoch, Offsets, PartitionId,
+    RecoveryEpoch, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
 /// The first backoff before a retry. It doubles with each further failure, up to `BACKOFF_MAX`.
@@ -244,10 +244,33 @@ impl WriterCore {
         self.failure.as_ref()
     }
 
-    /// Whether a send with this payload would be accepted now.
-    pub fn has_space(&self, payload_bytes: usize) -> bool {
-        self.buffered_bytes == 0
-            || self.buffered_bytes + buffer_cost(payload_bytes) <= self.options.buffer_bytes
+    /// Whether a send with this payload need not wait, if `reserved_bytes` of the buffer are set aside for other sends.
+    /// No send waits once the writer has terminated.
+    #[inline]
+    pub fn has_space(&self, reserved_bytes: usize, payload_bytes: usize) -> bool {
+        let used_bytes = self.buffered_bytes + reserved_bytes;
+        used_bytes + buffer_cost(payload_bytes) <= self.options.buffer_bytes
+            || used_bytes == 0
+            || self.failure.is_some()
+    }
+
+    /// Accepts a single record if it can join the entry at the end of the backlog. Unlike [`Self::send`], this changes
+    /// neither [`Self::next_request`] nor [`Self::deadline`]. The caller has checked [`Self::has_space`]. With
+    /// `extends_send`, the record gets one outcome together with the previous send, which must have been packed too.
+    #[inline]
+    pub(super) fn try_pack(&mut self, batch: &Batch, extends_send: bool) -> bool {
+        // A terminated writer has no backlog.
+        let is_packed = batch.head() == BatchHead::ONE
+            && self.backlog.add_to_last(batch, self.entry_bytes_max(), extends_send);
+        if is_packed {
+            self.buffered_bytes += buffer_cost(batch.payload().len());
+        }
+        is_packed
+    }
+
+    /// The size up to which sends are packed. It is 0 unless the partition is known to have no state machine.
+    fn entry_bytes_max(&self) -> usize {
+        if self.has_state_machine == Some(false) { self.options.entry_bytes } else { 0 }
     }
 
     /// Accepts a send. [`Self::next_outcome`] returns its outcome. With `expected_end`, the append succeeds only if the
@@ -272,19 +295,14 @@ impl WriterCore {
             .head()
             .check(batch.payload())
             .map_err(|reason| Error::invalid(InvalidReason::Batch, reason.to_string()))?;
-        if !self.has_space(bytes) {
+        if !self.has_space(0, bytes) {
             return Err(Error::Full);
         }
         if !self.has_work() {
             self.retry.last_progress = now;
         }
         self.buffered_bytes += buffer_cost(bytes);
-        // Pack only if the partition is known to have no state machine. A size limit of 0 disables packing.
-        self.backlog.push(
-            batch,
-            expected_end,
-            if self.has_state_machine == Some(false) { self.options.entry_bytes } else { 0 },
-        );
+        self.backlog.push(batch, expected_end, self.entry_bytes_max());
         Ok(())
     }
 

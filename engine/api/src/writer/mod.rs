@@ -10,6 +10,7 @@
 mod backlog;
 mod core;
 mod options;
+mod space;
 #[cfg(test)]
 mod tests;
 
@@ -22,11 +23,12 @@ use crate::response::{Responder, ResponseQueue, channel};
 use crate::shard_thread::assert_may_block;
 use crate::writes::Completed;
 use crate::{Error, Partition, Pending, Token};
+use space::SpaceQueue;
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use tidelog_protocol::{Appended, Batch, Bounds, Reply};
 use tidelog_types::{Fence, Monotonic, Offset, OffsetAndEpoch, SessionKey};
@@ -45,14 +47,20 @@ use tidelog_types::{Fence, Monotonic, Offset, OffsetAndEpoch, SessionKey};
 ///   the outcome of a send be [unknown](Error::Unknown). No send succeeds after an earlier send has failed. A fenced
 ///   writer never reacquires the partition automatically.
 ///
-/// Dropping the writer does not cancel any send, and does not block. The writer closes its session after its last send.
+/// # Sharing between tasks
+/// Clones are handles to the same writer. They share its session, its buffer and its packing, so exactly-once appends
+/// from many tasks or threads cost about as much as non-idempotent ones. The log has the sends of all clones in the
+/// order in which the writer accepted them. A failure terminates the writer for all clones.
+///
+/// Dropping a writer does not cancel any send, and does not block. Once all clones are dropped, the writer closes its
+/// session after its last send.
 ///
 /// # Examples
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
 /// # let wal = engine.cluster().open_log("default").wait()?.partition(0);
-/// let mut writer = wal.acquire_writer().wait()?; // in async code: .await
+/// let writer = wal.acquire_writer().wait()?; // in async code: .await
 /// for number in 0..100 {
 ///     drop(writer.send(format!("change {number}")).wait()?); // waits only for buffer space
 /// }
@@ -63,8 +71,30 @@ use tidelog_types::{Fence, Monotonic, Offset, OffsetAndEpoch, SessionKey};
 /// assert!(writer.send("too late").wait()?.wait().is_err());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug)]
+///
+/// Several threads that each wait for their own records:
+/// ```
+/// # let dir = tempfile::tempdir()?;
+/// # let engine = tidelog::open(tidelog::config::Config::single(dir.path())).wait()?;
+/// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
+/// let writer = orders.writer().wait()?;
+/// let threads = Vec::from_iter((0..4).map(|number| {
+///     let writer = writer.clone();
+///     std::thread::spawn(move || writer.send(format!("order {number}")).wait()?.wait())
+/// }));
+/// for thread in threads {
+///     println!("in the log exactly once, at offsets {}", thread.join().expect("no panic")?.offsets);
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
 pub struct Writer {
+    shared: Arc<SharedWriter>,
+}
+
+/// What the clones of a writer have in common. Dropping it closes the writer.
+#[derive(Debug)]
+struct SharedWriter {
     driver: Arc<WriterDriver>,
 }
 
@@ -78,7 +108,7 @@ impl Writer {
             waiters: VecDeque::new(),
             open_responder: Some(responder),
             close_responder: None,
-            space_waker: None,
+            space: SpaceQueue::default(),
             timer: None,
             keep_alive: None,
         });
@@ -89,49 +119,61 @@ impl Writer {
         // Run the driver once, so that it sends the request that opens the session.
         driver.waker.wake_by_ref();
         let opened = Pending::new(receiver, |_| Ok(()));
-        Pending::from_future(async move { opened.await.map(|()| Writer { driver }) })
+        Pending::from_future(async move {
+            opened.await.map(|()| Writer { shared: Arc::new(SharedWriter { driver }) })
+        })
     }
 
     /// Sends one record, or a [`Batch`]. The returned future waits for space in the writer's buffer (backpressure). It
     /// resolves to a second future, which completes with the records' offsets and result when they are durable on a
     /// quorum.
     ///
-    /// If the first future fails or is dropped, the batch is not sent, and the writer remains usable.
-    pub fn send(&mut self, batch: impl Into<Batch>) -> Sending<'_> {
-        Sending { writer: self, batch: Some(batch.into()), expected_end: None }
+    /// If the first future fails or is dropped, the batch is not sent, and the writer remains usable. Sends whose first
+    /// futures are pending at the same time may be accepted in any order. Space is set aside for them in order of
+    /// arrival, so a waiting send must be polled or dropped, and not just kept.
+    pub fn send(&self, batch: impl Into<Batch>) -> Sending<'_> {
+        Sending { driver: self.driver(), batch: Some(batch.into()), expected_end: None, ticket: None }
     }
 
     /// Sends a batch that must begin at this offset or position. If the log ends elsewhere, the writer terminates.
-    pub fn send_expecting(&mut self, end: impl Into<OffsetAndEpoch>, batch: impl Into<Batch>) -> Sending<'_> {
-        Sending { writer: self, batch: Some(batch.into()), expected_end: Some(end.into()) }
+    pub fn send_expecting(&self, end: impl Into<OffsetAndEpoch>, batch: impl Into<Batch>) -> Sending<'_> {
+        Sending {
+            driver: self.driver(),
+            batch: Some(batch.into()),
+            expected_end: Some(end.into()),
+            ticket: None,
+        }
     }
 
     /// Sends a batch without waiting for buffer space.
     ///
     /// # Errors
-    /// [`Error::Full`] if the buffer is full. Also fails if the batch is empty or too large, or if the writer has
-    /// terminated.
-    pub fn try_send(&mut self, batch: impl Into<Batch>) -> Result<Pending<Appended>, Error> {
+    /// [`Error::Full`] if the buffer is full, or if other sends are waiting for space. Also fails if the batch is empty
+    /// or too large, or if the writer has terminated.
+    pub fn try_send(&self, batch: impl Into<Batch>) -> Result<Pending<Appended>, Error> {
         let batch = batch.into();
-        self.driver.with_state(|state, now| state.send(batch, None, now))
+        let state = self.driver().lock();
+        if state.space.admits(&state.core, batch.payload().len()) {
+            return self.driver().send(state, batch, None);
+        }
+        self.driver().unlock(state);
+        Err(Error::Full)
     }
 
-    /// Waits until every earlier send is durable on a quorum. Fails if any of them has failed.
-    pub fn flush(&mut self) -> Pending<()> {
-        let (responder, receiver) = channel();
-        self.driver.with_state(|state, _| match state.core.failure() {
-            Some(failure) => responder.fail(failure.clone()),
-            None if state.waiters.is_empty() => drop(responder.finish(Ok(empty_reply()))),
-            None => state.waiters.push_back(WriterWaiter::Flush(responder)),
-        });
-        Pending::new(receiver, |_| Ok(()))
+    /// Waits until every earlier send, through any clone, is durable on a quorum. Fails if any of them has failed.
+    pub fn flush(&self) -> Pending<()> {
+        self.driver().flush()
     }
 
     /// Waits for the earlier sends like [`Self::flush`], and then for the attempt to close the session. An application
-    /// that is about to exit should call this instead of dropping the writer.
-    pub fn close(mut self) -> Pending<()> {
-        let (flushed, (responder, receiver)) = (self.flush(), channel());
-        self.driver.with_state(|state, _| {
+    /// that is about to exit should call this instead of dropping the writer. If other clones exist, the session stays
+    /// open for them, and this only flushes.
+    pub fn close(self) -> Pending<()> {
+        let flushed = self.flush();
+        let Some(shared) = Arc::into_inner(self.shared) else { return flushed };
+        // Other clones may have sent since the first flush.
+        let (flushed, (responder, receiver)) = (shared.driver.flush(), channel());
+        shared.driver.with_state(|state, _| {
             state.core.close();
             state.close_responder = Some(responder);
         });
@@ -153,17 +195,17 @@ impl Writer {
 
     /// [`Self::end`] with its recovery epoch, a number that advances whenever the log may have lost its tail.
     pub fn end_at(&self) -> OffsetAndEpoch {
-        self.driver.with_state(|state, _| state.core.end()).unwrap_or_default()
+        self.driver().with_state(|state, _| state.core.end()).unwrap_or_default()
     }
 
     /// The fencing token obtained when the writer was acquired, or `None` for a shared writer.
     pub fn fence(&self) -> Option<Fence> {
-        self.driver.with_state(|state, _| state.core.fence())
+        self.driver().with_state(|state, _| state.core.fence())
     }
 
     /// The writer's partition.
     pub fn partition(&self) -> &Partition {
-        &self.driver.partition
+        &self.driver().partition
     }
 
     /// Removes the records before this position like [`Partition::trim`], unless a newer writer has fenced this one.
@@ -173,16 +215,20 @@ impl Writer {
 
     /// Waits for the earlier sends, and then seals the partition (closes it to further appends) like
     /// [`Partition::seal`], unless a newer writer has fenced this one.
-    pub fn seal(&mut self) -> Pending<Bounds> {
+    pub fn seal(&self) -> Pending<Bounds> {
         let (flushed, partition, fence) = (self.flush(), self.partition().clone(), self.fence());
         Pending::start(async move {
             flushed.await?;
             partition.seal_with(fence).await
         })
     }
+
+    fn driver(&self) -> &Arc<WriterDriver> {
+        &self.shared.driver
+    }
 }
 
-impl Drop for Writer {
+impl Drop for SharedWriter {
     fn drop(&mut self) {
         self.driver.with_state(|state, _| state.core.close());
     }
@@ -192,10 +238,12 @@ impl Drop for Writer {
 #[derive(Debug)]
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Sending<'a> {
-    writer: &'a mut Writer,
+    driver: &'a Arc<WriterDriver>,
     /// `None` after the future has completed.
     batch: Option<Batch>,
     expected_end: Option<OffsetAndEpoch>,
+    /// The send's place in the [`SpaceQueue`], if it has had to wait.
+    ticket: Option<u64>,
 }
 
 impl Sending<'_> {
@@ -217,15 +265,36 @@ impl Future for Sending<'_> {
     type Output = Result<Pending<Appended>, Error>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Sending { writer, batch, expected_end } = self.get_mut();
-        let bytes = batch.as_ref().expect("a future is not polled after completion").payload().len();
-        writer.driver.with_state(|state, now| match batch.take_if(|_| state.core.has_space(bytes)) {
-            Some(batch) => Poll::Ready(state.send(batch, *expected_end, now)),
-            None => {
-                state.space_waker = Some(cx.waker().clone());
-                Poll::Pending
+        let Sending { driver, batch: unsent_batch, expected_end, ticket } = self.get_mut();
+        let batch = unsent_batch.take().expect("a future is not polled after completion");
+        let (bytes, mut state) = (batch.payload().len(), driver.lock());
+        let _old_waker = match *ticket {
+            None if state.space.admits(&state.core, bytes) => {
+                return Poll::Ready(driver.send(state, batch, *expected_end));
             }
-        })
+            None => {
+                *ticket = Some(state.space.push(bytes, cx.waker().clone()));
+                None
+            }
+            Some(number) => match state.space.waker_mut(number) {
+                Some(waker) => Some(std::mem::replace(waker, cx.waker().clone())),
+                None => {
+                    state.space.remove(number, bytes);
+                    return Poll::Ready(driver.send(state, batch, *expected_end));
+                }
+            },
+        };
+        *unsent_batch = Some(batch);
+        driver.unlock(state);
+        Poll::Pending
+    }
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        if let (Some(ticket), Some(batch)) = (self.ticket, &self.batch) {
+            self.driver.with_state(|state, _| state.space.remove(ticket, batch.payload().len()));
+        }
     }
 }
 
@@ -251,8 +320,8 @@ struct DriverState {
     open_responder: Option<Responder>,
     /// Completes the future of `Writer::close`.
     close_responder: Option<Responder>,
-    /// Wakes the `Sending` future that waits for buffer space.
-    space_waker: Option<Waker>,
+    /// The `Sending` futures that wait for buffer space.
+    space: SpaceQueue,
     /// Wakes the driver for the next retry or timeout.
     timer: Option<Timer>,
     /// A self-reference that keeps the driver of a dropped writer alive until its sends have completed and its session
@@ -263,6 +332,8 @@ struct DriverState {
 #[derive(Debug)]
 enum WriterWaiter {
     Send(Responder),
+    /// Consecutive sends of one record each, which are in the same entry and which `core` treats as one send.
+    Group(Responder),
     Flush(Responder),
 }
 
@@ -281,7 +352,14 @@ impl Wake for DriverWaker {
 impl WriterDriver {
     /// Calls `f` with the locked state, and then sends the requests that are due.
     fn with_state<T>(self: &Arc<Self>, f: impl FnOnce(&mut DriverState, Monotonic) -> T) -> T {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        self.with_locked(self.lock(), f)
+    }
+
+    fn with_locked<T>(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, DriverState>,
+        f: impl FnOnce(&mut DriverState, Monotonic) -> T,
+    ) -> T {
         let now = self.partition.backend().clock().now();
         let result = f(&mut state, now);
         let wakers = state.advance(self, now);
@@ -289,6 +367,48 @@ impl WriterDriver {
         wakers.into_iter().for_each(Waker::wake);
         self.handle_wakeups();
         result
+    }
+
+    /// Locks the state. The guard must be passed to [`Self::unlock`] or [`Self::with_locked`], because they handle the
+    /// responses that have arrived meanwhile.
+    #[inline]
+    fn lock(&self) -> MutexGuard<'_, DriverState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Unlocks the state after a change that makes no request due.
+    #[inline]
+    fn unlock(self: &Arc<Self>, state: MutexGuard<'_, DriverState>) {
+        drop(state);
+        self.handle_wakeups();
+    }
+
+    /// Accepts a send for which there is space. Under load, most sends only join the last entry of the backlog.
+    fn send(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, DriverState>,
+        batch: Batch,
+        expected_end: Option<OffsetAndEpoch>,
+    ) -> Result<Pending<Appended>, Error> {
+        if expected_end.is_none()
+            && let Some(outcome) = state.try_pack(&batch)
+        {
+            self.unlock(state);
+            return Ok(outcome);
+        }
+        self.with_locked(state, |state, now| {
+            state.core.send(batch, expected_end, now).map(|()| state.await_outcome())
+        })
+    }
+
+    fn flush(self: &Arc<Self>) -> Pending<()> {
+        let (responder, receiver) = channel();
+        self.with_state(|state, _| match state.core.failure() {
+            Some(failure) => responder.fail(failure.clone()),
+            None if state.waiters.is_empty() => drop(responder.finish(Ok(empty_reply()))),
+            None => state.waiters.push_back(WriterWaiter::Flush(responder)),
+        });
+        Pending::new(receiver, |_| Ok(()))
     }
 
     /// Passes the queued responses to `core` for as long as there are notifications. If the state is locked, it returns
@@ -317,16 +437,26 @@ impl WriterDriver {
 }
 
 impl DriverState {
-    fn send(
-        &mut self,
-        batch: Batch,
-        expected_end: Option<OffsetAndEpoch>,
-        now: Monotonic,
-    ) -> Result<Pending<Appended>, Error> {
-        self.core.send(batch, expected_end, now)?;
+    /// See [`WriterCore::try_pack`].
+    #[inline]
+    fn try_pack(&mut self, batch: &Batch) -> Option<Pending<Appended>> {
+        // If the backlog is not empty, the newest send is in its last entry.
+        let has_group = matches!(self.waiters.back(), Some(WriterWaiter::Group(_)));
+        if !self.core.try_pack(batch, has_group) {
+            return None;
+        }
+        if !has_group {
+            self.waiters.push_back(WriterWaiter::Group(Responder::for_group()));
+        }
+        let Some(WriterWaiter::Group(group)) = self.waiters.back_mut() else { unreachable!("checked above") };
+        group.join_group().map(Pending::appended)
+    }
+
+    /// Returns the future of the send that `core` has just accepted.
+    fn await_outcome(&mut self) -> Pending<Appended> {
         let (responder, receiver) = channel();
         self.waiters.push_back(WriterWaiter::Send(responder));
-        Ok(Pending::new(receiver, into_appended))
+        Pending::new(receiver, into_appended)
     }
 
     /// Sends the requests that are due, and stores the outcomes. Returns the tasks to wake.
@@ -344,7 +474,8 @@ impl DriverState {
         {
             self.timer = Some(backend.clock().wake_at(deadline, driver.waker.clone()));
         }
-        let wakers = self.deliver_outcomes();
+        let mut wakers = self.deliver_outcomes();
+        self.space.grant(&self.core, &mut wakers);
         if !self.core.is_closing() {
             self.keep_alive = None;
         } else if self.keep_alive.is_none() {
@@ -365,17 +496,24 @@ impl DriverState {
         }
         let mut first_failure = None;
         while let Some(outcome) = self.core.next_outcome() {
-            let Some(WriterWaiter::Send(send_responder)) = self.waiters.pop_front() else {
-                panic!("an outcome arrived, but the oldest waiter is not a send")
-            };
             first_failure = first_failure.or_else(|| outcome.as_ref().err().cloned());
-            wakers.extend(send_responder.finish(outcome.map(into_reply)));
+            match (self.waiters.pop_front(), outcome) {
+                (Some(WriterWaiter::Send(send)), outcome) => {
+                    wakers.extend(send.finish(outcome.map(into_reply)))
+                }
+                (Some(WriterWaiter::Group(group)), Ok(appended)) => {
+                    group.acknowledge_each(appended.offsets, appended.position, &mut wakers)
+                }
+                (Some(WriterWaiter::Group(group)), Err(error)) => {
+                    wakers.extend(group.split().filter_map(|send| send.finish(Err(error.clone()))))
+                }
+                _ => panic!("an outcome arrived, but the oldest waiter is not a send"),
+            }
             while let Some(WriterWaiter::Flush(flush_responder)) =
                 self.waiters.pop_front_if(|next| matches!(next, WriterWaiter::Flush(_)))
             {
                 wakers.extend(flush_responder.finish(first_failure.clone().map_or(Ok(empty_reply()), Err)));
             }
-            wakers.extend(self.space_waker.take());
         }
         if let Some(responder) = self.close_responder.take_if(|_| !self.core.is_closing()) {
             wakers.extend(responder.finish(Ok(empty_reply())));

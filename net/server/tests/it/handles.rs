@@ -25,7 +25,7 @@ fn run_log_lifecycle(cluster: &Cluster) {
     // A tail is a read that follows the log as it grows.
     let mut tail = partition.tail(Start::First).into_iter().map(Result::unwrap);
     assert_eq!(tail.next(), Some(TailEvent::CaughtUp { end: Offset(0) }));
-    let mut writer = partition.acquire_writer().wait().unwrap();
+    let writer = partition.acquire_writer().wait().unwrap();
     let appended = writer.send(Batch::from_iter(["a", "b", "c"])).wait().unwrap().wait().unwrap();
     assert_eq!(appended.offsets, Offsets::new(Offset(0), 3));
     // A token is a position in a form that an application can store.
@@ -117,8 +117,8 @@ fn writers_preserve_order_across_leader_failover() {
         [nodes.engine(follower(&nodes)).partition_by_id(PARTITION), client.partition_by_id(PARTITION)];
     // The writers are shared, so neither fences the other.
     let options = WriterOptions::shared().timeout(LONG_TIMEOUT).buffer_bytes(4096);
-    let mut writers = handles.map(|log| log.writer_with(options).wait().unwrap());
-    let mut send = |numbers: std::ops::Range<usize>| {
+    let writers = handles.map(|log| log.writer_with(options).wait().unwrap());
+    let send = |numbers: std::ops::Range<usize>| {
         for (number, writer_id) in numbers.flat_map(|number| [(number, 0), (number, 1)]) {
             drop(writers[writer_id].send(format!("{writer_id} {number}")).wait().unwrap());
         }
@@ -131,7 +131,7 @@ fn writers_preserve_order_across_leader_failover() {
     });
     send(SENDS - 100..SENDS);
     // `map` drops each writer right after it starts its flush. The sends must still complete.
-    let flushes = writers.map(|mut writer| writer.flush());
+    let flushes = writers.map(|writer| writer.flush());
     flushes.into_iter().for_each(|flush| flush.wait().unwrap());
     let records = client.partition_by_id(PARTITION).read(..).at_most(4096).wait().unwrap();
     for writer_id in [b'0', b'1'] {

@@ -17,6 +17,7 @@ mod reader;
 mod reads;
 mod retries;
 mod shards;
+mod shared_writer;
 mod slow_links;
 mod slow_nodes;
 mod snapshots;

@@ -141,7 +141,7 @@ impl Ledger {
     /// Appends with one new writer, adds the new records to the ledger, and trims them from the log. `acked` holds the
     /// acknowledged records that are not in the ledger yet.
     fn run_job(&self, log: &Partition, job: u64, acked: &mut BTreeMap<Offset, String>) -> Result<(), Error> {
-        let mut writer = log.writer().wait()?;
+        let writer = log.writer().wait()?;
         for record in (0..3).map(|number| format!("job {job}, record {number}")) {
             acked.insert(writer.send(record.clone()).wait()?.wait()?.offsets.start, record);
         }

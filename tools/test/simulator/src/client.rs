@@ -176,7 +176,7 @@ impl Client {
 
     /// Whether the client may submit one more request.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.net.core.in_flight() < self.in_flight_max
+        self.net.in_flight() < self.in_flight_max
     }
 
     /// Returns the partition, id and next sequence of each session.

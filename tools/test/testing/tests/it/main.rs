@@ -279,7 +279,7 @@ fn writer_receives_every_result_across_failovers() {
         let root = tempfile::tempdir().unwrap();
         let mut cluster = sum_cluster(root.path(), 3, 7);
         let log = cluster.client().partition_by_id(PARTITION);
-        let mut writer = cluster.run(log.writer_with(options)).unwrap();
+        let writer = cluster.run(log.writer_with(options)).unwrap();
         for round in 0..4 {
             // Block `apply` on the leader, so that it commits entries that only its followers apply.
             let leader = cluster.leader(PARTITION);

@@ -73,7 +73,7 @@ fn handles_of_deleted_log_never_reach_recreated_log() {
         let (client, deleted_error) = (s.client(), Error::Rejected(RequestError::LogDeleted));
         let log = create(s, &client, LogOptions::until_trimmed());
         let old_partition = log.partition(0);
-        let (mut writer, mut tail) =
+        let (writer, mut tail) =
             (s.wait(old_partition.acquire_writer()).unwrap(), old_partition.tail(Start::First));
         assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
         delete(s, &client, &log);
@@ -183,7 +183,7 @@ fn partition_state_survives_full_trim_and_replicates_by_snapshot_point() {
         let id = partition.id();
         let lagging = s.others(s.leader(id))[0];
         s.kill(lagging);
-        let mut writer = s.wait(partition.acquire_writer()).unwrap();
+        let writer = s.wait(partition.acquire_writer()).unwrap();
         for _ in 0..20 {
             s.wait(writer.try_send(Batch::from_iter([[7; 1000]; 5])).unwrap()).unwrap();
         }
