@@ -3,6 +3,7 @@
 //!
 //! Nothing in this module is stable. Applications use the crate's root.
 
+pub use crate::append_group::GroupMember;
 pub use crate::blocking_wait::{EventLoop, offer_event_loop};
 pub use crate::clock::Clock;
 pub use crate::open_logs::OpenLogs;
@@ -45,6 +46,12 @@ pub trait Backend: core::fmt::Debug + Send + Sync {
     /// backend's thread. One wake-up is enough for any number of requests.
     #[must_use = "the request may wait until the backend is woken"]
     fn submit(&self, request: Request, send_options: &SendOptions, responder: Responder) -> Option<&Waker>;
+
+    /// Adds a non-idempotent append of one record to a request that is waiting to be sent, and wakes the backend. That
+    /// is much cheaper than [`Self::submit`], which the caller uses if this returns `None`.
+    fn try_coalesce(&self, _: PartitionId, _record: &[u8], _: &SendOptions) -> Option<GroupMember> {
+        None
+    }
 
     /// Reports that a caller has stopped waiting for a read, so that the request can be cancelled.
     fn on_read_dropped(&self, partition: PartitionId);

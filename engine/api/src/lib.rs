@@ -33,6 +33,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod append_group;
 #[doc(hidden)]
 pub mod backend;
 mod blocking_wait;

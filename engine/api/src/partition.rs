@@ -27,8 +27,8 @@ use tidelog_protocol::{
 };
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{
-    AppendOptions, Authority, CursorName, Index, LogId, NodeId, Offset, OffsetAndEpoch, PartitionId,
-    Position, SessionId, SessionKey, SessionRef, SessionTerms,
+    AppendOptions, Authority, BatchHead, CursorName, Index, LogId, NodeId, Offset, OffsetAndEpoch,
+    PartitionId, Position, SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
 /// The maximum number of record bytes that one read requests from a node over the network.
@@ -126,6 +126,12 @@ impl Partition {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn append(&self, batch: impl Into<Batch>) -> Pending<Appended> {
+        let batch = batch.into();
+        if batch.head() == BatchHead::ONE
+            && let Some(member) = self.backend.try_coalesce(self.id, batch.payload(), &self.send_options)
+        {
+            return Pending::appended(member);
+        }
         self.append_with(AppendOptions::new(), batch)
     }
 

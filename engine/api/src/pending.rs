@@ -1,13 +1,15 @@
 //! [`Pending`]: a request in progress, which can be awaited on any executor or waited for by a blocking call.
 
 use crate::Error;
+use crate::append_group::GroupMember;
+use crate::partition::into_appended;
 use crate::response::ResponseReceiver;
 use crate::shard_thread::assert_may_block;
 use core::future::Future;
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
 use core::time::Duration;
-use tidelog_protocol::{Reply, RequestError, UnavailableReason};
+use tidelog_protocol::{Appended, Reply, RequestError, UnavailableReason};
 
 /// Converts a node's reply to the result of a call.
 pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
@@ -48,6 +50,8 @@ pub struct Pending<T> {
 enum PendingSource<T> {
     /// The response to a single request.
     Response(ResponseReceiver, ReplyMapper<T>),
+    /// The response to one of several appends in a request.
+    Member(GroupMember, ReplyMapper<T>),
     /// A call that consists of several steps.
     Future(Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>),
 }
@@ -124,6 +128,15 @@ impl<T> Pending<T> {
     }
 }
 
+impl Pending<Appended> {
+    /// The result of an append that has joined others.
+    #[inline]
+    pub(crate) fn appended(member: GroupMember) -> Pending<Appended> {
+        let timeout_error = |_| RequestError::Unknown.into();
+        Pending { source: PendingSource::Member(member, into_appended), timeout_error }
+    }
+}
+
 impl<T: Send + 'static> Pending<T> {
     /// A result that is already known.
     pub(crate) fn ready(result: Result<T, Error>) -> Pending<T> {
@@ -147,6 +160,9 @@ impl<T> Future for Pending<T> {
         match &mut self.source {
             PendingSource::Response(receiver, map_reply) => {
                 receiver.poll(cx).map(|outcome| outcome.and_then(*map_reply))
+            }
+            PendingSource::Member(member, map_reply) => {
+                member.poll(cx).map(|outcome| outcome.and_then(*map_reply))
             }
             PendingSource::Future(future) => future.as_mut().poll(cx),
         }

@@ -7,13 +7,15 @@
 //!
 //! A response is stored either in a slot of a shared page (a fixed array of slots) or under a caller-chosen tag in a
 //! shared queue. The requests of one thread get consecutive slots or tags, so a backend can [merge](Responder::merge)
-//! the responders of consecutive requests and complete all of them with a single lock acquisition.
+//! the responders of consecutive requests and complete all of them with a single lock acquisition. Appends that are known
+//! to travel together from the start share an [`AppendGroup`] instead.
 //!
 //! Dropping a `Responder` without responding completes its requests with an unknown outcome, so no caller waits
 //! forever. A waker is never woken or dropped while a lock is held, because that may run or drop a task that has
 //! another response in the same page or queue.
 
 use crate::Error;
+use crate::append_group::{AppendGroup, GroupMember};
 use crate::writes::Completed;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -51,10 +53,11 @@ pub struct Responder {
     may_forward: bool,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum ResponseSink {
     Page(Arc<SlotPage>),
     Queue(Arc<Mutex<SharedQueue>>),
+    Group(Arc<AppendGroup>),
 }
 
 type SlotPage = Mutex<[Slot; PAGE_SLOTS]>;
@@ -117,6 +120,20 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Responder {
+    /// Returns the responder of a new group of single-record appends. At least one must [join](Self::join_group) it.
+    pub fn for_group() -> Responder {
+        let sink = Some(ResponseSink::Group(Arc::default()));
+        Responder { sink, first_key: 0, request_count: 0, uses_cached_catalog: false, may_forward: false }
+    }
+
+    /// Adds an append after the others, if this is the responder of a group.
+    #[inline]
+    pub fn join_group(&mut self) -> Option<GroupMember> {
+        let Some(ResponseSink::Group(group)) = &self.sink else { return None };
+        self.request_count += 1;
+        Some(GroupMember::new(Arc::clone(group), self.request_count - 1))
+    }
+
     /// Marks the request as coming from a handle whose log was found in a cached copy of the catalog.
     pub(crate) fn for_cached_catalog(mut self) -> Responder {
         self.uses_cached_catalog = true;
@@ -174,6 +191,23 @@ impl Responder {
     /// so they get consecutive, equal shares of `offsets`. The backend must wake the wakers that are added to `wakers`.
     #[inline]
     pub fn acknowledge_each(self, offsets: Offsets, position: Position, wakers: &mut Vec<Waker>) {
+        self.acknowledge_each_at(offsets, position, NO_ARRIVAL_TIME, wakers);
+    }
+
+    /// Like [`Self::acknowledge_each`], with the arrival time of the response.
+    #[inline]
+    pub fn acknowledge_each_at(
+        mut self,
+        offsets: Offsets,
+        position: Position,
+        arrived_at: Monotonic,
+        wakers: &mut Vec<Waker>,
+    ) {
+        if let Some(ResponseSink::Group(group)) = &self.sink {
+            group.acknowledge(offsets.start, position, wakers);
+            self.sink = None;
+            return;
+        }
         let records_per_request = (offsets.end.0 - offsets.start.0) / u64::from(self.request_count);
         let mut end = offsets.start;
         let next_reply = || {
@@ -185,7 +219,7 @@ impl Responder {
                 result: Err(tidelog_protocol::NoResult::NoStateMachine),
             })
         };
-        self.store(next_reply, NO_ARRIVAL_TIME, |waker| wakers.push(waker));
+        self.store(next_reply, arrived_at, |waker| wakers.push(waker));
     }
 
     /// Stores an error, and wakes the waiting task.
@@ -214,6 +248,25 @@ impl Responder {
         can_merge
     }
 
+    /// Undoes [`Self::merge`]: returns a responder for each request, in order.
+    pub fn split(mut self) -> impl Iterator<Item = Responder> {
+        // `rest` keeps the duty for the requests that have not been returned, in case the iterator is dropped.
+        std::iter::from_fn(move || {
+            let rest = &mut self;
+            rest.request_count = rest.request_count.checked_sub(1)?;
+            let sink = if rest.request_count == 0 { rest.sink.take() } else { rest.sink.clone() };
+            let first = Responder { sink, request_count: 1, ..*rest };
+            rest.first_key = rest.first_key.wrapping_add(1);
+            Some(first)
+        })
+    }
+
+    /// Moves the duty to respond into a new responder. Responding through `self` then has no effect.
+    #[must_use]
+    pub fn take(&mut self) -> Responder {
+        Responder { sink: self.sink.take(), ..*self }
+    }
+
     /// The number of requests that this responder completes.
     #[inline]
     pub fn request_count(&self) -> u32 {
@@ -227,6 +280,7 @@ impl Responder {
                 !lock(page)[self.slots()].iter().all(|slot| matches!(slot, Slot::Abandoned))
             }
             Some(ResponseSink::Queue(queue)) => !lock(queue).is_closed,
+            Some(ResponseSink::Group(group)) => Arc::strong_count(group) > 1,
             None => false,
         }
     }
@@ -267,13 +321,16 @@ impl Responder {
                     queue.waker.take().into_iter().for_each(collect_waker);
                 }
             }
+            Some(ResponseSink::Group(group)) => {
+                self.slots().filter_map(|index| group.store(index, outcome())).for_each(collect_waker)
+            }
             None => {}
         }
     }
 
     /// Fails the requests with an unknown outcome, because their records may or may not be in the log.
     fn fail_as_unknown(&mut self) {
-        Responder { sink: self.sink.take(), ..*self }.fail(RequestError::Unknown);
+        self.take().fail(RequestError::Unknown);
     }
 }
 

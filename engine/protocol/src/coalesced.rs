@@ -3,8 +3,8 @@
 //! is, those without a session and a sequence number.
 
 use crate::{Batch, Request, Write};
-use tidelog_types::{AppendOptions, BatchHead, PartitionId};
-use tidelog_types::{checksum, frame_record, framed_bytes};
+use bytes::Bytes;
+use tidelog_types::{AppendOptions, BatchHead, PartitionId, checksum};
 
 /// The maximum number of appends in a coalesced request.
 pub const COALESCED_APPENDS_MAX: usize = 128;
@@ -15,17 +15,11 @@ pub const COALESCED_BYTES_MAX: usize = 32 << 10;
 pub const COALESCED_RECORD_BYTES_MAX: usize = 4 << 10;
 
 impl Request {
-    /// Returns a coalesced request with one append per record. The caller must respect the `COALESCED_*` limits.
+    /// Returns a coalesced request of `count` appends. `payload` has their records, each with a length prefix. The
+    /// caller must respect the `COALESCED_*` limits.
     #[doc(hidden)]
-    pub fn coalesce<'a>(partition: PartitionId, records: impl Iterator<Item = &'a [u8]> + Clone) -> Request {
-        let mut payload = Vec::with_capacity(records.clone().map(|record| framed_bytes(record.len())).sum());
-        let mut count = 0;
-        for record in records {
-            // Each record is stored with a length prefix (its frame).
-            frame_record(&mut payload, record);
-            count += 1;
-        }
-        let batch = Batch::from_parts(BatchHead::framed(count), payload.into());
+    pub fn coalesced(partition: PartitionId, count: usize, payload: Bytes) -> Request {
+        let batch = Batch::from_parts(BatchHead::framed(u32::try_from(count).unwrap_or(u32::MAX)), payload);
         Request::append(partition, AppendOptions::new(), batch.into_coalesced())
     }
 

@@ -139,6 +139,7 @@ fn read_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
 }
 
 /// Appends a length-prefixed record to the payload of a [framed](BatchHead::FRAMED) batch.
+#[inline]
 pub fn frame_record(payload: &mut Vec<u8>, record: &[u8]) {
     write_length(record.len(), |byte| payload.push(byte));
     payload.extend_from_slice(record);

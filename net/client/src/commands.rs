@@ -1,22 +1,18 @@
 //! [`CommandQueue`] is the queue from the client's handles to its worker, which runs the event loop. In each iteration
-//! of that loop, the worker takes all commands at once by swapping two buffers.
+//! of that loop, the worker takes all requests and commands at once by swapping two buffers.
 
+use crate::coalescer::Coalescer;
 use crate::placement::RoutingStats;
-use crate::{ClientRequest, ConnectError};
+use crate::{ClientOptions, ConnectError};
 use crossbeam_channel::Sender;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use tidelog_api::backend::Responder;
-use tidelog_types::{Address, NodeId};
-
-/// The maximum capacity, in commands, that a buffer retains after a burst.
-const RETAINED_CAPACITY_MAX: usize = 4096;
+use tidelog_api::backend::{GroupMember, Responder, SendOptions};
+use tidelog_protocol::Request;
+use tidelog_types::{Address, NodeId, PartitionId};
 
 #[derive(Debug)]
-#[allow(clippy::large_enum_variant)] // nearly every command is a request, and a box would cost each an allocation
 pub(crate) enum WorkerCommand {
-    /// A request to send, and the handle through which its result reaches the caller.
-    Request(ClientRequest, Responder),
     /// A caller has dropped a read, so the worker should cancel it.
     ReadDropped,
     /// All handles were dropped.
@@ -29,44 +25,85 @@ pub(crate) enum WorkerCommand {
     Routing(Sender<RoutingStats>),
 }
 
-/// The queued commands, or `None` once the worker has stopped.
+/// What the handles have queued for one iteration of the event loop. The worker handles the requests first.
 #[derive(Debug)]
-pub(crate) struct CommandQueue(Mutex<Option<Vec<WorkerCommand>>>);
+pub(crate) struct Work {
+    pub(crate) requests: Coalescer<Responder>,
+    pub(crate) commands: Vec<WorkerCommand>,
+}
+
+impl Work {
+    pub(crate) fn new(options: &ClientOptions) -> Work {
+        Work { requests: Coalescer::new(options), commands: Vec::new() }
+    }
+}
+
+/// The queued work, or `None` once the worker has stopped.
+#[derive(Debug)]
+pub(crate) struct CommandQueue(Mutex<Option<Work>>);
 
 impl CommandQueue {
-    pub(crate) fn new() -> CommandQueue {
-        CommandQueue(Mutex::new(Some(Vec::new())))
+    pub(crate) fn new(options: &ClientOptions) -> CommandQueue {
+        CommandQueue(Mutex::new(Some(Work::new(options))))
     }
 
-    /// Queues a command. If the worker has stopped, the command is dropped, which its waiting caller notices.
+    /// Queues a request. If the worker has stopped, the request is dropped, which its waiting caller notices.
     #[inline]
+    pub(crate) fn push_request(&self, request: Request, send_options: &SendOptions, responder: Responder) {
+        // A request whose record has been copied is dropped after the lock is released, because that may run the code of
+        // the payload's owner.
+        if let Some(work) = &mut *self.lock()
+            && let Err(responder) = work.requests.try_add(&request, send_options, responder)
+        {
+            work.requests.push(request, send_options, responder);
+        }
+    }
+
+    /// See [`Backend::try_coalesce`](tidelog_api::backend::Backend::try_coalesce).
+    #[inline]
+    pub(crate) fn try_coalesce(
+        &self,
+        partition: PartitionId,
+        record: &[u8],
+        send_options: &SendOptions,
+    ) -> Option<GroupMember> {
+        let mut work = self.lock();
+        let responders = work.as_mut()?.requests.try_add_record(partition, record, send_options)?;
+        responders.last_mut().and_then(Responder::join_group).or_else(|| {
+            responders.push(Responder::for_group());
+            responders.last_mut()?.join_group()
+        })
+    }
+
+    /// Queues a command, or drops it like a request.
     pub(crate) fn push(&self, command: WorkerCommand) {
-        if let Some(queued) = &mut *self.lock() {
-            queued.push(command);
+        if let Some(work) = &mut *self.lock() {
+            work.commands.push(command);
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.lock().as_ref().is_none_or(Vec::is_empty)
+        self.lock().as_ref().is_none_or(|work| work.requests.is_empty() && work.commands.is_empty())
     }
 
-    /// Exchanges `buffer`, which must be empty, for the queued commands.
-    pub(crate) fn swap(&self, buffer: &mut Vec<WorkerCommand>) {
-        buffer.shrink_to(RETAINED_CAPACITY_MAX);
-        if let Some(queued) = &mut *self.lock() {
-            std::mem::swap(queued, buffer);
+    /// Exchanges `buffer`, which must be empty, for the queued work.
+    pub(crate) fn swap(&self, buffer: &mut Work) {
+        buffer.requests.shrink();
+        if let Some(work) = &mut *self.lock() {
+            std::mem::swap(work, buffer);
         }
     }
 
-    /// Closes the queue, which drops the queued commands and all later ones.
+    /// Closes the queue, which drops the queued work and all later work.
     pub(crate) fn close(&self) {
-        // Dropping a command wakes the task that waits for it, which may run arbitrary code. So the lock is released
+        // Dropping a request wakes the task that waits for it, which may run arbitrary code. So the lock is released
         // first.
-        let queued = self.lock().take();
-        drop(queued);
+        let work = self.lock().take();
+        drop(work);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<WorkerCommand>>> {
+    #[inline]
+    fn lock(&self) -> MutexGuard<'_, Option<Work>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -78,7 +115,7 @@ mod tests {
 
     #[test]
     fn closed_queue_disconnects_waiting_callers() {
-        let (commands, (reply, response)) = (CommandQueue::new(), bounded(1));
+        let (commands, (reply, response)) = (CommandQueue::new(&ClientOptions::at(Vec::new())), bounded(1));
         commands.push(WorkerCommand::Routing(reply.clone()));
         commands.close();
         commands.push(WorkerCommand::Routing(reply));

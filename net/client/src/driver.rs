@@ -29,7 +29,7 @@ impl Driver {
     /// Creates a client that takes its connections, its time and its random numbers from `io`.
     pub fn new(mut io: Box<dyn Io>, options: ClientOptions) -> Driver {
         let clock = Clock::manual(io.clock().now, io.random());
-        let commands = Arc::new(CommandQueue::new());
+        let commands = Arc::new(CommandQueue::new(&options));
         let handle = WorkerHandle {
             commands: Arc::clone(&commands),
             waker: io.waker(),

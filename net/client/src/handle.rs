@@ -287,7 +287,7 @@ fn start_worker(
     let connections_max =
         u16::try_from(ring_connections).ok().filter(|_| back_end != BackEnd::Blocking).unwrap_or(u16::MAX);
     let io_options = filled!(IoOptions { connections_max, ..IoOptions::small() });
-    let commands = Arc::new(CommandQueue::new());
+    let commands = Arc::new(CommandQueue::new(&options));
     let worker_commands = Arc::clone(&commands);
     let (started_tx, started_rx) = bounded(1);
     let start_error =

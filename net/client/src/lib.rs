@@ -39,6 +39,7 @@
 //!   outcome.
 
 pub mod admin;
+mod coalescer;
 mod commands;
 mod connect_error;
 mod consistent_core;
@@ -52,6 +53,7 @@ mod leases;
 mod link;
 mod options;
 mod request;
+mod result_sinks;
 mod route;
 mod watch;
 mod worker;
@@ -60,6 +62,7 @@ mod worker;
 /// disappear in any version.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::coalescer::{Coalescer, Recipient, Recipients};
     pub use crate::driver::Driver;
     pub use tidelog_api::backend::{Departure, PageFetcher, PageRead, Window};
 }
@@ -74,6 +77,7 @@ pub mod wire {
     };
 }
 
+use link::Lanes;
 use wire::{ClientCore, ClientRequest, FinishedRequest, Reply};
 
 pub use admin::Admin;

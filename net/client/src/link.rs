@@ -2,11 +2,40 @@
 //! several links to an address, and a request's *lane* number selects one of them. Each connection begins with a
 //! *hello* frame from both sides.
 
+use crate::ClientOptions;
+use crate::request::URGENT_LANE;
 use crate::route::AddressId;
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_connection::{Pipe, SendBuffer, SlabKey};
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, PartitionId};
+
+/// The number of regular lanes, which is at least 1. Long polls use as many further lanes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lanes(u32);
+
+impl ClientOptions {
+    pub(super) fn lanes(&self) -> Lanes {
+        Lanes(self.connections_per_node.max(1))
+    }
+}
+
+impl Lanes {
+    /// Returns the lane of a request that is no long poll. `requested` is the caller's choice.
+    #[inline]
+    pub(super) fn regular(self, partition: PartitionId, requested: Option<u32>) -> u32 {
+        match requested {
+            Some(URGENT_LANE) => URGENT_LANE,
+            // The remainder is below the number of lanes, so it fits.
+            _ => (requested.map_or(partition.0, u64::from) % u64::from(self.0)) as u32,
+        }
+    }
+
+    /// Returns the lane of any request.
+    pub(super) fn select(self, partition: PartitionId, requested: Option<u32>, is_long_poll: bool) -> u32 {
+        self.regular(partition, requested).saturating_add(if is_long_poll { self.0 } else { 0 })
+    }
+}
 
 /// The state of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

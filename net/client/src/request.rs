@@ -71,6 +71,14 @@ pub(crate) fn is_long_poll(request: &Request) -> bool {
     }
 }
 
+/// Returns the partition that a request concerns. For a status request, this is the first partition that it covers.
+pub(crate) fn partition_of(request: &Request) -> PartitionId {
+    match request {
+        Request::Read(Read::Status { first, .. }) => *first,
+        request => request.partition().unwrap_or(PartitionId(0)),
+    }
+}
+
 impl ClientRequest {
     /// Creates a request to the partition's leader.
     pub fn new(request: Request) -> ClientRequest {
@@ -321,13 +329,11 @@ impl ClientRequest {
         ClientRequest { timeout: Some(timeout), ..self }
     }
 
-    /// Returns the partition that the request concerns. For a status request, this is the first partition that it
-    /// covers.
-    pub(crate) fn partition(&self) -> PartitionId {
-        match &self.request {
-            Request::Read(Read::Status { first, .. }) => *first,
-            request => request.partition().unwrap_or(PartitionId(0)),
-        }
+    /// Returns the appends of a coalesced request, or else the request itself.
+    pub(crate) fn split(self) -> Vec<ClientRequest> {
+        let with_same_options = |request| ClientRequest { request, target: self.target.clone(), ..self };
+        let appends = self.request.split_coalesced().map(|appends| appends.map(with_same_options).collect());
+        appends.unwrap_or_else(|| vec![self])
     }
 
     /// Whether this is a long poll, which waits for a record or a change that may never come.

@@ -4,19 +4,19 @@
 //!
 //! A *long poll* is a read that waits at a node until there is new data, as when tailing a log or watching keys.
 
-use crate::commands::{CommandQueue, WorkerCommand};
+use crate::coalescer::Recipients;
+use crate::commands::{CommandQueue, Work, WorkerCommand};
 use crate::leases::LeaseRenewer;
+use crate::result_sinks::ResultSinks;
 use crate::{ClientCore, ClientOptions, ClientRequest, Error, FinishedRequest};
 use core::time::Duration;
 use crossbeam_channel::{Sender, bounded};
 use futures_channel::oneshot;
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
-use tidelog_api::backend::{Backend, Clock, OpenLogs, Responder, SendOptions};
-use tidelog_connection::{Slab, SlabKey};
+use tidelog_api::backend::{Backend, Clock, GroupMember, OpenLogs, Responder, SendOptions};
 use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
-use tidelog_protocol::{Read, Request};
+use tidelog_protocol::Request;
 use tidelog_types::{Monotonic, PartitionId};
 
 /// The shortest interval between two scans for reads that no caller waits for, unless the limit on long polls is
@@ -118,10 +118,21 @@ impl Backend for ClientShared {
 
     fn submit(&self, request: Request, send_options: &SendOptions, responder: Responder) -> Option<&Waker> {
         let worker = self.worker_for(|| request.partition());
-        worker
-            .commands
-            .push(WorkerCommand::Request(ClientRequest::with_send_options(request, send_options), responder));
+        worker.commands.push_request(request, send_options, responder);
         Some(&worker.send_waker)
+    }
+
+    fn try_coalesce(
+        &self,
+        partition: PartitionId,
+        record: &[u8],
+        send_options: &SendOptions,
+    ) -> Option<GroupMember> {
+        let worker = self.worker_for(|| Some(partition));
+        let member = worker.commands.try_coalesce(partition, record, send_options)?;
+        // The request may come from a queue, which wakes the worker only when it is flushed.
+        worker.send_waker.wake();
+        Some(member)
     }
 
     fn on_read_dropped(&self, partition: PartitionId) {
@@ -145,34 +156,15 @@ impl Backend for ClientShared {
     }
 }
 
-/// The destination of a request's result.
-struct ResultSink {
-    responder: Responder,
-    /// Whether the request is a long poll, which the thread does not wait for when it shuts down.
-    is_long_poll: bool,
-    /// Whether the request is a read or a query, which is cancelled when no caller waits for it.
-    is_read: bool,
-}
-
-impl ResultSink {
-    /// Whether the request is a read that no caller waits for. It can be cancelled, because it has no side effect.
-    fn is_dropped(&self) -> bool {
-        self.is_read && !self.responder.is_awaited()
-    }
-}
-
 /// The state of one client event loop.
 pub(crate) struct Worker {
     core: ClientCore,
     command_queue: Arc<CommandQueue>,
     /// See [`ClientShared::cluster_tag`].
     cluster_tag: Arc<OnceLock<u32>>,
-    /// A reusable buffer for the commands of one tick. It is empty between ticks.
-    command_buffer: Vec<WorkerCommand>,
-    /// The destinations of the requests in flight. A request's key here is its tag in `core`.
-    sinks: Slab<ResultSink>,
-    /// The tasks to wake after the results of a tick are stored.
-    pending_wakers: Vec<std::task::Waker>,
+    /// A reusable buffer for the work of one tick. It is empty between ticks.
+    work_buffer: Option<Work>,
+    sinks: ResultSinks,
     completions: Vec<Completion>,
     finished: Vec<FinishedRequest>,
     /// The time of the last scan for dropped reads and long polls.
@@ -190,12 +182,11 @@ impl Worker {
         cluster_tag: Arc<OnceLock<u32>>,
     ) -> Worker {
         Worker {
+            work_buffer: Some(Work::new(&options)),
             core: ClientCore::new(options),
             command_queue,
             cluster_tag,
-            command_buffer: Vec::new(),
-            sinks: Slab::new(),
-            pending_wakers: Vec::new(),
+            sinks: ResultSinks::new(),
             completions: Vec::new(),
             finished: Vec::new(),
             last_cancel_scan: Monotonic(0),
@@ -208,7 +199,7 @@ impl Worker {
     /// waiting if the client has shut down.
     pub(crate) fn serve(&mut self, io: &mut dyn Io) -> bool {
         self.wake();
-        if self.closed && self.sinks.iter().all(|(_, sink)| sink.is_long_poll || sink.is_dropped()) {
+        if self.closed && !self.sinks.is_any_awaited() {
             return false;
         }
         self.tick(io, self.deadline().map_or(Wait::Forever, Wait::Until));
@@ -252,15 +243,15 @@ impl Worker {
 
     /// Wakes the tasks whose results are stored.
     pub(crate) fn wake(&mut self) {
-        self.pending_wakers.drain(..).for_each(std::task::Waker::wake);
+        self.sinks.wakers.drain(..).for_each(std::task::Waker::wake);
     }
 
     pub(crate) fn has_pending_wakers(&self) -> bool {
-        !self.pending_wakers.is_empty()
+        !self.sinks.wakers.is_empty()
     }
 
     pub(crate) fn take_pending_wakers(&mut self) -> Vec<std::task::Waker> {
-        std::mem::take(&mut self.pending_wakers)
+        std::mem::take(&mut self.sinks.wakers)
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -280,11 +271,14 @@ impl Worker {
     }
 
     fn take_commands(&mut self, io: &mut dyn Io) {
-        let mut commands = std::mem::take(&mut self.command_buffer);
-        self.command_queue.swap(&mut commands);
-        for command in commands.drain(..) {
+        let mut work = self.work_buffer.take().expect("the buffer is only taken during this call");
+        work.requests.set_appends_max(self.core.coalesced_appends_max());
+        self.command_queue.swap(&mut work);
+        for (request, responders) in work.requests.drain() {
+            self.submit(io, request, responders);
+        }
+        for command in work.commands.drain(..) {
             match command {
-                WorkerCommand::Request(request, responder) => self.submit(io, request, responder),
                 WorkerCommand::ReadDropped => self.has_dropped_reads = true,
                 WorkerCommand::Routing(reply) => drop(reply.send(self.core.routing())),
                 WorkerCommand::Nodes(reply) => drop(reply.send(self.core.nodes())),
@@ -292,28 +286,32 @@ impl Worker {
                 WorkerCommand::Close => self.closed = true,
             }
         }
-        self.command_buffer = commands;
+        self.work_buffer = Some(work);
     }
 
     /// Submits a request to the `ClientCore`.
-    fn submit(&mut self, io: &mut dyn Io, request: ClientRequest, responder: Responder) {
-        let is_long_poll = request.is_long_poll();
+    fn submit(&mut self, io: &mut dyn Io, request: ClientRequest, responders: Recipients<Responder>) {
         // Cancelling dropped long polls may make room for this one.
-        if is_long_poll && !self.core.has_room_for_long_poll() && self.last_cancel_scan != io.clock().now {
+        if request.is_long_poll()
+            && !self.core.has_room_for_long_poll()
+            && self.last_cancel_scan != io.clock().now
+        {
             self.cancel_dropped(io.clock().now);
         }
-        let is_read = matches!(request.request, Request::Read(Read::Records { .. } | Read::Query { .. }));
-        let key = self.sinks.insert(ResultSink { responder, is_long_poll, is_read });
-        if self.core.submit(io, request, key.0).is_err() {
-            self.finished.push(FinishedRequest { tag: key.0, result: Err(Error::Full) });
+        let tag = self.sinks.insert(&request, responders);
+        let Err(rejected) = self.core.submit(io, request, tag) else { return };
+        // There may be room for the first appends of a coalesced request.
+        for (request, tag) in rejected.split().into_iter().zip(tag..) {
+            if self.core.submit(io, request, tag).is_err() {
+                self.finished.push(FinishedRequest::new(tag, Err(Error::Full)));
+            }
         }
     }
 
     /// Cancels the reads and queries whose readers, tails, watches or queues were dropped.
     fn cancel_dropped(&mut self, now: Monotonic) {
         (self.last_cancel_scan, self.has_dropped_reads) = (now, false);
-        let dropped = self.sinks.iter().filter(|(_, sink)| sink.is_dropped());
-        let tags: BTreeSet<u64> = dropped.map(|(key, _)| key.0).collect();
+        let tags = self.sinks.dropped_reads();
         if !tags.is_empty() {
             self.core.cancel_reads(&tags);
         }
@@ -322,10 +320,7 @@ impl Worker {
     /// Hands the finished requests' results to their callers, and collects the wakers of the waiting tasks.
     fn deliver(&mut self, now: Monotonic) {
         self.core.drain(&mut self.finished);
-        for finished in self.finished.drain(..) {
-            let sink = self.sinks.remove(SlabKey(finished.tag));
-            self.pending_wakers.extend(sink.and_then(|sink| sink.responder.finish_at(finished.result, now)));
-        }
+        self.finished.drain(..).for_each(|finished| self.sinks.deliver(finished, now));
     }
 }
 
@@ -333,9 +328,6 @@ impl Drop for Worker {
     fn drop(&mut self) {
         self.command_queue.close();
         self.wake();
-        for key in self.sinks.keys() {
-            let error = Error::Unknown { reason: "the client's thread has stopped".into() };
-            self.sinks.remove(key).into_iter().for_each(|sink| sink.responder.fail(error.clone()));
-        }
+        self.sinks.fail_all(&Error::Unknown { reason: "the client's thread has stopped".into() });
     }
 }

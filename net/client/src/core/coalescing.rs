@@ -1,51 +1,29 @@
-//! Append coalescing: non-idempotent appends that are waiting together for the same partition and lane (one of the
-//! connections to a node) are sent as one request (`docs/internals/design/clients.md`).
+//! The responses to coalesced requests, each of which carries several appends ([`Coalescer`](crate::coalescer)).
 //!
-//! A coalesced request is routed, retried and failed like its first append. If the node responds to the appends one by
-//! one, each response splits its append off into a separate request.
+//! A coalesced request is routed, retried and failed as a whole. If the node responds to the appends one by one, each
+//! response splits its append off into a separate request. The remainder is never sent again, because the node has
+//! received it and the appends are not idempotent.
 
 use super::{ClientCore, FinishedRequest, PendingRequest, RequestLocation};
 use crate::Error;
-use crate::route::RouteKey;
 use bytes::Bytes;
-use core::time::Duration;
 use tidelog_connection::SlabKey;
-use tidelog_protocol::{
-    COALESCED_APPENDS_MAX, COALESCED_BYTES_MAX, COALESCED_RECORD_BYTES_MAX, Reply, Request, Write,
-};
-use tidelog_types::{AppendOptions, BatchHead, Monotonic, Offset, Offsets, PartitionId, framed_bytes};
+use tidelog_protocol::{Batch, COALESCED_APPENDS_MAX, NoResult, Reply, Request};
+use tidelog_types::{AppendOptions, Offsets, framed_bytes};
 
-/// The appends of a coalesced request.
+/// The appends of a coalesced request to which the node responds one by one.
 #[derive(Debug)]
-pub(super) struct CoalescedAppends {
-    partition: PartitionId,
-    /// The appends in submission order. An append that got its own response leaves a `None`.
-    appends: Vec<Option<CoalescedAppend>>,
-    /// The number of `appends` that are not `None`.
+pub(super) struct SplitAppends {
+    /// The records in submission order. An append that got its response leaves a `None`.
+    records: Vec<Option<Bytes>>,
+    /// The number of `records` that are not `None`.
     pending_count: usize,
-    payload_bytes: usize,
 }
 
-/// One caller's append within a coalesced request.
-#[derive(Debug)]
-pub(super) struct CoalescedAppend {
-    /// The tag under which the caller gets the result.
-    pub(super) tag: u64,
-    pub(super) submit_order: u64,
-    pub(super) record: Bytes,
-}
-
-impl CoalescedAppends {
-    #[inline]
-    pub(super) fn push(&mut self, append: CoalescedAppend) {
-        self.payload_bytes += framed_bytes(append.record.len());
-        self.pending_count += 1;
-        self.appends.push(Some(append));
-    }
-
-    /// Builds the single request that carries all pending appends.
-    pub(super) fn to_request(&self) -> Request {
-        Request::coalesce(self.partition, self.appends.iter().flatten().map(|append| &append.record[..]))
+impl SplitAppends {
+    fn new(batch: &Batch) -> SplitAppends {
+        let records = batch.records().map(|record| Some(batch.payload().slice_ref(record))).collect();
+        SplitAppends { records, pending_count: batch.len() }
     }
 }
 
@@ -81,61 +59,33 @@ impl WireRequestId {
     }
 }
 
-impl PendingRequest {
-    /// Returns the number of caller requests that this request represents.
-    pub(super) fn request_count(&self) -> usize {
-        self.coalesced.as_ref().map_or(1, |coalesced| coalesced.pending_count)
+/// Returns the number of caller requests that a request represents.
+pub(super) fn request_count(request: &Request) -> usize {
+    request.as_coalesced().map_or(1, Batch::len)
+}
+
+impl FinishedRequest {
+    /// Returns the result of a request that is not coalesced.
+    pub(crate) fn new(tag: u64, result: Result<Reply, Error>) -> FinishedRequest {
+        FinishedRequest { tag, count: 1, result }
+    }
+
+    /// Returns a separate result for each of the [`count`](Self::count) requests.
+    pub fn split(self) -> impl Iterator<Item = FinishedRequest> {
+        let FinishedRequest { tag, count, result } = self;
+        std::iter::repeat_n(result, count).zip(0..).map(move |(mut result, index)| {
+            if let (Ok(Reply::Appended { offsets, .. }), 2..) = (&mut result, count) {
+                *offsets = Offsets::new(offsets.start.plus(index), 1);
+            }
+            FinishedRequest::new(tag + index, result)
+        })
     }
 }
 
-/// Returns the record of an append if it can be coalesced. An append with a wrong checksum cannot, because the checksum
-/// of the coalesced request would hide the mismatch.
-#[inline]
-fn coalescible_record(request: &Request) -> Option<&Bytes> {
-    let Request::Write(Write::Append { session: None, conditions: None, batch, payload_crc, .. }) = request
-    else {
-        return None;
-    };
-    let record = batch.payload();
-    let fits = batch.head() == BatchHead::ONE && record.len() <= COALESCED_RECORD_BYTES_MAX;
-    (fits && batch.is_intact(*payload_crc)).then_some(record)
-}
-
 impl ClientCore {
-    /// Returns the coalesced appends that `request` can join. It can only join the newest request of its partition and
-    /// lane, which must be unsent and have the same `delivery`: route (destination), timeout and deadline.
-    #[inline]
-    pub(super) fn coalesce_target(
-        &mut self,
-        request: &Request,
-        (partition, lane): (PartitionId, u32),
-        delivery: (RouteKey, Duration, Monotonic),
-    ) -> Option<&mut CoalescedAppends> {
-        let newest_request = self.requests.get_mut(*self.newest_requests.get(&(partition, lane))?)?;
-        if (newest_request.route, newest_request.timeout, newest_request.deadline) != delivery
-            || newest_request.request_count() >= self.coalesced_appends_max
-        {
-            return None;
-        }
-        let added_bytes = framed_bytes(coalescible_record(request)?.len());
-        if newest_request.coalesced.is_none() {
-            let record = coalescible_record(&newest_request.request)?.clone();
-            let coalesced = CoalescedAppends {
-                partition,
-                appends: Vec::with_capacity(16),
-                pending_count: 0,
-                payload_bytes: 0,
-            };
-            newest_request.coalesced.insert(Box::new(coalesced)).push(CoalescedAppend {
-                tag: newest_request.tag,
-                submit_order: newest_request.submit_order,
-                record,
-            });
-        }
-        newest_request
-            .coalesced
-            .as_deref_mut()
-            .filter(|coalesced| coalesced.payload_bytes + added_bytes <= COALESCED_BYTES_MAX)
+    /// The most appends that a coalesced request should have. It is 1 until a node has reported its limits.
+    pub fn coalesced_appends_max(&self) -> usize {
+        self.coalesced_appends_max
     }
 
     /// Returns the key of the request that a response from `link` belongs to. An append that gets its own response is
@@ -144,19 +94,26 @@ impl ClientCore {
         let key = request_id.key();
         let pending = self.requests.get_mut(key)?;
         let Some(index) = request_id.append_index() else {
-            return (pending.request_count() == request_id.request_count()).then_some(key);
+            let is_whole =
+                pending.split.is_none() && request_count(&pending.request) == request_id.request_count();
+            return is_whole.then_some(key);
         };
-        let coalesced =
-            pending.coalesced.as_mut().filter(|_| pending.location == RequestLocation::Sent(link))?;
-        let CoalescedAppend { tag, submit_order, record } = coalesced.appends.get_mut(index)?.take()?;
-        coalesced.pending_count -= 1;
-        let is_last = coalesced.pending_count == 0;
-        let request = Request::append(coalesced.partition, AppendOptions::new(), record.into());
+        let batch =
+            pending.request.as_coalesced().filter(|_| pending.location == RequestLocation::Sent(link))?;
+        let split = pending.split.get_or_insert_with(|| Box::new(SplitAppends::new(batch)));
+        let record = split.records.get_mut(index)?.take()?;
+        split.pending_count -= 1;
+        let is_last = split.pending_count == 0;
+        self.request_bytes -= framed_bytes(record.len()) - record.len();
         let single_append = PendingRequest {
-            tag,
-            submit_order,
-            request,
-            coalesced: None,
+            tag: pending.tag + index as u64,
+            submit_order: pending.submit_order + index as u64,
+            request: Request::append_in_process(
+                pending.request.partition()?,
+                AppendOptions::new(),
+                record.into(),
+            ),
+            split: None,
             earlier_links: Vec::new(),
             ..*pending
         };
@@ -168,23 +125,29 @@ impl ClientCore {
         Some(self.requests.insert(single_append))
     }
 
-    /// Gives each append of a coalesced request its share of the result.
-    pub(super) fn finish_coalesced(&mut self, coalesced: CoalescedAppends, result: Result<Reply, Error>) {
-        let appended_at = result.and_then(|reply| match reply {
-            Reply::Appended { offsets, position, .. } if offsets.len() == coalesced.pending_count as u64 => {
-                Ok((offsets.start, position))
+    /// Reports the result of a caller's request, which may be coalesced.
+    pub(super) fn report(&mut self, pending: PendingRequest, mut result: Result<Reply, Error>) {
+        let count = request_count(&pending.request);
+        if pending.request.as_coalesced().is_some() {
+            result = result.and_then(|reply| match reply {
+                Reply::Appended { offsets, position, .. } if offsets.len() == count as u64 => {
+                    Ok(Reply::Appended { offsets, position, result: Err(NoResult::NoStateMachine) })
+                }
+                _ => Err(Error::Unknown { reason: "the node's response does not match the appends".into() }),
+            });
+        }
+        let Some(split) = pending.split else {
+            self.in_flight -= count;
+            self.request_bytes -= pending.request.written_bytes();
+            return self.finished.push(FinishedRequest { tag: pending.tag, count, result });
+        };
+        let results = FinishedRequest { tag: pending.tag, count, result }.split();
+        for (record, finished) in split.records.into_iter().zip(results) {
+            if let Some(record) = record {
+                self.in_flight -= 1;
+                self.request_bytes -= framed_bytes(record.len());
+                self.finished.push(finished);
             }
-            _ => Err(Error::Unknown { reason: "the node's response does not match the appends".into() }),
-        });
-        for (append, index) in coalesced.appends.into_iter().flatten().zip(0..) {
-            self.request_bytes -= append.record.len();
-            let result =
-                appended_at.as_ref().map_err(Error::clone).map(|&(first_offset, position)| Reply::Appended {
-                    offsets: Offsets::new(Offset(first_offset.0 + index), 1),
-                    position,
-                    result: Err(tidelog_protocol::NoResult::NoStateMachine),
-                });
-            self.finished.push(FinishedRequest { tag: append.tag, result });
         }
     }
 }

@@ -26,11 +26,11 @@ mod wait_policy;
 pub use routing::RoutingStats;
 
 use super::link::{Link, LinkState};
-use super::request::URGENT_LANE;
+use super::request::{URGENT_LANE, partition_of};
 use super::route::{AddressId, AddressState, Addresses, Route, RouteKey};
 use super::{ClientOptions, ClientRequest, Error};
 use crate::reads::Target;
-use coalescing::{CoalescedAppend, CoalescedAppends, WireRequestId};
+use coalescing::{SplitAppends, WireRequestId, request_count};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
@@ -66,11 +66,12 @@ enum RequestLocation {
 /// A request that has no result yet.
 #[derive(Debug)]
 struct PendingRequest {
-    /// The caller's ID for the request, under which its result is returned.
+    /// The caller's ID for the request, under which its result is returned. The appends of a coalesced request have
+    /// consecutive tags, and consecutive positions in submission order.
     tag: u64,
     request: Request,
-    /// All appends in the request, if other appends were coalesced with `request`.
-    coalesced: Option<Box<CoalescedAppends>>,
+    /// The remaining appends of a coalesced request, once the node has responded to one of them alone.
+    split: Option<Box<SplitAppends>>,
     route: RouteKey,
     lane: u32,
     /// The position of the request in submission order.
@@ -222,6 +223,9 @@ impl PendingRequest {
 pub struct FinishedRequest {
     /// The tag under which the request was submitted.
     pub tag: u64,
+    /// The number of requests with consecutive tags that this is the result of. It is 1 except for a coalesced request,
+    /// whose appends then get one offset each ([`Self::split`]).
+    pub count: usize,
     /// The reply, or the error.
     pub result: Result<Reply, Error>,
 }
@@ -297,9 +301,6 @@ pub struct ClientCore {
     requests: Slab<PendingRequest>,
     /// The number of submitted requests without a result.
     in_flight: usize,
-    /// The newest request of each partition and lane since the last flush. Later appends may be [coalesced](coalescing)
-    /// with it.
-    newest_requests: FixedMap<(PartitionId, u32), SlabKey>,
     /// The maximum number of appends in a coalesced request. It is derived from the in-flight limit in the latest
     /// hello.
     coalesced_appends_max: usize,
@@ -352,7 +353,6 @@ impl ClientCore {
             dirty_links: Vec::new(),
             requests: Slab::new(),
             in_flight: 0,
-            newest_requests: FixedMap::default(),
             coalesced_appends_max: 1,
             internal_requests: BTreeMap::new(),
             long_polls: 0,
@@ -375,9 +375,16 @@ impl ClientCore {
 
     /// Whether a request with a payload of this size would be accepted now.
     pub fn has_room(&self, payload_bytes: usize) -> bool {
-        let in_flight_bytes = self.request_bytes;
-        self.in_flight() - self.long_polls < self.options.in_flight_max
-            && (in_flight_bytes == 0 || in_flight_bytes + payload_bytes <= self.options.in_flight_bytes_max)
+        self.has_room_for(1, payload_bytes)
+    }
+
+    /// Whether `count` requests with this total payload would be accepted now. A single request may exceed the limit on
+    /// bytes if it is alone.
+    #[doc(hidden)]
+    pub fn has_room_for(&self, count: usize, payload_bytes: usize) -> bool {
+        let is_alone = self.request_bytes == 0 && count == 1;
+        self.in_flight - self.long_polls + count <= self.options.in_flight_max
+            && (is_alone || self.request_bytes + payload_bytes <= self.options.in_flight_bytes_max)
     }
 
     /// Returns the nodes of the cluster and their addresses, as far as the client has discovered them.
@@ -395,7 +402,8 @@ impl ClientCore {
         self.cluster_tag.get_or_insert(cluster);
     }
 
-    /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once.
+    /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once. Each request is sent on its own,
+    /// so many small records are best appended as a [`Batch`](crate::Batch).
     ///
     /// # Errors
     /// Returns the request if the in-flight limits of the options are reached.
@@ -406,28 +414,31 @@ impl ClientCore {
         submitted: ClientRequest,
         tag: u64,
     ) -> Result<(), ClientRequest> {
-        let payload_bytes = submitted.payload_bytes();
+        let (count, payload_bytes) = (request_count(&submitted.request), submitted.payload_bytes());
         let is_long_poll = submitted.is_long_poll();
-        let has_room =
-            if is_long_poll { self.has_room_for_long_poll() } else { self.has_room(payload_bytes) };
+        let has_room = if is_long_poll {
+            self.has_room_for_long_poll()
+        } else {
+            self.has_room_for(count, payload_bytes)
+        };
         // Overdue lease renewals use the urgent lane, and are exempt from the limits.
         if !has_room && submitted.lane != Some(URGENT_LANE) {
             return Err(submitted);
         }
         let now = io.clock().now;
-        let partition = submitted.partition();
+        let partition = partition_of(&submitted.request);
         let route = match (submitted.target, &submitted.request) {
             (Target::Leader, Request::Read(Read::Routes { around })) => RouteKey::Leader(*around),
             (Target::Leader, request) if request.partition().is_none() => {
                 let reason = "a status or drain request must target a node or an address, not a leader";
                 let error = RequestError::invalid(InvalidReason::Other, reason);
-                self.finished.push(FinishedRequest { tag, result: Err(Error::Rejected(error)) });
+                self.finished.push(FinishedRequest::new(tag, Err(Error::Rejected(error))));
                 return Ok(());
             }
             (Target::Leader, _) => RouteKey::Leader(partition),
             (Target::Node(node), _) => {
                 if let Some(error) = self.unknown_node_error(node) {
-                    self.finished.push(FinishedRequest { tag, result: Err(error) });
+                    self.finished.push(FinishedRequest { tag, count, result: Err(error) });
                     return Ok(());
                 }
                 RouteKey::Node(node)
@@ -446,32 +457,20 @@ impl ClientCore {
         };
         if size > limit {
             let error = RequestError::TooLarge { bytes: size as u64, limit: limit as u64 };
-            self.finished.push(FinishedRequest { tag, result: Err(Error::Rejected(error)) });
+            self.finished.push(FinishedRequest::new(tag, Err(Error::Rejected(error))));
             return Ok(());
         }
-        // Regular requests use the lanes below `lane_count`, and long polls use the next `lane_count` lanes.
-        let lane_count = u64::from(self.options.connections_per_node.max(1));
-        let lane = submitted.lane.map_or(partition.0, u64::from) % lane_count
-            + if is_long_poll { lane_count } else { 0 };
-        let lane =
-            submitted.lane.filter(|lane| *lane == URGENT_LANE).unwrap_or(u32::try_from(lane).unwrap_or(0));
+        let lane = self.options.lanes().select(partition, submitted.lane, is_long_poll);
         let timeout = submitted.timeout.unwrap_or(self.options.timeout);
         let deadline = now.after(timeout);
-        self.last_submit_order += 1;
-        self.in_flight += 1;
+        let submit_order = self.last_submit_order + 1;
+        self.last_submit_order += count as u64;
+        self.in_flight += count;
         self.request_bytes += payload_bytes;
-        let submit_order = self.last_submit_order;
-        if let Some(coalesced) =
-            self.coalesce_target(&submitted.request, (partition, lane), (route, timeout, deadline))
-            && let Request::Write(Write::Append { batch, .. }) = submitted.request
-        {
-            coalesced.push(CoalescedAppend { tag, submit_order, record: batch.into_payload() });
-            return Ok(());
-        }
         let pending = PendingRequest {
             tag,
             request: submitted.request,
-            coalesced: None,
+            split: None,
             route,
             lane,
             submit_order,
@@ -494,7 +493,6 @@ impl ClientCore {
         self.long_polls += usize::from(is_long_poll);
         self.deadline_scan_at = Some(self.deadline_scan_at.map_or(deadline, |at| at.min(deadline)));
         let key = self.requests.insert(pending);
-        self.newest_requests.insert((partition, lane), key);
         if self.routes.len() >= self.routes_max {
             self.drop_unused_routes(now);
         }
@@ -693,7 +691,6 @@ impl ClientCore {
 
     /// Sends the queued requests, with one send for each connection.
     pub fn flush(&mut self, io: &mut dyn Io) {
-        self.newest_requests.clear();
         self.compare_seeds(io);
         self.dispatch_waiting(io);
         let now = io.clock().now;
@@ -741,19 +738,17 @@ impl ClientCore {
                     unbootstrapped.push((key, request));
                     continue;
                 }
-                let request_count = pending.request_count();
+                assert!(pending.split.is_none(), "appends that a node has received must not be sent again");
+                let request_count = request_count(&pending.request);
                 if link.in_flight > 0 && link.in_flight + request_count > link.in_flight_max {
                     link.queue.push_front(request);
                     break;
                 }
-                let wire_request = match &pending.coalesced {
-                    Some(coalesced) => Some(coalesced.to_request()),
-                    None => wait_policy::fit_to_deadline(
-                        &pending.request,
-                        pending.route,
-                        pending.deadline.since(now),
-                    ),
-                };
+                let wire_request = wait_policy::fit_to_deadline(
+                    &pending.request,
+                    pending.route,
+                    pending.deadline.since(now),
+                );
                 pending.location = RequestLocation::Sent(key);
                 pending.sent_at = now;
                 link.in_flight += request_count;

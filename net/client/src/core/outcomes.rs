@@ -7,7 +7,7 @@
 
 use super::coalescing::WireRequestId;
 use super::routing::may_exist;
-use super::{ClientCore, FinishedRequest, RequestLocation};
+use super::{ClientCore, RequestLocation};
 use crate::Error;
 use crate::connect_error::{ConnectStatus, LinkFailure};
 use crate::link::LinkState;
@@ -52,13 +52,7 @@ impl ClientCore {
             self.internal_requests.remove(&pending.route);
             return;
         }
-        self.in_flight -= pending.request_count();
-        if let Some(coalesced) = pending.coalesced {
-            self.finish_coalesced(*coalesced, result);
-        } else {
-            self.request_bytes -= pending.request.written_bytes();
-            self.finished.push(FinishedRequest { tag: pending.tag, result });
-        }
+        self.report(pending, result);
     }
 
     /// Fails a request that got no conclusive response. `cause` describes the reason.

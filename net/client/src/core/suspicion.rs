@@ -216,7 +216,7 @@ impl ClientCore {
         let key = self.requests.insert(PendingRequest {
             tag: 0,
             request,
-            coalesced: None,
+            split: None,
             route,
             lane,
             submit_order: self.last_submit_order,

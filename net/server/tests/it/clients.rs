@@ -107,7 +107,7 @@ fn coalesced_appends_retry_only_rejected_and_keep_order_on_redirect() {
         cluster.node(2).mode = leader_mode;
         let client = cluster.clients.get_mut(&CLIENT).unwrap();
         tags.clone().for_each(|n| assert!(client.submit(non_idempotent_append(n), n)));
-        assert_eq!(client.core.in_flight(), tags.clone().count());
+        assert_eq!(client.in_flight(), tags.clone().count());
         cluster.tick(CLIENT);
         wait_for_results(&mut cluster, tags.end as usize, SECOND);
         assert_eq!(cluster.nodes[&first_receiver].coalesced_request_count, 3);
@@ -372,7 +372,7 @@ fn timeout_is_unknown_if_sent_and_unavailable_if_unsent() {
     for finished in &cluster.finished(CLIENT)[2..] {
         assert!(matches!(finished.result, Err(Error::Unavailable { .. })), "{finished:?}");
     }
-    assert_eq!(cluster.clients[&CLIENT].core.in_flight(), 0);
+    assert_eq!(cluster.clients[&CLIENT].in_flight(), 0);
 }
 
 #[test]
@@ -574,7 +574,7 @@ fn every_request_completes_exactly_once_under_faults() {
             }
         }
         cluster.world.heal_all();
-        cluster.until(5 * SECOND, |c| c.clients[&CLIENT].core.in_flight() == 0);
+        cluster.until(5 * SECOND, |c| c.clients[&CLIENT].in_flight() == 0);
         let mut tags: Vec<u64> = cluster.finished(CLIENT).iter().map(|it| it.tag).collect();
         tags.sort_unstable();
         assert!(tags.into_iter().eq(1..=last_tag), "seed {seed}");

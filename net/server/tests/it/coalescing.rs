@@ -110,7 +110,7 @@ fn coalesced_appends_follow_leader_and_keep_own_timeouts() {
 }
 
 /// A state machine that returns each entry's records as its result.
-struct Echo;
+pub(crate) struct Echo;
 
 impl StateMachine for Echo {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
@@ -144,7 +144,7 @@ fn only_intact_coalesced_request_within_limits_is_split() {
     let split = |count: usize, mutate: fn(&mut [u64; 5])| {
         let frame = Bytes::from(encode_request(
             7,
-            &Request::coalesce(PARTITION, std::iter::repeat_n(&b"abc"[..], count)),
+            &Request::coalesced(PARTITION, count, b"\x03abc".repeat(count).into()),
         ));
         let mut header = FrameHeader::decode(&frame).unwrap().unwrap();
         mutate(&mut header.fields);
@@ -232,4 +232,15 @@ fn coalesced_appends_keep_order_at_in_flight_limit() {
         assert!(results.iter().map(|it| it.offsets.start.0).eq(0..101));
         assert_eq!(record_lengths(&mut cluster, &log), lengths);
     }
+}
+
+#[test]
+fn client_limit_rejects_only_the_appends_beyond_it() {
+    let (mut cluster, log) = cluster_with_log(LogOptions::until_trimmed());
+    // The first record shifts the others, so that the limit falls inside a coalesced request.
+    let in_flight_max = tidelog_client::ClientOptions::at(Vec::new()).in_flight_max;
+    let lengths = Vec::from_iter([5000].into_iter().chain(std::iter::repeat_n(1, in_flight_max + 9)));
+    let results = append_all(&mut cluster, &log, &lengths);
+    assert!(results[..in_flight_max].iter().all(Result::is_ok));
+    assert_eq!(results[in_flight_max..], vec![Err(Error::Full); 10]);
 }

@@ -143,7 +143,7 @@ fn non_idempotent_appends_at_deposed_leader_end_as_unknown() {
             );
         }
         assert_eq!(cluster.nodes[&2].log, [], "no append may be resent to the new leader");
-        assert_eq!(cluster.clients[&CLIENT].core.in_flight(), 0);
+        assert_eq!(cluster.clients[&CLIENT].in_flight(), 0);
         call(&mut cluster, CLIENT, non_idempotent_append(51), 100 * MS).unwrap();
     }
 }

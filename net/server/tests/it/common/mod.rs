@@ -468,7 +468,7 @@ impl Cluster {
         let bare_client = self.clients.get_mut(&client).expect("the client exists");
         assert!(bare_client.submit(request, tag), "the client has room for the request");
         bare_client.flush();
-        bare_client.core.drain(&mut bare_client.finished);
+        bare_client.take_results();
         self.world.sleep_until(client, bare_client.core.deadline());
     }
 
