@@ -196,6 +196,7 @@ impl<S: DerivedState> Raft<S> {
                     "the shard must return a prefix of the requested range"
                 );
                 progress.on_entries_sent(last_sent, bytes, clock.now);
+                progress.announced_commit = self.log.high_water().min(last_sent);
                 last_sent.0 - first.0 + 1
             }
         };

@@ -104,6 +104,8 @@ pub(super) struct Progress {
     pub(super) has_shard_heartbeats: bool,
     /// The high-water mark last sent to the peer with a shard heartbeat, on the current channel.
     sent_high_water: Index,
+    /// The highest index that the peer can know to be committed, from appends and from commit notices.
+    pub(super) announced_commit: Index,
     /// The index that was last reported to the peer as present on all replicas, since the peer began to follow.
     sent_replicated: Index,
     /// The earliest time of the next partition heartbeat, while the peer's shard responds to shard heartbeats.
@@ -162,6 +164,7 @@ impl Progress {
             shard_heartbeat: 0,
             next_heartbeat_at: Monotonic(0),
             sent_high_water: Index::ZERO,
+            announced_commit: Index::ZERO,
             sent_replicated: Index::ZERO,
             clock_report,
             disk: None,

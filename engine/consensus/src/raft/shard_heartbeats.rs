@@ -88,6 +88,21 @@ impl<S: DerivedState> Raft<S> {
         peer.record_high_water_sent(high_water).then_some((generation, high_water))
     }
 
+    /// Returns a *commit notice* for a peer that must learn of commits at once: the last committed entry that has been
+    /// sent to the peer, unless an append or an earlier notice has announced its commit. The peer need not have
+    /// acknowledged that entry, because it commits only entries that it has verified. On a congested channel the notice
+    /// could overtake the entry and be wasted, so with `is_congested` it covers only acknowledged entries.
+    pub fn take_commit_notice(&mut self, node: NodeId, is_congested: bool) -> Option<Index> {
+        let high_water = self.log.high_water();
+        let peer = self.progress_mut(node).filter(|peer| peer.is_following)?;
+        let committed = high_water.min(if is_congested { peer.matched() } else { peer.next().prev() });
+        let is_new = committed > peer.announced_commit;
+        is_new.then(|| {
+            peer.announced_commit = committed;
+            committed
+        })
+    }
+
     /// Returns the last entry below the log start (the first entry that readers may still need) that all replicas have
     /// acknowledged, if the peer `node` was not notified of that entry yet. The peer then need not retain the entries
     /// up to that index for other replicas.

@@ -33,8 +33,13 @@ impl Watchers {
     }
 
     #[inline]
+    pub(super) fn is_watched(&self) -> bool {
+        self.is_watched.load(Ordering::Relaxed)
+    }
+
+    #[inline]
     pub(super) fn wake(&self) {
-        if self.is_watched.load(Ordering::Relaxed) {
+        if self.is_watched() {
             self.wake_all();
         }
     }

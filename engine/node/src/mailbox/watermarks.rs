@@ -76,6 +76,12 @@ impl SharedWatermarks {
         }
     }
 
+    /// Whether the partition has a [`Watch`].
+    #[inline]
+    pub(crate) fn is_watched(&self) -> bool {
+        self.watchers.is_watched()
+    }
+
     /// Records the cluster tag when the WAL is opened.
     pub(crate) fn set_cluster(&self, tag: u32) {
         self.cluster.store(u64::from(tag) << 1 | 1, Ordering::Release);

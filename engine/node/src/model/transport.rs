@@ -183,10 +183,23 @@ pub struct LeaderWatermarks {
     pub partition: PartitionId,
     /// The leader's generation.
     pub generation: Generation,
-    /// The high-water mark, for a follower that has acknowledged every entry up to it.
+    /// The high-water mark, for a follower that has been sent every entry up to it.
     pub high_water: Index,
     /// The last entry below the log start that all replicas have acknowledged.
     pub replicated: Index,
+}
+
+impl LeaderWatermarks {
+    /// Returns a follower's request to be sent each new high-water mark at once. It is an update of nothing, which a
+    /// leader never sends, and which version 0.2 ignores.
+    pub const fn subscription(partition: PartitionId, generation: Generation) -> LeaderWatermarks {
+        LeaderWatermarks { partition, generation, high_water: Index::ZERO, replicated: Index::ZERO }
+    }
+
+    /// Whether this is a [subscription](Self::subscription).
+    pub fn is_subscription(&self) -> bool {
+        *self == LeaderWatermarks::subscription(self.partition, self.generation)
+    }
 }
 
 /// A heartbeat between two shards, which covers all partitions that they share, or the acknowledgement of one, or both.
@@ -205,7 +218,8 @@ pub struct ShardHeartbeat {
     pub disk: DiskState,
     /// Leaderships in which the sender has stopped leading or following the receiver. At most [`ENDED_LEADERSHIPS_MAX`].
     pub ended: Vec<(PartitionId, Generation)>,
-    /// The watermarks of partitions that the sender leads. At most [`LEADER_WATERMARKS_MAX`].
+    /// The watermarks of partitions that the sender leads, and its subscriptions to those of the receiver. At most
+    /// [`LEADER_WATERMARKS_MAX`].
     pub watermarks: Vec<LeaderWatermarks>,
     /// The lease promise: for this long from now, the sender's replicas that follow the receiver will not help to elect
     /// another leader. It has microsecond precision, and is set only in acknowledgements.

@@ -210,7 +210,16 @@ impl PartitionReplica {
             cluster_tag: cx.cluster.tag,
             may_read: self.read_retry_at.is_none(),
         };
-        sender.replicate(cx.network.liveness, leader_first)
+        let last_readable = sender.replicate(cx.network.liveness, leader_first);
+        if self.replica.is_leader() {
+            self.heartbeats().send_commit_notices(cx.network.liveness, &*cx.network.transport, cx.clock.now);
+        } else if self.reads.parked_count() > 0
+            || self.applier.machine().is_some()
+            || self.publisher.is_watched()
+        {
+            self.heartbeats().subscribe_to_commits(cx.network.liveness, cx.clock.now);
+        }
+        last_readable
     }
 
     /// Handles a completed disk read for a peer.
@@ -305,13 +314,16 @@ impl PartitionReplica {
         self.replicator.heartbeats(self.id, &mut self.replica)
     }
 
-    /// Handles the watermarks that a leader has attached to a shard heartbeat.
+    /// Handles the watermarks that a leader has attached to a shard heartbeat, or a follower's subscription to them.
     pub(crate) fn on_leader_watermarks(
         &mut self,
         cx: &mut Context<'_>,
         leader: NodeId,
         marks: &LeaderWatermarks,
     ) {
+        if marks.is_subscription() {
+            cx.network.liveness.on_subscription(leader, self.id, cx.clock.now);
+        }
         if marks.replicated > Index::ZERO {
             self.retainer.record_replicated(marks.replicated);
         }

@@ -27,6 +27,12 @@ impl Publisher {
         }
     }
 
+    /// Whether a task in this process, such as a fetch of the Kafka gateway, waits for the partition's commits.
+    #[inline]
+    pub(super) fn is_watched(&self) -> bool {
+        self.shared.is_watched()
+    }
+
     /// Publishes a new high-water mark ahead of the other watermarks. Call this before acknowledging the entries up to
     /// it, so that no writer sees a high-water mark below its own append.
     #[inline]

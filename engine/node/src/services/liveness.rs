@@ -29,7 +29,12 @@
 //! If lease reads are enabled, an ack is also a lease promise: the local replicas that follow the receiver will not
 //! help to elect another leader for a while (see `raft/shard_heartbeats.rs` in [`tidelog_consensus`]).
 //!
+//! A follower with waiting readers can [subscribe](subscriptions) to its leader's high-water mark. The subscription and
+//! the marks are sent at once, in messages that are no heartbeats and need no ack.
+//!
 //! This module does not count votes or entries.
+
+mod subscriptions;
 
 use crate::model::options::Options;
 use crate::model::transport::{
@@ -38,6 +43,7 @@ use crate::model::transport::{
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
+use subscriptions::Subscriptions;
 use tidelog_consensus::{AckedHeartbeat, DiskState, LEASE_PROMISE_MAX};
 use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 
@@ -126,9 +132,17 @@ struct PeerLiveness {
     ended_roles: Vec<(PartitionId, Generation)>,
     /// High-water marks to send with the next heartbeat.
     leader_marks: Vec<LeaderWatermarks>,
+    /// Whether `leader_marks` must be sent in this tick.
+    has_urgent_marks: bool,
+    subscriptions: Subscriptions,
 }
 
 impl PeerLiveness {
+    /// Whether a message must be sent at the end of this tick, even if no heartbeat is due.
+    fn has_pending_message(&self) -> bool {
+        self.pending_ack > 0 || !self.ended_roles.is_empty() || self.has_urgent_marks
+    }
+
     /// The time at which a heartbeat for reads may be sent, or `None` if no read is waiting.
     fn read_heartbeat_at(&self, interval: Duration) -> Option<Monotonic> {
         let earliest = || {
@@ -167,6 +181,8 @@ pub(crate) struct Liveness {
     /// When the lease promise to each node expires. A promise binds the local replicas that follow that node, and it
     /// outlasts the channel.
     lease_promises: BTreeMap<NodeId, Monotonic>,
+    /// The time at which the newest subscription of any peer expires.
+    subscribed_until: Monotonic,
 }
 
 impl Liveness {
@@ -185,6 +201,7 @@ impl Liveness {
             reading_partitions: Vec::new(),
             leases,
             lease_promises: BTreeMap::new(),
+            subscribed_until: Monotonic(0),
         }
     }
 
@@ -344,6 +361,7 @@ impl Liveness {
         state.wal_epoch = Some(heartbeat.wal_epoch);
         if wal_epoch_ended {
             (state.last_heard, state.last_acked) = (None, None);
+            state.subscriptions.forget_sent();
             self.version += 1;
         }
         let mut changes = LivenessChanges { wal_epoch_ended, ..LivenessChanges::default() };
@@ -457,9 +475,9 @@ impl Liveness {
         self.send_requested
     }
 
-    /// Whether an ack or the end of a role must be sent to a peer at the end of this tick.
+    /// Whether an ack, the end of a role or urgent watermarks must be sent to a peer at the end of this tick.
     pub(crate) fn has_pending_message(&self) -> bool {
-        self.peers.iter().any(|(_, state)| state.pending_ack > 0 || !state.ended_roles.is_empty())
+        self.peers.iter().any(|(_, state)| state.has_pending_message())
     }
 
     /// Whether [`Self::send`] may have anything to send now.
@@ -474,6 +492,49 @@ impl Liveness {
         if let Some(i) = self.find_partition_peer(node, watermarks.partition) {
             self.peers[i].1.leader_marks.push(watermarks);
         }
+    }
+
+    /// Like [`Self::queue_leader_marks`], but the watermarks are sent at the end of this tick.
+    pub(crate) fn send_leader_marks(&mut self, node: NodeId, watermarks: LeaderWatermarks) {
+        if let Some(i) = self.find_partition_peer(node, watermarks.partition) {
+            let (_, state) = &mut self.peers[i];
+            state.leader_marks.push(watermarks);
+            (state.has_urgent_marks, self.send_requested) = (true, true);
+        }
+    }
+
+    /// Subscribes to the high-water mark of a partition that `leader` leads, unless that was done recently.
+    pub(crate) fn subscribe(
+        &mut self,
+        leader: NodeId,
+        partition: PartitionId,
+        generation: Generation,
+        now: Monotonic,
+    ) {
+        let peer = self.find_partition_peer(leader, partition);
+        if peer.is_some_and(|i| self.peers[i].1.subscriptions.renew(partition, now)) {
+            self.send_leader_marks(leader, LeaderWatermarks::subscription(partition, generation));
+        }
+    }
+
+    /// Records a follower's subscription to a partition that has a replica here.
+    pub(crate) fn on_subscription(&mut self, node: NodeId, partition: PartitionId, now: Monotonic) {
+        if let Some(i) = self.find_partition_peer(node, partition) {
+            self.peers[i].1.subscriptions.on_received(partition, now);
+            self.subscribed_until = now.after(subscriptions::LIFETIME);
+        }
+    }
+
+    /// Whether [`Self::is_subscribed`] can be true for any node and partition.
+    #[inline]
+    pub(crate) fn may_have_subscribers(&self, now: Monotonic) -> bool {
+        now < self.subscribed_until
+    }
+
+    /// Whether a follower has subscribed to the high-water mark of a partition.
+    pub(crate) fn is_subscribed(&self, node: NodeId, partition: PartitionId, now: Monotonic) -> bool {
+        let peer = self.find_partition_peer(node, partition);
+        peer.is_some_and(|i| self.peers[i].1.subscriptions.is_peer_subscribed(partition, now))
     }
 
     /// Passes the heartbeats that are due, and the acks of received heartbeats, to `send` at the end of a tick.
@@ -499,9 +560,11 @@ impl Liveness {
             let is_periodic =
                 is_broadcast && (includes_unused || state.is_used.get() || state.send_times.is_empty());
             let is_due = is_periodic || state.read_heartbeat_at(interval).is_some_and(|at| clock.now >= at);
-            if !is_due && state.pending_ack == 0 && state.ended_roles.is_empty() {
+            if !is_due && !state.has_pending_message() {
                 continue;
             }
+            state.has_urgent_marks = false;
+            state.subscriptions.prune(clock.now);
             let lease_promise = self.leases.map_or(Duration::ZERO, |leases| leases.lease_promise);
             let heartbeat = |number, acked_number, ended, watermarks| ShardHeartbeat {
                 wal_epoch,

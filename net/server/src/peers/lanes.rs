@@ -22,7 +22,7 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_connection::{SEND_BYTES_MAX, SendBuffer};
 use tidelog_io::BufferList;
-use tidelog_node::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
+use tidelog_node::internal::transport::{LEADER_WATERMARKS_MAX, PeerBody, PeerMessage, ShardHeartbeat};
 use tidelog_types::PartitionId;
 use tidelog_types::limits::{APPEND_BYTES_MAX, LARGE_PAYLOAD_BYTES};
 use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
@@ -229,8 +229,18 @@ impl Lanes {
         has_room
     }
 
-    /// Queues a shard heartbeat after all urgent messages queued so far.
-    pub(crate) fn push_shard_heartbeat(&mut self, shard_heartbeat: ShardHeartbeat) {
+    /// Queues a shard heartbeat after all urgent messages queued so far. If it only carries watermarks, they join a
+    /// heartbeat that is still queued, because a leader may send those in every tick.
+    pub(crate) fn push_shard_heartbeat(&mut self, mut shard_heartbeat: ShardHeartbeat) {
+        if let ShardHeartbeat { number: 0, acked_number: 0, wal_epoch, ended, watermarks, .. } =
+            &mut shard_heartbeat
+            && let Some(last) = self.shard_heartbeats.back_mut()
+            && last.wal_epoch == *wal_epoch
+            && ended.is_empty()
+            && last.watermarks.len() + watermarks.len() <= LEADER_WATERMARKS_MAX
+        {
+            return last.watermarks.append(watermarks);
+        }
         self.shard_heartbeats.push_back(shard_heartbeat);
         self.urgent.frames.push_back(QueuedFrame::new(FrameKind::ShardHeartbeat));
     }

@@ -6,6 +6,7 @@ mod channels;
 mod clients;
 mod coalescing;
 mod common;
+mod follower_commits;
 mod handles;
 mod hostile;
 mod impostors;

@@ -143,6 +143,43 @@ impl Heartbeats<'_> {
         }
     }
 
+    /// On a leader, sends the high-water mark to the followers that have subscribed to it. Call this after the entries
+    /// were sent, because an append carries the mark too.
+    #[inline]
+    pub(crate) fn send_commit_notices(
+        &mut self,
+        liveness: &mut Liveness,
+        transport: &dyn PeerTransport,
+        now: Monotonic,
+    ) {
+        if !liveness.may_have_subscribers(now) {
+            return;
+        }
+        let (partition, generation) = (self.id, self.replica.generation());
+        for i in 0..self.replica.peers().len() {
+            let Some(&node) = self.replica.peers().get(i) else { break };
+            if liveness.is_subscribed(node, partition, now)
+                && let is_congested = transport.congestion(node, partition).is_some()
+                && let Some(high_water) = self.replica.take_commit_notice(node, is_congested)
+            {
+                let marks = LeaderWatermarks { partition, generation, high_water, replicated: Index::ZERO };
+                liveness.send_leader_marks(node, marks);
+            }
+        }
+    }
+
+    /// On a follower with uncommitted entries, requests that the leader announce their commit at once. The leader of the
+    /// consistent core does so in any case.
+    pub(crate) fn subscribe_to_commits(&mut self, liveness: &mut Liveness, now: Monotonic) {
+        let watermarks = self.replica.watermarks();
+        if watermarks.high_water < watermarks.last
+            && self.id != PartitionId::CORE
+            && let Some(leader) = self.replica.leader()
+        {
+            liveness.subscribe(leader, self.id, self.replica.generation(), now);
+        }
+    }
+
     /// After a step, notifies the peers that relied on a leader or follower role that has ended.
     #[inline]
     pub(crate) fn report_role_change(&mut self, liveness: &mut Liveness) {
