@@ -21,9 +21,9 @@ use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 /// A stream of the committed records of a range, from [`Partition::read`]. It ends after its last record, or after an
 /// error. Dropping it cancels its requests.
 ///
-/// A reader near its node fetches the next page only when all buffered records have been consumed. A distant reader
-/// reads ahead as far as it needs to fill the network path, up to 32 MiB. An entry that is larger than a page
-/// counts as one page towards that limit.
+/// After its first two pages, a reader reads ahead over the network: up to 4 MiB if it is near its node, and otherwise
+/// as far as it needs to fill the network path, up to 32 MiB. An entry that is larger than a page counts as one page
+/// towards that limit.
 ///
 /// # Examples
 /// ```

@@ -94,9 +94,8 @@ pub enum TailError {
 /// skips the records that compaction has removed. It ends when the log is
 /// sealed or deleted. Dropping it cancels its requests at the node.
 ///
-/// A tail that is near its node, or at the end of the log, fetches the next page only when all buffered records have
-/// been consumed. A distant tail that has fallen behind reads ahead as far as it needs to fill the network path, within
-/// [`Tail::buffer_bytes`].
+/// A tail at the end of the log fetches the next page only when all buffered records have been consumed. A tail that
+/// has fallen behind reads ahead like a [`Reader`](crate::reads::Reader), within [`Tail::buffer_bytes`].
 ///
 /// # Examples
 /// ```

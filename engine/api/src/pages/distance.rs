@@ -1,8 +1,8 @@
 //! [`Distance`]: finds out whether a stream's pages are slow because its node is far away.
 //!
-//! A page also takes long if the node reads it from a slow disk, or if the link is narrow. Reading ahead would then
-//! only take memory, and add to a queue that other requests share. So before a stream reads ahead, it times a read of
-//! an empty range, which involves neither the disk nor the other replicas.
+//! A page also takes long if the node reads it from a slow disk, or if the link is narrow. A wide window would then
+//! only take memory, and add to a queue that other requests share. So before a stream widens its window, it times a
+//! read of an empty range, which involves neither the disk nor the other replicas.
 
 use super::page_read::PageRead;
 use crate::window::LONG_PATH_LATENCY;
@@ -35,17 +35,21 @@ impl Distance {
         matches!(self, Distance::Near { until } if now < *until)
     }
 
-    /// Polls for whether the node is far away, and measures that if necessary.
-    pub(super) fn poll_is_far(
+    pub(super) fn is_far(&self) -> bool {
+        matches!(self, Distance::Far)
+    }
+
+    /// Measures the distance, unless it is known.
+    pub(super) fn poll_measure(
         &mut self,
         cx: &mut Context<'_>,
         partition: &Partition,
-    ) -> Poll<Result<bool, Error>> {
+    ) -> Poll<Result<(), Error>> {
         loop {
             let now = partition.backend().clock().now();
             *self = match self {
-                Distance::Far => return Poll::Ready(Ok(true)),
-                Distance::Near { until } if now < *until => return Poll::Ready(Ok(false)),
+                Distance::Far => return Poll::Ready(Ok(())),
+                Distance::Near { until } if now < *until => return Poll::Ready(Ok(())),
                 Distance::Unknown | Distance::Near { .. } => {
                     let read = PageRead::new(Start::First, Some(Offset::ZERO), 1, ConsistencyLevel::Local);
                     Distance::Measuring { response: read.send(partition), sent_at: now }

@@ -1,9 +1,9 @@
 //! [`PageFetcher`]: the read requests of a stream that pages through a partition.
 //!
 //! A *page* is the response to one read. Readers, tails, `tidelog read` and backups all ask for one page after the
-//! other, and decide from each page what to ask for next. On a short path the fetcher sends exactly those requests. On
-//! a long path that would yield only one page per round trip, so while the log has further committed records, the
-//! fetcher [reads ahead](read_ahead), and returns the next page from there.
+//! other, and decide from each page what to ask for next. The fetcher begins by sending exactly those requests. That
+//! leaves the disk, the network and the application idle in turn, so from the third page on, and while the log has
+//! further committed records, the fetcher [reads ahead](read_ahead), and returns the next page from there.
 
 mod distance;
 mod page_read;

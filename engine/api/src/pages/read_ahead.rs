@@ -20,6 +20,12 @@ use tidelog_types::{Monotonic, Offset, OffsetAndEpoch, Offsets, RecoveryEpoch};
 /// The maximum number of pages that are in flight or buffered, however small they are.
 const PAGES_MAX: u32 = 64;
 
+/// The window of a stream near its node, in pages. It lets the node read its disk, the network carry a page, and the
+/// application consume one, all at the same time.
+const NEAR_WINDOW_PAGES: usize = 2;
+/// The pages that such a stream may have in flight or buffered, for example while they wait behind a slow one.
+const NEAR_PAGES_MAX: u32 = 4;
+
 /// Ends the read-ahead. It holds an error only if a read that the stream was waiting for has timed out, because
 /// repeating that read would double the stream's timeout.
 pub(super) type Interruption = Option<Error>;
@@ -38,6 +44,8 @@ pub(super) struct ReadAhead {
     buffer_bytes: u32,
     distance: Distance,
     window: Window,
+    /// Whether `window` has learned from a read of the stream itself.
+    is_measured: bool,
     sizes: EntrySizes,
     /// The requested ranges in the order of their offsets. There may be gaps between them.
     ranges: VecDeque<Range>,
@@ -73,6 +81,7 @@ impl ReadAhead {
             buffer_bytes,
             distance: Distance::Unknown,
             window: Window::default(),
+            is_measured: false,
             sizes: EntrySizes::default(),
             ranges: VecDeque::new(),
             is_awaited: false,
@@ -89,30 +98,43 @@ impl ReadAhead {
         if let Some(at) = sent_at {
             let bytes_in_flight = page.records.iter().map(bytes::Bytes::len).sum();
             self.window.on_response(Departure { at, bytes_in_flight, is_alone: true }, self.now());
-        }
-        if self.window.target() > 0 && !self.distance.is_near(self.now()) {
+            self.is_measured = true;
             self.sizes.learn(page);
         }
     }
 
+    fn is_near(&self) -> bool {
+        self.window.target() == 0 || self.distance.is_near(self.now())
+    }
+
+    /// The bytes to keep in flight. Reading ahead is only worthwhile if they are more than a page.
+    fn window_bytes(&self, read: &PageRead) -> usize {
+        if !self.is_near() {
+            // Before the distance is measured, the ranges drain, because the measurement would wait behind them.
+            return if self.distance.is_far() || self.ranges.is_empty() { self.window.target() } else { 0 };
+        }
+        let near_bytes = NEAR_WINDOW_PAGES * read.bytes_max as usize;
+        if self.is_measured && near_bytes < self.window.limit() { near_bytes } else { 0 }
+    }
+
     /// Whether the page for `read` should come from [`Self::poll`].
     pub(super) fn serves(&self, read: &PageRead) -> bool {
-        let is_worthwhile = self.window.target() > read.bytes_max as usize
-            && self.pages_max(read) > 1
-            && !self.distance.is_near(self.now());
+        let is_worthwhile = self.window_bytes(read) > read.bytes_max as usize && self.pages_max(read) > 1;
         (is_worthwhile || !self.ranges.is_empty()) && self.remaining(read).is_some()
     }
 
     /// Polls for the page that begins at the position of `read`, and keeps the window full. Returns `None` if
-    /// the node turns out to be near.
+    /// the stream should send `read` itself after all.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         read: &PageRead,
     ) -> Poll<Result<Option<Box<Records>>, Interruption>> {
-        if !ready!(self.distance.poll_is_far(cx, &self.partition))
-            .map_err(|error| Some(error).filter(is_timeout))?
-        {
+        if self.window.target() > 0 && self.ranges.is_empty() {
+            ready!(self.distance.poll_measure(cx, &self.partition))
+                .map_err(|error| Some(error).filter(is_timeout))?;
+        }
+        if !self.serves(read) {
             return Poll::Ready(Ok(None));
         }
         loop {
@@ -124,9 +146,11 @@ impl ReadAhead {
                 .pop_front_if(|first| first.claim().has_arrived && first.offsets.start <= remaining.start);
             if let Some(Range { offsets, state: RangeState::Arrived(mut page) }) = next {
                 page.offsets = Offsets { start: remaining.start, end: offsets.end.min(remaining.end) };
+                // This page may be older than the one before it, but the end that a stream sees must not go back.
+                page.bounds.end = self.log_end;
                 remaining.start = page.offsets.end;
                 // Without a window, the ranges drain, and the stream returns to its own reads.
-                if self.window.target() > read.bytes_max as usize {
+                if self.window_bytes(read) > read.bytes_max as usize {
                     self.send(read, remaining);
                 }
                 self.is_awaited = false;
@@ -149,7 +173,8 @@ impl ReadAhead {
     }
 
     fn pages_max(&self, read: &PageRead) -> u32 {
-        (self.buffer_bytes / read.bytes_max.max(1)).min(PAGES_MAX)
+        let pages_max = if self.is_near() { NEAR_PAGES_MAX } else { PAGES_MAX };
+        (self.buffer_bytes / read.bytes_max.max(1)).min(pages_max)
     }
 
     /// The number of records that have arrived, but are separated from `position` by a range that has not.
@@ -197,7 +222,7 @@ impl ReadAhead {
             remaining,
             self.held_records(remaining.start),
             &self.sizes,
-            self.window.target() as u64,
+            self.window_bytes(read) as u64,
             read.bytes_max.into(),
             pages_max.into(),
         );

@@ -238,15 +238,22 @@ fn far_reader_fills_link_whatever_the_entries() {
 }
 
 #[test]
-fn near_reader_and_reader_on_narrow_link_fetch_one_page_at_a_time() {
-    for (round_trip, pages_per_second) in
-        [(Duration::from_millis(1), 1000), (Duration::from_millis(1), 50), (FAR, 1)]
-    {
-        let (node, partition) = FarNode::new(round_trip, pages_per_second);
-        (0..300).for_each(|_| node.model().append(1, 1000));
-        node.expect(&mut partition.read(..).at_most(PAGE_BYTES), 0..300);
-        assert_eq!(node.model().reads_in_flight_max, 1);
+fn near_reader_fills_link_with_few_pages() {
+    for pages_per_second in [1000, 50] {
+        let (node, partition) = FarNode::new(Duration::from_millis(1), pages_per_second);
+        (0..3000).for_each(|_| node.model().append(1, 1000));
+        node.expect(&mut partition.read(..).at_most(PAGE_BYTES), 0..3000);
+        assert!(node.link_percent() >= 90, "{}%", node.link_percent());
+        assert!(node.model().reads_in_flight_max <= 4, "{}", node.model().reads_in_flight_max);
     }
+}
+
+#[test]
+fn reader_on_narrow_link_fetches_one_page_at_a_time() {
+    let (node, partition) = FarNode::new(FAR, 1);
+    (0..300).for_each(|_| node.model().append(1, 1000));
+    node.expect(&mut partition.read(..).at_most(PAGE_BYTES), 0..300);
+    assert_eq!(node.model().reads_in_flight_max, 1);
 }
 
 #[test]
