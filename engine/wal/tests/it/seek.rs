@@ -130,3 +130,39 @@ fn seek_never_skips_corrupt_entry_that_may_be_target() {
     harness.repair_lost();
     assert!(max_reads_per_seek(&mut harness, 0, 1) <= 2);
 }
+
+/// The readers use different page sizes, so their reads begin and end at different entries. With `other_bytes`, the
+/// entries are interleaved with those of another partition, and a read consists of several extents.
+#[test]
+fn ten_readers_of_old_entries_share_their_disk_reads() {
+    for other_bytes in [0, 12_000] {
+        let options = Options { segment_bytes: 1 << 20, cache_bytes_max: 1 << 20, ..tiny_options() };
+        let mut harness = ModelHarness::opened(3, options);
+        (0..2).for_each(|partition| harness.append_hard_state(partition, 1, 0).unwrap());
+        for _ in 0..600 {
+            let _ = harness.append_entry(0, &[7; 3000]);
+            let _ = harness.append_entry(1, &vec![7; other_bytes]);
+            harness.wait_until_durable();
+        }
+        let mut disk_bytes_of = |readers: usize| {
+            harness.idle_for(Duration::from_secs(3));
+            let (bytes_before, mut positions) = (harness.wal().stats().disk_read_bytes, vec![1; readers]);
+            while let Some(slowest) = positions.iter().copied().min().filter(|slowest| *slowest < 200) {
+                // All readers that are at most a page ahead of the slowest read at the same time.
+                let due = (0..readers).filter(|reader| positions[*reader] < slowest + 4);
+                let reads = Vec::from_iter(due.map(|reader| {
+                    let [(seek, _), _] = harness.seeks(0, positions[reader]);
+                    (reader, harness.start_read_at(0, seek, (32 << 10) + reader * 3000))
+                }));
+                for (reader, read) in reads {
+                    let range = harness.await_read(read).unwrap();
+                    assert_eq!(range.first.0, positions[reader]);
+                    positions[reader] = range.last.0 + 1;
+                }
+            }
+            harness.wal().stats().disk_read_bytes - bytes_before
+        };
+        let (one, ten) = (disk_bytes_of(1), disk_bytes_of(10));
+        assert!(one >= 200 * 3000 && ten <= one + one / 2, "{one} and {ten} bytes");
+    }
+}

@@ -61,6 +61,8 @@ impl Wal {
     /// Like [`Self::read`], but starts at the entry that `seek` selects. Apart from the entries, this reads at most one
     /// chunk of a file's on-disk index, unless there is corruption. A target below the low-water mark yields the first
     /// retained entry, and a target after `last` yields [`crate::ReadError::NotInLog`].
+    ///
+    /// Calls that need the same entries at about the same time share their disk reads.
     pub fn read_at(
         &mut self,
         io: &mut dyn Io,
@@ -73,7 +75,7 @@ impl Wal {
         let search_result = self.reader.search(&self.core, partition, seek, Index(1));
         let (Ok(first) | Err(first)) = search_result;
         let mut job = ReadJob::new(read, partition, first, last, bytes_max);
-        job.seek = search_result.is_err().then_some(seek);
+        (job.seek, job.is_for_client) = (search_result.is_err().then_some(seek), true);
         let (reader, cx) = &mut self.reader_with_context(io);
         reader.accept_read(cx, job);
     }

@@ -21,7 +21,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 /// The minimum number of extents that fit in the cache.
 const EXTENTS_MIN: usize = 4;
 /// Extents unused for this long are dropped to make room for recent batches.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The fixed cost of a disk operation, expressed in bytes.
 const OPERATION_BYTES: usize = 16 << 10;
 
@@ -38,7 +38,7 @@ pub(crate) struct ExtentCache {
 }
 
 /// The memory that an extent of `bytes` occupies, given that the pool's buffer sizes are powers of two.
-fn buffer_size(bytes: usize) -> usize {
+pub(super) fn buffer_size(bytes: usize) -> usize {
     bytes.next_power_of_two()
 }
 

@@ -81,6 +81,10 @@ pub(crate) struct ReadJob {
     pub(crate) fetched: Vec<(Lsn, Bytes)>,
     /// Whether the extent is cached for other partitions.
     pub(crate) is_shared: bool,
+    /// Whether other reads of the same entries are likely, as for the consumers of a log.
+    pub(crate) is_for_client: bool,
+    /// Whether the extents are cached for such reads.
+    pub(crate) is_retained: bool,
     pub(crate) locality: ReadLocality,
     spans: Vec<LookupSpan>,
 }
@@ -111,6 +115,8 @@ impl ReadJob {
             extra_extents: Vec::new(),
             fetched: Vec::new(),
             is_shared: false,
+            is_for_client: false,
+            is_retained: false,
             locality: ReadLocality::default(),
             spans: Vec::new(),
         }
@@ -219,6 +225,41 @@ impl ReadJob {
             seek: self.seek,
             ..new_job
         })
+    }
+
+    /// The start and length of each planned extent.
+    pub(crate) fn extents(&self) -> impl Iterator<Item = (Lsn, usize)> {
+        std::iter::once((self.extent, self.extent_bytes)).chain(self.extra_extents.iter().copied())
+    }
+
+    /// Drops the spans from the first one on for whose start and end `is_excluded` is true. Returns `false` and changes
+    /// nothing if no span would be left.
+    pub(crate) fn stop_before(&mut self, is_excluded: impl Fn(Lsn, Lsn) -> bool) -> bool {
+        let count = self.spans.iter().take_while(|span| !is_excluded(span.lsn, span.end())).count();
+        if count > 0 {
+            self.spans.truncate(count);
+        }
+        count > 0
+    }
+
+    /// The leading part of this read for which `find` returns extents that are already in memory, together with the
+    /// bytes of its first extent.
+    pub(crate) fn part_in_memory<'a>(
+        &self,
+        find: impl Fn(Lsn, Lsn) -> Option<(Lsn, &'a Bytes)>,
+    ) -> Option<(ReadJob, Bytes)> {
+        let first_span = self.spans.first()?;
+        let (extent, first_bytes) = find(first_span.lsn, first_span.end())?;
+        let mut part = self.part_in(extent, first_bytes.len())?;
+        for span in self.spans.iter().skip(part.spans.len()) {
+            let Some((extent, bytes)) = find(span.lsn, span.end()) else { break };
+            if part.extra_extents.last() != Some(&(extent, bytes.len())) {
+                part.extra_extents.push((extent, bytes.len()));
+                part.fetched.push((extent, bytes.clone()));
+            }
+            part.spans.push(*span);
+        }
+        Some((part, first_bytes.clone()))
     }
 
     /// Chooses which of `spans` to read from the file at `base .. end`, so that their pages add up to at most

@@ -6,4 +6,5 @@ mod extent_cache;
 mod gather;
 pub(crate) mod job;
 pub(crate) mod reader;
+mod recent_reads;
 pub(crate) mod tail_cache;

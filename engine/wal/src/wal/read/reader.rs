@@ -29,6 +29,7 @@ use crate::wal::read::context::ReadContext;
 use crate::wal::read::extent_cache::ExtentCache;
 use crate::wal::read::gather::Gathers;
 use crate::wal::read::job::{ATTEMPTS_MAX, IO_RETRIES_MAX, READS_MAX, ReadJob, ReadPurpose, ReadStage};
+use crate::wal::read::recent_reads::RecentReads;
 use crate::wal::read::tail_cache::{BatchInMemory, RecordCollector, TailCache};
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
@@ -50,6 +51,8 @@ pub(crate) struct WalReader {
     /// Extents (page-aligned byte ranges) that were read for one partition but contain entries of others. The tail
     /// cache shrinks to make room for them.
     extents: ExtentCache,
+    /// Extents that were read for clients. The tail cache makes room for these too.
+    recent: RecentReads,
     /// Reads that resume when another read ends or a batch is submitted.
     waiting: Vec<ReadJob>,
     /// Reads that are waiting for several disk operations.
@@ -67,6 +70,7 @@ impl WalReader {
             tail,
             summaries: SummaryCache::default(),
             extents,
+            recent: RecentReads::new(cache_bytes_max / 4),
             waiting: Vec::new(),
             gathers: Gathers::default(),
             in_flight: 0,
@@ -94,7 +98,7 @@ impl WalReader {
 
     /// The memory that cached entries occupy, in bytes.
     pub(crate) fn cached_bytes(&self) -> usize {
-        self.tail.memory_bytes() + self.extents.memory_bytes()
+        self.tail.memory_bytes() + self.extents.memory_bytes() + self.recent.memory_bytes()
     }
 
     /// Caches the buffers of a finished batch. Batches that end at or before `durable` may be evicted to make room.
@@ -107,7 +111,8 @@ impl WalReader {
         now: Monotonic,
     ) {
         self.extents.evict_if_idle(now);
-        self.tail.insert(batch, buffers, durable, self.extents.memory_bytes());
+        self.recent.evict_if_idle(now);
+        self.tail.insert(batch, buffers, durable, self.extents.memory_bytes() + self.recent.memory_bytes());
     }
 
     /// Drops the cached spans of the reclaimed file at `base`.
@@ -243,7 +248,7 @@ impl WalReader {
     /// Plans the next step of a read from the current index.
     fn plan_read(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
         cx.core.idle_limits.expire();
-        job.is_shared = false;
+        (job.is_shared, job.is_retained) = (false, false);
         let Some(log) = cx.core.partitions.get(job.partition) else {
             return cx.deliver(&job, Err(ReadError::NotInLog { first: job.first, last: Position::ZERO }));
         };
@@ -385,8 +390,24 @@ impl WalReader {
         self.begin_io(cx, job);
     }
 
-    /// Reads entries from the disk, unless another partition's read provides them.
+    /// Reads entries from the disk, unless another read provides them.
     fn read_entries(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
+        if job.is_for_client {
+            let recent = &mut self.recent;
+            recent.evict_if_idle(cx.core.clock.now);
+            if let Some((part, bytes)) = job.part_in_memory(|from, to| recent.find(from, to)) {
+                match part.extract(Owner::of(&cx.core.options), &bytes) {
+                    Ok(range) => {
+                        return self.finish_or_continue(cx, job, RecordRange { read_bytes: 0, ..range });
+                    }
+                    // Only bytes that come from the disk itself count as corruption.
+                    Err(_) => recent.clear(),
+                }
+            }
+            if !job.stop_before(|from, to| recent.is_loading(from, to) || recent.find(from, to).is_some()) {
+                return self.waiting.push(job);
+            }
+        }
         if job.purpose == ReadPurpose::Caller {
             let extents = &mut self.extents;
             let end =
@@ -410,6 +431,7 @@ impl WalReader {
             } else {
                 1
             });
+            job.is_retained = job.is_for_client && self.recent.has_room_for(job.extents());
         }
         self.begin_io(cx, job);
     }
@@ -447,6 +469,8 @@ impl WalReader {
         self.in_flight += 1;
         if job.is_shared {
             self.extents.begin_read(&job);
+        } else if job.is_retained {
+            self.recent.begin_read(job.extents());
         }
         if cx.core.files.get(job.base).is_some_and(|file| file.is_foreign) {
             let (subject, message) = (cx.core.path_of(job.base).display().to_string(), FOREIGN_FILE.into());
@@ -474,7 +498,7 @@ impl WalReader {
         if job.extra_extents.is_empty() || !matches!(job.stage, ReadStage::Entries) {
             return submit(PendingOp::Read(Box::new(job)), first_extent);
         }
-        let extents = [&[first_extent], &job.extra_extents[..]].concat();
+        let extents = Vec::from_iter(job.extents());
         let gather_id = self.gathers.begin(job);
         extents.into_iter().for_each(|extent| submit(PendingOp::ReadExtent(gather_id, extent.0), extent));
     }
@@ -563,6 +587,8 @@ impl WalReader {
         self.in_flight -= 1;
         if job.is_shared {
             self.extents.end_read(job);
+        } else if job.is_retained {
+            self.recent.end_read(job.extents());
         }
         if matches!(job.stage, ReadStage::Segment(_)) {
             self.is_scanning = false;
@@ -674,6 +700,12 @@ impl WalReader {
                 through: corruption.last.min(job.last).max(corruption.index),
                 reason: corruption.reason,
             });
+        if job.is_retained && result.is_ok() {
+            for (extent, bytes) in [(job.extent, data)].into_iter().chain(std::mem::take(&mut job.fetched)) {
+                self.recent.insert(extent, bytes, cx.core.clock.now);
+            }
+            self.tail.make_room(cx.core.durable, self.extents.memory_bytes() + self.recent.memory_bytes());
+        }
         self.release(cx, &job);
         match result {
             Ok(range) => self.finish_or_continue(cx, job, range),

@@ -66,6 +66,12 @@ impl TailCache {
             memory_bytes: batch.memory_bytes,
             buffers,
         });
+        self.make_room(durable, other_bytes);
+    }
+
+    /// Evicts the oldest batches that end at or before `durable`, until `other_bytes` fit into the limit as well.
+    #[inline]
+    pub(crate) fn make_room(&mut self, durable: Lsn, other_bytes: usize) {
         while self.memory_bytes + other_bytes > self.memory_bytes_max
             && let Some(oldest) = self.batches.front()
             && oldest.end <= durable

@@ -160,10 +160,16 @@ impl ModelHarness {
         seek: Seek,
         bytes_max: usize,
     ) -> Result<RecordRange, ReadError> {
+        let read_id = self.start_read_at(partition, seek, bytes_max);
+        self.await_read(read_id)
+    }
+
+    /// Like [`Self::start_read`], from an offset or a time onwards.
+    pub fn start_read_at(&mut self, partition: u64, seek: Seek, bytes_max: usize) -> u64 {
         self.next_read += 1;
         let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
         wal.read_at(io, ReadId(self.next_read), PartitionId(partition), seek, Index(u64::MAX), bytes_max);
-        self.await_read(self.next_read)
+        self.next_read
     }
 
     /// Returns two lookups for an entry, each with the index that it must find: one by the offset of the last of the
@@ -202,7 +208,7 @@ impl ModelHarness {
         true
     }
 
-    fn await_read(&mut self, read_id: u64) -> Result<RecordRange, ReadError> {
+    pub fn await_read(&mut self, read_id: u64) -> Result<RecordRange, ReadError> {
         loop {
             self.tick();
             if let Some(result) = self.reads.remove(&read_id) {
