@@ -55,8 +55,10 @@ pub static PROFILES: &[Profile] = &[
         name: "nvme",
         kind: ProfileKind::Device,
         summary: "A local NVMe disk. At 1 GB/s the default segment and cache fill in 67 ms, and these larger ones in \
-                  a quarter of a second. The values follow from that rate, and were not measured on such a disk.",
-        settings: &[("wal.segment_size", "256MiB"), ("wal.cache", "256MiB")],
+                  a quarter of a second. While several writers are active, a batch that would be mostly padding waits \
+                  up to 100 µs for more records, which reduces wear. The default of `replication.catch_up_rate` is \
+                  higher too. The values follow from the speed of such a disk, and were not measured on one.",
+        settings: &[("wal.segment_size", "256MiB"), ("wal.cache", "256MiB"), ("wal.padding_delay", "100us")],
     },
     Profile {
         name: "hdd",

@@ -219,6 +219,11 @@ configuration! {
         /// writer that waits for each acknowledgement appends at most once in this time. With 0s, no batch waits.
         write_interval: Duration = Node, Time(ms(0), ms(10)), Literal("0s");
 
+        /// Longest time for which a batch that would be mostly padding waits for more records, while several writers
+        /// are active. Each write takes at least 8KiB, so on a fast disk small records otherwise wear the disk many
+        /// times more than their size suggests. A single writer is never delayed. With 0s, no batch waits.
+        padding_delay: Duration = Node, Time(ms(0), ms(10)), Literal("0s");
+
         /// Size at which a batch stops waiting (wal.batch_delay, wal.write_interval). A good value is the amount that
         /// the device writes in the time of one fsync. Above that size it is faster to write one half of the records
         /// while the other half arrives. A batch of 2MiB never waits.

@@ -190,6 +190,7 @@ impl PartitionReplica {
         entries: Entries<'_>,
     ) {
         let metas = entries.metas;
+        cx.network.batch_delay.record_appends(u32::try_from(metas.len()).unwrap_or(u32::MAX));
         self.replica.step(cx.clock, from, message, entries, &mut cx.scratch.effects);
         self.process_effects(cx, AppendSource::Message { records, metas });
     }

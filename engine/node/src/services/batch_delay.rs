@@ -1,9 +1,11 @@
 //! Group commit for a shard: decides how long the open WAL batch waits for writers that were just acknowledged and are
 //! likely to append again ([`CommitDelay`]). It also defers the wake-ups of those writers.
 //!
-//! A small batch also waits for a minimum interval between writes. On a fast disk, appends do not accumulate into
-//! groups naturally, so batches of small records would consist mostly of padding.
+//! On a fast disk, appends do not accumulate into groups naturally, so batches of small records would consist mostly of
+//! padding. A small batch can therefore also wait for a minimum interval between writes, or for further writers if
+//! several are active ([`PaddingDelay`]).
 
+use super::padding_delay::PaddingDelay;
 use crate::mailbox::reply_to::ReplyTo;
 use std::task::Waker;
 use std::time::Duration;
@@ -25,6 +27,7 @@ pub(crate) struct BatchDelay {
     delay: CommitDelay,
     /// Whether batches wait for network clients too, and not only for writers in this process.
     awaits_clients: bool,
+    padding: PaddingDelay,
     write_interval_min: Duration,
     target_bytes: usize,
     /// The end of the minimum interval that began with the last write.
@@ -42,12 +45,25 @@ impl BatchDelay {
         BatchDelay {
             delay: CommitDelay::new(delay_max, target_bytes),
             awaits_clients: delay_max > ROUND_TRIP_MIN,
+            padding: PaddingDelay::default(),
             write_interval_min,
             target_bytes,
             next_write_at: Monotonic(0),
             delay_until: None,
             wakers: Vec::new(),
         }
+    }
+
+    /// Lets a batch that would be mostly padding wait for up to `delay`.
+    pub(crate) fn with_padding_delay(mut self, delay: Duration) -> BatchDelay {
+        self.padding = PaddingDelay::new(delay);
+        self
+    }
+
+    /// Records that appends, of clients or of a leader, have entered the open batch.
+    #[inline]
+    pub(crate) fn record_appends(&mut self, count: u32) {
+        self.padding.record_appends(count);
     }
 
     /// Whether batches wait for this kind of writer.
@@ -71,11 +87,17 @@ impl BatchDelay {
     }
 
     /// Decides at the end of a tick whether the open batch waits. `ready_bytes` is its size if it could be submitted
-    /// now.
-    pub(crate) fn should_delay(&mut self, now: Monotonic, ready_bytes: Option<usize>) -> bool {
+    /// now, and `write_time` is the duration of the last write.
+    pub(crate) fn should_delay(
+        &mut self,
+        now: Monotonic,
+        ready_bytes: Option<usize>,
+        write_time: Duration,
+    ) -> bool {
         self.delay_until = ready_bytes.and_then(|bytes| {
             let is_early = now < self.next_write_at && bytes < self.target_bytes;
             let until = if is_early { Some(self.next_write_at) } else { self.delay.delay_until(now, bytes) };
+            let until = until.or_else(|| self.padding.delay_until(now, bytes, write_time));
             if until.is_none() {
                 self.next_write_at = now.after(self.write_interval_min);
             }
@@ -149,7 +171,7 @@ mod tests {
         let mut delay = BatchDelay::new(DELAY_MAX, Duration::from_nanos(10), TARGET_BYTES);
         // Writes must be 10 ns apart. They begin at 5, 15 and 40 ns, so the batches at 6 and 49 ns have to wait.
         let deadlines = [5, 6, 15, 40, 49]
-            .map(|now| delay.should_delay(Monotonic(now), Some(1)).then(|| delay.deadline()));
+            .map(|now| delay.should_delay(Monotonic(now), Some(1), Duration::ZERO).then(|| delay.deadline()));
         assert_eq!(
             deadlines.map(Option::flatten),
             [None, Some(Monotonic(15)), None, None, Some(Monotonic(50))]

@@ -21,6 +21,7 @@ mod batch_delay;
 mod disk_monitor;
 mod full_disk_budget;
 mod liveness;
+mod padding_delay;
 mod pending_read;
 mod read_scheduler;
 mod result_cache;

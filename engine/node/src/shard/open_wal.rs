@@ -97,7 +97,8 @@ impl OpenWal {
                 options.wal.batch_delay,
                 options.wal.write_interval,
                 options.wal.batch_target.min(BATCH_BYTES_TARGET),
-            ),
+            )
+            .with_padding_delay(options.wal.padding_delay),
             liveness: Liveness::new(
                 options.replication.heartbeat,
                 options.replication.election_timeout,

@@ -77,6 +77,7 @@ struct Tuning {
     allocate_from: u64,
     batch_delay: Duration,
     write_interval: Duration,
+    padding_delay: Duration,
     batch_bytes_target: usize,
 }
 
@@ -87,6 +88,7 @@ impl Tuning {
         allocate_from: 512 << 10,
         batch_delay: Duration::from_micros(300),
         write_interval: Duration::ZERO,
+        padding_delay: Duration::ZERO,
         batch_bytes_target: 512 << 10,
     };
 }
@@ -316,14 +318,22 @@ impl Profile {
     /// Draws non-default write tuning for one cluster in four.
     pub(crate) fn draw_tuning(&mut self, random: &mut Random) {
         if random.below(4) == 0 {
+            // Most batches have 8 to 16 KiB, so a threshold of 12 KiB yields a mix of zero-filled and merely allocated
+            // segments.
+            let allocate_from = if random.coin() { 0 } else { 12 << 10 };
+            let batch_delay = Duration::from_micros([0, 100, 2_000, 10_000][random.below(4) as usize]);
+            let batch_bytes_target = [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize];
+            let starts_small = random.coin();
+            // One number chooses both delays, because drawing another would change every recorded seed.
+            let (write_interval_ms, padding_delay_us) =
+                [(0, 0), (0, 100), (1, 2_000), (5, 0)][random.below(4) as usize];
             self.tuning = Tuning {
-                // Most batches have 8 to 16 KiB, so a threshold of 12 KiB yields a mix of zero-filled and merely
-                // allocated segments.
-                allocate_from: if random.coin() { 0 } else { 12 << 10 },
-                batch_delay: Duration::from_micros([0, 100, 2_000, 10_000][random.below(4) as usize]),
-                batch_bytes_target: [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize],
-                starts_small: random.coin(),
-                write_interval: Duration::from_millis([0, 0, 1, 5][random.below(4) as usize]),
+                allocate_from,
+                batch_delay,
+                batch_bytes_target,
+                starts_small,
+                write_interval: Duration::from_millis(write_interval_ms),
+                padding_delay: Duration::from_micros(padding_delay_us),
                 leader_first: random.coin(),
             };
         }
@@ -728,6 +738,7 @@ impl Profile {
         wal.batch_max = self.batch_bytes_max();
         wal.batch_delay = self.tuning.batch_delay;
         wal.write_interval = self.tuning.write_interval;
+        wal.padding_delay = self.tuning.padding_delay;
         wal.batch_target = self.tuning.batch_bytes_target;
         wal.in_flight = self.batches_in_flight;
         wal.checkpoint_every = self.checkpoint_every;

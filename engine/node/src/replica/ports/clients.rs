@@ -58,6 +58,7 @@ impl<'a> Clients<'a> {
     /// Records that a writer has begun to wait for a new entry.
     #[inline]
     pub(crate) fn record_arrival(&mut self, now: Monotonic, writer: &ReplyTo) {
+        self.batch_delay.record_appends(writer.request_count());
         if self.batch_delay.waits_for(writer) {
             self.batch_delay.record_arrival(now, writer.request_count());
         }

@@ -764,7 +764,11 @@ impl Replicas {
     #[inline]
     pub(super) fn write_batch(&mut self, cx: &mut Context<'_>, may_wait: bool) {
         let ready_bytes = (cx.storage.wal.is_ready() && may_wait).then(|| cx.storage.wal.growing_bytes());
-        if cx.network.batch_delay.should_delay(cx.clock.now, ready_bytes) {
+        if cx.network.batch_delay.should_delay(
+            cx.clock.now,
+            ready_bytes,
+            cx.storage.wal.last_write_duration(),
+        ) {
             // The batch is submitted in a later tick.
         } else if self.may_checkpoint(cx.outbox, cx.storage.wal, cx.clock.now) {
             cx.storage.wal.flush_with_checkpoint(cx.storage.io, &mut |id, out| self.save(id, out));

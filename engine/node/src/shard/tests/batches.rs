@@ -102,6 +102,18 @@ fn smaller_batches_take_more_writes() {
 }
 
 #[test]
+fn padding_delay_groups_several_writers_and_never_delays_one() {
+    let (plain, delayed) =
+        ([("wal.batch_delay", "0s")], [("wal.batch_delay", "0s"), ("wal.padding_delay", "1ms")]);
+    let several = Load { writers: 8, records: 400, record_bytes: 100 };
+    let (writes_without, writes_with) =
+        (cost_on_disk(1, &several, &plain).0, cost_on_disk(1, &several, &delayed).0);
+    assert!(writes_with < writes_without * 3 / 4, "{writes_without} and {writes_with} writes");
+    let single = Load { writers: 1, ..several };
+    assert_eq!(cost_on_disk(1, &single, &delayed), cost_on_disk(1, &single, &plain));
+}
+
+#[test]
 fn write_interval_groups_small_records_without_delaying_large_batches() {
     let paced_settings = [("wal.write_interval", "10ms"), ("wal.batch_target", "64KiB")];
     let small_load = Load { writers: 8, records: 400, record_bytes: 100 };
