@@ -15,7 +15,7 @@ use super::overhead::Overhead;
 use super::rules::AdmissionRules;
 use crate::raft::{Append, Effects};
 use core::time::Duration;
-use tidelog_types::{Clock, Control, EntryMeta, Index, NodeId, Suspended};
+use tidelog_types::{Clock, Control, EntryMeta, Index, NodeId, ReplicatedMs, Suspended};
 
 /// A replica with a full disk accepts the entries that lead up to a log start only if that log start frees at least
 /// this multiple of their bytes.
@@ -43,6 +43,22 @@ impl Replica {
         if self.raft.log().log_starts().is_pending() || self.raft.check_capacity(0).is_err() {
             return None;
         }
+        self.log_start_at(now, last_snapshotted)
+    }
+
+    /// Whether this leader has nothing to remove within `time`, unless an entry is appended.
+    pub fn retains_all_for(&mut self, clock: Clock, time: Duration) -> bool {
+        let Some(now) = self.raft.replicated_time(clock) else { return false };
+        let later = ReplicatedMs(now.0.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
+        let log = self.raft.log();
+        log.high_water() == log.last().index
+            && !log.log_starts().is_pending()
+            && !log.newest_state().settings().until_snapshotted
+            && self.log_start_at(later, Index::ZERO).is_none()
+    }
+
+    /// Returns the log start that the settings require at the time `now`.
+    fn log_start_at(&self, now: ReplicatedMs, last_snapshotted: Index) -> Option<Control> {
         let state = self.raft.log().newest_state();
         let settings = state.settings();
         let first_by_size =

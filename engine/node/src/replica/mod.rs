@@ -76,7 +76,7 @@ use publisher::Publisher;
 use read::{ReadHandler, ReadQueue, committed_bounds};
 use repair::Repairer;
 use replication::Replicator;
-use retention::{Installation, Retainer, RetentionView, Snapshotter};
+use retention::{IDLE_CHECK_INTERVAL, Installation, Retainer, RetentionView, Snapshotter};
 use schedule::ScheduleState;
 use std::mem::take;
 use std::num::NonZeroU64;
@@ -298,6 +298,7 @@ impl PartitionReplica {
     #[inline]
     fn deadline_before(&self, bound: Monotonic) -> Monotonic {
         let mut earliest = self.replica.deadline_before(bound);
+        let needs_retention = self.retainer.may_be_due_before(self.retention_view(), earliest);
         let mut consider = |deadline: Option<Monotonic>| {
             if let Some(at) = deadline {
                 earliest = earliest.min(at)
@@ -306,7 +307,7 @@ impl PartitionReplica {
         if self.replica.needed_snapshot_point().is_some() || self.is_corrupt() {
             consider(self.repairer.deadline(&self.replica));
         }
-        if self.retainer.may_be_due_before(self.retention_view(), bound) {
+        if needs_retention {
             consider(self.retainer.deadline(self.retention_view()));
         }
         consider(self.transfers.deadline());
@@ -687,6 +688,8 @@ impl PartitionReplica {
         } else if self.replica.next_log_start(cx.clock, last_in_snapshot).is_some() {
             // Only the other copies are in doubt. The next check has their responses.
             self.probe_state_copies(cx);
+        } else {
+            self.retainer.postpone_check_if(|| self.replica.retains_all_for(cx.clock, IDLE_CHECK_INTERVAL));
         }
     }
 

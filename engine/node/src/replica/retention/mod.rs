@@ -14,6 +14,6 @@ mod retainer;
 mod snapshotter;
 mod view;
 
-pub(crate) use retainer::Retainer;
+pub(crate) use retainer::{IDLE_CHECK_INTERVAL, Retainer};
 pub(crate) use snapshotter::{Installation, SnapshotInput, SnapshotOffer, SnapshotStart, Snapshotter};
 pub(crate) use view::RetentionView;

@@ -39,6 +39,8 @@ use tidelog_wal::Wal;
 /// The interval between two checks of a log's age and size. It drops to `BUSY_CHECK_INTERVAL` once `BUSY_BYTES` have
 /// been appended since the last check, so that segments are not freed in bursts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval for a log to which nothing is appended, and in which nothing expires within this time.
+pub(crate) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const BUSY_BYTES: u64 = 4 << 20;
 /// After this many appended bytes, the check runs as soon as possible, because the WAL keeps only a few freed segments
@@ -67,9 +69,10 @@ pub(crate) struct Retainer {
     last_maintenance_at: Monotonic,
     /// The time at which the last snapshot began.
     last_snapshot_at: Monotonic,
-    /// The time of the last check of the log's age and size, and the log's total appended bytes at that time.
+    /// The time of the last check of the log's age and size, and the log's [`appended_bytes`] at that time.
     last_check_at: Monotonic,
-    bytes_at_last_check: u64,
+    bytes_at_last_check: u32,
+    activity: Activity,
     /// The time at which the low-water mark last advanced.
     last_low_water_advance_at: Monotonic,
     shortage: SpaceShortage,
@@ -86,6 +89,7 @@ impl Retainer {
             last_snapshot_at: now,
             last_check_at: Monotonic(0),
             bytes_at_last_check: 0,
+            activity: Activity::Growing,
             last_low_water_advance_at: Monotonic(0),
             shortage: SpaceShortage::default(),
             margin: LazyBox::default(),
@@ -232,16 +236,27 @@ impl Retainer {
 
     /// Returns whether a leader should check the age and size of its log now. If so, schedules the next check.
     pub(crate) fn begin_check(&mut self, view: RetentionView<'_>, now: Monotonic) -> bool {
-        let is_due = view.may_expire() && now.since(self.last_check_at) >= self.check_interval(view);
+        let is_due = now.since(self.last_check_at) >= self.check_interval(view) && view.may_expire();
         if is_due {
-            (self.last_check_at, self.bytes_at_last_check) = (now, view.replica.log().appended_bytes());
+            let bytes = appended_bytes(view);
+            let is_unchanged = std::mem::replace(&mut self.bytes_at_last_check, bytes) == bytes;
+            self.last_check_at = now;
+            self.activity = if is_unchanged { Activity::Unchanged } else { Activity::Growing };
         }
         is_due
     }
 
+    /// Postpones the next check if the log has not changed since the last one, and `retains_all` confirms that nothing
+    /// expires within [`IDLE_CHECK_INTERVAL`].
+    pub(crate) fn postpone_check_if(&mut self, retains_all: impl FnOnce() -> bool) {
+        if self.activity == Activity::Unchanged && retains_all() {
+            self.activity = Activity::Idle;
+        }
+    }
+
     fn check_interval(&self, view: RetentionView<'_>) -> Duration {
-        let new_bytes = view.replica.log().appended_bytes().saturating_sub(self.bytes_at_last_check);
-        match new_bytes {
+        match u64::from(appended_bytes(view).wrapping_sub(self.bytes_at_last_check)) {
+            0 if self.activity == Activity::Idle => IDLE_CHECK_INTERVAL,
             ..BUSY_BYTES => CHECK_INTERVAL,
             BUSY_BYTES..VERY_BUSY_BYTES => BUSY_CHECK_INTERVAL,
             _ => MAINTENANCE_INTERVAL,
@@ -542,6 +557,22 @@ impl Retainer {
     pub(crate) fn shrink(&mut self) {
         self.fetchers.shrink_if(BTreeMap::is_empty);
     }
+}
+
+/// The low bits of the total bytes that were appended to the log. They are enough to measure its growth between two
+/// checks, and keep the replica small.
+fn appended_bytes(view: RetentionView<'_>) -> u32 {
+    view.replica.log().appended_bytes() as u32
+}
+
+/// What the last check of a log's age and size has found.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Activity {
+    /// Entries were appended since the check before it.
+    Growing,
+    Unchanged,
+    /// The log is unchanged, and nothing in it expires within [`IDLE_CHECK_INTERVAL`].
+    Idle,
 }
 
 /// A peer that has requested a snapshot.

@@ -305,3 +305,16 @@ fn writer_receives_every_result_across_failovers() {
         }
     }
 }
+
+/// An idle log is checked only every 30 s, until a record is about to expire.
+#[test]
+fn records_of_an_idle_log_expire_on_time() {
+    let mut cluster = TestCluster::new(1, |_| tidelog::embedded::no_machines());
+    let options = tidelog::LogOptions::until_trimmed().retention_age(Duration::from_secs(50));
+    let log = cluster.run(cluster.client().cluster().create_log("idle", options)).unwrap().partition(0);
+    let end = cluster.run(log.append("old")).unwrap().offsets.end;
+    for (seconds, start) in [(48, tidelog::Offset::ZERO), (6, end)] {
+        cluster.run_for(Duration::from_secs(seconds));
+        assert_eq!(cluster.run(log.describe()).unwrap().bounds.start, start);
+    }
+}
