@@ -11,8 +11,12 @@ use tidelog_types::{Index, Monotonic, PartitionId, RecordHeader, RecordKind};
 
 /// The interval at which hints are written.
 const HINT_INTERVAL: Duration = Duration::from_millis(100);
-/// The maximum number of hints in one batch.
+/// The range of the number of hints that one interval writes, if that many are pending.
+const HINTS_MIN: usize = 128;
 const HINTS_MAX: usize = 1024;
+/// Within that range, an interval writes one in this many of the pending hints. With thousands of active partitions,
+/// each then gets a hint about once a second. There would otherwise be nearly as many hints as entries.
+const PENDING_PER_HINT: usize = 10;
 
 /// The partitions whose high-water mark has yet to be written.
 #[derive(Debug)]
@@ -46,10 +50,19 @@ impl Hints {
         }
     }
 
+    /// Puts one interval's share of the pending hints into the growing batch of a busy WAL.
+    pub(super) fn append_share(&mut self, core: &mut WalCore) {
+        self.append(core, (self.partitions.len() / PENDING_PER_HINT).clamp(HINTS_MIN, HINTS_MAX));
+    }
+
     /// Puts as many hints as fit into the growing batch.
     pub(super) fn append_pending(&mut self, core: &mut WalCore) {
+        self.append(core, HINTS_MAX);
+    }
+
+    fn append(&mut self, core: &mut WalCore, count_max: usize) {
         self.next_at = core.clock.now.after(HINT_INTERVAL);
-        for _ in 0..HINTS_MAX.min(self.partitions.len()) {
+        for _ in 0..count_max {
             let Some(&partition) = self.partitions.front() else { break };
             if append_hint(core, partition, RecordClass::Bulk).is_err() {
                 break;

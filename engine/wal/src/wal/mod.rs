@@ -139,7 +139,7 @@ impl Wal {
         let now = self.core.clock.now;
         if self.is_ready() {
             if now >= self.hints.next_at() {
-                self.hints.append_pending(&mut self.core);
+                self.hints.append_share(&mut self.core);
             }
             self.submit(io, NO_FLAGS);
         }
