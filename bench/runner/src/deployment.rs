@@ -302,11 +302,14 @@ mod tests {
 
     #[test]
     fn cluster_defaults_apply_except_to_explicit_keys() {
+        let cache_in_cluster = |mut config: Config| {
+            use_cluster_defaults(&mut config, 3).unwrap();
+            config.validated().unwrap().wal.cache
+        };
         let mut config = Config::single("data");
-        config.set("io.registered_memory", "32MiB").unwrap();
-        use_cluster_defaults(&mut config, 3).unwrap();
-        let config = config.validated().unwrap();
-        // `wal.cache` has the default of a cluster, whereas `io.registered_memory` keeps its explicit value.
-        assert_eq!((config.wal.cache, config.io.registered_memory), (64 << 20, 32 << 20));
+        assert_eq!(cache_in_cluster(config.clone()), 64 << 20);
+        // An explicit value stays, even if it equals the default of a single node.
+        config.set("wal.cache", "8MiB").unwrap();
+        assert_eq!(cache_in_cluster(config), 8 << 20);
     }
 }

@@ -251,6 +251,11 @@ impl Key {
         matches!(self.default, KeyDefault::Required)
     }
 
+    /// Whether the key no longer has any effect. It is accepted with a warning, so that old configurations still work.
+    pub fn is_deprecated(&self) -> bool {
+        self.effect.starts_with("Deprecated")
+    }
+
     /// Whether the key affects only performance and resource usage. Profiles may set only tunable keys.
     pub fn is_tunable(&self) -> bool {
         match self.section() {

@@ -409,7 +409,7 @@ impl Config {
     }
 
     /// Returns the effective configuration, with every key, as TOML that parses to the same values. The result does not
-    /// depend on any profile file.
+    /// depend on any profile file. A deprecated key is included only if it was set.
     pub fn to_toml(&self) -> String {
         render::effective_toml(self)
     }
@@ -459,6 +459,26 @@ impl Config {
             }
         }
         config
+    }
+
+    /// Recomputes the warnings that depend on where values came from: those about conflicting profiles, and one for
+    /// each deprecated key that is set.
+    fn update_warnings(&mut self) {
+        profile::update_conflict_warnings(self);
+        for key in keys().iter().filter(|key| key.is_deprecated()) {
+            self.warnings.retain(|warning| warning.key != key.name);
+            let mut problem = String::from("is deprecated and has no effect: remove it");
+            let at = match self.origin(key.name) {
+                Origin::Default => continue,
+                Origin::Document { at, .. } => Some(*at),
+                origin => {
+                    problem = format!("{problem} ({origin})");
+                    None
+                }
+            };
+            let value = key.value(self).unwrap_or_default();
+            self.warnings.push(Diagnostic { at, key: key.name.into(), value, problem });
+        }
     }
 
     /// Computes the defaults that are derived from other keys, except for keys that were set explicitly.

@@ -4,10 +4,10 @@
 //! work in tests, and be killed for lack of memory exactly when a disk hangs or a follower lags.
 
 use super::key::{Key, KeyDefault, Number, ValueKind};
-use super::{Config, Origin, table};
+use super::{Config, Origin, shards, table};
 
 /// The budgets that each shard has.
-const SHARD_BUDGETS: [&str; 3] = ["wal.cache", "io.registered_memory", "limits.peer_bytes"];
+const SHARD_BUDGETS: [&str; 2] = ["wal.cache", "limits.peer_bytes"];
 /// The budgets that the shards of a node share.
 const NODE_BUDGETS: [&str; 2] = ["limits.client_bytes", "kafka.memory"];
 /// A lowered budget is a multiple of this size.
@@ -59,7 +59,7 @@ impl Config {
     }
 
     /// Whether nothing has set the key. An application may also have assigned the field, which leaves no origin.
-    fn is_at_default(&self, key: &Key) -> bool {
+    pub(super) fn is_at_default(&self, key: &Key) -> bool {
         matches!(self.origin(key.name), Origin::Default | Origin::Derived(_))
             && !self.differs_from_default(key)
     }
@@ -86,14 +86,13 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// A single node, whose default budgets are 104 MiB for each shard, and 256 MiB for its clients.
+    /// A single node, whose default budgets are 72 MiB for each shard, and 256 MiB for its clients.
     fn config() -> Config {
         Config::single("data")
     }
 
-    fn budgets_in_mib(config: &Config) -> [usize; 4] {
-        [config.wal.cache, config.io.registered_memory, config.limits.peer_bytes, config.limits.client_bytes]
-            .map(|bytes| bytes / MIB)
+    fn budgets_in_mib(config: &Config) -> [usize; 3] {
+        [config.wal.cache, config.limits.peer_bytes, config.limits.client_bytes].map(|bytes| bytes / MIB)
     }
 
     #[test]
@@ -103,12 +102,12 @@ mod tests {
             config.fit_to_memory(memory_mib << 20, shards);
             budgets_in_mib(&config.validated().expect("the lowered budgets are within their bounds"))
         };
-        assert_eq!(fitted(720, 1), [8, 32, 64, 256]);
-        assert_eq!(fitted(0, 1), [8, 32, 64, 256], "an unknown size changes nothing");
+        assert_eq!(fitted(656, 1), [8, 64, 256]);
+        assert_eq!(fitted(0, 1), [8, 64, 256], "an unknown size changes nothing");
         // The cache is already at its lower bound.
-        assert_eq!(fitted(360, 1), [8, 16, 32, 128]);
-        assert_eq!(fitted(4 * 104 + 256, 4), [8, 16, 32, 128]);
-        assert_eq!(fitted(1, 1), [8, 0, 4, 4]);
+        assert_eq!(fitted(328, 1), [8, 32, 128]);
+        assert_eq!(fitted(4 * 72 + 256, 4), [8, 32, 128]);
+        assert_eq!(fitted(1, 1), [8, 4, 4]);
     }
 
     #[test]
@@ -116,17 +115,17 @@ mod tests {
         let mut config = config();
         config.set("limits.peer_bytes", "64MiB").unwrap();
         config.wal.cache = 16 * MIB;
-        let lowered = config.fit_to_memory((2 * (64 + 16 + 72)) << 20, 1);
-        assert_eq!(lowered, ["io.registered_memory", "limits.client_bytes"]);
-        assert_eq!(budgets_in_mib(&config), [16, 8, 64, 64]);
+        let lowered = config.fit_to_memory((2 * (64 + 16 + 64)) << 20, 1);
+        assert_eq!(lowered, ["limits.client_bytes"]);
+        assert_eq!(budgets_in_mib(&config), [16, 64, 64]);
     }
 
     #[test]
     fn kafka_budget_counts_only_if_gateway_is_enabled() {
         let mut config = config();
-        assert!(config.fit_to_memory(872 << 20, 1).is_empty());
+        assert!(config.fit_to_memory(840 << 20, 1).is_empty());
         config.set("kafka.listen", "127.0.0.1:0").unwrap();
-        config.fit_to_memory(872 << 20, 1);
+        config.fit_to_memory(840 << 20, 1);
         assert_eq!(config.kafka.memory, 256 * MIB);
     }
 }

@@ -39,10 +39,9 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "laptop",
         kind: ProfileKind::Device,
-        summary: "A workstation or a laptop, perhaps with several nodes on one disk. Three nodes fit into the 8 MiB \
-                  of locked memory that Linux gives a user, and the minimum size of each node's WAL, once it has \
-                  grown, is 64 MiB instead of 256 MiB.",
-        settings: &[("io.registered_memory", "2MiB"), ("wal.segment_size", "16MiB"), ("wal.cache", "16MiB")],
+        summary: "A workstation or a laptop, perhaps with several nodes on one disk. The minimum size of each \
+                  node's WAL, once it has grown, is 64 MiB instead of 256 MiB.",
+        settings: &[("wal.segment_size", "16MiB"), ("wal.cache", "16MiB")],
     },
     Profile {
         name: "cloud-ssd",
@@ -103,7 +102,6 @@ pub static PROFILES: &[Profile] = &[
         summary: "For tests. Every limit is as low as is sensible, so that events that are rare elsewhere (a full \
                   queue, a new segment, a read from disk) happen all the time.",
         settings: &[
-            ("io.registered_memory", "0B"),
             ("io.ring_entries", "64"),
             ("wal.segment_size", "16MiB"),
             ("wal.spare_segments", "1"),

@@ -70,7 +70,8 @@ pub(super) fn effective_toml(config: &Config) -> String {
         let _ = writeln!(text, "profile = [{}]", names.join(", "));
     }
     let mut section = ""; // The section whose header was written last.
-    for key in keys() {
+    for key in keys().iter().filter(|key| !key.is_deprecated() || *config.origin(key.name) != Origin::Default)
+    {
         let Some(value) = key.value(config) else { continue };
         if key.section() != section {
             section = key.section();
@@ -113,7 +114,7 @@ pub fn reference() -> String {
             let _ = writeln!(page, "\n## [{section}]");
         }
         let is_essential = ESSENTIAL_KEYS.iter().any(|(name, _)| *name == key.name);
-        let mark = if is_essential { "" } else { "*Advanced.* " };
+        let mark = if is_essential || key.is_deprecated() { "" } else { "*Advanced.* " };
         let _ = writeln!(page, "\n### `{}`\n{mark}{}\n", key.name, key.effect);
         let _ = writeln!(page, "- Takes: {}; {}.", key.type_description(), key.bounds());
         let _ = writeln!(page, "- Default: {}.", key.default_text());
@@ -236,7 +237,8 @@ mod tests {
     fn reference_opens_with_essential_keys_and_marks_the_others() {
         let page = reference();
         let opening = page.split("\n## ").nth(1).unwrap();
-        for key in keys() {
+        assert!(page.contains("### `io.registered_memory`\nDeprecated: "));
+        for key in keys().iter().filter(|key| !key.is_deprecated()) {
             let is_listed = opening.contains(&format!("[`{}`]", key.name));
             assert_ne!(is_listed, page.contains(&format!("### `{}`\n*Advanced.*", key.name)), "{}", key.name);
             assert!(is_listed || !key.is_required(), "{} is required, so it cannot be advanced", key.name);

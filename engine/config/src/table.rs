@@ -6,6 +6,7 @@
 //!
 //! The scope ([`Scope`]) says which nodes must agree on the value. The kind is a variant of `ValueKind`, and determines
 //! how the value is parsed. The default is `Required` (there is none), a `Literal`, or `Derived` from other keys.
+//! A key whose help text begins with "Deprecated" is still accepted, with a warning ([`Key::is_deprecated`]).
 
 use super::declare::{configuration, kind};
 use super::key::KeyDefault::{Derived, Literal, Required};
@@ -166,17 +167,9 @@ configuration! {
         /// XFS, and a device with poll queues; otherwise the node warns and uses interrupts.
         polled: bool = Node, Flag, Literal("false");
 
-        /// Buffer memory that is registered with io_uring, which saves the kernel work for each write. It counts as
-        /// locked memory (ulimit -l, often 8 MiB for all nodes of a user together). Memory that cannot be registered is
-        /// used unregistered, and the node logs a message. 0B registers none.
-        /// The default is lowered if the host or the cgroup has little memory.
-        registered_memory: usize = Node, Size(0, 16 * GIB, PAGE), Derived {
-            rule: "32MiB for a cluster of one node, otherwise 4MiB",
-            derive: |config| {
-                config.io.registered_memory =
-                    if config.cluster.nodes.len() == 1 { 32 << 20 } else { 4 << 20 };
-            },
-        };
+        /// Deprecated: this key has no effect, and setting it causes a warning. Buffers are no longer registered with
+        /// io_uring, because that made no measurable difference.
+        registered_memory: usize = Node, Size(0, 16 * GIB, PAGE), Literal("0B");
 
         /// Maximum number of disk operations in flight; further operations wait. Sockets have their own ring entries,
         /// bounded by limits.client_connections. Both bounds together fit into the largest ring that the kernel

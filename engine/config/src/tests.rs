@@ -352,6 +352,27 @@ fn questionable_values_are_accepted_with_warning() {
 }
 
 #[test]
+fn deprecated_key_is_accepted_with_one_warning() {
+    let (key, section) = ("io.registered_memory", "[io]\nregistered_memory = \"0B\"\n");
+    let mut config = Config::parse(&config_text(""), "node.toml").unwrap();
+    assert!(config.validated().unwrap().warnings.is_empty());
+    assert!(!config.to_toml().contains("registered_memory"));
+
+    let from_file = Config::parse(&config_text(section), "node.toml").unwrap();
+    let from_profile = load_with_files("\"p.toml\"", "", &[("p.toml", section)]).unwrap();
+    let environment = Environment::from_vars([("TIDELOG_IO_REGISTERED_MEMORY".into(), "4MiB".into())]);
+    let from_environment = config.reparse(&environment).unwrap();
+    config.set(key, "4MiB").unwrap();
+    config.set(key, "8MiB").unwrap();
+    for config in [from_file, from_profile, from_environment, config] {
+        for warnings in [config.validated().unwrap().warnings, config.warnings] {
+            assert_eq!(warnings.len(), 1, "{warnings:?}");
+            assert!(warnings[0].key == key && warnings[0].problem.contains("deprecated"), "{warnings:?}");
+        }
+    }
+}
+
+#[test]
 fn keys_override_profiles() {
     let config = Config::parse(
         &format!("profile = [\"tiny\", \"nvme\"]\n{}", config_text("[wal]\nspare_segments = 7\n")),
@@ -541,7 +562,7 @@ fn assert_same(a: &Config, b: &Config) {
 fn effective_config_lists_every_key_with_its_origin() {
     let config = Config::parse(&config_text("[snapshot]\nevery = \"128MiB\"\n"), "a\n\"b\".toml").unwrap();
     let effective = config.to_toml();
-    for key in keys() {
+    for key in keys().iter().filter(|key| !key.is_deprecated()) {
         assert!(effective.contains(&format!("\n{} = ", key.short_name())), "{}", key.name);
     }
     assert!(effective.contains("segment_size = \"64MiB\" # default\n"), "{effective}");

@@ -8,11 +8,7 @@
 //! instead of 256 pages. Once a pool is *busy* (has at least a large slab's worth of memory in use), its small buffers
 //! use huge pages too. A pool retains unused (*idle*) buffers up to its *idle limit*. If that limit is too low to
 //! retain the rest of a slab, the pool allocates from the heap instead.
-//!
-//! A pool may also have an arena: memory that is registered with io_uring, so that the kernel does not have to look up
-//! its pages for every operation. Buffers come from the arena while it has room, and then from slabs or the heap.
 
-use crate::arena::Arena;
 use crate::sys;
 use bytes::Bytes;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
@@ -50,8 +46,6 @@ struct PoolState {
     idle_bytes_max: usize,
     /// Bytes of buffers that are in use.
     live_bytes: AtomicUsize,
-    /// Memory that is registered with io_uring.
-    arena: Option<Mutex<Arena>>,
 }
 
 /// The idle buffers that are available for reuse, by size class.
@@ -104,9 +98,7 @@ struct Region {
     /// The base-2 logarithm of the capacity. One byte keeps `Region` small, which matters because every `Op` and
     /// `Completion` is large enough to hold a `Region`.
     capacity_log2: u8,
-    /// Whether the region belongs to the pool's arena, and is returned to it instead of being freed.
-    in_arena: bool,
-    /// The slab that contains the region, or `None` for arena and heap memory. A slab is unmapped with its last region.
+    /// The slab that contains the region, or `None` for heap memory. A slab is unmapped with its last region.
     slab: Option<Arc<Slab>>,
 }
 
@@ -160,7 +152,6 @@ impl Region {
         Region {
             start: NonNull::new(start).unwrap_or_else(|| handle_alloc_error(layout)),
             capacity_log2: exact_log2(capacity),
-            in_arena: false,
             slab: None,
         }
     }
@@ -184,7 +175,6 @@ impl Region {
                 // SAFETY: within the slab's mapping.
                 start: unsafe { slab.start.add(i * capacity) },
                 capacity_log2: exact_log2(capacity),
-                in_arena: false,
                 slab: Some(Arc::clone(&slab)),
             })
         })
@@ -193,7 +183,6 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        assert!(!self.in_arena, "arena memory must be returned to the arena, not dropped");
         if self.slab.is_some() {
             return; // unmapped with the slab's last region
         }
@@ -206,19 +195,8 @@ impl BufferPool {
     /// Creates a pool that retains at most `idle_bytes_max` bytes for reuse, or a single buffer that is larger than
     /// that.
     pub fn new(idle_bytes_max: usize) -> BufferPool {
-        BufferPool::build(idle_bytes_max, None)
-    }
-
-    /// Creates a pool that allocates from `arena` first.
-    pub(crate) fn with_arena(idle_bytes_max: usize, arena: Arena) -> BufferPool {
-        BufferPool::build(idle_bytes_max, Some(Mutex::new(arena)))
-    }
-
-    fn build(idle_bytes_max: usize, arena: Option<Mutex<Arena>>) -> BufferPool {
         let live_bytes = AtomicUsize::new(0);
-        BufferPool {
-            shared: Arc::new(PoolState { idle: Mutex::default(), idle_bytes_max, live_bytes, arena }),
-        }
+        BufferPool { shared: Arc::new(PoolState { idle: Mutex::default(), idle_bytes_max, live_bytes }) }
     }
 
     /// The total capacity in bytes of the buffers in use, owned or frozen.
@@ -230,23 +208,15 @@ impl BufferPool {
     pub fn take(&self, bytes: usize) -> AlignedBuf {
         let len = (bytes.max(1) + (PAGE_BYTES - 1)) & !(PAGE_BYTES - 1);
         let capacity = len.next_power_of_two();
-        let region = match self.take_from_arena(capacity) {
-            Some(region) => region,
-            None => size_class(capacity)
-                .and_then(|class| lock(&self.shared.idle).take(class))
-                .unwrap_or_else(|| self.allocate(capacity)),
-        };
+        let region = size_class(capacity)
+            .and_then(|class| lock(&self.shared.idle).take(class))
+            .unwrap_or_else(|| self.allocate(capacity));
         self.shared.live_bytes.fetch_add(capacity, Ordering::Relaxed);
         AlignedBuf { region: ManuallyDrop::new(region), len, pool: self.clone() }
     }
 
     fn allocate(&self, capacity: usize) -> Region {
         self.take_from_new_slab(capacity).unwrap_or_else(|| Region::new(capacity))
-    }
-
-    fn take_from_arena(&self, capacity: usize) -> Option<Region> {
-        let start = lock(self.shared.arena.as_ref()?).allocate(capacity)?;
-        Some(Region { start, capacity_log2: exact_log2(capacity), in_arena: true, slab: None })
     }
 
     /// Maps a new slab, returns its first region and adds the others to the idle buffers. Returns `None` if the idle
@@ -274,15 +244,7 @@ impl BufferPool {
     }
 
     #[inline]
-    fn recycle(&self, mut region: Region) {
-        if region.in_arena {
-            if let Some(arena) = &self.shared.arena {
-                lock(arena).deallocate(region.start, region.capacity());
-            }
-            region.in_arena = false;
-            std::mem::forget(region); // the arena owns the memory
-            return;
-        }
+    fn recycle(&self, region: Region) {
         if let Some(class) = size_class(region.capacity()) {
             lock(&self.shared.idle).retain_or_evict(class, region, self.shared.idle_bytes_max);
         }
@@ -487,30 +449,5 @@ mod tests {
         let slab_sizes =
             [buffers.first(), buffers.last()].map(|buffer| Some(buffer?.region.slab.as_ref()?.bytes));
         assert_eq!(slab_sizes, [Some(SLAB_BYTES), Some(LARGE_SLAB_BYTES)]);
-    }
-
-    #[test]
-    fn pool_allocates_from_arena_until_it_is_full() {
-        let arena = Arena::new(4 * PAGE_BYTES).unwrap();
-        let (start, bytes) = arena.span();
-        let pool = BufferPool::with_arena(1 << 20, arena);
-        let in_arena = |ptr: *const u8| {
-            (start.as_ptr() as usize..start.as_ptr() as usize + bytes).contains(&(ptr as usize))
-        };
-        // Three pages are rounded up to a block of four.
-        let mut first = pool.take(3 * PAGE_BYTES);
-        first.fill(0xAA);
-        let first = first.freeze();
-        let second = pool.take(PAGE_BYTES);
-        assert!(in_arena(first.as_ptr()));
-        assert!(!in_arena(second.as_ptr()), "the first buffer occupies the whole arena");
-        let tail = first.slice(PAGE_BYTES..);
-        drop(first);
-        assert!(!in_arena(pool.take(PAGE_BYTES).as_ptr()), "a slice keeps the whole buffer alive");
-        drop(pool.clone());
-        drop(tail);
-        assert!(in_arena(pool.take(4 * PAGE_BYTES).as_ptr()));
-        let zeroed = pool.take_zeroed(PAGE_BYTES);
-        assert!(in_arena(zeroed.as_ptr()) && zeroed.iter().all(|byte| *byte == 0));
     }
 }

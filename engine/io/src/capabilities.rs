@@ -8,8 +8,6 @@ pub struct RingFeatures {
     /// How the kernel runs task work (the processing of completions). Deferred task work requires a ring with a single
     /// submitting thread.
     pub task_work: TaskWork,
-    /// Bytes of registered buffer memory.
-    pub registered_bytes: usize,
     /// Whether large sends use zero-copy (`SENDMSG_ZC`) on connections whose route supports it.
     pub zero_copy_sends: bool,
     /// Whether durable writes go through a second ring that polls the device instead of waiting for interrupts

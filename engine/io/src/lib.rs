@@ -28,7 +28,6 @@
 #![cfg_attr(not(feature = "uring"), allow(dead_code))]
 
 mod alignment;
-mod arena;
 mod backend;
 pub mod blocking;
 mod buffer;

@@ -85,15 +85,15 @@ pub struct IoOptions {
     /// costs each operation one more wake-up of a thread. It is off by default, because it only helps a thread that has
     /// other work, such as a shard with its network.
     pub offload: bool,
+    /// Whether the operator has pinned the backend's thread to a core. A busy io_uring backend then pauses for kernel
+    /// workers only while its own file operations are slow, instead of every 100 ms.
+    pub pinned: bool,
     /// Maximum file operations in flight in the ring. Further ones are queued.
     pub file_operations_max: u16,
     /// Maximum open files.
     pub files_max: u16,
     /// Maximum connections, including those that are still connecting.
     pub connections_max: u16,
-    /// Bytes of buffer memory to register with the kernel, which locks them in RAM. Less is registered if the limit on
-    /// locked memory requires it, and 0 disables registration.
-    pub registered_bytes: usize,
     /// Maximum bytes of idle buffers that are retained for reuse.
     pub pool_idle_bytes: usize,
     /// How long submissions may keep failing because the kernel is out of memory before the pending writes are failed.
@@ -108,10 +108,10 @@ impl Default for IoOptions {
             spin: crate::spin::DEFAULT_LIMIT,
             polled: false,
             offload: false,
+            pinned: false,
             file_operations_max: 256,
             files_max: 4096,
             connections_max: 1024,
-            registered_bytes: 16 << 20,
             pool_idle_bytes: 32 << 20,
             out_of_memory_timeout: Duration::from_secs(10),
         }
@@ -119,14 +119,13 @@ impl Default for IoOptions {
 }
 
 impl IoOptions {
-    /// Options for a client or a tool: few connections and no registered memory.
+    /// Options for a client or a tool: few connections and few idle buffers.
     #[must_use]
     pub fn small() -> IoOptions {
         IoOptions {
             file_operations_max: 64,
             files_max: 256,
             connections_max: 64,
-            registered_bytes: 0,
             pool_idle_bytes: 8 << 20,
             ..IoOptions::default()
         }

@@ -50,7 +50,7 @@ struct AutoSettings {
 struct IoUringSupport {
     usable: bool,
     features: Vec<&'static str>,
-    /// The size of the buffers that are registered with the ring.
+    /// Always 0, because no buffers are registered with the ring. The field remains because JSON output is stable.
     registered_bytes: usize,
     /// The missing features, each with its reason. If io_uring is unusable, the error that names the setting to change.
     #[serde(rename = "without")]
@@ -165,13 +165,10 @@ impl Preflight {
             ),
             row("kernel", kernel),
         ];
-        let io_uring = if !self.io_uring.usable {
-            "no".into()
-        } else if self.io_uring.registered_bytes == 0 {
+        let io_uring = if self.io_uring.usable {
             format!("yes ({})", self.io_uring.features.join(", "))
         } else {
-            let registered = format_size(self.io_uring.registered_bytes as u64);
-            format!("yes ({}, {registered} registered)", self.io_uring.features.join(", "))
+            "no".into()
         };
         lines.push(row("io_uring", io_uring));
         lines.extend(self.io_uring.missing.iter().map(|text| row("", text)));
@@ -273,7 +270,7 @@ impl From<&Result<Capabilities, BackEndError>> for IoUringSupport {
                         .into_iter()
                         .chain(zero_copy_sends.then_some("zero-copy sends"))
                         .collect(),
-                    registered_bytes: capabilities.ring.map_or(0, |ring| ring.registered_bytes),
+                    registered_bytes: 0,
                     missing: capabilities
                         .disabled_features
                         .iter()

@@ -61,7 +61,6 @@ pub(super) fn all() -> Vec<Candidate> {
         candidate(&[("io.spin", "0s")], both_loops),
         candidate(&[("wal.batch_delay", "0s")], closed_loop),
         candidate(&[("wal.segment_size", "16MiB")], both_loops),
-        candidate(&[("io.registered_memory", "128MiB")], closed_loop),
         candidate(&[("wal.segment_size", "256MiB")], both_loops),
         candidate(&[("wal.spare_segments", "4")], both_loops),
     ]

@@ -17,9 +17,6 @@ use io_uring::types::{Fd, FsyncFlags};
 use io_uring::{opcode, squeue};
 use std::os::fd::AsRawFd;
 
-/// The index of the registered buffer. All registered memory is a single buffer.
-const REGISTERED_BUFFER: u16 = 0;
-
 impl UringIo {
     /// Starts a file operation, or queues it if too many are in flight.
     pub(super) fn begin_file(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
@@ -111,14 +108,7 @@ impl UringIo {
                 let rw_flags = if dsync { libc::RWF_DSYNC } else { 0 };
                 let entry = if let [buffer] = data.as_slice() {
                     let (start, bytes) = (buffer.as_ptr(), buffer.len() as u32);
-                    if self.registered.contains(&(start as usize)) {
-                        opcode::WriteFixed::new(fd, start, bytes, REGISTERED_BUFFER)
-                            .offset(*offset)
-                            .rw_flags(rw_flags)
-                            .build()
-                    } else {
-                        opcode::Write::new(fd, start, bytes).offset(*offset).rw_flags(rw_flags).build()
-                    }
+                    opcode::Write::new(fd, start, bytes).offset(*offset).rw_flags(rw_flags).build()
                 } else {
                     slot.iovecs.clear();
                     slot.iovecs.extend(data.iter().map(iovec_of));
@@ -135,12 +125,7 @@ impl UringIo {
             }
             SubmittedOp::Read { offset, buffer, .. } => {
                 let (start, bytes) = (buffer.as_mut_ptr(), buffer.len() as u32);
-                let entry = if self.registered.contains(&(start as usize)) {
-                    opcode::ReadFixed::new(fd, start, bytes, REGISTERED_BUFFER).offset(*offset).build()
-                } else {
-                    opcode::Read::new(fd, start, bytes).offset(*offset).build()
-                };
-                entry.flags(flags)
+                opcode::Read::new(fd, start, bytes).offset(*offset).build().flags(flags)
             }
             _ => unreachable!("socket operation in a file slot"),
         };

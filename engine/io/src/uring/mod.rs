@@ -51,7 +51,6 @@ use slots::{OpSlots, SubmittedOp};
 use sockets::{Conn, Listener};
 use std::collections::VecDeque;
 use std::mem;
-use std::ops::Range;
 use tidelog_types::{Clock, Monotonic};
 use zero_copy::{ZERO_COPY_SENDS_MAX, ZeroCopySends};
 
@@ -62,6 +61,7 @@ const CANCELLATION: u64 = u64::MAX - 1;
 
 /// To avoid starving kernel workers, the thread pauses for `PAUSE` after it has run for `PAUSE_INTERVAL` without one.
 /// Once file operations have been in flight for `PAUSE_INTERVAL_SLOW_IO`, that shorter interval applies instead.
+/// A pinned thread has only the shorter one.
 const PAUSE_INTERVAL: Duration = Duration::from_millis(100);
 const PAUSE_INTERVAL_SLOW_IO: Duration = Duration::from_millis(10);
 const PAUSE: Duration = Duration::from_micros(100);
@@ -120,8 +120,6 @@ pub struct UringIo {
     busy_since: Monotonic,
     entropy: Entropy,
     pool: BufferPool,
-    /// The address range of the registered memory.
-    registered: Range<usize>,
     capabilities: Capabilities,
     resolver: Resolver,
     is_shutting_down: bool,
@@ -152,19 +150,6 @@ impl UringIo {
         // completion.
         let entry_count = slot_count + file_slot_count + 1 + usize::from(ZERO_COPY_SENDS_MAX);
         let (ring, mut features, mut disabled_features) = Ring::open(entry_count, options)?;
-        // The arena is the buffer memory that is registered with the kernel.
-        let arena = ring.register_arena(options.registered_bytes, &mut disabled_features);
-        let mut registered = 0..0;
-        let pool = match arena {
-            Some(arena) => {
-                let (start, bytes) = arena.span();
-                let start = start.as_ptr() as usize;
-                registered = start..start + bytes;
-                features.registered_bytes = bytes;
-                BufferPool::with_arena(options.pool_idle_bytes, arena)
-            }
-            None => BufferPool::new(options.pool_idle_bytes),
-        };
         let eventfd_flags = 0;
         let wake_fd = WakeFd::new(eventfd_flags).map_err(system_error("eventfd"))?;
         let sync = options.sync.resolved();
@@ -201,8 +186,7 @@ impl UringIo {
             last_pause: Monotonic::default(),
             busy_since: Monotonic::default(),
             entropy: Entropy::new(),
-            pool,
-            registered,
+            pool: BufferPool::new(options.pool_idle_bytes),
             capabilities: Capabilities {
                 back_end: BackEnd::Uring,
                 ring: Some(features),
@@ -455,9 +439,15 @@ impl UringIo {
     /// with reads served from memory in a closed loop), that worker was observed to starve for as long as they
     /// continued, whichever thread had issued the write (Linux 6.18). A sleep that is short or is ended by a wake-up
     /// does not count as a pause, because the other thread ran in the meantime.
+    ///
+    /// A pinned thread pauses only while its own file operations are slow, because a regular pause would dominate the
+    /// p99.9 latency of a fast drive. This assumes that the operator keeps other busy threads off its core.
     fn pause_if_due(&mut self) {
         let now = self.clock.now;
         let is_io_slow = self.file_operations > 0 && now.since(self.busy_since) >= PAUSE_INTERVAL_SLOW_IO;
+        if self.options.pinned && !is_io_slow {
+            return;
+        }
         let interval = if is_io_slow { PAUSE_INTERVAL_SLOW_IO } else { PAUSE_INTERVAL };
         if now.since(self.last_pause) >= interval {
             self.ring.enter(KernelWait::No);

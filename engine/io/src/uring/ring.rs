@@ -4,7 +4,6 @@
 //! The submission queue has room for all operations that can be in flight, and the completion queue for twice as many,
 //! so neither can overflow.
 
-use crate::arena::Arena;
 use crate::capabilities::{DisabledFeature, RingFeatures};
 use crate::guest::system_error;
 use crate::sys::{self, Errno};
@@ -92,12 +91,7 @@ impl Ring {
             });
         }
 
-        let features = RingFeatures {
-            task_work,
-            registered_bytes: 0,
-            zero_copy_sends: has_zero_copy_sends,
-            polled: false,
-        };
+        let features = RingFeatures { task_work, zero_copy_sends: has_zero_copy_sends, polled: false };
         // The kernel has two pools of workers: one for regular files, and one for operations that may block indefinitely,
         // such as a send that has had to wait for its socket many times. Since Linux 5.18, reads and writes with
         // `IOSQE_ASYNC` also go to the second pool. It may therefore have a worker for every operation, so that a hung
@@ -118,50 +112,6 @@ impl Ring {
     pub(super) fn open_polled(entries: usize) -> std::io::Result<Ring> {
         let ring = IoUring::builder().setup_iopoll().build(entries.next_power_of_two() as u32)?;
         Ok(Ring::new(ring))
-    }
-
-    /// Allocates an arena (one region of memory from which the buffer pool takes I/O buffers) of `bytes` bytes, and
-    /// registers it with the ring. The arena is smaller if the limit on locked memory requires it.
-    pub(super) fn register_arena(
-        &self,
-        bytes: usize,
-        disabled_features: &mut Vec<DisabledFeature>,
-    ) -> Option<Arena> {
-        const ARENA_BYTES_MIN: usize = 256 << 10;
-        if bytes == 0 {
-            return None;
-        }
-        let mut size = bytes;
-        let mut reason = format!("the size is below the minimum of {ARENA_BYTES_MIN} bytes");
-        while size >= ARENA_BYTES_MIN {
-            let arena = match Arena::new(size) {
-                Ok(arena) => arena,
-                Err(errno) => {
-                    reason = std::io::Error::from_raw_os_error(errno).to_string();
-                    break;
-                }
-            };
-            let (start, len) = arena.span();
-            let span = libc::iovec { iov_base: start.as_ptr().cast(), iov_len: len };
-            // SAFETY: the pool that owns the arena outlives the ring: `UringIo` holds both,
-            // and drops the ring first.
-            match unsafe { self.ring.submitter().register_buffers(&[span]) } {
-                Ok(()) => {
-                    if size < bytes {
-                        let reason = format!(
-                            "only {len} of {bytes} bytes fit within the limit on locked memory (ulimit -l)"
-                        );
-                        disabled_features
-                            .push(DisabledFeature { name: "a part of the registered memory", reason });
-                    }
-                    return Some(arena);
-                }
-                Err(error) => reason = error.to_string(),
-            }
-            size /= 2;
-        }
-        disabled_features.push(DisabledFeature { name: "registered memory", reason });
-        None
     }
 
     /// Queues entries for the next `io_uring_enter`.

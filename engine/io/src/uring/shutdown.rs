@@ -105,8 +105,6 @@ impl UringIo {
         self.files.abandon();
         std::mem::forget(std::mem::replace(&mut self.slots, OpSlots::new(0)));
         Box::leak(std::mem::take(&mut self.wake_fd_buffer));
-        // A leaked reference to the buffer pool keeps the pool's registered memory mapped.
-        std::mem::forget(self.pool.clone());
     }
 }
 

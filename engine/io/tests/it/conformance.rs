@@ -34,8 +34,7 @@ fn uring_conforms_with_fdatasync() {
 }
 
 #[test]
-fn uring_conforms_with_short_queue_and_no_registered_memory() {
-    // `IoOptions::small()` registers no memory with the ring.
+fn uring_conforms_with_short_queue() {
     let options = filled!(IoOptions { file_operations_max: 3, ..IoOptions::small() });
     run_conformance(BackEnd::Uring, &options);
 }

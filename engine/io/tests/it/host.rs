@@ -1,5 +1,4 @@
-//! How the I/O backends interact with the operating system: direct I/O, registered memory, rejected system calls, full
-//! disks and locks.
+//! How the I/O backends interact with the operating system: direct I/O, rejected system calls, full disks and locks.
 //!
 //! `Foreground` runs operations synchronously on a backend. `forbid` installs a seccomp filter that makes a system call
 //! fail with a given errno. The filter cannot be removed, so the tests that use it spawn a thread for it.
@@ -77,15 +76,9 @@ fn capabilities_report_disabled_features() {
     let is_disabled =
         |name: &str| capabilities.disabled_features.iter().any(|feature| feature.name.contains(name));
     // Which features exist depends on this kernel, but each must be either active or reported as disabled.
-    assert_eq!(
-        ring.registered_bytes == IoOptions::default().registered_bytes,
-        !is_disabled("registered memory")
-    );
     assert_eq!(ring.zero_copy_sends, !is_disabled("zero-copy sends"));
     assert_eq!(ring.task_work == TaskWork::Deferred, !is_disabled("deferred task work"));
     assert_eq!(capabilities.sync, SyncMode::Dsync);
-    let io_without_registered_memory = UringIo::open(&IoOptions::small()).expect("io_uring is available");
-    assert_eq!(io_without_registered_memory.capabilities().ring.map(|ring| ring.registered_bytes), Some(0));
 }
 
 #[test]

@@ -31,8 +31,7 @@ pub fn io_plan(config: &Config) -> IoPlan {
         polled: config.io.polled,
         offload: config.io.offload,
         file_operations_max: u16::try_from(config.io.ring_entries).unwrap_or(u16::MAX),
-        connections_max: u16::try_from(connections).unwrap_or(u16::MAX),
-        registered_bytes: config.io.registered_memory
+        connections_max: u16::try_from(connections).unwrap_or(u16::MAX)
     });
     IoPlan::new(back_end, options, &Storage::of(&config.node.data_dir))
 }

@@ -64,11 +64,7 @@ pub(super) fn run(
         on_failure(Error::Config { reason })?;
     }
     options.check_cores().or_else(&mut *on_failure)?;
-    // The I/O backend for these checks registers no buffers with io_uring. Registered buffers count as locked memory,
-    // which the kernel is slow to release and which the shards need next.
-    let mut trial_plan = plan.clone();
-    trial_plan.options.registered_bytes = 0;
-    let mut io = trial_plan.open().or_else(|error| {
+    let mut io = plan.open().or_else(|error| {
         on_failure(Error::Host { reason: error.to_string() })?;
         open_back_end(BackEnd::Blocking, &IoOptions::small())
             .map_err(|e| Error::Host { reason: e.to_string() })

@@ -177,7 +177,9 @@ impl Launcher for CurrentExeLauncher {
             .map_err(|error| BenchError::Target(error.to_string()))?;
         // Copy the settings into the nodes' configuration files as TOML, except those that the launcher sets.
         let keys = Vec::from_iter(
-            config::keys().iter().filter(|key| key.section() != "node" && !is_set_by_benchmark(key)),
+            config::keys()
+                .iter()
+                .filter(|key| key.section() != "node" && !is_set_by_benchmark(key) && !key.is_deprecated()),
         );
         for section in keys.chunk_by(|a, b| a.section() == b.section()) {
             spec.cluster_lines += &format!("\n[{}]\n", section[0].section());

@@ -385,7 +385,7 @@ fn render_config(config: &Config) -> String {
     );
     text += "#profile = [\"nvme\", \"balanced\"]\n";
     let mut section = "";
-    for key in keys() {
+    for key in keys().iter().filter(|key| !key.is_deprecated()) {
         let is_set =
             key.is_required() || !matches!(config.origin(key.name), Origin::Default | Origin::Derived(_));
         let Some(value) = key.value(config).filter(|_| is_set || ESSENTIAL_SECTIONS.contains(&key.section()))

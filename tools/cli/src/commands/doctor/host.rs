@@ -27,7 +27,7 @@ impl HostRequirements {
         let memory = |config: &Config| {
             let mut config = config.clone();
             config.fit_to_memory(usable_bytes, shards(&config));
-            let per_shard = config.wal.cache + config.limits.peer_bytes + config.io.registered_memory;
+            let per_shard = config.wal.cache + config.limits.peer_bytes;
             u64::from(shards(&config)) * per_shard as u64 + config.limits.client_bytes as u64
         };
         let mut requirements = HostRequirements {
