@@ -30,6 +30,8 @@ impl<'a> ThreadOwner<'a> {
                 // The thread has inherited the CPU affinity of the thread that opened the engine.
                 tidelog_io::unpin();
                 options.cpu_core().map_or(Ok(()), tidelog_io::pin_to_core)?;
+                let mut plan = plan.clone();
+                plan.options.pinned = options.cpu_core().is_some();
                 plan.open().map(|io| io as Box<dyn Io + 'a>)
             }
             ThreadOwner::Application(guest_handle) => guest_handle.open(plan),
