@@ -31,6 +31,7 @@ mod load;
 mod memory;
 mod profile;
 mod render;
+mod shards;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -330,7 +331,7 @@ impl Config {
             .map_err(|problems| invalid_setting("profile", name, problems))?;
         updated.derive_defaults();
         *self = updated;
-        profile::update_conflict_warnings(self);
+        self.update_warnings();
         Ok(())
     }
 
@@ -352,7 +353,7 @@ impl Config {
         environment::set(definition, self, value).map_err(to_error)?;
         self.origins.insert(definition.name, Origin::Set);
         self.derive_defaults();
-        profile::update_conflict_warnings(self);
+        self.update_warnings();
         Ok(())
     }
 
@@ -382,7 +383,7 @@ impl Config {
     /// Parses the keys again, and keeps the fields that no key sets.
     fn reparse(&self, environment: &Environment) -> Result<Config, ConfigError> {
         let mut parsed = load::parse(&self.to_toml(), "configuration", Path::new(""), None, environment)?;
-        parsed.restore_budget_origins(self);
+        parsed.restore_fitted_origins(self);
         let Config { joins, is_in_process, as_later_version, .. } = *self;
         Ok(Config { joins, seeds: self.seeds.clone(), is_in_process, as_later_version, ..parsed })
     }

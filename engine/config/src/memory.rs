@@ -48,10 +48,10 @@ impl Config {
         adjustable.into_iter().filter_map(lower).collect()
     }
 
-    /// Marks the budgets that were at their defaults in `original` as defaults again. Parsing the text of
-    /// [`Config::to_toml`] makes every key look as if it had been set.
-    pub(super) fn restore_budget_origins(&mut self, original: &Config) {
-        for key in budget_keys().filter(|key| original.is_at_default(key)) {
+    /// Marks the keys that are fitted to the host as defaults again, if they were at their defaults in `original`.
+    /// Parsing the text of [`Config::to_toml`] makes every key look as if it had been set.
+    pub(super) fn restore_fitted_origins(&mut self, original: &Config) {
+        for key in budget_keys().chain(shards::dependent_keys()).filter(|key| original.is_at_default(key)) {
             if !matches!(self.origin(key.name), Origin::Environment(_)) {
                 self.origins.insert(key.name, original.origin(key.name).clone());
             }

@@ -251,7 +251,8 @@ configuration! {
         marker_after: Duration = Node, Time(ms(1), ms(10_000)), Literal("50ms");
 
         /// Maximum bytes of recent entries that each shard caches in memory. Followers and readers near the end of the
-        /// log are served from this cache, and all others from disk.
+        /// log are served from this cache, and all others from disk. While clients read old records, up to a quarter
+        /// of it holds their recent disk reads instead, which they share.
         /// The default is lowered if the host or the cgroup has little memory.
         cache: usize = Node, Size(2 * BATCH_BYTES_MAX as u64, 64 * GIB, PAGE), Derived {
             rule: "8MiB for a cluster of one node, which has no followers to serve, otherwise 64MiB",
@@ -332,7 +333,14 @@ configuration! {
         /// The effective rate is at least twice the WAL's write rate, so that every peer catches up in any case. The
         /// limit does not apply while no client appends, or while a partition's newest entries are missing on a
         /// majority. 0B means unlimited.
-        catch_up_rate: u64 = Node, Size(0, 64 * GIB, 1), Literal("32MiB");
+        catch_up_rate: u64 = Node, Size(0, 64 * GIB, 1), Derived {
+            rule: "32MiB; with the profile nvme, 512MiB divided by the number of shards, but at least 32MiB",
+            derive: |config| {
+                let is_nvme = config.profile.iter().any(|name| name == "nvme");
+                let share_mib = if is_nvme { 512 / u64::from(config.node.shards.max(1)) } else { 0 };
+                config.replication.catch_up_rate = share_mib.max(32) * MIB;
+            },
+        };
 
         /// Maximum number of records of a partition that the leader has accepted but that are not on a majority yet.
         /// Further appends are rejected as busy.
@@ -519,7 +527,10 @@ configuration! {
         listeners: Vec<KafkaListener> = Node, Listeners, Literal("[]");
 
         /// Number of threads that serve connections. They validate and copy every batch.
-        threads: usize = Node, Count(1, 64), Literal("1");
+        threads: usize = Node, Count(1, 64), Derived {
+            rule: "one for every four shards, at least 1 and at most 8",
+            derive: |config| config.kafka.threads = (config.node.shards / 4).clamp(1, 8) as usize,
+        };
 
         /// Maximum number of connections. A client that is not an admin may hold only as many connections as remain
         /// free, so a single client can use about half of them.

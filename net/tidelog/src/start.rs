@@ -2,7 +2,7 @@
 
 use crate::embedded::{MachineFactory, Opening, no_machines};
 use crate::hosting::UnstartedShard;
-use crate::internal::engine::{Prepared, fit_to_host_memory, prepare_without_network};
+use crate::internal::engine::{Prepared, fit_to_host, prepare_without_network};
 use crate::seeds::SeedsFile;
 use crate::{Config, EngineError};
 use std::sync::Arc;
@@ -106,7 +106,7 @@ fn check_features(config: &Config, ports: [(&str, bool); 2]) -> Result<(), Engin
 fn prepare(mut config: Config, machines: MachineFactory) -> Result<Prepared, EngineError> {
     check_features(&config, OPTIONAL_PORTS)?;
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    fit_to_host_memory(&mut config);
+    fit_to_host(&mut config);
     let seeds_file = SeedsFile::of(&config);
     let stored_seeds = seeds_file.read();
     config.seeds.extend(stored_seeds.iter().flatten().cloned());

@@ -10,14 +10,14 @@
 
 mod back_end;
 pub(crate) mod checks;
+mod host_defaults;
 mod hosted;
-mod memory;
 mod rendezvous;
 mod shard_runner;
 
 pub use back_end::io_plan;
+pub use host_defaults::fit_to_host;
 pub use hosted::{Shard, UnstartedShard};
-pub use memory::fit_to_host_memory;
 pub use rendezvous::OpenedNode;
 pub(crate) use rendezvous::Rendezvous;
 
