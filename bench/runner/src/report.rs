@@ -210,6 +210,12 @@ impl Report {
             self.rounds.first().into_iter().flat_map(|round| round.metrics.keys().map(String::as_str));
         let names: Vec<&str> = match self.workload {
             Workload::Failover | Workload::Recovery => workload_metrics.collect(),
+            // The throughput and the disk reads of a scan matter more than its latencies.
+            Workload::Read => ["records_per_s"]
+                .into_iter()
+                .chain(workload_metrics)
+                .chain(["p50_us", "p99_us", "cpu_us_per_record"])
+                .collect(),
             // The rate of an open loop is an input, so it is not a metric.
             _ if self.shape.offered_per_s.is_some() => {
                 ["p50_us", "p99_us", "cpu_us_per_record"].into_iter().chain(workload_metrics).collect()

@@ -1,4 +1,4 @@
-//! The worker threads that generate a load. Each has its own driver and target, and they share nothing during a round.
+//! The worker threads that generate a load. Each has its own driver and target.
 
 use crate::clock::{self, Moment};
 use crate::error::BenchError;

@@ -34,6 +34,8 @@ impl Metric {
             "cpu" => name.replace("cpu_us_per_", "CPU per "),
             "gap" => "failover gap".to_owned(),
             "first_ack" => "first acknowledgement".to_owned(),
+            "mib_per_s" => "payload MiB/s".to_owned(),
+            "disk_read_bytes_per_payload_byte" => "disk reads ÷ payload".to_owned(),
             "open" => "time to open".to_owned(),
             _ => stem.replace("_per_s", "/s").replace('_', " "),
         };

@@ -161,7 +161,10 @@ impl<'a> Section<'a> {
                  the highest rate at which the system keeps up and its median latency stays near its lowest."
             }
             Workload::Append => "A record counts when it is acknowledged as durable.",
-            Workload::Read => "Latency is the time from a request to its response.",
+            Workload::Read => {
+                "Latency is the time from a request to its response. For a streamed scan, it is the time to \
+                 consume 1 MiB."
+            }
             Workload::Tail => {
                 "Latency is the time from an append until a tailing reader receives the record."
             }

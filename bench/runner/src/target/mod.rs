@@ -5,6 +5,7 @@ mod handle;
 mod inline;
 mod queue;
 mod reads;
+mod streams;
 mod tails;
 mod threads;
 
@@ -12,6 +13,7 @@ pub use handle::HandleTarget;
 pub use inline::InlineTarget;
 pub use queue::QueueTarget;
 pub use reads::{ReadOptions, ReadsTarget};
+pub use streams::StreamsTarget;
 pub use tails::TailsTarget;
 pub use threads::{THREADS_MAX, ThreadsTarget};
 

@@ -12,8 +12,7 @@ use tidelog::writes::{Completed, RequestQueue};
 use tidelog::{Cluster, ConsistencyLevel, Offset, PartitionId};
 use tidelog_net::client::wire::{ClientRequest, Reply};
 
-/// The parameters of a read load. Each reader scans the records in order from its own starting point, and wraps around
-/// at the end.
+/// The parameters of a read load.
 #[derive(Clone, Debug)]
 pub struct ReadOptions {
     /// The partition.
@@ -30,7 +29,7 @@ pub struct ReadOptions {
     pub response_bytes_max: u32,
 }
 
-/// Readers of one partition.
+/// Readers of one partition. Each scans the records in order from its own starting point, and wraps around at the end.
 pub struct ReadsTarget {
     options: ReadOptions,
     queue: RequestQueue<Reply>,

@@ -1,7 +1,7 @@
 //! The append workload, which measures durable appends through each of the engine's APIs or through a baseline (a
 //! reference writer without an engine).
 
-use super::{RETENTION_BYTES, check_size, writer_target};
+use super::{RETENTION_BYTES, acquire_writers, check_size, writer_target};
 use crate::baseline::{self, Baseline};
 use crate::bench_log::connect;
 use crate::clock;
@@ -16,7 +16,7 @@ use crate::work_dir::WorkDir;
 use crate::workers::{self, WORKERS_MAX};
 use core::time::Duration;
 use tidelog::config::Config;
-use tidelog::{Cluster, Partition};
+use tidelog::{Cluster, Partition, Writer};
 
 /// If a cluster does not respond to an append within this time, the record's outcome counts as unknown.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ pub enum AppendPath {
     /// Individual appends, whose futures are polled by one thread. They go to an embedded node or through a network
     /// client.
     Appends,
-    /// A [`Writer`](tidelog::Writer) for each partition.
+    /// A [`Writer`] for each partition. Workers that share a partition use clones of its writer.
     Writer,
     /// A request queue, which returns responses in bulk.
     Queue,
@@ -63,7 +63,7 @@ pub struct Append {
     /// writer in a closed loop, and 4 in an open loop.
     pub connections: Option<u32>,
     /// The number of threads that generate the load. Each has its share of the partitions and of the load, and its own
-    /// client thread.
+    /// client thread. With fewer partitions than workers, every worker writes to all partitions.
     pub workers: u32,
     /// The retention limit of the log, across all partitions.
     pub retention_bytes: u64,
@@ -137,15 +137,20 @@ impl Append {
             let ((cluster, partitions), is_remote) = (self.load_handles(&system)?, system.engine.is_none());
             // Load generators that start together must not share an arrival schedule.
             let seed = run.start_at.map_or(0, |_| clock::wall().as_nanos() as u64);
+            let shared_writers = self.shared_writers(&partitions)?;
             let open_worker = |worker: u32| {
                 let (pace, connections) =
                     (self.pace.worker_share(worker, self.workers), Some(self.connections()));
                 let worker_options = Append { pace, connections, ..*self };
-                let worker_partitions =
-                    partitions.iter().skip(worker as usize).step_by(self.workers as usize).cloned();
                 let driver = LoadDriver::new(worker_options.pace, self.payload_bytes)?
                     .with_seed(seed ^ u64::from(worker) << 32);
-                Ok((driver, worker_options.open_target_on(&cluster, worker_partitions.collect(), is_remote)?))
+                if let Some(writers) = &shared_writers {
+                    let mut target: Box<dyn Target> = Box::new(HandleTarget::from_writers(writers.clone()));
+                    wait_ready(&mut *target, self.payload_bytes)?;
+                    return Ok((driver, target));
+                }
+                let worker_partitions = self.worker_partitions(worker, &partitions);
+                Ok((driver, worker_options.open_target_on(&cluster, worker_partitions, is_remote)?))
             };
             workers::with_workers(self.workers, &open_worker, |workers| {
                 run.measure(description, Some(&system), |context| workers.drive(context))
@@ -162,13 +167,8 @@ impl Append {
         if self.connections == Some(0) {
             return invalid("--connections must be at least 1");
         }
-        if !(1..=WORKERS_MAX.min(self.partitions).min(self.pace.in_flight_max().max(1)))
-            .contains(&self.workers)
-        {
-            return invalid(
-                "--workers must be 1 to 256, and each worker needs a partition and a record in flight: lower \
-                 --workers, or raise --partitions",
-            );
+        if !(1..=WORKERS_MAX.min(self.pace.in_flight_max().max(1))).contains(&self.workers) {
+            return invalid("--workers must be 1 to 256, and at most the number of records in flight");
         }
         match (self.path, self.pace, deployment) {
             (AppendPath::Threads | AppendPath::Inline | AppendPath::Baseline { .. }, ..)
@@ -216,6 +216,23 @@ impl Append {
             Pace::Closed { writers } => writers.div_ceil(self.workers),
             Pace::Open { .. } => OPEN_LOOP_CONNECTIONS,
         })
+    }
+
+    /// Returns the partitions to which worker number `worker` writes.
+    fn worker_partitions(&self, worker: u32, partitions: &[Partition]) -> Vec<Partition> {
+        if self.partitions < self.workers {
+            return partitions.to_vec();
+        }
+        partitions.iter().skip(worker as usize).step_by(self.workers as usize).cloned().collect()
+    }
+
+    /// Acquires the writers that all workers share, or returns `None` if the workers share no writers.
+    fn shared_writers(&self, partitions: &[Partition]) -> Result<Option<Vec<Writer>>, BenchError> {
+        if self.path != AppendPath::Writer || self.partitions >= self.workers {
+            return Ok(None);
+        }
+        let in_flight = |worker: u32| self.pace.worker_share(worker, self.workers).in_flight_max();
+        acquire_writers(partitions, (0..self.workers).map(in_flight).sum(), self.payload_bytes).map(Some)
     }
 
     /// Opens a baseline or an inline node, which writes to the disk from the load generator's thread.

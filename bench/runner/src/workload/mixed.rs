@@ -9,6 +9,7 @@ use crate::load::{LoadDriver, Measurements, Pace};
 use crate::report::{Report, Workload};
 use crate::rounds::{Run, load_shape};
 use crate::statistics::ratio;
+use crate::target::ReadsTarget;
 use crate::usage::Meter;
 use tidelog::config::unit::format_size;
 
@@ -41,6 +42,7 @@ impl Mixed {
             readers,
             payload_bytes,
             scan_bytes: Some(scan_bytes),
+            stream: false,
         };
         let (mut driver, mut scan_driver) = (LoadDriver::new(append.pace, payload_bytes)?, read.driver()?);
         // The readers scan old records, so none may be removed, and the log needs room for everything that is appended.
@@ -51,7 +53,9 @@ impl Mixed {
             bytes: read.log_bytes(run).saturating_add(appended_bytes),
             uses_retention: false,
         })?;
-        let (mut scan_target, records_per_read) = read.open_target(run, &system)?;
+        let read_options = read.prepare_log(run, &system)?;
+        let records_per_read = read_options.records_per_read;
+        let mut scan_target = ReadsTarget::new(&system.cluster, read_options, readers);
         let mut append_target = append.open_target(&system)?;
         let parameters = [("readers", readers.to_string()), ("scan", format_size(scan_bytes))];
         let description = (Workload::Mixed, "tidelog", load_shape(append.pace, payload_bytes, &parameters));

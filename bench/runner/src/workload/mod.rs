@@ -16,9 +16,9 @@ use crate::load::Pace;
 use crate::payload::{PayloadGenerator, Stamp};
 use crate::progress::Progress;
 use crate::target::HandleTarget;
-use tidelog::Partition;
 use tidelog::config::unit::format_size;
 use tidelog::writes::WriterOptions;
+use tidelog::{Partition, Writer};
 
 /// The default retention limit of a run's log. Older records are removed, so that the WAL reuses its segments as it
 /// does in production.
@@ -48,7 +48,7 @@ fn fill_log(
     const STEPS: u64 = 4;
     progress.begin_stage(&format!("filling the log with {} MiB", bytes.div_ceil(1 << 20)), STEPS);
     let map_error = cannot("fill the log");
-    let mut writer = partition.writer().wait().map_err(&map_error)?;
+    let writer = partition.writer().wait().map_err(&map_error)?;
     let records_per_step = bytes.div_ceil(STEPS).div_ceil(payloads.payload_bytes() as u64);
     for step in 0..STEPS {
         for sequence in 1..=records_per_step {
@@ -67,20 +67,29 @@ fn payload_generator(bytes: usize) -> Result<PayloadGenerator, BenchError> {
     PayloadGenerator::new(bytes).ok_or_else(|| crate::load::payload_size_error(bytes))
 }
 
-/// Acquires the writer of each partition, with a buffer large enough for all records in flight.
+/// Acquires the writer of each partition, and returns a target that sends through these writers.
 fn writer_target(
     partitions: &[Partition],
     pace: Pace,
     payload_bytes: usize,
 ) -> Result<HandleTarget, BenchError> {
-    let buffer_bytes = (pace.in_flight_max() as usize + 1) * 2 * record_bytes(payload_bytes) as usize;
+    acquire_writers(partitions, pace.in_flight_max(), payload_bytes).map(HandleTarget::from_writers)
+}
+
+/// Acquires the writer of each partition, with a buffer large enough for all records in flight.
+fn acquire_writers(
+    partitions: &[Partition],
+    in_flight_max: u32,
+    payload_bytes: usize,
+) -> Result<Vec<Writer>, BenchError> {
+    let buffer_bytes = (in_flight_max as usize + 1) * 2 * record_bytes(payload_bytes) as usize;
     let options = || WriterOptions::exclusive().buffer_bytes(buffer_bytes);
     let pending_writers: Vec<_> =
         partitions.iter().map(|partition| partition.writer_with(options())).collect();
-    let writers = pending_writers
+    pending_writers
         .into_iter()
-        .map(|writer| writer.wait().map_err(cannot("acquire the writer of a partition")));
-    Ok(HandleTarget::from_writers(writers.collect::<Result<_, _>>()?))
+        .map(|writer| writer.wait().map_err(cannot("acquire the writer of a partition")))
+        .collect()
 }
 
 /// Returns the node processes of `system`, for workloads that kill them.

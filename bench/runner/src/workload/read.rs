@@ -3,11 +3,12 @@
 use super::{check_size, fill_log, payload_generator, record_bytes};
 use crate::deployment::{LogRequirements, SystemUnderTest};
 use crate::error::{BenchError, cannot};
-use crate::load::{LoadDriver, Pace};
+use crate::load::{self, LoadDriver, Pace};
 use crate::payload::{STAMP_BYTES, Stamp};
 use crate::report::{Report, Workload};
-use crate::rounds::{Run, load_shape};
-use crate::target::{ReadOptions, ReadsTarget};
+use crate::rounds::{RoundContext, Run, load_shape};
+use crate::statistics::{ratio, rounded};
+use crate::target::{ReadOptions, ReadsTarget, StreamsTarget};
 use core::time::Duration;
 use tidelog::config::Switch;
 use tidelog::config::unit::{format_duration, format_size};
@@ -44,10 +45,14 @@ pub struct Read {
     /// The payload bytes that each reader scans, in reads of 1 MiB. With `None`, all readers read the same record, so
     /// the responses come from memory and the results show the cost of the consistency level.
     pub scan_bytes: Option<u64>,
+    /// Whether each reader of a scan is a [`Reader`](tidelog::reads::Reader), which reads ahead. All readers then
+    /// start at the first record together, and a "read" is the consumption of 1 MiB.
+    pub stream: bool,
 }
 
 impl Read {
-    /// Runs the workload. Latency is measured per read, whereas the rate counts records.
+    /// Runs the workload. Latency is measured per read, whereas the rate counts records. A scan also has the metrics
+    /// `mib_per_s` (of payload) and, if the nodes' device is known, `disk_read_bytes_per_payload_byte`.
     ///
     /// # Errors
     /// If the options are out of range, the directory has too little space, or the log cannot be filled or read.
@@ -59,23 +64,40 @@ impl Read {
             bytes: self.log_bytes(run),
             uses_retention: false,
         })?;
-        let (mut target, records_per_read) = self.open_target(run, &system)?;
+        let options = self.prepare_log(run, &system)?;
+        let records_per_read = options.records_per_read;
+        let mut target: Box<dyn load::Target> = if self.stream {
+            Box::new(StreamsTarget::new(&system.cluster, options, self.readers))
+        } else {
+            Box::new(ReadsTarget::new(&system.cluster, options, self.readers))
+        };
         let level = match self.consistency {
             ReadConsistency::Stale(max_staleness) => format!("stale {}", format_duration(max_staleness)),
             other => format!("{other:?}").to_lowercase(),
         };
         let mut parameters = vec![("level", level)];
         parameters.extend(self.scan_bytes.map(|bytes| ("scan", format_size(bytes))));
+        parameters.extend(self.stream.then(|| ("mode", "stream".to_owned())));
         parameters.extend(self.node.map(|node| ("node", node.get().to_string())));
         let shape = load_shape(Pace::Closed { writers: self.readers }, self.payload_bytes, &parameters);
+        let mut disk_read_bytes: Option<u64> = None;
         let mut report = run.measure((Workload::Read, "tidelog", shape), Some(&system), |context| {
-            context.drive(&mut driver, &mut target)?;
+            context.drive(&mut driver, &mut *target)?;
             // The driver counted reads, but the report counts records.
             context.measurements.acked *= records_per_read;
+            if self.scan_bytes.is_some() {
+                self.record_scan_metrics(context);
+                if let Some(disk) = context.measurements.usage.disk {
+                    *disk_read_bytes.get_or_insert(0) += disk.bytes_read;
+                }
+            }
             // Device writes and WAL batches are unrelated to reads, so omit them from the report.
             (context.measurements.usage.disk, context.measurements.batches) = (None, None);
             Ok(())
         })?;
+        let payload_bytes = report.records as f64 * self.payload_bytes as f64;
+        report.disk_read_bytes_per_payload_byte =
+            disk_read_bytes.map(|bytes| rounded(ratio(bytes as f64, payload_bytes), 3));
         // The timeline counted reads, so convert it to records.
         report.timeline.iter_mut().for_each(|point| point.records_per_s *= records_per_read as f64);
         report.notes.extend(self.cache_note(run));
@@ -87,10 +109,24 @@ impl Read {
         system.close().map(|()| report)
     }
 
+    fn record_scan_metrics(&self, context: &mut RoundContext) {
+        let usage = context.measurements.usage;
+        let payload_bytes = context.measurements.acked as f64 * self.payload_bytes as f64;
+        let payload_mib = payload_bytes / f64::from(1u32 << 20);
+        context.record_metric("mib_per_s", ratio(payload_mib, usage.elapsed.as_secs_f64()));
+        if let Some(disk) = usage.disk {
+            let read_amplification = ratio(disk.bytes_read as f64, payload_bytes);
+            context.record_metric("disk_read_bytes_per_payload_byte", read_amplification);
+        }
+    }
+
     /// Checks the options, and returns the load driver. Each of its "writers" is one reader here.
     pub(super) fn driver(&self) -> Result<LoadDriver, BenchError> {
         payload_generator(self.payload_bytes)?;
         self.scan_bytes.map_or(Ok(()), check_size)?;
+        if self.stream && self.scan_bytes.is_none() {
+            return Err(BenchError::Options("--stream requires --scan".into()));
+        }
         LoadDriver::new(Pace::Closed { writers: self.readers }, STAMP_BYTES)
     }
 
@@ -115,12 +151,12 @@ impl Read {
         ))
     }
 
-    /// Fills the log. Returns the target to which the load driver sends reads, and the number of records in one read.
-    pub(super) fn open_target(
+    /// Fills the log, and returns the parameters of the reads.
+    pub(super) fn prepare_log(
         &self,
         run: &Run<'_>,
         system: &SystemUnderTest,
-    ) -> Result<(ReadsTarget, u64), BenchError> {
+    ) -> Result<ReadOptions, BenchError> {
         let (partition, mut payloads) = (&system.partitions[0], payload_generator(self.payload_bytes)?);
         if self.scan_bytes.is_some() {
             fill_log(partition, &mut payloads, self.fill_bytes(run), run.progress)?;
@@ -143,14 +179,13 @@ impl Read {
         let records_per_read = (SCAN_READ_BYTES / record_bytes).clamp(1, record_count);
         let response_bytes_max = (2 * records_per_read * record_bytes).min(SCAN_READ_BYTES) as u32;
         let range_count = record_count / records_per_read;
-        let options = ReadOptions {
+        Ok(ReadOptions {
             partition: partition.id(),
             node,
             consistency,
             records_per_read,
             range_count,
             response_bytes_max,
-        };
-        Ok((ReadsTarget::new(&system.cluster, options, self.readers), records_per_read))
+        })
     }
 }

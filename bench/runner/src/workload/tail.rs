@@ -1,7 +1,7 @@
 //! The tail workload, which appends at a steady rate while many tailing readers (*tails*) follow the log.
 
 use super::{RETENTION_BYTES, payload_generator};
-use crate::deployment::LogRequirements;
+use crate::deployment::{DeploymentSpec, LogRequirements, SystemUnderTest};
 use crate::error::{BenchError, cannot};
 use crate::load::{LoadDriver, Pace};
 use crate::payload::Stamp;
@@ -25,6 +25,8 @@ pub struct Tail {
     pub tails: u32,
     /// The node that the tails follow, or `None` for the leader.
     pub node: Option<NodeId>,
+    /// Whether the tails read from a replica that is not the leader. This takes precedence over `node`.
+    pub follower: bool,
 }
 
 impl Tail {
@@ -38,6 +40,13 @@ impl Tail {
         if !(1..=TAILS_MAX).contains(&self.tails) {
             return Err(BenchError::Options(format!("--tails must be 1 to {TAILS_MAX}, not {}", self.tails)));
         }
+        let is_single_node = matches!(
+            run.deployment,
+            DeploymentSpec::Embedded(_) | DeploymentSpec::Processes { nodes: 1, .. }
+        );
+        if self.follower && is_single_node {
+            return Err(no_follower_error());
+        }
         let pace = Pace::open(self.per_second);
         let mut driver = LoadDriver::new(pace, self.payload_bytes)?;
         let system = run.deployment.open(LogRequirements {
@@ -45,7 +54,9 @@ impl Tail {
             bytes: RETENTION_BYTES,
             uses_retention: true,
         })?;
-        let (partition, node) = (&system.partitions[0], self.node.map_or(Target::Leader, Target::Node));
+        let partition = &system.partitions[0];
+        let follower = if self.follower { Some(find_follower(&system)?) } else { None };
+        let node = follower.or(self.node).map_or(Target::Leader, Target::Node);
         let first_append = partition
             .append(payload_generator(self.payload_bytes)?.generate(Stamp { writer: 0, sequence: 0 }))
             .wait();
@@ -59,8 +70,9 @@ impl Tail {
             TailsTarget::open(&system.cluster, start_position, node, self.tails, pace.in_flight_max())?;
         let mut parameters = vec![("tails", self.tails.to_string())];
         parameters.extend(self.node.map(|node| ("node", node.get().to_string())));
+        parameters.extend(self.follower.then(|| ("at", "follower".to_owned())));
         let description = (Workload::Tail, "tidelog", load_shape(pace, self.payload_bytes, &parameters));
-        let report = run.measure(description, Some(&system), |context| {
+        let mut report = run.measure(description, Some(&system), |context| {
             context.drive(&mut driver, &mut target)?;
             context.record_metric(
                 "cpu_us_per_delivery",
@@ -69,6 +81,27 @@ impl Tail {
             Ok(())
         })?;
         drop(target);
+        if follower.is_some() && follower == Some(find_leader(&system)?) {
+            report.notes.push("the follower became the leader during the run: measure again".into());
+        }
         system.close().map(|()| report)
     }
+}
+
+fn find_leader(system: &SystemUnderTest) -> Result<NodeId, BenchError> {
+    Ok(system.partitions[0].describe().wait().map_err(cannot("find the leader"))?.leader)
+}
+
+/// Returns a voter of the log's partition that is not its leader.
+fn find_follower(system: &SystemUnderTest) -> Result<NodeId, BenchError> {
+    let client = system.client.as_ref().ok_or_else(no_follower_error)?;
+    let views = client.consistent_core().partitions().wait().map_err(cannot("find a follower"))?;
+    let (partition, leader) = (system.partitions[0].id(), find_leader(system)?);
+    let view = views.into_iter().find(|view| view.partition == partition);
+    view.and_then(|view| view.members.voters.into_iter().find(|node| *node != leader))
+        .ok_or_else(no_follower_error)
+}
+
+fn no_follower_error() -> BenchError {
+    BenchError::Options("the log has only one replica, so there is no follower: use --nodes 3".into())
 }

@@ -23,7 +23,9 @@ const READ: Read = Read {
     readers: 3,
     payload_bytes: 300,
     scan_bytes: None,
+    stream: false,
 };
+const TAIL: Tail = Tail { per_second: 200.0, payload_bytes: 300, tails: 5, node: None, follower: false };
 
 /// Returns a temporary directory, and the configuration of a node that keeps small files in it.
 fn small_config() -> (TempDir, Config) {
@@ -174,6 +176,23 @@ fn scans_run_alone_and_concurrently_with_appends() {
 }
 
 #[test]
+fn streamed_scan_counts_records_and_reports_throughput() {
+    let (_dir, config) = small_config();
+    // The range has only two chunks, so the readers restart often, and the rounds end in the middle of a scan.
+    let scan = Read { scan_bytes: Some(2 << 20), payload_bytes: 100 << 10, stream: true, ..READ };
+    let run = Run { rounds: 2, ..short_run(DeploymentSpec::Embedded(&config)) };
+    let report = measure(run, |run| scan.run(run));
+    assert_eq!(report.records % 10, 0, "a chunk of 1 MiB has ten records");
+    assert_eq!(report.shape.parameters["mode"], "stream");
+    for round in &report.rounds {
+        let expected = round.records_per_s * 100.0 / 1024.0;
+        assert!((round.metric("mib_per_s").unwrap() - expected).abs() < 0.1, "{report}");
+    }
+    assert!(report.to_string().contains("mib_per_s"), "{report}");
+    assert!(tidelog_runner::page::Page::new("", &[report]).html().contains("payload MiB/s"));
+}
+
+#[test]
 fn run_on_cluster_creates_and_deletes_own_log() {
     let (_dir, config) = small_config();
     let node = tidelog::open(config.with_network()).wait().unwrap();
@@ -189,8 +208,9 @@ fn run_on_cluster_creates_and_deletes_own_log() {
     }
     // `level` is the consistency level of the reads.
     assert_eq!(measure(run, |run| READ.run(run)).shape.parameters["level"], "session");
-    let tail = Tail { per_second: 200.0, payload_bytes: 300, tails: 5, node: None };
-    assert!(measure(run, |run| tail.run(run)).metric_names().contains(&"cpu_us_per_delivery".to_owned()));
+    // The cluster has a single node, so it has no follower.
+    assert!(matches!(Tail { follower: true, ..TAIL }.run(&run), Err(BenchError::Options(_))));
+    assert!(measure(run, |run| TAIL.run(run)).metric_names().contains(&"cpu_us_per_delivery".to_owned()));
     assert!(log_names().iter().any(|name| name == log.name()));
     log.close().unwrap();
     assert!(CLOSED_LOOP.run(&run).is_err(), "a closed log is not created again");
@@ -207,14 +227,14 @@ fn workers_share_partitions_and_load() {
     let run = short_run(DeploymentSpec::Embedded(&config));
     for path in [AppendPath::Appends, AppendPath::Writer, AppendPath::Queue] {
         measure(run, |run| Append { path, partitions: 4, workers: 3, ..CLOSED_LOOP }.run(run));
+        // Two exclusive writers of one partition would fence each other, so the workers must share the writer.
+        measure(run, |run| Append { path, workers: 2, ..CLOSED_LOOP }.run(run));
     }
     // Uniform spacing makes the number of due records exact (3,000 per second for 100 ms), give or take one per worker
     // (a load-generating thread).
     let pace = Pace::Open { per_second: 3000.0, spacing: Spacing::Uniform, in_flight_max: 4096 };
     let report = Append { pace, partitions: 3, workers: 3, ..CLOSED_LOOP }.run(&run).unwrap();
     assert!(report.due.unwrap().abs_diff(300) <= 3 && report.busiest_worker_percent.is_some(), "{report}");
-    // Two workers cannot share a single partition.
-    assert!(matches!(Append { workers: 2, ..CLOSED_LOOP }.run(&run), Err(BenchError::Options(_))));
 }
 
 #[test]
@@ -277,7 +297,10 @@ fn invalid_options_are_rejected_before_creating_files() {
         Append { path: AppendPath::Threads, pace: open_loop, ..CLOSED_LOOP }.run(&run),
         Read { payload_bytes: 0, ..READ }.run(&run),
         Read { scan_bytes: Some(u64::MAX), ..READ }.run(&run),
-        Tail { per_second: 1.0, payload_bytes: 300, tails: 0, node: None }.run(&run),
+        Read { stream: true, ..READ }.run(&run),
+        Append { workers: 9, ..CLOSED_LOOP }.run(&run),
+        Tail { tails: 0, ..TAIL }.run(&run),
+        Tail { follower: true, ..TAIL }.run(&run),
         // These workloads are invalid here because they need node processes that the run starts.
         Failover { per_second: 1000.0, payload_bytes: 300, freeze_leader: false }.run(&run),
         Recovery { per_second: 1000.0, payload_bytes: 300, log_bytes: 1 << 20 }.run(&run),

@@ -93,6 +93,22 @@ fn every_writer_reaches_every_shard_of_every_node() {
     assert!(report["errors"] == 0 && report["records"].as_u64() > Some(0), "{report}");
 }
 
+#[test]
+fn tail_bench_reads_from_follower_only_in_a_cluster() {
+    let line = "tail --follower --tails 1 --rate 50 --rounds 1 --seconds 0.5 --warmup 0";
+    let report = &run_and_report(&format!("{line} --nodes 3"))[0];
+    assert!(report["errors"] == 0 && report["shape"]["parameters"]["at"] == "follower", "{report}");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    bench(dir.path(), line).assert_failure(2, &["there is no follower"]);
+}
+
+#[test]
+fn streamed_scan_reports_throughput() {
+    let line = "read --nodes 1 --scan 2MiB --stream --closed 2 --rounds 1 --seconds 0.2 --warmup 0";
+    let report = &run_and_report(&format!("{line} --payload 64KiB"))[0];
+    assert!(report["errors"] == 0 && report["rounds"][0]["figures"]["mib_per_s"].is_number(), "{report}");
+}
+
 /// A sweep repeats a load at increasing rates.
 #[test]
 fn sweep_saves_one_report_per_rate() {

@@ -53,6 +53,8 @@ const STEPS: &[(&str, f64)] = &[
     ("sweep", SWEEP_RUNS),
     ("shards", 1.5),
     ("read --scan SIZE", 1.0),
+    ("read --scan SIZE --stream", 1.0),
+    ("read --scan SIZE --stream --closed 10", 1.0),
     ("mixed --scan SIZE", 1.0),
     ("recovery --size SIZE", 1.0),
     ("append --nodes 3 --closed 1", 1.0),
@@ -63,6 +65,8 @@ const STEPS: &[(&str, f64)] = &[
     ("read --nodes 3 --consistency linearizable", 1.0),
     ("read --nodes 3 --consistency stale", 1.0),
     ("tail --nodes 3", 1.0),
+    ("tail --nodes 3 --tails 1 --rate 20", 1.0),
+    ("tail --nodes 3 --tails 1 --rate 20 --follower", 1.0),
     ("failover", 1.0),
     ("failover --freeze", 1.0),
 ];

@@ -50,9 +50,14 @@ acknowledged within the measured time."
         after_help = "Examples:
   tidelog bench read --dir . --nodes 3 --closed 16
   tidelog bench read --dir . --scan 1GiB
+  tidelog bench read --dir . --nodes 3 --scan 256MiB --stream --closed 10
   tidelog bench read --cluster 127.0.0.1:7101 --node 2 --consistency stale --max-staleness 1s --closed 256 --output json
 
-Each reader waits for the response to its read before it sends the next one. Latencies are per read."
+Each reader waits for the response to its read before it sends the next one. Latencies are per read. With \
+--stream, the readers read ahead, and latencies are per MiB consumed.
+
+A scan also reports mib_per_s, the payload that all readers received, and disk_read_bytes_per_payload_byte, the bytes \
+read from the disk for each byte of that payload."
     )]
     Read(ReadArgs),
     /// Measure the time until a new record has reached many tailing readers
@@ -60,6 +65,7 @@ Each reader waits for the response to its read before it sends the next one. Lat
         args_override_self = true,
         after_help = "Examples:
   tidelog bench tail --dir . --nodes 3 --tails 1000 --rate 100
+  tidelog bench tail --dir . --nodes 3 --tails 1 --rate 20 --follower
 
 All readers share the connections of one client. A record's latency is measured from the time at which it was \
 scheduled to be sent until the last reader has received it."
@@ -206,7 +212,8 @@ struct AppendPathArgs {
     /// Number of partitions over which the records are spread. Give each shard at least one
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     partitions: u32,
-    /// Number of threads that generate the load. Each has its share of the partitions, and its own client thread
+    /// Number of threads that generate the load. Each has its share of the partitions, and its own client thread. With
+    /// fewer partitions than workers, all workers share the partitions and, with --writer, their writers
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256), help_heading = "Advanced")]
     workers: u32,
     /// Retention size of the log. Older records are deleted, so that the WAL reuses its segments
@@ -317,6 +324,10 @@ pub(crate) struct ReadArgs {
     /// memory
     #[arg(long, value_name = "SIZE", value_parser = flag::bytes)]
     scan: Option<u64>,
+    /// With --scan: stream the records through the client's reader, which reads ahead. All readers start at the first
+    /// record together, like lagging consumers of one log
+    #[arg(long, requires = "scan")]
+    stream: bool,
     /// Number of concurrent readers. Default: 16, or 1 with --scan
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     closed: Option<u32>,
@@ -338,6 +349,9 @@ pub(crate) struct TailArgs {
     /// Follow the node with this id. Default: the leader
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     node: Option<u64>,
+    /// Follow a replica that is not the leader. This requires more than one node
+    #[arg(long, conflicts_with = "node")]
+    follower: bool,
     #[command(flatten)]
     common: WorkloadArgs,
 }
@@ -494,6 +508,7 @@ impl Workload {
                     readers,
                     payload_bytes,
                     scan_bytes: args.scan,
+                    stream: args.stream,
                 }
                 .run(run)
             }
@@ -502,6 +517,7 @@ impl Workload {
                 payload_bytes,
                 tails: args.tails,
                 node: args.node.map(NodeId),
+                follower: args.follower,
             }
             .run(run),
             Workload::Mixed(args) => Mixed {
