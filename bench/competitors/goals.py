@@ -4,15 +4,19 @@ import copy, dataclasses, json, math
 from statistics import median
 
 from entries import entry, markdown, save, save_reports, info, table, run_interleaved
-from systems import Cell, Failure, builds, embedded, competitors, tidelog
+from systems import MIB, Cell, Failure, builds, embedded, competitors, disk_reads, loopback, tidelog
 
 DISK, FAST = 'disk', 'stand-in'
 IN_FLIGHT = 4096
-# Ten rounds of one second give P8 its minute.
-P8_LONGER = 6
+# A round of one second would give a tail only 20 latencies.
+TAIL_ROUND_FACTOR = 2
+SCAN_PAYLOAD = 1024
 
 RATE = 'records/s', lambda measured: measured['records_per_s']
-TAIL = 'µs', lambda measured: measured['latency_us']['p999']
+P50 = 'µs', lambda measured: measured['latency_us']['p50']
+CPU = 'µs', lambda measured: measured['cpu_us_per_record']
+SCANNED = 'MiB/s', lambda measured: measured['records_per_s'] * SCAN_PAYLOAD / MIB
+READ = 'bytes per byte', lambda measured: measured['figures'].get('disk_read_bytes_per_payload_byte', math.nan)
 WRITTEN = 'bytes per byte', lambda measured: measured.get('disk_bytes_per_payload_byte', math.nan)
 GAP = 'ms', lambda measured: measured['figures']['gap_ms']
 
@@ -22,11 +26,25 @@ def spread(values):
     return dict(median=median(values), min=min(values), max=max(values)) if values else None
 
 
+def series(figure, subject):
+    return list(map(figure[1], subject.rounds()))
+
+
+def summary(entries, values, bases=None):
+    """Summarises one value per round, which `entries` measured. With `bases`, the result includes the per-round ratios to them."""
+    ratios = [a / b for a, b in zip(values, bases or ()) if b]
+    return dict(value=spread(values), ratio=spread(ratios), base=bases and spread(bases), faults=[fault for each in entries for fault in each.faults()])
+
+
 def result(figure, subject, base=None):
     """Returns one metric of an entry. With `base`, the result includes the per-round ratios to that entry."""
-    values = lambda each: list(map(figure[1], each.rounds()))
-    ratios = [a / b for a, b in zip(values(subject), values(base)) if b] if base else []
-    return dict(value=spread(values(subject)), ratio=spread(ratios), base=base and spread(values(base)), faults=subject.faults())
+    return summary([subject], series(figure, subject), base and series(figure, base))
+
+
+def excess(figure, subjects, base):
+    """Returns by how much the highest metric of `subjects` exceeds that of `base` in the same round."""
+    rounds = zip(series(figure, base), *(series(figure, each) for each in subjects))
+    return summary([base, *subjects], [max(values) - base_value for base_value, *values in rounds])
 
 
 def score(measurement):
@@ -54,6 +72,10 @@ class Goals:
 
     def bench(self, cell, *flags, suffix=''):
         return {name: entry(self.options, cell, name + suffix, [(tidelog, program, *flags)]) for name, program, _ in self.builds}
+
+    def current(self, cell, name, *flags):
+        """Returns an entry of the current build alone, for flags that older builds do not have."""
+        return entry(self.options, cell, name, [(tidelog, self.options.tidelog, *flags)])
 
     def run(self, *entries):
         run_interleaved(self.options, entries)
@@ -83,51 +105,6 @@ class Goals:
     def p2(self):
         yield 'one node, W=256 ÷ raft-engine with batches', RATE, at_least(self.by_device(1.1, 1.25)), self.closed_loop(1, 256, 'raft-engine-batched')
 
-    def p3(self):
-        cell = Cell('append', 1, 256, 128)
-        yield 'one node, W=256, 128 B ÷ floor', RATE, at_least(self.by_device(0.7, None)), *self.compare_with(cell, None, self.bench(cell))
-
-    def p4(self):
-        cell = Cell('append', 3, 1, 1024)
-        sides = self.compare_with(cell, 'raft-rs', self.bench(cell), self.bench(cell, '--threads', suffix='-threads'), plot=True)
-        for writer, results in zip(('a future', 'blocking'), sides):
-            yield f'three nodes, W=1, {writer} ÷ raft-rs', RATE, at_least(self.by_device(1.0, 1.1)), results
-
-    def p5(self):
-        target = '≥ 1.15, or 0.9 of the floor', lambda results: score(results['tidelog']) >= min(1.15, 0.9 * score(results['floor']))
-        for writers in 16, 256:
-            yield f'three nodes, W={writers} ÷ raft-rs', RATE, target, self.closed_loop(3, writers, 'raft-rs')
-
-    def p6(self):
-        for payload, bound in (128, 0.7), (1024, 0.9):
-            cell = Cell('append', 3, IN_FLIGHT, payload, pipelined=True)
-            yield f'three nodes, pipelined, {payload:,} B ÷ floor', RATE, at_least(self.by_device(bound, None)), *self.compare_with(cell, None, self.bench(cell))
-
-    def p7(self):
-        # Each build runs alone, because the files of all builds would not fit on the RAM disk.
-        one = Cell('append', 3, IN_FLIGHT, 1024, pipelined=True)
-        for count, bound in (64, 0.85), (4000, 0.5):
-            # By default a follower retains 64 MiB of each partition, which would fill the RAM disk.
-            flags = self.by_device((), ('--set', f'retention.follower_bytes={(64 << 10) // count}KiB'))
-            many, single = self.bench(dataclasses.replace(one, partitions=count), *flags), self.bench(one, suffix=', one partition')
-            for name in many:
-                self.run(many[name], single[name])
-            yield f'pipelined, {count:,} partitions ÷ one', RATE, at_least(bound), {name: result(RATE, many[name], single[name]) for name in many}
-
-    def p8(self):
-        if self.name != DISK:
-            return
-        full, results = self.bench(Cell('append', 1, IN_FLIGHT, 1024, pipelined=True)), {}
-        self.run(*full.values())
-        for name, subject in full.items():
-            cell = dataclasses.replace(subject.cell, rate=math.ceil(subject.rate() / 2))
-            pair = self.bench(cell)[name], self.bench(cell, '--baseline', 'raw', suffix=', bare device')[name]
-            for each in pair:
-                each.seconds *= P8_LONGER
-            self.run(*pair)
-            results[name] = result(TAIL, *pair)
-        yield "one node at half its highest rate: p99.9 ÷ the bare device's", TAIL, at_most(2), results
-
     def p9(self):
         if self.name != FAST:
             return
@@ -143,10 +120,76 @@ class Goals:
         no_regression = 'kept', lambda results: all(score(results['tidelog']) <= measurement['value']['max'] for measurement in results.values())
         yield 'fail-over after a kill', GAP, no_regression if len(tidelog_entries) > 1 else None, {name: result(GAP, tidelog_entries[name]) for name in tidelog_entries}
 
+    def s2(self):
+        cell = Cell('append', 3, IN_FLIGHT, 128, pipelined=True)
+        yield 'three nodes, pipelined, 128 B ÷ floor', RATE, at_least(self.by_device(0.7, None)), *self.compare_with(cell, None, self.bench(cell))
+
+    def s3(self):
+        cell = Cell('append', 3, 1, 1024)
+        yield 'three nodes, one blocking writer ÷ raft-rs', RATE, at_least(1.0), *self.compare_with(cell, 'raft-rs', self.bench(cell, '--threads'), plot=True)
+
+    def s4(self):
+        # By default a follower retains 64 MiB of each partition, which would fill the RAM disk.
+        flags = self.by_device((), ('--set', 'retention.follower_bytes=16KiB'))
+        # Only the first build of --also takes part, because the files of more builds would not fit on the RAM disk.
+        subject, *bases = list(self.bench(Cell('append', 3, IN_FLIGHT, 1024, partitions=4000, pipelined=True), *flags).values())[:2]
+        self.run(subject, *bases)
+        results = {'tidelog': result(CPU, subject, *bases)} | {each.name: result(CPU, each) for each in bases}
+        yield 'CPU time per record, 4,000 partitions' + ''.join(f' ÷ {each.name}' for each in bases), CPU, at_most(0.55) if bases else None, results
+
+    def s5(self):
+        cell = Cell('append', 3, 256, 128, pipelined=True)
+        shared, plain = self.current(cell, 'tidelog-writer', '--workers', 2, '--writer'), self.current(cell, 'tidelog', '--workers', 2)
+        self.run(shared, plain)
+        yield '256 tasks on two threads: one shared `Writer` ÷ plain appends', RATE, at_least(0.8), {'tidelog': result(RATE, shared, plain)}
+
+    def s7(self):
+        cell = Cell('tail', 3, 1, 1024, rate=20)
+        leaders = self.bench(cell, suffix=', leader')
+        # An older build has no --follower, so the slower of two nodes counts, because only one of them can be the leader.
+        nodes = [self.bench(cell, '--node', node, suffix=f', node {node}') for node in (1, 2)]
+        followers = {name: [each[name] for each in nodes] for name in leaders} | {'tidelog': [self.current(cell, 'tidelog, follower', '--follower')]}
+        tails = [*leaders.values(), *(each for entries in followers.values() for each in entries)]
+        for each in tails:
+            each.seconds *= TAIL_ROUND_FACTOR
+        stale, linearizable = (self.current(Cell(level, 3, 1, 1024), f'tidelog, {level} read') for level in ('stale', 'linearizable'))
+        self.run(*tails, stale, linearizable)
+        round_trip = result(P50, linearizable)
+        yield 'a tail at the leader, 20 records/s: p50', P50, None, {name: result(P50, each) for name, each in leaders.items()}
+        yield 'one stale read: p50', P50, None, {'tidelog': result(P50, stale)}
+        yield 'one linearizable read: p50', P50, None, {'tidelog': round_trip}
+        target = '≤ one linearizable read', lambda results: score(results['tidelog']) <= score(round_trip)
+        yield 'a tail at a follower: p50 minus that at the leader', P50, target, {name: excess(P50, followers[name], leaders[name]) for name in leaders}
+
+    def s8(self):
+        cell = Cell('scan', 3, 1, SCAN_PAYLOAD)
+        # An older build has no --stream. Its plain scan equals a reader that does not read ahead.
+        single = self.bench(cell) | {'tidelog': self.current(cell, 'tidelog', '--stream')}
+        ten = self.current(dataclasses.replace(cell, writers=10), 'tidelog, ten readers', '--stream')
+        limits = [entry(self.options, cell, name, [(function,)]) for name, function in (('disk', disk_reads), ('loopback', loopback))]
+        self.run(*single.values(), ten, *limits)
+        slower = list(map(min, *(series(SCANNED, each) for each in limits)))
+        results = {name: summary([each], series(SCANNED, each), slower) for name, each in single.items()} | {'floor': summary(limits, slower)}
+        yield 'one reader of old records ÷ the slower of disk and loopback', SCANNED, at_least(0.7), results
+        per_scan = summary([ten, single['tidelog']], [10 * value for value in series(READ, ten)], series(READ, single['tidelog']))
+        yield 'disk bytes read per scan: ten readers ÷ one', READ, at_most(1.5), {'tidelog': per_scan}
+
+    def s9(self):
+        if self.name != FAST:
+            return
+        cell = Cell('append', 1, 1, 128, rate=30_000)
+        tidelog_entries = self.bench(cell, '--profile', 'nvme')
+        undelayed = self.current(cell, 'tidelog, no padding delay', '--profile', 'nvme', '--set', 'wal.padding_delay=0s')
+        self.run(*tidelog_entries.values(), undelayed)
+        yield '128 B at 30,000/s, with `nvme`: written ÷ payload', WRITTEN, at_most(16), {name: result(WRITTEN, each) for name, each in tidelog_entries.items()}
+        yield 'the same: p50 minus that without `wal.padding_delay`', P50, at_most(100), {'tidelog': excess(P50, [tidelog_entries['tidelog']], undelayed)}
+
     def plots(self):
         """The workloads that the plots need and no goal covers."""
         for writers, competitor in self.by_device([(1, 'raft-engine'), (16, 'raft-engine-batched')], []):
             yield f'one node, W={writers} ÷ {competitor}', RATE, None, self.closed_loop(1, writers, competitor)
+        for writers in 16, 256:
+            yield f'three nodes, W={writers} ÷ raft-rs', RATE, None, self.closed_loop(3, writers, 'raft-rs')
 
     def rows(self, goal):
         for load, figure, target, results in getattr(self, goal.lower())():
@@ -154,7 +197,8 @@ class Goals:
             yield dict(goal=goal, load=load, device=self.name, unit=figure[0], target=target and target[0], met=met, results=results)
 
 
-NAMES = [*(f'P{number}' for number in range(1, 11)), 'plots']
+# complete.py measures S1, and `cargo xtask cost` measures S6.
+NAMES = ['S2', 'S3', 'S4', 'S5', 'S7', 'S8', 'S9', 'P1', 'P2', 'P9', 'P10', 'plots']
 
 
 def format_result(measurement):

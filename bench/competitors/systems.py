@@ -1,11 +1,12 @@
 """The systems of a comparison, and the processes that run them."""
 
-import contextlib, dataclasses, json, math, os, select, signal, socket, subprocess, tempfile
+import contextlib, dataclasses, itertools, json, math, mmap, os, select, signal, socket, subprocess, tempfile, threading, time
 from pathlib import Path
 
 # Tidelog's default segment size, and the size of its smallest WAL batch.
 SEGMENT_BYTES, BATCH_BYTES_MIN = 64 << 20, 8192
 START_SECONDS_MAX = 120
+MIB, SCAN_MIB = 1 << 20, 256
 
 
 class Failure(Exception):
@@ -14,7 +15,9 @@ class Failure(Exception):
 
 @dataclasses.dataclass(frozen=True)
 class Cell:
-    """A workload. `operation` is append, failover, a read consistency level, or a consistent core operation. `rate` makes it open-loop."""
+    """A workload. `operation` is append, failover, tail, scan, a read consistency level, or a consistent core operation.
+
+    `rate` makes it open-loop."""
 
     operation: str
     nodes: int
@@ -97,7 +100,9 @@ def free_addresses(count):
 
 def bench_command(system_run, rounds, program, *flags):
     cell = system_run.cell
-    words = dict(append=['append', '--partitions', cell.partitions], failover=['failover']).get(cell.operation, ['read', '--level', cell.operation])
+    commands = dict(append=['append', '--partitions', cell.partitions], failover=['failover'], tail=['tail', '--tails', cell.writers],
+                    scan=['read', '--scan', f'{SCAN_MIB}MiB'])
+    words = commands.get(cell.operation, ['read', '--level', cell.operation])
     words += ['--rate', cell.rate] if cell.rate else ['--pipelined' if cell.pipelined else '--closed', cell.writers]
     words += ['--nodes', cell.nodes] * (cell.nodes > 1) + ['--payload', cell.payload, *flags, *(system_run.options.flags or ())]
     run = '--rounds', rounds, '--seconds', rounds * system_run.seconds, '--warmup', system_run.warmup, '--no-device', '--quiet', '--output', 'json'
@@ -168,6 +173,50 @@ def fio(system_run):
     latency = {name: value / 1000 for name, value in dict(nanos, max=write['clat_ns']['max']).items()}
     measured = dict(seconds=write['runtime'] / 1000, records=write['total_ios'] * writers, records_per_s=write['iops'] * writers)
     return dict(rounds=[dict(measured, latency_us=latency)])
+
+
+def transfer(system_run, receive):
+    """Calls `receive` repeatedly, which returns the bytes that it received. The report counts them as records of the cell's size."""
+    def repeat(seconds):
+        begin, size, micros = time.monotonic(), 0, []
+        while (now := time.monotonic()) - begin < seconds:
+            size += receive()
+            micros.append((time.monotonic() - now) * 1e6)
+        return now - begin, size // system_run.cell.payload, sorted(micros)
+
+    repeat(system_run.warmup)
+    started_ms = round(time.time() * 1000)
+    seconds, records, micros = repeat(system_run.seconds)
+    latency = {f'p{share}': micros[len(micros) * share // 100] for share in (50, 90, 99)}
+    return dict(rounds=[dict(started_ms=started_ms, seconds=seconds, records=records, records_per_s=records / seconds, latency_us=latency)])
+
+
+def disk_reads(system_run):
+    """Sequential direct reads of 1 MiB, one at a time, from a written file as large as a scan."""
+    # Direct I/O needs an aligned buffer.
+    buffer = system_run.enter_context(mmap.mmap(-1, MIB))
+    buffer.write(os.urandom(MIB))
+    file = os.open(system_run.dir / 'file', os.O_RDWR | os.O_CREAT | os.O_DIRECT, 0o600)
+    system_run.callback(os.close, file)
+    for _ in range(SCAN_MIB):
+        os.write(file, buffer)
+    os.fsync(file)
+    offsets = itertools.cycle(range(0, SCAN_MIB * MIB, MIB))
+    return transfer(system_run, lambda: os.preadv(file, [buffer], next(offsets)))
+
+
+def loopback(system_run):
+    """One TCP stream of 1 MiB writes between two threads."""
+    def send(address, data=os.urandom(MIB)):
+        # The receiver ends the stream by closing its socket.
+        with contextlib.suppress(ConnectionError), socket.create_connection(address) as sender:
+            while True:
+                sender.sendall(data)
+
+    server, buffer = system_run.enter_context(socket.create_server(('127.0.0.1', 0))), bytearray(MIB)
+    threading.Thread(target=send, args=[server.getsockname()], daemon=True).start()
+    receiver = system_run.enter_context(server.accept()[0])
+    return transfer(system_run, lambda: receiver.recv_into(buffer, MIB, socket.MSG_WAITALL))
 
 
 def builds(options):
