@@ -3,16 +3,22 @@
 
 use crate::state_machine::RecordCounter;
 use std::fmt;
+use std::iter::repeat_n;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::path::Path;
 use tidelog::LogOptions;
 use tidelog::config::Config;
 use tidelog::embedded::MachineFactory;
 use tidelog::internal::Options;
+use tidelog_metadata::LogSpec;
 use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 
 /// The number of writers, and so of records per round, in the larger workload.
 const MANY_WRITERS: u64 = 256;
+
+/// The number of tailing readers in [`Scenario::Tails`].
+pub(crate) const TAILS: u64 = 100;
 
 /// The log to which the records are appended. The benchmark avoids the cluster's initial log, `default`, because only
 /// that log has small partition ids, which is not typical.
@@ -31,9 +37,22 @@ pub(crate) enum AppendFeature {
     StateMachine,
 }
 
+/// What happens in a case, and whose work is counted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Scenario {
+    /// Writers append, and the nodes are counted.
+    Appends,
+    /// Writers append through the network client, and only the client is counted.
+    Client { shares_writer: bool },
+    /// One writer appends, and [`TAILS`] long-polling reads receive each record. The nodes are counted.
+    Tails { at_follower: bool },
+    /// The partitions of a log with retention hold a few records each, and are idle. The nodes are counted.
+    IdleRetention,
+}
+
 /// One benchmark case. The workload runs in rounds: each writer appends one record, and the next round begins when all
 /// records are acknowledged. Records go to the partitions round-robin. Without writers, a round is one idle tick
-/// (event-loop iteration) of one node.
+/// (event-loop iteration) of one node, or one simulated second in [`Scenario::IdleRetention`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CostCase {
     pub(crate) nodes: u64,
@@ -43,6 +62,7 @@ pub(crate) struct CostCase {
     /// The client's connections to each node.
     pub(crate) connections: u32,
     pub(crate) feature: AppendFeature,
+    pub(crate) scenario: Scenario,
 }
 
 impl CostCase {
@@ -60,6 +80,7 @@ impl CostCase {
             payload_bytes: CostCase::SMALL,
             connections: 1,
             feature: AppendFeature::Basic,
+            scenario: Scenario::Appends,
         };
         let mut cases = Vec::new();
         for nodes in [1, 3] {
@@ -79,6 +100,17 @@ impl CostCase {
         for payload_bytes in [CostCase::SMALL, CostCase::LARGE] {
             cases.push(CostCase { payload_bytes, connections: MANY_WRITERS as u32, ..base });
         }
+        let client = CostCase { nodes: 1, scenario: Scenario::Client { shares_writer: false }, ..base };
+        cases.extend([
+            CostCase { writers: 1, ..client },
+            client,
+            CostCase { scenario: Scenario::Client { shares_writer: true }, ..client },
+            CostCase { partitions: 1000, ..client },
+            CostCase { writers: 1, scenario: Scenario::Tails { at_follower: false }, ..base },
+            CostCase { writers: 1, scenario: Scenario::Tails { at_follower: true }, ..base },
+            // With this many partitions, a timer in each of them outweighs the heartbeats of the shards.
+            CostCase { partitions: 1000, writers: 0, scenario: Scenario::IdleRetention, ..base },
+        ]);
         cases
     }
 
@@ -87,11 +119,13 @@ impl CostCase {
     }
 
     /// Returns the number of records in each warm-up round. The warm-up fills the WAL's cache of recent batches. It
-    /// begins with four rounds of many writers, so that it also reaches each of 1,000 partitions.
+    /// usually begins with four rounds of many writers, so that it also reaches each of 1,000 partitions.
     pub(crate) fn warm_up(self) -> impl Iterator<Item = u64> {
         // After those, the warm-up continues with the case's own number of writers. Smaller rounds fill the cache more
         // slowly, so they are repeated more often.
         let normal_rounds = match (self.writers, self.payload_bytes) {
+            // Idle seconds, until the partitions have settled.
+            (0, _) if self.scenario == Scenario::IdleRetention => 3,
             (0, _) => 1000, // idle ticks, until the last messages and writes have completed
             (1, _) => 130,  // the cache holds 128 small batches
             (_, CostCase::SMALL) => 20,
@@ -99,18 +133,43 @@ impl CostCase {
         };
         let initial_writers =
             if self.payload_bytes == CostCase::ZERO_COPY { self.writers } else { MANY_WRITERS };
-        std::iter::repeat_n(initial_writers, 4).chain(std::iter::repeat_n(self.writers, normal_rounds))
+        let initial_rounds = match self.scenario {
+            Scenario::Appends | Scenario::Client { .. } => 4,
+            Scenario::Tails { .. } => 0,
+            Scenario::IdleRetention => 12, // about three records for each partition
+        };
+        repeat_n(initial_writers, initial_rounds).chain(repeat_n(self.writers, normal_rounds))
     }
 
     /// The number of measured rounds. They are few enough that their records and those of the warm-up fit into one WAL
     /// segment.
     pub(crate) fn rounds(self) -> u64 {
-        if self.writers <= 1 { 200 } else { 8 }
+        match self.scenario {
+            Scenario::Tails { .. } => 20,
+            Scenario::IdleRetention => 4,
+            _ if self.writers <= 1 => 200,
+            _ => 8,
+        }
     }
 
-    /// The number of measured records, or of idle ticks if there are no writers.
+    /// The number by which the totals are divided: the measured records, the idle ticks, or the idle seconds of all
+    /// partitions.
     pub(crate) fn records(self) -> u64 {
-        self.rounds() * self.writers.max(1)
+        match self.scenario {
+            Scenario::IdleRetention => self.rounds() * self.partitions,
+            _ => self.rounds() * self.writers.max(1),
+        }
+    }
+
+    /// Returns the log's specification, for a client that creates the log without the public API.
+    pub(crate) fn log_spec(self) -> LogSpec {
+        let mut spec = LogSpec { partitions: self.partitions as u32, ..LogSpec::default() };
+        if self.scenario == Scenario::IdleRetention {
+            // Neither limit is reached during the run.
+            spec.settings.retention_age_ms = NonZeroU64::new(24 * 3_600_000);
+            spec.settings.retention_bytes = NonZeroU64::new(1 << 30);
+        }
+        spec
     }
 
     pub(crate) fn log_options(self) -> LogOptions {
@@ -157,7 +216,7 @@ impl fmt::Display for CostCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}-p{}-w{}-", self.nodes, self.partitions, self.writers)?;
         if self.writers == 0 {
-            return f.write_str("empty");
+            return f.write_str(if self.scenario == Scenario::IdleRetention { "retention" } else { "empty" });
         }
         write!(f, "{}B", self.payload_bytes)?;
         if self.connections > 1 {
@@ -168,6 +227,13 @@ impl fmt::Display for CostCase {
             AppendFeature::Session => "-session",
             AppendFeature::Fence => "-fence",
             AppendFeature::StateMachine => "-machine",
-        })
+        })?;
+        match self.scenario {
+            Scenario::Appends | Scenario::IdleRetention => Ok(()),
+            Scenario::Client { shares_writer: false } => f.write_str("-client"),
+            Scenario::Client { shares_writer: true } => f.write_str("-client-writer"),
+            Scenario::Tails { at_follower: false } => write!(f, "-t{TAILS}"),
+            Scenario::Tails { at_follower: true } => write!(f, "-t{TAILS}-follower"),
+        }
     }
 }

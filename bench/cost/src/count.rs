@@ -6,7 +6,7 @@
 //! setup and the simulated I/O.
 
 use crate::Result;
-use crate::case::{AppendFeature, CostCase};
+use crate::case::{AppendFeature, CostCase, Scenario};
 use crate::meter::{COUNTED, UNCOUNTED};
 use crate::ring::ROUND_MARKER;
 use crate::simulated::STEADY_ROUNDS;
@@ -45,6 +45,7 @@ impl Tool {
         let is_typical = case.payload_bytes == CostCase::LARGE && case.connections == 1;
         match self {
             Tool::Callgrind => true,
+            _ if case.scenario != Scenario::Appends => false,
             Tool::Dhat => case.partitions == 1 && case.writers > 0 && case.feature == AppendFeature::Basic,
             Tool::Strace => is_typical && (case.nodes == 1 || case.partitions == 1),
             Tool::Allocator => is_typical && case.writers > 1,
@@ -68,11 +69,14 @@ impl Tool {
                 )?;
                 let (allocations, disk_bytes) =
                     stdout.trim().split_once(' ').ok_or("the subprocess printed no counts")?;
-                Ok(vec![
+                let mut counts = vec![
                     per_record("instructions", instructions(&fs::read_to_string(dir.join(file))?)?),
                     per_record("allocations", allocations.parse()?),
-                    per_record("disk-bytes", disk_bytes.parse()?),
-                ])
+                ];
+                if case.scenario == Scenario::Appends {
+                    counts.push(per_record("disk-bytes", disk_bytes.parse()?));
+                }
+                Ok(counts)
             }
             Tool::Allocator => {
                 // This run needs no external tool, and `env` just executes the program.

@@ -86,9 +86,9 @@ impl Figures {
 
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{FILE_HEADER}{:<16}{:<24}{:>10}", "# count", "cell", "lowest")?;
+        writeln!(f, "{FILE_HEADER}{:<16}{:<30}{:>10}", "# count", "cell", "lowest")?;
         for ((name, case), lowest) in &self.0 {
-            writeln!(f, "{name:<15} {case:<23} {lowest:>10}")?;
+            writeln!(f, "{name:<15} {case:<29} {lowest:>10}")?;
         }
         Ok(())
     }

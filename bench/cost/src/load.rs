@@ -20,7 +20,7 @@ use tidelog::internal::transport::NoTransport;
 use tidelog::internal::{Node, Options, TickOutcome};
 use tidelog::{Appended, Batch, Partition, PartitionId, Pending};
 use tidelog_io::{Io, Wait};
-use tidelog_metadata::{Command, LogSpec, Outcome};
+use tidelog_metadata::{Command, Outcome};
 use tidelog_net::{ClientOptions, ClientRequest};
 use tidelog_testing::internal::BareClient;
 use tidelog_types::{
@@ -28,7 +28,7 @@ use tidelog_types::{
 };
 
 /// The longest wait for a node to open, or for a cluster to elect its leaders.
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs one tick of a node, and returns when the next tick is due.
 fn tick(node: &mut Node, io: &mut dyn Io, wait: Wait) -> Monotonic {
@@ -180,8 +180,8 @@ pub(crate) trait RemoteNodes {
 
 /// A client whose writers are assigned to its connections round-robin. The client's own work is not counted.
 pub(crate) struct RemoteLoad {
-    client: BareClient,
-    partitions: Vec<PartitionId>,
+    pub(crate) client: BareClient,
+    pub(crate) partitions: Vec<PartitionId>,
     records: Records,
     connections: u32,
 }
@@ -196,8 +196,7 @@ impl RemoteLoad {
     ) -> RemoteLoad {
         let options = ClientOptions::new(addresses).timeout(TIMEOUT).connections_per_node(case.connections);
         let mut client = BareClient::new(io, options);
-        let spec = LogSpec { partitions: case.partitions as u32, ..LogSpec::default() };
-        let create = Command::create_log(LogId(1), LOG, spec);
+        let create = Command::create_log(LogId(1), LOG, case.log_spec());
         // Retry until the cluster is ready to create the log.
         let log = loop {
             nodes.wait_for_elections(&mut client);
@@ -226,20 +225,21 @@ impl RemoteLoad {
         }
     }
 
-    /// Appends `records` records and waits for their acknowledgements.
-    pub(crate) fn round(&mut self, records: u64, nodes: &mut dyn RemoteNodes) {
+    /// Appends `records` records and waits for their acknowledgements. Returns the replies, including those to
+    /// requests that were already in flight.
+    pub(crate) fn round(&mut self, records: u64, nodes: &mut dyn RemoteNodes) -> Vec<Reply> {
         // A lane is one of the client's connections to a node.
         let appends = (0..records).map(|writer| {
             let (partition_index, options, payload) = self.records.next(writer);
             ClientRequest::append_with(self.partitions[partition_index], options, payload)
                 .on_lane(writer as u32 % self.connections)
         });
-        exchange(&mut self.client, nodes, appends);
+        exchange(&mut self.client, nodes, appends)
     }
 }
 
 /// Sends requests together, and returns their replies.
-fn exchange(
+pub(crate) fn exchange(
     client: &mut BareClient,
     nodes: &mut dyn RemoteNodes,
     requests: impl IntoIterator<Item = ClientRequest>,

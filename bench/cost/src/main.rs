@@ -10,6 +10,7 @@
 //! nodes. The other arguments are for the subprocesses.
 
 mod case;
+mod client;
 mod count;
 mod figures;
 mod fleet;
@@ -19,6 +20,7 @@ mod ring;
 mod simulated;
 mod state_machine;
 mod subprocess;
+mod tails;
 
 use case::CostCase;
 use count::{Count, Tool};
@@ -177,9 +179,9 @@ fn print_table(measurements: &[(CostCase, Count)]) {
     let mut names: Vec<&str> = measurements.iter().map(|(_, count)| count.name).collect();
     names.sort_unstable();
     names.dedup();
-    println!("{:<24}  {}", "for one record", names.join("  "));
+    println!("{:<30}  {}", "for one record", names.join("  "));
     for case in CostCase::all() {
-        print!("{:<24}", case.to_string());
+        print!("{:<30}", case.to_string());
         for name in &names {
             let text = match measurements
                 .iter()

@@ -36,7 +36,7 @@ pub(crate) fn run(case: CostCase, dir: &Path) {
         let nodes: Vec<_> = (1..=case.nodes).map(open).collect();
         let io = BlockingIo::open(&IoOptions::small()).unwrap_or_else(|error| panic!("{error}"));
         let mut client = RemoteLoad::open(case, Box::new(io), addresses.clone(), &mut ThreadedNodes);
-        run_marked_rounds(case, |records| client.round(records, &mut ThreadedNodes));
+        run_marked_rounds(case, |records| drop(client.round(records, &mut ThreadedNodes)));
         // A clean shutdown would transfer the leadership of every partition, which only costs time.
         std::mem::forget(nodes);
     }
@@ -48,7 +48,7 @@ struct ThreadedNodes;
 impl RemoteNodes for ThreadedNodes {
     fn complete_requests(&mut self, client: &mut BareClient) {
         let mut wait = Wait::No;
-        while client.core.in_flight() > 0 {
+        while client.in_flight() > 0 {
             wait = client.tick(wait).map_or(Wait::Forever, Wait::Until);
         }
     }

@@ -4,24 +4,27 @@
 //! The load runs in rounds, in each of which every writer appends one record. A *tick* is one iteration of a node's
 //! event loop.
 
-use crate::case::{CostCase, options};
+use crate::case::{CostCase, Scenario, options};
+use crate::client::ClientLoad;
 use crate::load::{EmbeddedLoad, RemoteLoad, RemoteNodes};
 use crate::meter::{self, UncountedIo, fixed_latencies};
+use crate::tails::Tails;
 use std::net::SocketAddr;
 use std::path::Path;
 use tidelog::internal::{InboxReceiver, Options};
 use tidelog_io::Wait;
 use tidelog_net::internal::NetTransport;
 use tidelog_sim::World;
-use tidelog_testing::internal::{BareClient, SimNodes, SimProcess, net_options};
+use tidelog_testing::internal::{BareClient, ShardIo, SimNodes, SimProcess, net_options};
 
 const SEED: u64 = 1;
 /// The port of every node. Each node has its own simulated host.
 const PORT: u16 = 7100;
 /// The id of the client's simulated host. The nodes are numbered from 1.
-const CLIENT: u64 = 100;
+pub(crate) const CLIENT: u64 = 100;
+const SECOND_NS: u64 = 1_000_000_000;
 /// The time that a cluster gets to form and create its first segments, and again to elect the leaders of the log.
-const SETUP_NS: u64 = 5_000_000_000;
+pub(crate) const SETUP_NS: u64 = 5 * SECOND_NS;
 
 /// The number of rounds in a steady-state measurement, and in its warm-up. Records of 1 KiB fill two segments in that
 /// many rounds.
@@ -48,32 +51,41 @@ pub(crate) fn run(case: CostCase, length: RunLength) {
         config.wal.segment_size = 64 << 20;
         Options::from(&config)
     };
-    // Runs one round with the given number of records. A round of 0 records is one idle tick of one node.
-    let mut round: Box<dyn FnMut(u64)> = if case.nodes == 1 {
-        let mut node = EmbeddedLoad::open(case, UncountedIo(world.boot(1)), node_options(1));
-        Box::new(move |records| node.round(records))
-    } else {
-        let client_io = Box::new(world.boot(CLIENT));
-        let mut cluster = CountedNodes { world: world.clone(), nodes: SimNodes::new(&world) };
+    let open_nodes = |boot: &dyn Fn(u64) -> Box<dyn ShardIo>| {
+        let mut nodes = SimNodes::new(&world);
         for id in 1..=case.nodes {
-            let (io, options) = (Box::new(UncountedIo(world.boot(id))), node_options(id));
+            let (io, options) = (boot(id), node_options(id));
             let transport = Box::new(NetTransport::new(net_options(&options)));
-            let process: &mut SimProcess = cluster.nodes.running.entry(id).or_default();
+            let process: &mut SimProcess = nodes.running.entry(id).or_default();
             process
                 .open_shard(io, options, transport, InboxReceiver::detached(), case.state_machines())
                 .expect("the node opens in an empty directory");
         }
+        nodes
+    };
+    // Runs one round with the given number of records. `CostCase` defines a round of 0 records.
+    let mut round: Box<dyn FnMut(u64)> = if let Scenario::Client { shares_writer } = case.scenario {
+        // A node whose backend is not an `UncountedIo` ticks outside `measure`, so none of its work is counted.
+        let nodes = open_nodes(&|id| Box::new(world.boot(id)));
+        let mut client = ClientLoad::open(case, &world, nodes, addresses.clone());
+        if shares_writer {
+            client.share_writer(case.writers);
+        }
+        Box::new(move |records| client.round(records))
+    } else if case.nodes == 1 {
+        let mut node = EmbeddedLoad::open(case, UncountedIo(world.boot(1)), node_options(1));
+        Box::new(move |records| node.round(records))
+    } else {
+        let client_io = Box::new(world.boot(CLIENT));
+        let nodes = open_nodes(&|id| Box::new(UncountedIo(world.boot(id))));
+        let mut cluster = CountedNodes { world: world.clone(), nodes };
         // Slow the disks down during the setup. The elections of a thousand partitions then share a few WAL batches,
         // which saves most of the setup time under valgrind. A factor of 1 is the normal speed.
         let slowdown_factor = if length == RunLength::Short { 25 } else { 1 };
         (1..=case.nodes).for_each(|id| world.slow_disk(id, slowdown_factor));
-        let mut client = RemoteLoad::open(case, client_io, addresses.clone(), &mut cluster);
+        let client = RemoteLoad::open(case, client_io, addresses.clone(), &mut cluster);
         (1..=case.nodes).for_each(|id| world.slow_disk(id, 1));
-        let mut idle_tick_nodes = (1..=case.nodes).cycle();
-        Box::new(move |records| match records {
-            0 => cluster.tick(idle_tick_nodes.next().expect("a case has nodes")),
-            _ => client.round(records, &mut cluster),
-        })
+        cluster_rounds(case, cluster, client)
     };
     case.warm_up().for_each(&mut round);
     let mut measured_rounds = case.rounds();
@@ -89,8 +101,22 @@ pub(crate) fn run(case: CostCase, length: RunLength) {
     std::mem::forget(round);
 }
 
+/// Returns the function that runs one round of a case in which the nodes of a cluster are counted.
+fn cluster_rounds(case: CostCase, mut cluster: CountedNodes, mut load: RemoteLoad) -> Box<dyn FnMut(u64)> {
+    if let Scenario::Tails { at_follower } = case.scenario {
+        let mut tails = Tails::open(at_follower, &mut load, &mut cluster);
+        return Box::new(move |_| tails.round(&mut load, &mut cluster));
+    }
+    let mut idle_tick_nodes = (1..=case.nodes).cycle();
+    Box::new(move |records| match (records, case.scenario) {
+        (0, Scenario::IdleRetention) => cluster.run_for(SECOND_NS, &mut load.client),
+        (0, _) => cluster.tick(idle_tick_nodes.next().expect("a case has nodes")),
+        _ => drop(load.round(records, &mut cluster)),
+    })
+}
+
 /// The nodes of a simulated cluster.
-struct CountedNodes {
+pub(crate) struct CountedNodes {
     world: World,
     nodes: SimNodes,
 }
@@ -106,6 +132,13 @@ impl CountedNodes {
             .expect("the node runs without faults");
     }
 
+    /// Lets the client send its queued requests, and runs the simulation for `time_ns`.
+    pub(crate) fn run_for(&mut self, time_ns: u64, client: &mut BareClient) {
+        self.world.wake(CLIENT);
+        let limit_ns = self.world.now() + time_ns;
+        while self.step(limit_ns, client) {}
+    }
+
     /// Runs the next tick of a node or of the client. Returns `false` if the simulated time reached `limit_ns` instead.
     fn step(&mut self, limit_ns: u64, client: &mut BareClient) -> bool {
         self.nodes.step(limit_ns, &mut |_| client.tick(Wait::No)).expect("the nodes run without faults")
@@ -115,7 +148,7 @@ impl CountedNodes {
 impl RemoteNodes for CountedNodes {
     fn complete_requests(&mut self, client: &mut BareClient) {
         self.world.wake(CLIENT);
-        while client.core.in_flight() > 0 {
+        while client.in_flight() > 0 {
             assert!(
                 self.step(u64::MAX, client),
                 "the simulation always has a next event, because the nodes have timers"
