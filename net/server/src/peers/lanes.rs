@@ -412,6 +412,7 @@ mod tests {
     use tidelog_connection::SEND_BUFFERS_MAX;
     use tidelog_consensus::{Append, ImmediateMessage, Message};
     use tidelog_io::{BufferPool, CongestionWindow};
+    use tidelog_node::internal::transport::LeaderWatermarks;
     use tidelog_types::{Generation, Index, Monotonic, Position};
 
     fn fast_lanes(bytes_max: usize, messages_max: usize) -> Lanes {
@@ -615,10 +616,8 @@ mod tests {
         }
     }
 
-    /// A shard heartbeat describes the state after the messages before it, so it must not overtake them.
-    #[test]
-    fn shard_heartbeats_keep_their_order_among_messages() {
-        let shard_heartbeat = |number| ShardHeartbeat {
+    fn shard_heartbeat(number: u64) -> ShardHeartbeat {
+        ShardHeartbeat {
             wal_epoch: 1,
             number,
             acked_number: 0,
@@ -627,7 +626,29 @@ mod tests {
             ended: vec![],
             watermarks: vec![],
             lease_promise: Default::default(),
-        };
+        }
+    }
+
+    #[test]
+    fn watermarks_join_a_queued_shard_heartbeat_until_it_is_full() {
+        let marks = LeaderWatermarks::subscription(PartitionId(1), Generation(1));
+        let mut lanes = fast_lanes(64 << 20, 2);
+        lanes.push_shard_heartbeat(shard_heartbeat(1));
+        for _ in 0..=LEADER_WATERMARKS_MAX {
+            lanes.push_shard_heartbeat(ShardHeartbeat { watermarks: vec![marks], ..shard_heartbeat(0) });
+        }
+        // An acknowledgement, an ended leadership and a new WAL epoch each need a message of their own.
+        lanes.push_shard_heartbeat(ShardHeartbeat { acked_number: 1, ..shard_heartbeat(0) });
+        let ended = vec![(PartitionId(1), Generation(1))];
+        lanes.push_shard_heartbeat(ShardHeartbeat { ended, ..shard_heartbeat(0) });
+        lanes.push_shard_heartbeat(ShardHeartbeat { wal_epoch: 2, ..shard_heartbeat(0) });
+        let counts = Vec::from_iter(lanes.shard_heartbeats.iter().map(|queued| queued.watermarks.len()));
+        assert_eq!(counts, [LEADER_WATERMARKS_MAX, 1, 0, 0, 0]);
+    }
+
+    /// A shard heartbeat describes the state after the messages before it, so it must not overtake them.
+    #[test]
+    fn shard_heartbeats_keep_their_order_among_messages() {
         let mut lanes = fast_lanes(64 << 20, 2);
         assert!(lanes.push(heartbeat(1)));
         lanes.push_shard_heartbeat(shard_heartbeat(1));
