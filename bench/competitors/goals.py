@@ -4,7 +4,7 @@ import copy, dataclasses, json, math
 from statistics import median
 
 from entries import entry, markdown, save, save_reports, info, table, run_interleaved
-from systems import MIB, Cell, Failure, builds, embedded, competitors, disk_reads, loopback, tidelog
+from systems import MIB, Cell, Failure, builds, embedded, competitors, disk_reads, loopback, round_trips, tidelog
 
 DISK, FAST = 'disk', 'stand-in'
 IN_FLIGHT = 4096
@@ -149,16 +149,15 @@ class Goals:
         # An older build has no --follower, so the slower of two nodes counts, because only one of them can be the leader.
         nodes = [self.bench(cell, '--node', node, suffix=f', node {node}') for node in (1, 2)]
         followers = {name: [each[name] for each in nodes] for name in leaders} | {'tidelog': [self.current(cell, 'tidelog, follower', '--follower')]}
-        tails = [*leaders.values(), *(each for entries in followers.values() for each in entries)]
-        for each in tails:
+        echo = entry(self.options, cell, 'round trip', [(round_trips,)])
+        sparse = [*leaders.values(), *(each for entries in followers.values() for each in entries), echo]
+        for each in sparse:
             each.seconds *= TAIL_ROUND_FACTOR
-        stale, linearizable = (self.current(Cell(level, 3, 1, 1024), f'tidelog, {level} read') for level in ('stale', 'linearizable'))
-        self.run(*tails, stale, linearizable)
-        round_trip = result(P50, linearizable)
+        self.run(*sparse)
+        round_trip = result(P50, echo)
         yield 'a tail at the leader, 20 records/s: p50', P50, None, {name: result(P50, each) for name, each in leaders.items()}
-        yield 'one stale read: p50', P50, None, {'tidelog': result(P50, stale)}
-        yield 'one linearizable read: p50', P50, None, {'tidelog': round_trip}
-        target = '≤ one linearizable read', lambda results: score(results['tidelog']) <= score(round_trip)
+        yield 'a round trip on loopback, 20 a second: p50', P50, None, {'floor': round_trip}
+        target = '≤ one round trip', lambda results: score(results['tidelog']) <= score(round_trip)
         yield 'a tail at a follower: p50 minus that at the leader', P50, target, {name: excess(P50, followers[name], leaders[name]) for name in leaders}
 
     def s8(self):

@@ -219,6 +219,26 @@ def loopback(system_run):
     return transfer(system_run, lambda: receiver.recv_into(buffer, MIB, socket.MSG_WAITALL))
 
 
+def round_trips(system_run):
+    """One byte to another thread and back over TCP, at the cell's rate. At a low rate each trip has to wake a sleeping core."""
+    def echo(address):
+        with socket.create_connection(address) as peer:
+            while data := peer.recv(1):
+                peer.sendall(data)
+
+    server = system_run.enter_context(socket.create_server(('127.0.0.1', 0)))
+    threading.Thread(target=echo, args=[server.getsockname()], daemon=True).start()
+    client, started_ms, micros = system_run.enter_context(server.accept()[0]), round(time.time() * 1000), []
+    for _ in range(round(system_run.seconds * system_run.cell.rate)):
+        time.sleep(1 / system_run.cell.rate)
+        start = time.perf_counter()
+        client.sendall(b'x')
+        client.recv(1)
+        micros.append((time.perf_counter() - start) * 1e6)
+    latency = {f'p{share}': sorted(micros)[len(micros) * share // 100] for share in (50, 90, 99)}
+    return dict(rounds=[dict(started_ms=started_ms, seconds=system_run.seconds, records=len(micros), records_per_s=system_run.cell.rate, latency_us=latency)])
+
+
 def builds(options):
     """Returns the name, the binary and the drivers of each build of Tidelog."""
     return [('tidelog', options.tidelog, options.drivers), *options.also]
