@@ -55,9 +55,9 @@ pub static PROFILES: &[Profile] = &[
         kind: ProfileKind::Device,
         summary: "A local NVMe disk. At 1 GB/s the default segment and cache fill in 67 ms, and these larger ones in \
                   a quarter of a second. While several writers are active, a batch that would be mostly padding waits \
-                  up to 100 µs for more records, which reduces wear. The default of `replication.catch_up_rate` is \
+                  up to 120 µs for more records, which reduces wear. The default of `replication.catch_up_rate` is \
                   higher too. The values follow from the speed of such a disk, and were not measured on one.",
-        settings: &[("wal.segment_size", "256MiB"), ("wal.cache", "256MiB"), ("wal.padding_delay", "100us")],
+        settings: &[("wal.segment_size", "256MiB"), ("wal.cache", "256MiB"), ("wal.padding_delay", "120us")],
     },
     Profile {
         name: "hdd",
