@@ -28,6 +28,13 @@ pub(crate) struct Bar {
     pub(crate) metrics: Vec<Option<Spread>>,
 }
 
+impl Bar {
+    /// The height in pixels. A label that does not fit in front of the bars gets a line of its own above them.
+    fn height(&self, label_width: i32) -> i32 {
+        if width_of(&self.label) + GAP > label_width { 2 * ROW_HEIGHT } else { ROW_HEIGHT }
+    }
+}
+
 /// A table of bars. Each column of each group has its own linear scale, which starts at 0.
 pub(crate) struct Bars {
     /// The caption below the chart.
@@ -41,10 +48,12 @@ impl Bars {
     /// Draws an SVG document that is `width` pixels wide.
     pub(crate) fn svg(&self, width: i32) -> String {
         let labels = self.groups.iter().flat_map(|(_, bars)| bars.iter().map(|bar| &bar.label));
-        let label_width = labels.map(|text| width_of(text)).max().unwrap_or(0).min(width / 4) + GAP;
+        let label_widths = labels.map(|text| width_of(text)).filter(|label_width| *label_width <= width / 4);
+        let label_width = label_widths.max().unwrap_or(0) + GAP;
         let column_width = (width - label_width) / self.columns.len().max(1) as i32;
         let height_of = |(heading, bars): &(String, Vec<Bar>)| {
-            ROW_HEIGHT * (bars.len() + usize::from(!heading.is_empty())) as i32 + 8
+            let bars_height: i32 = bars.iter().map(|bar| bar.height(label_width)).sum();
+            bars_height + ROW_HEIGHT * i32::from(!heading.is_empty()) + 8
         };
         let height = 3 * LINE_HEIGHT + 8 + self.groups.iter().map(height_of).sum::<i32>();
         Canvas::svg(&self.caption, (width, height), |canvas| {
@@ -82,9 +91,15 @@ impl Bars {
         (label_width, first_row_y): (i32, i32),
         column_width: i32,
     ) -> DrawResult {
-        let rows = || bars.iter().zip((first_row_y..).step_by(ROW_HEIGHT as usize));
+        let rows = || {
+            bars.iter().scan(first_row_y - ROW_HEIGHT, |y, bar| {
+                *y += bar.height(label_width);
+                Some((bar, *y))
+            })
+        };
         for (bar, y) in rows() {
-            canvas.text(&elide_to_width(&bar.label, label_width - GAP), (0, y), HPos::Left, Colour::GREY)?;
+            let label = elide_to_width(&bar.label, label_width + column_width * self.columns.len() as i32);
+            canvas.text(&label, (0, y + ROW_HEIGHT - bar.height(label_width)), HPos::Left, Colour::GREY)?;
         }
         for ((column_index, column), x) in
             self.columns.iter().enumerate().zip((label_width + VALUE_WIDTH..).step_by(column_width as usize))
@@ -129,6 +144,15 @@ fn scale_end(spreads: &[Spread]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_label_is_shown_in_full_above_its_bar() {
+        let label = "3 readers, level linearizable, scan 16MiB";
+        let bar = Bar { label: label.into(), colour: Colour::nth(0), metrics: vec![Spread::of(&[1.0])] };
+        let columns = vec![Column { title: "rate".into(), hint: "", unit: Unit::Count }];
+        let svg = Bars { caption: String::new(), columns, groups: vec![(String::new(), vec![bar])] }.svg(400);
+        assert!(svg.contains(label) && svg.contains("<rect x=\"90\" y=\"68\""), "{svg}");
+    }
 
     #[test]
     fn bars_start_at_zero_and_whiskers_show_range() {
