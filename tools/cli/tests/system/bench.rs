@@ -96,10 +96,10 @@ fn every_writer_reaches_every_shard_of_every_node() {
 #[test]
 fn tail_bench_reads_from_follower_only_in_a_cluster() {
     let line = "tail --follower --tails 1 --rate 50 --rounds 1 --seconds 0.5 --warmup 0";
-    let report = &run_and_report(&format!("{line} --nodes 3"))[0];
+    let report = &run_and_report(line)[0];
     assert!(report["errors"] == 0 && report["shape"]["parameters"]["at"] == "follower", "{report}");
     let dir = tempfile::tempdir().expect("a temporary directory");
-    bench(dir.path(), line).assert_failure(2, &["there is no follower"]);
+    bench(dir.path(), &format!("{line} --nodes 1")).assert_failure(2, &["there is no follower"]);
 }
 
 #[test]

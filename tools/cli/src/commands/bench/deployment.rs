@@ -61,8 +61,13 @@ enum DeploymentKind {
 }
 
 impl DeploymentArgs {
-    /// Validates the flags, and connects to the cluster if there is one. For a workload that kills nodes, `processes`
-    /// is the default number of node processes.
+    /// Whether the benchmark starts its own nodes, instead of using an existing cluster.
+    pub(super) fn starts_nodes(&self) -> bool {
+        self.dir.is_some() && self.cluster.is_empty()
+    }
+
+    /// Validates the flags, and connects to the cluster if there is one. For a workload that needs its own nodes,
+    /// `processes` is the default number of node processes.
     pub(super) fn open(&self, processes: Option<u32>) -> Result<Deployment<'_>, Failure> {
         // On an interrupt, remove the files in `--dir` that are named after this process.
         let mut cleanup = Vec::from_iter(self.dir.clone().map(signals::sweep_guard).transpose()?);

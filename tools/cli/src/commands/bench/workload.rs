@@ -320,8 +320,8 @@ pub(crate) struct ReadArgs {
     /// With --consistency stale: the maximum staleness of a read
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = flag::duration)]
     max_staleness: Duration,
-    /// Repeatedly scan this many bytes of old records from the disk, in reads of 1 MiB. Default: read one record from
-    /// memory
+    /// Repeatedly scan this many bytes of old records (1MiB to 1024GiB) from the disk, in reads of 1 MiB. Default: read
+    /// one record from memory
     #[arg(long, value_name = "SIZE", value_parser = flag::bytes)]
     scan: Option<u64>,
     /// With --scan: stream the records through the client's reader, which reads ahead. All readers start at the first
@@ -446,6 +446,7 @@ impl Workload {
         let (processes, default_rounds, round_seconds) = match self {
             _ if start_at.is_some() => (None, 1, 30.0),
             Workload::Failover(_) => (Some(3), 5, 3.0),
+            Workload::Tail(args) if args.follower && common.place.starts_nodes() => (Some(3), 5, 2.0),
             Workload::Recovery(_) => (Some(1), 5, 1.0),
             Workload::Sweep(_) | Workload::Shards(_) => (None, 3, 1.0),
             _ => (None, 5, 2.0),
