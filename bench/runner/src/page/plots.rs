@@ -42,7 +42,7 @@ pub(super) fn bars(title: &str, metrics: &[Metric], groups: &[PlotGroup<'_>]) ->
 }
 
 /// Draws the metrics of one run, with a bar for each round.
-pub(super) fn rounds(title: &str, metrics: &[Metric], report: &Report) -> Option<String> {
+pub(super) fn rounds(caption: &str, metrics: &[Metric], report: &Report) -> Option<String> {
     let metrics = &metrics[..metrics.len().min(COLUMNS_MAX)];
     let bar = |(round, number): (_, usize)| Bar {
         label: format!("round {number}"),
@@ -50,7 +50,7 @@ pub(super) fn rounds(title: &str, metrics: &[Metric], report: &Report) -> Option
         metrics: metrics.iter().map(|metric| Spread::of(metric.value_in(round).as_slice())).collect(),
     };
     let bars = Bars {
-        caption: title.to_owned(),
+        caption: caption.to_owned(),
         columns: metrics.iter().map(Metric::column).collect(),
         groups: vec![(String::new(), report.rounds.iter().zip(1..).map(bar).collect())],
     };
@@ -58,7 +58,7 @@ pub(super) fn rounds(title: &str, metrics: &[Metric], report: &Report) -> Option
 }
 
 /// Draws the latency by percentile, if any run has latencies.
-pub(super) fn percentiles(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
+pub(super) fn percentiles(caption: &str, runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
     let first_baseline_index = runs.iter().position(|run| run.colour == Colour::GREY);
     let line = |(index, run): (usize, &PlottedRun<'_>)| ChartSeries {
         dots: run.report.percentiles.is_empty(),
@@ -81,6 +81,7 @@ pub(super) fn percentiles(runs: &[PlottedRun<'_>], width: i32) -> Option<String>
     Some(stack(
         width,
         &[Chart { title: "Latency by percentile".into(), height, x, y, lines, marks: Vec::new() }],
+        caption,
     ))
 }
 
@@ -116,7 +117,7 @@ fn raw_device_line<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<Char
 }
 
 /// Draws the rate and the latency over time, with event marks, if any run has a timeline.
-pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
+pub(super) fn timeline(caption: &str, runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
     let runs: Vec<&PlottedRun<'_>> = runs.iter().filter(|run| run.report.timeline.len() > 1).collect();
     let reports = || runs.iter().map(|run| run.report);
     let line = |label: &str, colour, report: &Report, value_of: fn(&TimelinePoint) -> f64| {
@@ -172,7 +173,7 @@ pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
             marks: marks().map(|mark| (mark.at_s, String::new())).collect(),
         },
     ];
-    Some(stack(width, &charts))
+    Some(stack(width, &charts, caption))
 }
 
 fn offered_rate(report: &Report) -> f64 {
@@ -187,7 +188,7 @@ pub(super) fn knee_rate(runs: &[PlottedRun<'_>]) -> Option<f64> {
 
 /// Plots the latency and the share of acknowledged records against the offered rate. The runs of each sweep are sorted
 /// by rate.
-pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
+pub(super) fn sweeps(caption: &str, sweeps: &[PlotGroup<'_>]) -> String {
     let (mut latencies, mut acked_shares, mut marks) = (Vec::new(), Vec::new(), Vec::new());
     for (name, runs) in sweeps {
         let (name, colour) = match sweeps.len() {
@@ -239,5 +240,5 @@ pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
             marks: unlabelled_marks,
         },
     ];
-    stack(FULL_WIDTH, &charts)
+    stack(FULL_WIDTH, &charts, caption)
 }

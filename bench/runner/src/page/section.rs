@@ -114,7 +114,7 @@ impl<'a> Section<'a> {
     fn plot_rows(&self) -> Vec<PlotRow> {
         let single_plot_row = |kind, svg| (String::new(), vec![(kind, svg)]);
         if self.is_sweep {
-            return vec![single_plot_row("knee", Some(plots::sweeps(&self.groups)))];
+            return vec![single_plot_row("knee", Some(plots::sweeps(&self.title, &self.groups)))];
         }
         let metrics = distinct(self.runs().flat_map(|run| run.report.metric_names()));
         let metrics: Vec<Metric> = metrics.iter().map(|name| Metric::named(name)).collect();
@@ -123,31 +123,49 @@ impl<'a> Section<'a> {
         if !is_single_run {
             rows.push(single_plot_row("bars", plots::bars(&self.title, &metrics, &self.groups)));
         } else if matches!(self.workload, Workload::Failover | Workload::Recovery) {
+            let runs = &self.groups[0].1;
             rows.push(single_plot_row(
                 "rounds",
-                plots::rounds(&self.title, &metrics, self.groups[0].1[0].report),
+                plots::rounds(&self.caption(runs), &metrics, runs[0].report),
             ));
         }
         // Recovery gets no latency plots, because its latencies are only those of the appends that fill the log.
         for (heading, runs) in self.groups.iter().filter(|_| self.workload != Workload::Recovery) {
+            let caption = self.caption(runs);
             if runs.iter().all(|run| run.report.marks.is_empty()) {
-                let timeline = plots::timeline(runs, HALF_WIDTH);
-                let percentiles =
-                    plots::percentiles(runs, if timeline.is_some() { HALF_WIDTH } else { FULL_WIDTH });
+                let timeline = plots::timeline(&caption, runs, HALF_WIDTH);
+                let percentiles = plots::percentiles(
+                    &caption,
+                    runs,
+                    if timeline.is_some() { HALF_WIDTH } else { FULL_WIDTH },
+                );
                 rows.push((heading.clone(), vec![("percentiles", percentiles), ("timeline", timeline)]));
                 continue;
             }
             // Event marks, such as the kill of a leader, belong to one run, so each run gets its own timeline.
             for run in runs {
                 let heading = if is_single_run { String::new() } else { format!("{} {heading}", run.label) };
+                let run = std::slice::from_ref(run);
                 rows.push((
                     heading,
-                    vec![("timeline", plots::timeline(std::slice::from_ref(run), FULL_WIDTH))],
+                    vec![("timeline", plots::timeline(&self.caption(run), run, FULL_WIDTH))],
                 ));
             }
-            rows.push((heading.clone(), vec![("percentiles", plots::percentiles(runs, FULL_WIDTH))]));
+            rows.push((
+                heading.clone(),
+                vec![("percentiles", plots::percentiles(&caption, runs, FULL_WIDTH))],
+            ));
         }
         rows
+    }
+
+    /// Says what a plot of `runs` has measured, because its SVG file is also used without the page's headings. If the
+    /// loads of the runs differ, the plot's legend names them instead.
+    fn caption(&self, runs: &[PlottedRun<'_>]) -> String {
+        match distinct(runs.iter().map(|run| load_label(run.report))).as_slice() {
+            [load] => format!("{}, {load}", self.title),
+            _ => self.title.clone(),
+        }
     }
 
     fn runs(&self) -> impl Iterator<Item = &PlottedRun<'a>> {

@@ -52,6 +52,21 @@ fn systems_with_same_load_are_shown_side_by_side() {
 }
 
 #[test]
+fn every_plot_of_single_run_names_its_load() {
+    let report = with_timeline(fake_report("tidelog", 16, 4000.0), "kill");
+    let without_marks = Report { marks: Vec::new(), ..report.clone() };
+    let failover = Report { workload: Workload::Failover, ..report };
+    for (report, plot_count) in [(without_marks, 2), (failover, 3)] {
+        let caption = format!(">{}, 1 KiB records, 16 writers<", report.workload);
+        let page = Page::new("", &[report]);
+        assert_eq!(page.plots().len(), plot_count, "{:?}", plot_names(&page));
+        for plot in page.plots() {
+            assert!(plot.svg.contains(&caption), "{}", plot.svg);
+        }
+    }
+}
+
+#[test]
 fn stalled_round_has_rate_but_no_latency() {
     let mut report = fake_report("tidelog", 1, 4000.0);
     report.rounds[..2].fill(Round::default());

@@ -88,8 +88,8 @@ struct HeaderLayout<'a> {
     bottom: i32,
 }
 
-/// Stacks charts vertically in one SVG document that is `width` pixels wide.
-pub(crate) fn stack(width: i32, charts: &[Chart]) -> String {
+/// Stacks charts vertically in one SVG document that is `width` pixels wide. The `caption` below them may be empty.
+pub(crate) fn stack(width: i32, charts: &[Chart], caption: &str) -> String {
     let (mut headers, mut top) = (Vec::new(), 0);
     for chart in charts {
         let header = chart.layout_header(width, top);
@@ -98,12 +98,29 @@ pub(crate) fn stack(width: i32, charts: &[Chart]) -> String {
         top = bottom;
     }
     let title = charts.iter().map(|chart| chart.title.as_str()).collect::<Vec<_>>().join("; ");
-    Canvas::svg(&title, (width, top), |canvas| {
+    let caption_lines = wrap_at_commas(caption, width);
+    Canvas::svg(&title, (width, top + LINE_HEIGHT * caption_lines.len() as i32), |canvas| {
+        for (row, line) in caption_lines.iter().enumerate() {
+            let y = top + LINE_HEIGHT * row as i32 + LINE_HEIGHT / 2;
+            canvas.text(&elide_to_width(line.trim_end(), width), (0, y), HPos::Left, Colour::GREY)?;
+        }
         charts
             .iter()
             .zip(&headers)
             .try_for_each(|(chart, (top, header))| chart.draw(canvas, width, *top, header))
     })
+}
+
+/// Breaks `text` after commas into lines of at most `width` pixels. A part without a comma may exceed that width.
+fn wrap_at_commas(text: &str, width: i32) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for part in text.split_inclusive(", ") {
+        match lines.last_mut() {
+            Some(line) if width_of(line) + width_of(part) <= width => line.push_str(part),
+            _ => lines.push(part.to_owned()),
+        }
+    }
+    lines
 }
 
 impl Chart {
@@ -234,10 +251,17 @@ mod tests {
     #[test]
     fn points_and_marks_are_positioned_and_gaps_stay_open() {
         let points = [(0.0, 0.0), (1.0, 0.0), (2.0, 0.0), (5.0, 5.0), (6.0, f64::NAN), (10.0, 10.0)];
-        let svg = stack(MARGIN_LEFT + 101 + MARGIN_RIGHT, &[chart(&points, &[(5.0, "")])]);
+        let svg = stack(MARGIN_LEFT + 101 + MARGIN_RIGHT, &[chart(&points, &[(5.0, "")])], "");
         assert!(svg.contains(r#"points="66,130 86,130 116,80""#), "{svg}");
         assert!(svg.contains(r#"<circle cx="166" cy="30""#), "{svg}");
         assert!(svg.contains(r#"points="116,30 116,131""#), "{svg}");
+    }
+
+    #[test]
+    fn long_caption_is_wrapped() {
+        let caption = "append, 3 nodes, 16 writers";
+        assert_eq!(wrap_at_commas(caption, width_of(caption)), [caption]);
+        assert_eq!(wrap_at_commas(caption, width_of(caption) - 1), ["append, 3 nodes, ", "16 writers"]);
     }
 
     #[test]
