@@ -198,7 +198,7 @@ impl fmt::Display for Origin {
             Origin::Derived(rule) => write!(f, "default, {rule}"),
             Origin::Profile(name) => write!(f, "profile {name}"),
             Origin::ProfileFile { file, at } => write!(f, "profile {file}:{}:{}", at.line, at.column),
-            Origin::Set => f.write_str("set by the application"),
+            Origin::Set => f.write_str("set by a flag or by the application"),
             Origin::Environment(variable) => write!(f, "environment {variable}"),
             Origin::Document { source_name, at } => write!(f, "{source_name}:{}:{}", at.line, at.column),
         }
@@ -443,6 +443,20 @@ impl Config {
     /// Returns where the value of `key` came from.
     pub fn origin(&self, key: &str) -> &Origin {
         self.origins.get(key).unwrap_or(&Origin::Default)
+    }
+
+    /// Formats each warning as one line for the user. A warning about a value in the document begins with its position,
+    /// such as `node.toml:13:21`. The source of a deprecated key is always worded as its [`Origin`].
+    pub fn warning_lines(&self) -> Vec<String> {
+        let document_name = self.origins.values().find_map(|origin| match origin {
+            Origin::Document { source_name, .. } => Some(source_name),
+            _ => None,
+        });
+        let line = |warning: &Diagnostic| match (warning.at, document_name) {
+            (Some(_), Some(name)) => format!("{name}:{warning}"),
+            _ => warning.to_string().trim_start().to_owned(),
+        };
+        self.warnings.iter().map(line).collect()
     }
 
     /// Explains a key and its value in this configuration. Returns `None` if there is no such key.

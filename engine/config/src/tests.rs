@@ -373,6 +373,23 @@ fn deprecated_key_is_accepted_with_one_warning() {
 }
 
 #[test]
+fn warning_about_deprecated_key_names_its_source() {
+    const WARNING: &str = "io.registered_memory = \"4MiB\": is deprecated and has no effect: remove it";
+    let from_file = Config::parse(&config_text("[io]\nregistered_memory = \"4MiB\"\n"), "node.toml").unwrap();
+    assert_eq!(from_file.warning_lines(), [format!("node.toml:13:21: {WARNING}")]);
+
+    let mut config = Config::parse(&config_text(""), "node.toml").unwrap();
+    let environment = Environment::from_vars([("TIDELOG_IO_REGISTERED_MEMORY".into(), "4MiB".into())]);
+    assert_eq!(
+        config.reparse(&environment).unwrap().warning_lines(),
+        [format!("{WARNING} (environment TIDELOG_IO_REGISTERED_MEMORY)")]
+    );
+
+    config.set("io.registered_memory", "4MiB").unwrap();
+    assert_eq!(config.warning_lines(), [format!("{WARNING} (set by a flag or by the application)")]);
+}
+
+#[test]
 fn keys_override_profiles() {
     let config = Config::parse(
         &format!("profile = [\"tiny\", \"nvme\"]\n{}", config_text("[wal]\nspare_segments = 7\n")),

@@ -105,7 +105,7 @@ fn check_features(config: &Config, ports: [(&str, bool); 2]) -> Result<(), Engin
 
 fn prepare(mut config: Config, machines: MachineFactory) -> Result<Prepared, EngineError> {
     check_features(&config, OPTIONAL_PORTS)?;
-    config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    config.warning_lines().iter().for_each(|warning| tracing::warn!("{warning}"));
     fit_to_host(&mut config);
     let seeds_file = SeedsFile::of(&config);
     let stored_seeds = seeds_file.read();

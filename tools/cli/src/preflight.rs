@@ -114,7 +114,7 @@ impl Preflight {
             disabled_features
                 .map(|feature| format!("the node runs without {}: {}", feature.name, feature.reason)),
         );
-        advice.warnings.extend(config.warnings.iter().map(|warning| format!("configuration:{warning}")));
+        advice.warnings.extend(config.warning_lines());
         Ok(Preflight {
             machine,
             storage,

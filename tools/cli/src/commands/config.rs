@@ -236,8 +236,8 @@ fn check(args: &FileArgs) -> Result<Exit, Failure> {
         return Ok(if load_result.is_ok() { Exit::Success } else { Exit::Usage });
     }
     let config = load_result?;
-    for warning in &config.warnings {
-        printer.line(format_args!("warning: {file}:{warning}"))?;
+    for warning in config.warning_lines() {
+        printer.line(format_args!("warning: {warning}"))?;
     }
     printer.line(format_args!(
         "{file} is valid: node {} of cluster {:?}, {}, {} x {}",

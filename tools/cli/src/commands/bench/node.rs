@@ -69,9 +69,10 @@ impl NodeArgs {
             merged.set(name, value)?;
         }
         merged.validated()?;
-        merged.warnings.iter().for_each(|warning| {
-            logging::eprint_line(&format!("warning: {}", warning.to_string().trim_start()))
-        });
+        merged
+            .warning_lines()
+            .iter()
+            .for_each(|warning| logging::eprint_line(&format!("warning: {warning}")));
         // A configuration may name only one built-in profile of each kind, so `--profile` replaces the file's profile
         // of the same kind.
         let kind_of = |name: &String| {
