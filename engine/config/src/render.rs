@@ -207,7 +207,7 @@ election_timeout = "500ms"
 every = "64MiB"
 ```
 
-Durations take `us`, `ms`, `s`, `min` or `m`, `h`, `d` and `w`. Sizes take `B`, `KiB` to `TiB` (powers of 1024), and `kB` to `TB`
+Durations take `us` or `µs`, `ms`, `s`, `min` or `m`, `h`, `d` and `w`. Sizes take `B`, `KiB` to `TiB` (powers of 1024), and `kB` to `TB`
 (powers of 1000, rounded down where a key needs a multiple). Fractions and sums work too: `1.5s`, `1h30m`.
 
 The environment overrides any key: `TIDELOG_WAL_SEGMENT_SIZE=32MiB` sets `segment_size` of `[wal]`. Values are not quoted, but

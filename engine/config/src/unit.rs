@@ -25,7 +25,13 @@ const DURATIONS: Units = Units {
         ("h", 3_600 * MICROS_PER_SECOND),
         ("d", 86_400 * MICROS_PER_SECOND),
     ],
-    alternative: &[("m", 60 * MICROS_PER_SECOND), ("w", 7 * 86_400 * MICROS_PER_SECOND)],
+    alternative: &[
+        // The micro sign and the Greek letter mu look the same: µs.
+        ("\u{b5}s", 1),
+        ("\u{3bc}s", 1),
+        ("m", 60 * MICROS_PER_SECOND),
+        ("w", 7 * 86_400 * MICROS_PER_SECOND),
+    ],
     example: "50ms",
 };
 // A bare "M" or "G" is rejected, because some tools interpret it as a power of 1000 and others as a power of 1024.
@@ -79,7 +85,7 @@ pub enum UnitError {
     },
 }
 
-/// Parses a duration: a number with `us`, `ms`, `s`, `min` or `m`, `h`, `d` or `w`, or a sum such as `1h30m`.
+/// Parses a duration: a number with `us` or `µs`, `ms`, `s`, `min` or `m`, `h`, `d` or `w`, or a sum such as `1h30m`.
 ///
 /// ```
 /// use tidelog_config::unit::parse_duration;
@@ -210,6 +216,13 @@ mod tests {
             message,
             r#""16M" has an unknown unit; use one of B, KiB, MiB, GiB, TiB, kB, MB, GB, TB, as in "16MiB""#
         );
+    }
+
+    #[test]
+    fn micro_sign_and_greek_mu_are_aliases_of_us() {
+        for text in ["120\u{b5}s", "120\u{3bc}s", "120 \u{b5}s"] {
+            assert_eq!(parse_duration(text).map(format_duration), Ok("120us".to_owned()), "{text}");
+        }
     }
 
     #[test]
