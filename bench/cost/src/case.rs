@@ -37,7 +37,7 @@ pub(crate) enum AppendFeature {
     StateMachine,
 }
 
-/// What happens in a case, and whose work is counted.
+/// The workload of a case, and the side whose work is counted: the nodes or the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scenario {
     /// Writers append, and the nodes are counted.

@@ -25,7 +25,8 @@ pub(crate) enum WorkerCommand {
     Routing(Sender<RoutingStats>),
 }
 
-/// What the handles have queued for one iteration of the event loop. The worker handles the requests first.
+/// The requests and commands that the client's handles have queued for one iteration of the worker's event loop. The
+/// worker processes the requests first.
 #[derive(Debug)]
 pub(crate) struct Work {
     pub(crate) requests: Coalescer<Responder>,

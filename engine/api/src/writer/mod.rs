@@ -92,7 +92,7 @@ pub struct Writer {
     shared: Arc<SharedWriter>,
 }
 
-/// What the clones of a writer have in common. Dropping it closes the writer.
+/// The handle to the driver that all clones of a [`Writer`] share. Dropping the last clone closes the writer.
 #[derive(Debug)]
 struct SharedWriter {
     driver: Arc<WriterDriver>,

@@ -565,7 +565,7 @@ fn appended_bytes(view: RetentionView<'_>) -> u32 {
     view.replica.log().appended_bytes() as u32
 }
 
-/// What the last check of a log's age and size has found.
+/// The append activity of a log at the last retention check. An idle log is checked less often.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Activity {
     /// Entries were appended since the check before it.
