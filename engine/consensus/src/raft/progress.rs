@@ -102,9 +102,12 @@ pub(super) struct Progress {
     lease_promised_until: Monotonic,
     /// Whether the peer's shard responds to shard heartbeats.
     pub(super) has_shard_heartbeats: bool,
-    /// The high-water mark last sent to the peer with a shard heartbeat, on the current channel.
-    sent_high_water: Index,
-    /// The highest index that the peer can know to be committed, from appends and from commit notices.
+    /// The high-water mark last sent to the idle peer with a shard heartbeat. It is reset when the channel changes or
+    /// the responses stop, so that the mark is sent again. It ignores `announced_commit`, because the shard heartbeat
+    /// also makes up for a commit notice that was lost, or that overtook its entry.
+    heartbeat_high_water: Index,
+    /// The commit index last announced to the peer by an append or a commit notice. It only suppresses redundant commit
+    /// notices. Unlike `heartbeat_high_water`, it may cover unacknowledged entries, and survives a change of channel.
     pub(super) announced_commit: Index,
     /// The index that was last reported to the peer as present on all replicas, since the peer began to follow.
     sent_replicated: Index,
@@ -163,7 +166,7 @@ impl Progress {
             has_shard_heartbeats: false,
             shard_heartbeat: 0,
             next_heartbeat_at: Monotonic(0),
-            sent_high_water: Index::ZERO,
+            heartbeat_high_water: Index::ZERO,
             announced_commit: Index::ZERO,
             sent_replicated: Index::ZERO,
             clock_report,
@@ -478,7 +481,8 @@ impl Progress {
 
     /// Forgets the state learned from shard heartbeats, after the channel changed or the responses stopped.
     pub(super) fn forget_shard_heartbeats(&mut self) {
-        (self.is_following, self.has_shard_heartbeats, self.sent_high_water) = (false, false, Index::ZERO);
+        (self.is_following, self.has_shard_heartbeats, self.heartbeat_high_water) =
+            (false, false, Index::ZERO);
         self.next_heartbeat_at = Monotonic(0);
     }
 
@@ -531,8 +535,8 @@ impl Progress {
     }
 
     /// Records that `high_water` is sent with a shard heartbeat. Returns false if the peer was already sent that mark.
-    pub(super) fn record_high_water_sent(&mut self, high_water: Index) -> bool {
-        core::mem::replace(&mut self.sent_high_water, high_water) < high_water
+    pub(super) fn record_heartbeat_high_water(&mut self, high_water: Index) -> bool {
+        core::mem::replace(&mut self.heartbeat_high_water, high_water) < high_water
     }
 
     /// Records that the peer is being notified that all replicas have `index`. Returns false if the peer was already

@@ -85,7 +85,7 @@ impl<S: DerivedState> Raft<S> {
     pub fn take_high_water(&mut self, node: NodeId) -> Option<(Generation, Index)> {
         let (last, high_water, generation) = (self.log.last().index, self.log.high_water(), self.generation);
         let peer = self.progress_mut(node).filter(|peer| last == high_water && peer.is_idle(last))?;
-        peer.record_high_water_sent(high_water).then_some((generation, high_water))
+        peer.record_heartbeat_high_water(high_water).then_some((generation, high_water))
     }
 
     /// Returns a *commit notice* for a peer that must learn of commits at once: the last committed entry that has been
