@@ -445,11 +445,7 @@ impl UringIo {
     fn pause_if_due(&mut self) {
         let now = self.clock.now;
         let is_io_slow = self.file_operations > 0 && now.since(self.busy_since) >= PAUSE_INTERVAL_SLOW_IO;
-        if self.options.pinned && !is_io_slow {
-            return;
-        }
-        let interval = if is_io_slow { PAUSE_INTERVAL_SLOW_IO } else { PAUSE_INTERVAL };
-        if now.since(self.last_pause) >= interval {
+        if is_pause_due(&self.options, is_io_slow, now.since(self.last_pause)) {
             self.ring.enter(KernelWait::No);
             sys::pause(PAUSE);
             self.last_pause = sys::monotonic();
@@ -470,6 +466,15 @@ impl UringIo {
             self.last_pause = now;
         }
         woken
+    }
+}
+
+/// Whether a thread that has run for `since_last_pause` must pause now. [`UringIo::pause_if_due`] explains why.
+fn is_pause_due(options: &IoOptions, is_io_slow: bool, since_last_pause: Duration) -> bool {
+    if is_io_slow {
+        since_last_pause >= PAUSE_INTERVAL_SLOW_IO
+    } else {
+        !options.pinned && since_last_pause >= PAUSE_INTERVAL
     }
 }
 
@@ -569,5 +574,30 @@ impl Io for UringIo {
 
     fn shutdown(&mut self) -> bool {
         self.wait_for_kernel() && self.files.shutdown()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the decisions just before `interval` has passed, when it has passed, and arbitrarily late.
+    fn decisions(options: &IoOptions, is_io_slow: bool, interval: Duration) -> [bool; 3] {
+        [interval - Duration::from_nanos(1), interval, Duration::MAX]
+            .map(|elapsed| is_pause_due(options, is_io_slow, elapsed))
+    }
+
+    #[test]
+    fn pinned_thread_pauses_only_while_its_io_is_slow() {
+        let options = IoOptions { pinned: true, ..IoOptions::default() };
+        assert_eq!(decisions(&options, false, PAUSE_INTERVAL), [false, false, false]);
+        assert_eq!(decisions(&options, true, PAUSE_INTERVAL_SLOW_IO), [false, true, true]);
+    }
+
+    #[test]
+    fn unpinned_thread_pauses_regularly_and_sooner_while_its_io_is_slow() {
+        let options = IoOptions::default();
+        assert_eq!(decisions(&options, false, PAUSE_INTERVAL), [false, true, true]);
+        assert_eq!(decisions(&options, true, PAUSE_INTERVAL_SLOW_IO), [false, true, true]);
     }
 }
