@@ -12,7 +12,8 @@ impl Config {
     /// Derives the defaults that depend on the number of shards again, for a node with `shards` shards. A key that was
     /// set stays as it is, and so does `node.shards`.
     ///
-    /// `tidelog::open` calls this with the number to which `node.shards = "auto"` resolves on the host.
+    /// `tidelog::open` calls this with the number of shards of the data directory, or with the number that a new
+    /// directory would get.
     pub fn fit_to_shards(&mut self, shards: u32) {
         let default_keys: Vec<&Key> = dependent_keys().filter(|key| self.is_at_default(key)).collect();
         let configured_shards = std::mem::replace(&mut self.node.shards, shards);

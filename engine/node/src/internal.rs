@@ -38,7 +38,7 @@ pub mod engine {
     pub use crate::mailbox::lifecycle::CatalogView;
     pub use crate::mailbox::watermarks::Watch;
     pub use crate::runtime::checks::startup_errors;
-    pub use crate::runtime::{MakeTransport, fit_to_host};
+    pub use crate::runtime::{MakeTransport, fit_to_host, resolve_shard_count};
 }
 
 /// The feature level, which determines the records and messages that a cluster may use.

@@ -8,7 +8,7 @@ use crate::options::Limits;
 use tidelog_io::Limit;
 use tidelog_node::EngineError;
 use tidelog_node::config::{Config, KafkaSection, Origin};
-use tidelog_node::internal::Options;
+use tidelog_node::internal::engine::resolve_shard_count;
 
 /// Descriptors for the io_uring instance, listener, lock file, snapshots and standard streams, and for the application.
 const OTHER_DESCRIPTORS: u64 = 96;
@@ -34,7 +34,7 @@ struct DescriptorBudget {
 
 impl DescriptorBudget {
     fn from_config(config: &Config) -> DescriptorBudget {
-        let shard_count = Options::from(config).shard_count_for_new_dir();
+        let shard_count = resolve_shard_count(config);
         let limits =
             Limits { unidentified_connections_max: config.limits.unspoken_connections, ..Limits::default() };
         let (limits, shards) = (limits.per_shard(shard_count), u64::from(shard_count));

@@ -16,7 +16,7 @@ mod rendezvous;
 mod shard_runner;
 
 pub use back_end::io_plan;
-pub use host_defaults::fit_to_host;
+pub use host_defaults::{fit_to_host, resolve_shard_count};
 pub use hosted::{Shard, UnstartedShard};
 pub use rendezvous::OpenedNode;
 pub(crate) use rendezvous::Rendezvous;

@@ -5,7 +5,7 @@ use crate::output::{count, human_size};
 use crate::preflight::row;
 use serde::Serialize;
 use tidelog::config::Config;
-use tidelog::internal::Options;
+use tidelog::internal::engine::resolve_shard_count;
 use tidelog_io::{Machine, Storage};
 
 #[derive(Serialize)]
@@ -22,17 +22,17 @@ pub(super) struct HostRequirements {
 
 impl HostRequirements {
     pub(super) fn new(configs: &[Config], machine: &Machine) -> HostRequirements {
-        let shards = |config: &Config| Options::from(config).shard_count_for_new_dir();
         let usable_bytes = machine.usable_memory_bytes();
         let memory = |config: &Config| {
             let mut config = config.clone();
-            config.fit_to_memory(usable_bytes, shards(&config));
+            let shards = resolve_shard_count(&config);
+            config.fit_to_memory(usable_bytes, shards);
             let per_shard = config.wal.cache + config.limits.peer_bytes;
-            u64::from(shards(&config)) * per_shard as u64 + config.limits.client_bytes as u64
+            u64::from(shards) * per_shard as u64 + config.limits.client_bytes as u64
         };
         let mut requirements = HostRequirements {
             nodes: configs.len(),
-            shards: configs.iter().map(shards).map(u64::from).sum(),
+            shards: configs.iter().map(resolve_shard_count).map(u64::from).sum(),
             memory_bytes: configs.iter().map(memory).sum(),
             descriptors: configs.iter().map(tidelog_net::internal::descriptors_max).sum(),
             warnings: Vec::new(),
