@@ -55,7 +55,8 @@ fn systems_with_same_load_are_shown_side_by_side() {
 fn every_plot_of_single_run_names_its_load() {
     let report = with_timeline(fake_report("tidelog", 16, 4000.0), "kill");
     let without_marks = Report { marks: Vec::new(), ..report.clone() };
-    let failover = Report { workload: Workload::Failover, ..report };
+    let mut failover = Report { workload: Workload::Failover, ..report };
+    failover.rounds[0].metrics.insert("outage_ms".into(), 100.0);
     for (report, plot_count) in [(without_marks, 2), (failover, 3)] {
         let caption = format!(">{}, 1 KiB records, 16 writers<", report.workload);
         let page = Page::new("", &[report]);
