@@ -4,76 +4,17 @@ import asyncio, collections, contextlib, functools, itertools, os, shutil, stati
 import intruder, tidelog
 from backups import run_json
 from clients import Clients
-from kafka import brokers, gateway
-from ledger import Ledger
+from kafka import gateway
 from rig import PORT, CachedDisk, host, run_checked, require, info, until
-from tidelog import crc, now
+from tidelog import now
+from workload import NODE, TIMEOUT_SECONDS, Audit, KafkaClients
 
-NODE = os.environ.get('EMBEDDED_BROKER', os.path.join(os.path.dirname(tidelog.BIN), 'examples/embedded_broker'))
-SHARDS, RETENTION, TIMEOUT_SECONDS = (1, 2, 1, 2, 1), 240, 180
+SHARDS, RETENTION = (1, 2, 1, 2, 1), 240
 SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB', 'kafka.memory': '32MiB', 'snapshot.interval': '1min',
             'retention.age': f'{RETENTION}s', 'replication.leader_first': 'on'}
 FAULTS = 'kill', 'cut', 'power cut of one', 'lost drive', 'power cut of all'
 # A restart would hide a leak, so only a power loss of all nodes stops this node, and only in the first third of a long run.
 SURVIVOR, LONG_RUN_SECONDS = 1, 1800
-
-
-def pad_record(name):
-    """Pads a name to a large record, so that the Kafka records fill the disks while the ledger stores only their names."""
-    return name + b' ' + crc(name).to_bytes(4, 'little') * 1024
-
-
-def unpad_record(value):
-    require(value == pad_record(name := value.partition(b' ')[0]), 'a record has other bytes', name[:20])
-    return name
-
-
-class KafkaClients:
-    """A librdkafka producer and consumer. Their ledger does not track generations."""
-
-    def __init__(self, rig):
-        import confluent_kafka
-
-        self.rig, self.ledger, self.library = rig, Ledger(RETENTION), confluent_kafka
-        self.acked, self.consumed, self.committed = (collections.Counter() for _ in range(3))
-        tls = {f'ssl.{name}.location': path for name, path in rig.authority.issue('admin')._asdict().items()}
-        self.settings = {'bootstrap.servers': brokers(rig), 'security.protocol': 'ssl', 'log_level': 0, 'reconnect.backoff.max.ms': 1000, **tls}
-
-    def delivered(self, error, record):
-        require(not error, 'the producer has failed', error)
-        self.ledger.record_event(now(), 'acked', log=record.partition(), ordinal=record.offset() + 1, entry=(0, unpad_record(record.value())))
-        self.acked[record.partition()] = record.offset() + 1
-        self.rig.counts['record produced'] += 1
-
-    async def produce(self):
-        self.producer = self.library.Producer(self.settings | {'enable.idempotence': True, 'allow.auto.create.topics': False})
-        for number in itertools.count():
-            self.ledger.record_event(now(), 'sent', payload=(name := b'%d' % number))
-            self.producer.produce('events', pad_record(name), name, on_delivery=self.delivered)
-            if number % 20 == 0:
-                self.producer.poll(0)
-                await asyncio.sleep(0.2)
-
-    async def consume(self):
-        def committed(error, partitions):
-            self.committed |= collections.Counter({it.partition: it.offset for it in partitions if not error and not it.error})
-
-        consumer = self.library.Consumer(self.settings | {'group.id': 'readers', 'auto.offset.reset': 'earliest', 'on_commit': committed})
-        consumer.subscribe(['events'])
-        try:
-            while not await asyncio.sleep(0.2):
-                for record in (it for it in consumer.consume(1000, 0) if not it.error()):
-                    p, offset = record.partition(), record.offset()
-                    require(offset <= self.consumed[p], 'the consumer has skipped records', p, offset, self.consumed[p])
-                    self.ledger.entry(p, offset + 1, (0, unpad_record(record.value())))
-                    self.consumed[p] = max(self.consumed[p], offset + 1)
-        finally:
-            consumer.close()
-
-    async def check_group(self, min_ends):
-        (group,) = await run_json(self.rig, 'group', 'describe', 'readers', timeout='60s')
-        stored = collections.Counter({it['partition']: it['offset'] or 0 for it in group['partitions']})
-        require(stored >= min_ends, 'a committed offset has gone back', stored, min_ends)
 
 
 async def hostile_client(rig, own_partition):
@@ -146,12 +87,8 @@ async def together(rig, seconds=300, plot=''):
         await cli('log', 'create', log)
     await run_json(rig, 'acl', 'grant', 'hostile', 'read,append', log='hostile')
     digest, hostile = [(await until('a leader', lambda: commands.describe(log)))['id'] for log in ('digest', 'hostile')]
-    native, kafka, usage = Clients(rig, pace=0.3, silence=3, sizes=(100, 1000), retention=RETENTION), KafkaClients(rig), Usage(rig)
-    ledgers = {('default', p): (native.ledger, p) for p in rig.partitions} | {('events', p): (kafka.ledger, p) for p in range(4)}
-    ledgers['digest', 0], digests = (native.ledger, digest), [bytes(4)]
-
-    def ends():
-        return {partition: ledger.highest[key].before(now()) for partition, (ledger, key) in ledgers.items()}
+    native, kafka, usage = Clients(rig, pace=0.3, silence=3, sizes=(100, 1000), retention=RETENTION), KafkaClients(rig, RETENTION), Usage(rig)
+    audit = Audit(rig, native, kafka, digest)
 
     async def attempt(name, *command):
         code, _, err = await tidelog.run(*command)
@@ -164,37 +101,6 @@ async def together(rig, seconds=300, plot=''):
             await attempt('trim', *commands.line('log', 'trim', 'digest', before=native.ledger.highest[digest].before(now() - RETENTION)))
             await attempt('backup', *commands.line('backup', 'create', to=destination))
             await attempt('prune', tidelog.BIN, 'backup', 'prune', '--from', destination, '--keep', '2min')
-
-    async def has_records(address, id, partition, min_ends, since):
-        (ledger, key), first = ledgers[partition], 1
-        while (response := await native.call(address, tidelog.read(id, first, 'local'))).code in ('records', 'truncated'):
-            if response.code == 'truncated':
-                ledger.record_event(since or now(), 'begins', log=key, first=(first := response.first))
-                continue
-            require([it.ordinal for it in response.records] == list(range(first, first := response.end)), 'a read has a gap', address, partition)
-            for ordinal, generation, payload, _ in response.records:
-                # A restore gives new generations.
-                generation = ledger.logs[key].get(ordinal, [0])[0] if since else generation
-                ledger.entry(key, ordinal, (0, unpad_record(payload)) if ledger is kafka.ledger else (generation, payload))
-            if first > response.newest:
-                return response.newest >= min_ends
-
-    async def has_state(address, id, min_ends):
-        response = await native.call(address, (45, id, 0, 0, crc(b'?'), tidelog.wait_options() + b'?'))
-        while entry := native.ledger.logs[digest].get(len(digests)):
-            digests.append(crc(digests[-1] + entry[1]).to_bytes(4, 'little'))
-        return response.code == 'answer' and response.extra in digests[min_ends:]
-
-    async def audit(min_ends, backed_up=None):
-        async def agree(partition, id):
-            nodes = [rig.nodes[voter].address for it in await commands.placements() if it['partition'] == id for voter in it['voters']]
-            found = [await has_records(it, id, partition, min_ends[partition], backed_up) and (partition[0] != 'digest' or await has_state(it, id, min_ends[partition])) for it in nodes]
-            return len(found) >= 3 and all(found)
-
-        for log in 'default', 'events', 'digest':
-            for it in (await cli('log', 'describe', log))[0]['partitions']:
-                await until(f'the replicas of {log} to agree with the ledger', lambda: agree((log, it['partition']), it['id']), TIMEOUT_SECONDS)
-        rig.counts['audit'] += 1
 
     async def lose_drive(node):
         async def is_rereplicated():
@@ -221,10 +127,10 @@ async def together(rig, seconds=300, plot=''):
         else:
             await rig.crash(list(rig.nodes.values()) if 'all' in kind else [node], 'power' in kind)
         await asyncio.gather(*(node.ready() for node in rig.nodes.values()))
-        before, produced = ends(), +kafka.acked
+        before, produced = audit.ends(), +kafka.acked
         await kafka.check_group(+kafka.committed)
-        await until('all clients to go on', lambda: all(end > before[partition] for partition, end in ends().items()) and kafka.committed >= produced, TIMEOUT_SECONDS)
-        await audit(ends())
+        await until('all clients to go on', lambda: all(end > before[partition] for partition, end in audit.ends().items()) and kafka.committed >= produced, TIMEOUT_SECONDS)
+        await audit.check(audit.ends())
         rig.counts['sorted file seen'] += sum(name.startswith('4') for it in rig.nodes.values() for name in os.listdir(f'{it.data}/shard-0000'))
 
     for task in native.tasks:
@@ -232,12 +138,12 @@ async def together(rig, seconds=300, plot=''):
     kafka.producer.flush(TIMEOUT_SECONDS)
     if plot:
         usage.plot(plot)
-    min_ends, committed = ends(), +kafka.committed
+    min_ends, committed = audit.ends(), +kafka.committed
     await cli('backup', 'create', to=destination)
     backed_up, rig.network = now(), None
     await rig.start(1, (2, 1, 1), SETTINGS, environment=gateway)
     await cli('restore', **{'from': destination})
-    await audit(min_ends, backed_up)
+    await audit.check(min_ends, backed_up)
     await kafka.check_group(committed)
     usage.check(seconds >= LONG_RUN_SECONDS)
     missing = [it for it in ('trim done', 'backup done', 'prune done', 'sorted file seen', 'hostile client denied') if not rig.counts[it]]
