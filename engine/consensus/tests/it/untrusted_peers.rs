@@ -3,7 +3,7 @@
 
 use crate::fixtures::{ELECTION_TIMEOUT_MS, clock_at, entries, position, replica};
 use tidelog_consensus::{
-    Anomaly, Append, AssertingMessage, DiskState, Effects, Entries, ImmediateMessage, Member, Message,
+    Anomaly, Append, AssertingMessage, DiskState, Effects, Entries, ImmediateMessage, Input, Member, Message,
     Replica, Role,
 };
 use tidelog_types::{Generation, Index, NodeId, Position, WallMs};
@@ -227,4 +227,17 @@ fn exclusion_requires_current_leader_and_missing_entry() {
     assert!(replica.status().excluded);
     let effects = append(&mut replica, 2, 3, position(4, 3), 1, 0);
     assert!(effects.is_empty(), "an excluded replica neither appends nor responds");
+}
+
+/// A commit notice can arrive although the append with its entries was lost.
+#[test]
+fn commit_notice_commits_only_verified_entries() {
+    let mut replica = replica();
+    // Node 2 leaves five uncommitted entries. Node 3, the next leader, has only shown that it has the first two.
+    append(&mut replica, 2, 1, Position::ZERO, 5, 0);
+    append(&mut replica, 3, 2, position(2, 1), 0, 0);
+    let notice = Input::HighWater(NodeId(3), Generation(2), Index(5));
+    replica.handle(clock_at(2), notice, &mut Effects::default());
+    let marks = replica.watermarks();
+    assert_eq!((marks.high_water, marks.last), (Index(2), Index(5)));
 }
