@@ -157,6 +157,7 @@ fn ten_readers_of_old_entries_share_their_disk_reads() {
                 for (reader, read) in reads {
                     let range = harness.await_read(read).unwrap();
                     assert_eq!(range.first.0, positions[reader]);
+                    harness.check_records(0, &range);
                     positions[reader] = range.last.0 + 1;
                 }
             }

@@ -91,3 +91,34 @@ impl RecentReads {
         (self.extents, self.order, self.memory_bytes) = Default::default();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a cache with room for two extents of 4,096 bytes, into which such extents were inserted at these LSNs.
+    /// Each extent is filled with its position in `starts`.
+    fn cache_with(starts: &[u64]) -> RecentReads {
+        let mut cache = RecentReads::new(2 * 4096);
+        for (start, fill) in starts.iter().zip(0u8..) {
+            cache.insert(Lsn(*start), Bytes::from(vec![fill; 4096]), Monotonic(0));
+        }
+        cache
+    }
+
+    #[test]
+    fn range_is_found_only_in_an_extent_that_contains_all_of_it() {
+        let cache = cache_with(&[4096, 16_384]);
+        let find = |from, to| cache.find(Lsn(from), Lsn(to)).map(|(start, bytes)| (start.0, bytes[0]));
+        assert_eq!([find(4096, 8192), find(17_000, 17_100)], [Some((4096, 0)), Some((16_384, 1))]);
+        assert_eq!([find(4095, 4100), find(8000, 8193), find(9000, 9100)], [None; 3]);
+    }
+
+    #[test]
+    fn oldest_extent_is_evicted_at_the_memory_limit() {
+        let starts = [8192, 0, 4096];
+        let cache = cache_with(&starts);
+        assert_eq!(cache.memory_bytes(), 2 * 4096);
+        assert_eq!(starts.map(|start| cache.find(Lsn(start), Lsn(start + 1)).is_some()), [false, true, true]);
+    }
+}
