@@ -10,7 +10,7 @@ use crate::common::{
     CRASH_POINTS, ModelHarness, NODE, SeedGuard, no_checkpoint_options, seeds, tiny_options,
 };
 use std::time::Duration;
-use tidelog_io::IoErrorKind;
+use tidelog_io::{IoErrorKind, Wait};
 use tidelog_sim::{CrashPoint, DiskFault, DiskFaults, Random, Rate};
 use tidelog_wal::format::BATCHES_START;
 use tidelog_wal::{OpenError, Options};
@@ -62,6 +62,31 @@ fn high_water_marks_get_no_separate_batch_under_load() {
         1,
         "an idle WAL writes the marks in one batch, which also records that its end is durable"
     );
+}
+
+/// A busy WAL writes the high-water marks of only 128 of these partitions every 100 ms, so they must take turns.
+#[test]
+fn high_water_marks_of_all_active_partitions_are_written() {
+    let options = Options { segment_bytes: 8 << 20, batch_bytes_max: 512 << 10, ..no_checkpoint_options() };
+    let (mut harness, partitions) = (ModelHarness::opened(1, options), 0..300);
+    for index in 1..=50 {
+        // The WAL's timers do not run meanwhile, because an idle WAL would write all marks at once.
+        let next_round_at = harness.time().after(Duration::from_millis(20));
+        while harness.time() < next_round_at {
+            harness.poll(Wait::Until(next_round_at));
+        }
+        for partition in partitions.clone() {
+            harness.append_when_ready(partition, &[7; 8]);
+            harness.set_high_water(partition, index);
+        }
+        harness.wait_until_durable();
+    }
+    harness.crash_and_reopen();
+    // A turn comes after at most three intervals, each of which has at most five rounds.
+    for partition in partitions {
+        let mark = harness.high_water_marks.get(&partition).copied().unwrap_or(0);
+        assert!(mark >= 50 - 3 * 5, "partition {partition} has the mark {mark}");
+    }
 }
 
 /// Regression test (simulation seed 95012). Recovery rewrote the snapshot point (the record that moves the start of the
