@@ -79,13 +79,11 @@ class Filler:
         require(False, 'no sorted segment has a live record', node.id)
 
 
-class MixedCluster:
-    """Three nodes under load, each of which runs either version."""
+class TwoVersions:
+    """A cluster in which each node runs either this build or the release. A version is named by the path of its `tidelog`."""
 
     def __init__(self, rig, release):
         self.rig, self.release, self.nodes = rig, release, list(rig.nodes.values())
-        self.clients, self.filler, self.numbers = Clients(rig, pace=0.1).load(pinned=False), Filler(), itertools.count()
-        self.clients.start(self.clients.keys())
 
     def name(self, program):
         return 'the release' if program == self.release else 'this build'
@@ -93,14 +91,41 @@ class MixedCluster:
     def cli(self, program, node=None):
         return Cli((lambda: [node.address]) if node else self.rig.addresses, program)
 
-    async def settle(self):
-        """Waits until all replicas are in sync, and compares each with the ledger."""
+    async def stop(self, node, stop_signal):
+        code = await node.end(stop_signal)
+        require(stop_signal == signal.SIGKILL or code == 0, 'a node has not stopped cleanly', node.id, code)
 
+    async def verify(self, node):
+        await asyncio.gather(*(run_json(*tidelog.verify(node.data, program), '--output', 'json') for program in (BIN, self.release)))
+        self.rig.counts['directory verified by both'] += 1
+
+    async def wait_until_in_sync(self):
         async def is_in_sync():
             health = await self.rig.commands.health()
             return health['nodes_up'] == len(self.nodes) and health['served'] == health['partitions'] and not health['under_replicated']
 
         await until('all replicas to be in sync', is_in_sync, TIMEOUT_SECONDS)
+
+    async def transfer_leaders(self, cli, leader):
+        async def leads_all():
+            await tidelog.run(*cli.line('leader', 'transfer', '--all', to=leader.id))
+            replicas = next((it['partitions'] for it in await cli.status() if it['node'] == leader.id), [])
+            return replicas and all(replica['leader'] == leader.id for replica in replicas)
+
+        await until(f'node {leader.id} to lead all partitions', leads_all, TIMEOUT_SECONDS)
+
+
+class MixedCluster(TwoVersions):
+    """Three nodes of `tidelog serve` under load, whose directories get every kind of file."""
+
+    def __init__(self, rig, release):
+        super().__init__(rig, release)
+        self.clients, self.filler, self.numbers = Clients(rig, pace=0.1).load(pinned=False), Filler(), itertools.count()
+        self.clients.start(self.clients.keys())
+
+    async def settle(self):
+        """Waits until all replicas are in sync, and compares each with the ledger."""
+        await self.wait_until_in_sync()
         await self.clients.progress(5)
         for node, p in itertools.product(self.nodes, self.rig.partitions):
             begun = now()
@@ -117,14 +142,6 @@ class MixedCluster:
         await cli.run_json('snapshot', 'take', partition='core')
         require(all(files(node, SNAPSHOTS) for node in self.nodes), 'a node has no snapshot')
         info(f'{self.name(program)} has rewritten segments, after {self.filler.end - first} MiB')
-
-    async def stop(self, node, stop_signal):
-        code = await node.end(stop_signal)
-        require(stop_signal == signal.SIGKILL or code == 0, 'a node has not stopped cleanly', node.id, code)
-
-    async def verify(self, node):
-        await asyncio.gather(*(run_json(*tidelog.verify(node.data, program), '--output', 'json') for program in (BIN, self.release)))
-        self.rig.counts['directory verified by both'] += 1
 
     async def switch(self, program, stops):
         """Stops some nodes at once, each with its own signal, and restarts them with `program`."""
@@ -145,13 +162,8 @@ class MixedCluster:
         cli, other, log = self.cli(program, leader), self.cli(leader.program), f'log-{next(self.numbers)}'
         destination, payloads = f'{self.rig.root}/backups', [b'%s %d' % (log.encode(), n) for n in range(10)]
 
-        async def leads_all():
-            await tidelog.run(*cli.line('leader', 'transfer', '--all', to=leader.id))
-            replicas = next((it['partitions'] for it in await cli.status() if it['node'] == leader.id), [])
-            return replicas and all(replica['leader'] == leader.id for replica in replicas)
-
         await cli.run_json('log', 'create', log)
-        await until(f'node {leader.id} to lead all partitions', leads_all, TIMEOUT_SECONDS)
+        await self.transfer_leaders(cli, leader)
         await self.settle()
         require(len(await cli.run_json('status')) == len(self.nodes), 'the status lacks a node')
         errors = [it for it in (await cli.health())['findings'] if it['severity'] == 'error']

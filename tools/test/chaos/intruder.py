@@ -11,15 +11,16 @@ ROLES = 'read-logs append-logs write-keys read-keys write-resources read-resourc
 DENIED, CANCEL = 12, 53  # a rejection code, and the only client frame that is not a request
 
 
+def admin_request(*fields):
+    covered = struct.pack('<II', 1, len(encode(*fields))) + encode(*fields)
+    return 57, 0, 0, 0, 0, struct.pack('<I', crc(covered)) + covered
+
+
 def requests(name, log, p, lease):
     """Pairs of a request and the roles that may send it. `name` is that of a log, a key and a resource. The deletion of the log is last."""
 
     def simple_request(kind, *fields):
         return kind, *(*fields, 0, 0, 0, 0)[:4], b''
-
-    def admin_request(*fields):
-        covered = struct.pack('<II', 1, len(encode(*fields))) + encode(*fields)
-        return 57, 0, 0, 0, 0, struct.pack('<I', crc(covered)) + covered
 
     def operate(*fields):
         return 52, p, 0, 0, crc(encode(*fields)), encode(*fields)

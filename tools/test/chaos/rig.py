@@ -317,7 +317,7 @@ class Rig:
 
     def enable_certificates(self):
         """Gives each node a certificate from its next start on. A replacement gets that of its predecessor."""
-        self.authority = self.authority or tidelog.CertificateAuthority(f'{self.root}/pki')
+        self.authority = self.authority or tidelog.CertificateAuthority(f'{self.root}/pki', self.program)
         return self.authority
 
     def enable_tls(self):

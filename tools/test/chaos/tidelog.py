@@ -94,12 +94,12 @@ class Identity(collections.namedtuple('Identity', 'ca certificate key')):
 class CertificateAuthority:
     """A CA of `tidelog pki`. A holder is the id of a node, or the name of a client."""
 
-    def __init__(self, directory):
-        self.directory, self.ca = directory, f'{directory}/ca.pem'
+    def __init__(self, directory, program=BIN):
+        self.directory, self.ca, self.program = directory, f'{directory}/ca.pem', program
         self.pki('init', cluster_name='chaos')
 
     def pki(self, *words, **values):
-        subprocess.run([BIN, 'pki', *words, *options(dir=self.directory, **values)], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([self.program, 'pki', *words, *options(dir=self.directory, **values)], check=True, stdout=subprocess.DEVNULL)
 
     def issue(self, holder, again=False, **values):
         kind = 'node' if isinstance(holder, int) else 'client'
