@@ -18,6 +18,7 @@ from logins import logins
 from members import members
 from migration import migration
 from monitoring import monitoring
+from release_upgrade import release_upgrade
 from storage import storage
 from store import remote_wal
 from suites import suite
@@ -27,4 +28,4 @@ from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
 WITH_CONTROL = [migration, logins, compaction, streams_restore, old_timestamps]
-rig.main(__doc__, [*WITH_TLS, compatibility, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, compatibility, release_upgrade, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)
