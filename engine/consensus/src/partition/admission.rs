@@ -438,7 +438,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::partition::fixtures::{clock, config};
-    use crate::partition::log::sessions::SESSIONS_MAX;
+    use crate::partition::limits::SESSIONS_MAX;
     use crate::partition::restored::RestoredState;
     use crate::raft::effects::ReadOutcome;
     use crate::raft::log::generations::RUNS_BELOW_MAX;

@@ -16,6 +16,7 @@ mod config;
 #[cfg(test)]
 mod fixtures;
 mod import;
+mod limits;
 mod log;
 mod overhead;
 mod proposal;
@@ -28,9 +29,8 @@ mod tests;
 
 pub use admission::{ProposalBatch, RESERVED_ENTRIES};
 pub use config::Config;
-pub use log::sessions::{
-    FENCES_MAX, NUMBERED_FENCES_MAX, RETRY_WINDOW, SEQUENCE_RANGES_MAX, SESSIONS_MAX, SessionFault,
-};
+pub use limits::{FENCES_MAX, SESSIONS_MAX};
+pub use log::sessions::{NUMBERED_FENCES_MAX, RETRY_WINDOW, SEQUENCE_RANGES_MAX, SessionFault};
 pub use log::snapshot::{PartitionSnapshot, SnapshotMeta, SnapshotPoint};
 pub use log::state::{Cursor, ImportedState, Lineage, PartitionState};
 pub use log::{Log, PartitionLog};

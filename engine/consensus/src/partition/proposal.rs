@@ -7,7 +7,7 @@
 //!
 //! A *resource* is anything that applications lock, such as a device or a role.
 
-use crate::partition::log::sessions::{FENCES_MAX, SESSIONS_MAX};
+use crate::partition::limits::{FENCES_MAX, SESSIONS_MAX};
 use crate::raft::Unavailable;
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{

@@ -20,13 +20,11 @@
 
 use super::SessionFault;
 use crate::codec::{DecodeError, NumberReader, put_u64};
+use crate::partition::limits::FENCES_MAX;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Fence, Index, ResourceId};
 
-/// The maximum number of fenced resources in a partition. Each takes 24 bytes in the metadata of every snapshot,
-/// which must fit into one record.
-pub const FENCES_MAX: usize = 16 << 10;
 pub use tidelog_types::limits::NUMBERED_FENCES_MAX;
 const _: () =
     assert!(NUMBERED_FENCES_MAX <= FENCES_MAX / 2, "applications must leave room for the core's resources");

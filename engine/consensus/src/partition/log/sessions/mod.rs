@@ -39,10 +39,11 @@ mod session;
 mod timestamps;
 mod unknown;
 
+use crate::partition::limits::SESSIONS_MAX;
 use crate::raft::log::index_set::IndexSet;
 pub(crate) use eviction::SessionSlot;
 use fences::Fences;
-pub use fences::{FENCES_MAX, NUMBERED_FENCES_MAX};
+pub use fences::NUMBERED_FENCES_MAX;
 use keys::SessionKeys;
 pub(crate) use producers::PRODUCER_RETENTION_MS;
 use session::{RequestDigest, Session, SessionEnd};
@@ -59,9 +60,6 @@ use timestamps::{HISTORY_ENTRIES, TimestampIndex};
 pub const SEQUENCE_RANGES_MAX: usize = 1024;
 /// The number of a session's newest requests whose retries get the original index.
 pub const RETRY_WINDOW: usize = 4096;
-/// The maximum number of open sessions in a partition, not counting those of writer acquisitions. At the limit, the
-/// leader evicts a session for a new one or rejects the request. Entries that are already in a log are always accepted.
-pub const SESSIONS_MAX: usize = 4096;
 /// A *sweep* drops the finished sessions. It runs when a session is opened while the table's size is a multiple of this
 /// number.
 const SWEEP_INTERVAL_SESSIONS: usize = 64;

@@ -1,10 +1,11 @@
 //! Tests of the bounds on the session table's size. A *cached result* is the index and offsets with which the table
 //! answers the retry of a request.
 
+use super::super::SequenceStatus;
 use super::super::keys::{ACQUISITION_KEYS_MAX, EVICTED_KEYS_MAX};
 use super::super::tests::{data, entry, status};
-use super::super::{FENCES_MAX, SequenceStatus};
 use super::*;
+use crate::partition::limits::FENCES_MAX;
 use tidelog_types::{
     Control, EntryMeta, Fence, RecordKind, ReplicatedMs, ResourceId, SessionKey, SessionTerms,
 };
