@@ -155,11 +155,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether the log ends with a write that is either incomplete or corrupt.
-    pub fn has_suspect_tail(&self) -> bool {
-        self.findings.iter().any(|f| f.classification == Classification::Suspect)
-    }
-
     /// Whether any data that may have been acknowledged is corrupt.
     pub fn is_corrupt(&self) -> bool {
         self.open_error.is_some()

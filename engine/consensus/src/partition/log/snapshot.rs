@@ -75,11 +75,6 @@ impl SnapshotMeta {
         &self.data.state
     }
 
-    /// The number of sessions as of the last covered entry.
-    pub fn session_count(&self) -> usize {
-        self.data.sessions.len()
-    }
-
     /// Decodes the metadata.
     ///
     /// # Errors
