@@ -393,8 +393,8 @@ mod tests {
 
     /// The core's leader has no channel to node 3 for an hour. The other voters, nodes 2 and 4, report theirs.
     #[test]
-    fn node_is_given_up_only_if_most_voters_cannot_reach_it() {
-        let is_given_up = |reports: &[_]| {
+    fn node_is_auto_drained_only_if_most_voters_cannot_reach_it() {
+        let is_drained = |reports: &[_]| {
             let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
             cluster.peers.on_disconnected(NodeId(3));
             cluster.links = LinkMonitor::with_reports(at(0), &[3], reports);
@@ -405,8 +405,8 @@ mod tests {
             }
             cluster.map().is_auto_drained(NodeId(3))
         };
-        assert!(!is_given_up(&[(2, 3, true), (4, 3, true)]));
-        assert!(is_given_up(&[(2, 3, true), (4, 3, false)]));
+        assert!(!is_drained(&[(2, 3, true), (4, 3, true)]));
+        assert!(is_drained(&[(2, 3, true), (4, 3, false)]));
     }
 
     #[test]

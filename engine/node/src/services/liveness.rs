@@ -410,7 +410,7 @@ impl Liveness {
 
     /// Restarts the expired timeouts of peers whose heartbeats are held up behind their own bulk data.
     /// `receiving_bulk_at` returns the time at which a part of that data last arrived. This gives no lease promise.
-    pub(crate) fn excuse_delayed_heartbeats(
+    pub(crate) fn extend_timeouts_during_bulk_data(
         &mut self,
         now: Monotonic,
         receiving_bulk_at: impl Fn(PeerShard) -> Option<Monotonic>,

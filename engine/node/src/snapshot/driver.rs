@@ -17,7 +17,7 @@ use super::remove::SnapshotRemover;
 use super::serve::{ChunkRequest, SnapshotSender};
 use super::stream::PeerStreams;
 use super::throttle::{SnapshotThrottle, io_bytes_max};
-use super::window::{AHEAD_BYTES_MAX, Path};
+use super::window::{AHEAD_BYTES_MAX, SendConditions};
 use crate::mailbox::inbox;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::data_dir::DataDir;
@@ -221,7 +221,7 @@ impl Snapshots {
             };
             let request = ChunkRequest { partition: id, to: from, covered, offset };
             let is_pipelined = self.feature_level >= feature_level::PIPELINED_SNAPSHOTS;
-            let path = Path {
+            let conditions = SendConditions {
                 ahead_bytes_max: if is_pipelined { AHEAD_BYTES_MAX } else { 0 },
                 is_queued: cx
                     .network
@@ -234,11 +234,11 @@ impl Snapshots {
                     // If the peer has part of another snapshot, it must start from the beginning.
                     let offset = if file_covered == covered { offset } else { 0 };
                     let request = ChunkRequest { covered: file_covered, offset, ..request };
-                    self.sender.handle_request(cx.clock.now, request, path);
+                    self.sender.handle_request(cx.clock.now, request, conditions);
                     continue;
                 }
                 SnapshotOffer::Stream
-                    if self.streams.handle_request(cx, partition, request, min_index, path) =>
+                    if self.streams.handle_request(cx, partition, request, min_index, conditions) =>
                 {
                     continue;
                 }

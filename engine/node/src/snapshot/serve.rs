@@ -9,7 +9,7 @@ use super::files;
 use super::format::CHUNK_BYTES;
 use super::io_tags::IoTags;
 use super::throttle::io_bytes_max;
-use super::window::{Path, TransferWindow};
+use super::window::{SendConditions, TransferWindow};
 use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::Context;
@@ -102,12 +102,17 @@ impl SnapshotSender {
     }
 
     /// Handles a peer's request for a chunk.
-    pub(super) fn handle_request(&mut self, now: Monotonic, request: ChunkRequest, path: Path) {
+    pub(super) fn handle_request(
+        &mut self,
+        now: Monotonic,
+        request: ChunkRequest,
+        conditions: SendConditions,
+    ) {
         self.last_request_at = now;
         let key = (request.partition, request.to.node);
         let earlier = self.transfers.remove(&key).filter(|transfer| transfer.covered == request.covered);
         let mut window = earlier.map(|transfer| transfer.window).unwrap_or_default();
-        window.on_request(request.offset, path);
+        window.on_request(request.offset, conditions);
         if self.transfers.len() >= WAITING_MAX
             && let Some((&oldest, _)) =
                 self.transfers.iter().min_by_key(|(_, transfer)| transfer.last_request_at)

@@ -8,7 +8,7 @@ use super::format::SnapshotHeader;
 use super::serve::{ChunkRequest, ROOM_MIN};
 use super::source::{EncodedParts, SnapshotSource};
 use super::throttle::io_bytes_max;
-use super::window::{Path, TransferWindow};
+use super::window::{SendConditions, TransferWindow};
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica};
@@ -53,7 +53,7 @@ impl PeerStreams {
         replica: &mut PartitionReplica,
         ChunkRequest { partition, to, covered, offset }: ChunkRequest,
         min_index: Index,
-        path: Path,
+        conditions: SendConditions,
     ) -> bool {
         let now = cx.clock.now;
         let existing_stream =
@@ -77,8 +77,8 @@ impl PeerStreams {
         });
         let Some(mut stream) = stream else { return false };
         // The streams retain their windows in memory, so they share one window's worth of it.
-        let ahead_bytes_max = path.ahead_bytes_max / (self.0.len() as u64 + 1);
-        stream.window.on_request(stream.acked_offset, Path { ahead_bytes_max, ..path });
+        let ahead_bytes_max = conditions.ahead_bytes_max / (self.0.len() as u64 + 1);
+        stream.window.on_request(stream.acked_offset, SendConditions { ahead_bytes_max, ..conditions });
         replica.snapshots().record_fetcher(now, to.node, stream.covered.index);
         self.0.push(PeerStream { last_request_at: now, ..stream });
         true

@@ -11,9 +11,9 @@ pub(super) const AHEAD_BYTES_MAX: u64 = 12 << 20;
 /// may hold other data of the partition instead, so the sender goes back before the receiver tries another peer.
 const IGNORED_REPEATS_MAX: u32 = 8;
 
-/// The circumstances of a request.
+/// The window's limit and the state of the channel at the time of a request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Path {
+pub(super) struct SendConditions {
     /// The limit of the window. It is 0 for a receiver that accepts only the chunk that it has requested.
     pub(super) ahead_bytes_max: u64,
     /// Whether data of the partition is still waiting in the channel to the receiver.
@@ -32,11 +32,11 @@ pub(super) struct TransferWindow {
 
 impl TransferWindow {
     /// Handles a request from a receiver that has the file up to `offset`.
-    pub(super) fn on_request(&mut self, offset: u64, path: Path) {
-        if self.acked < offset && offset <= self.sent && path.ahead_bytes_max > 0 {
-            self.ahead_bytes = (self.ahead_bytes + 2 * (offset - self.acked)).min(path.ahead_bytes_max);
+    pub(super) fn on_request(&mut self, offset: u64, conditions: SendConditions) {
+        if self.acked < offset && offset <= self.sent && conditions.ahead_bytes_max > 0 {
+            self.ahead_bytes = (self.ahead_bytes + 2 * (offset - self.acked)).min(conditions.ahead_bytes_max);
             (self.acked, self.ignored_repeats) = (offset, 0);
-        } else if offset == self.acked && path.is_queued && self.ignored_repeats < IGNORED_REPEATS_MAX {
+        } else if offset == self.acked && conditions.is_queued && self.ignored_repeats < IGNORED_REPEATS_MAX {
             self.ignored_repeats += 1;
         } else {
             *self = TransferWindow { acked: offset, sent: offset, ..TransferWindow::default() };
@@ -63,32 +63,34 @@ impl TransferWindow {
 mod tests {
     use super::*;
 
-    const PATH: Path = Path { ahead_bytes_max: 40, is_queued: false };
+    const CONDITIONS: SendConditions = SendConditions { ahead_bytes_max: 40, is_queued: false };
 
     /// Handles a request, and returns the offsets of the chunks of ten bytes that are sent because of it.
-    fn request(window: &mut TransferWindow, offset: u64, path: Path) -> Vec<u64> {
-        window.on_request(offset, path);
+    fn request(window: &mut TransferWindow, offset: u64, conditions: SendConditions) -> Vec<u64> {
+        window.on_request(offset, conditions);
         std::iter::from_fn(|| window.next_offset().inspect(|offset| window.on_sent(offset + 10))).collect()
     }
 
     #[test]
     fn window_grows_to_its_limit_and_restarts_after_a_loss() {
         let mut window = TransferWindow::default();
-        let sent = [0, 10, 20, 30, 30].map(|offset| request(&mut window, offset, PATH));
+        let sent = [0, 10, 20, 30, 30].map(|offset| request(&mut window, offset, CONDITIONS));
         assert_eq!(sent, [&[0][..], &[10, 20, 30], &[40, 50, 60], &[70], &[30]]);
     }
 
     #[test]
     fn receiver_of_earlier_version_gets_only_the_chunk_that_it_requests() {
-        let (mut window, path) = (TransferWindow::default(), Path { ahead_bytes_max: 0, ..PATH });
-        assert_eq!([0, 8, 18].map(|offset| request(&mut window, offset, path)), [[0], [8], [18]]);
+        let (mut window, conditions) =
+            (TransferWindow::default(), SendConditions { ahead_bytes_max: 0, ..CONDITIONS });
+        assert_eq!([0, 8, 18].map(|offset| request(&mut window, offset, conditions)), [[0], [8], [18]]);
     }
 
     #[test]
     fn queued_chunk_is_not_sent_again_at_once() {
-        let (mut window, path) = (TransferWindow::default(), Path { is_queued: true, ..PATH });
-        assert_eq!(request(&mut window, 0, PATH), [0]);
-        assert!((0..IGNORED_REPEATS_MAX).all(|_| request(&mut window, 0, path).is_empty()));
-        assert_eq!(request(&mut window, 0, path), [0]);
+        let (mut window, conditions) =
+            (TransferWindow::default(), SendConditions { is_queued: true, ..CONDITIONS });
+        assert_eq!(request(&mut window, 0, CONDITIONS), [0]);
+        assert!((0..IGNORED_REPEATS_MAX).all(|_| request(&mut window, 0, conditions).is_empty()));
+        assert_eq!(request(&mut window, 0, conditions), [0]);
     }
 }

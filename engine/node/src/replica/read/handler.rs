@@ -67,14 +67,14 @@ pub(crate) struct ReadHandler<'a> {
 }
 
 /// Whether a read comes from a network client, which retries it at another node if it is rejected.
-fn can_go_elsewhere(read: &PendingRead) -> bool {
+fn is_from_network_client(read: &PendingRead) -> bool {
     matches!(read.reply_to, ReplyTo::Client(_))
 }
 
 /// Whether a read is sent again after a rejection, and then to a node that is not held back. That includes the long poll
 /// of a tail in this process.
 fn is_retried(read: &PendingRead) -> bool {
-    can_go_elsewhere(read) || read.wait_condition == Until::FirstRecord
+    is_from_network_client(read) || read.wait_condition == Until::FirstRecord
 }
 
 fn held_back_error() -> RequestError {
@@ -241,7 +241,7 @@ impl ReadHandler<'_> {
     /// Starts a read round, which waits for confirmation that this replica is the leader, or for the leader's read
     /// index.
     pub(crate) fn start_round(&mut self, read: PendingRead) {
-        if self.is_held_back && can_go_elsewhere(&read) {
+        if self.is_held_back && is_from_network_client(&read) {
             return self.clients.respond_to_readers(read, Err(held_back_error()));
         } else if self.queue.round_count() >= READS_WAITING_MAX {
             let busy = RequestError::busy(RETRY_AFTER);
@@ -348,7 +348,7 @@ impl ReadHandler<'_> {
     /// waits for no particular position. If the read may not wait, or the condition can never be met, it gets its
     /// response now.
     fn park(&mut self, condition: Condition, index_or_offset: u64, read: PendingRead) {
-        if self.is_held_back && can_go_elsewhere(&read) && condition != Condition::QueryExecuted {
+        if self.is_held_back && is_from_network_client(&read) && condition != Condition::QueryExecuted {
             self.clients.respond_to_readers(read, Err(held_back_error()));
         } else if !read.may_wait(self.clock.now)
             || self.applier.is_stopped() && Condition::NEEDS_STATE_MACHINE.contains(&condition)
@@ -429,7 +429,7 @@ impl ReadHandler<'_> {
     pub(crate) fn release_held_back(&mut self) {
         self.queue.expire_early(|condition, read| {
             condition == Condition::FirstRecord
-                || can_go_elsewhere(read) && condition != Condition::QueryExecuted
+                || is_from_network_client(read) && condition != Condition::QueryExecuted
         });
         for read in self.log.scheduler.abandon_client_reads(self.id, is_retried) {
             self.clients.respond_to_readers(read, Err(held_back_error()));
@@ -457,7 +457,7 @@ impl ReadHandler<'_> {
         let timeout_error =
             |reason: String| Err(RequestError::unavailable(UnavailableReason::TimedOut, reason));
         let response = match condition {
-            _ if self.is_held_back && can_go_elsewhere(&read) => Err(held_back_error()),
+            _ if self.is_held_back && is_from_network_client(&read) => Err(held_back_error()),
             Condition::Round => timeout_error(format!(
                 "timed out waiting for a leader of partition {} to confirm the read with a quorum (committed index on \
                  this node: {}). Check that a majority of its nodes is reachable",
@@ -877,7 +877,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_read_that_a_round_has_overtaken_starts_again() {
+    fn disk_read_restarts_if_compaction_replaced_its_records() {
         // Entry 11 carries the survivors of the offsets 0 to 8, and entry 12 releases the entries before entry 10.
         let (offsets, newest) = (Offsets::new(Offset::ZERO, 9), ReplicatedMs(0));
         let (first, last, bytes) = (Index(11), Index(11), std::num::NonZeroU64::MIN);

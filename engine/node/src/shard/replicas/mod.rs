@@ -515,7 +515,7 @@ impl Replicas {
         }
         cx.network
             .liveness
-            .excuse_delayed_heartbeats(now, |peer| cx.network.transport.receiving_bulk_at(peer));
+            .extend_timeouts_during_bulk_data(now, |peer| cx.network.transport.receiving_bulk_at(peer));
         while let Some((peer, last_heard)) = cx.network.liveness.take_heartbeat_timeout(now) {
             tracing::info!(%peer, "no shard heartbeat received for an election timeout");
             self.touch_shared(peer, |local_replica| {
@@ -907,7 +907,7 @@ impl Replicas {
         let now = cx.clock.now;
         cx.storage.reads.sweep(cx.storage.load, now, |id| _ = self.touch(id));
         if !self.unsent.is_empty() {
-            self.touch_submitted(cx.storage.wal);
+            self.touch_newly_readable(cx.storage.wal);
         }
         let mut leadership_changed = false;
         self.touched.drain(&mut self.partitions, |local_replica| {
@@ -967,7 +967,7 @@ impl Replicas {
 
     /// Touches the replicas for which more entries have become readable. Polling adds a replica to `unsent` again if
     /// necessary.
-    fn touch_submitted(&mut self, wal: &Wal) {
+    fn touch_newly_readable(&mut self, wal: &Wal) {
         self.unsent.retain(|&(id, last_readable)| {
             let Some(local_replica) = self.partitions.get_mut(id) else { return false };
             if wal.readable(id) != last_readable {
