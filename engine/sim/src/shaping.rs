@@ -68,7 +68,7 @@ enum Bottleneck {
     CardIn(u64),
 }
 
-/// The way from one node to another, if any part of it is shaped.
+/// The route from one node to another, if any part of it is shaped.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Path {
     /// The one-way delay.

@@ -8,8 +8,8 @@ use core::ops::{Bound, RangeBounds};
 use serde::{Deserialize, Serialize};
 
 id!(
-    /// The number of a record in its partition. Offsets start at 0, and are the same on all replicas.
-    /// They have no gaps, unless the log is compacted.
+    /// The number of a record in its partition. Offsets start at 0, and are the same on all replicas. They have no
+    /// gaps, unless the log is compacted.
     Offset(u64)
 );
 id!(

@@ -19,7 +19,8 @@ fn require(condition: bool, reason: &'static str) -> Result<(), Rejection> {
 
 impl CompactionRules<'_> {
     /// Returns the content of a carried entry, or `None` if the log already has the entry. An entry continues the last
-    /// carried entry of the log, or else begins a new round, which ends the chances of the previous one.
+    /// carried entry of the log, or else begins a new round, after which an unfinished earlier round can no longer
+    /// succeed.
     pub(super) fn check_carried(self, carried: Carried) -> Result<Option<Control>, Rejection> {
         let end = AdmissionRules(self.0).end();
         if carried.offsets.end > end {

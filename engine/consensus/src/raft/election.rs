@@ -27,7 +27,7 @@ use crate::raft::message::{AssertingMessage, ImmediateMessage, Message};
 use tidelog_types::memory::{ConstDefault, LazyBox};
 use tidelog_types::{Clock, Generation, NodeId, Position, Ticket, WallMs};
 
-/// The votes of a campaign. They are boxed, because every replica pays for the size of its role's state.
+/// The votes of a campaign. They are boxed, to keep the role's state small, which every replica has.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Votes(LazyBox<Tally>);
 

@@ -16,16 +16,16 @@
 //! leads until the vote request arrives.
 //!
 //! # Transfers on a stalled disk
-//! A hung disk reports no error. A leader on such a disk keeps sending heartbeats, even once it runs out of room. So the
-//! shard watches the age of the oldest write that is not durable, and reports it to the replica
-//! ([`crate::Environment::disk`]). A replica with a stalled disk campaigns after all others. If it is the
-//! leader, and the other voters with healthy disks form a majority, it requests the most up-to-date of them to
-//! campaign, and remains leader until that voter's vote request arrives. The transfer writes nothing. Without such a
-//! majority the replica remains leader, because no other replica would do better. Voters that the leader cannot reach
-//! count as healthy if other nodes reach them ([`crate::Environment::has_cut_link`]).
+//! A hung disk reports no error. A leader on such a disk keeps sending heartbeats, even once its WAL has no room for
+//! further appends. So the shard watches the age of the oldest write that is not durable, and reports it to the replica
+//! ([`crate::Environment::disk`]). A replica with a stalled disk campaigns after all others. If it is the leader, and
+//! the other voters with healthy disks form a majority, it requests the most up-to-date of them to campaign, and
+//! remains leader until that voter's vote request arrives. The transfer writes nothing. Without such a majority the
+//! replica remains leader, because no other replica would do better. Voters that the leader cannot reach count as
+//! healthy if other nodes reach them ([`crate::Environment::has_cut_link`]).
 //!
-//! If the followers commit its entries without it, the leader first tries a planned transfer, because that leaves no
-//! append with an unknown outcome.
+//! If the followers can commit entries without the leader's disk, the leader first tries a planned transfer, because
+//! that leaves no append with an unknown outcome.
 
 use super::progress::Progress;
 use super::{DerivedState, Raft, RoleState};

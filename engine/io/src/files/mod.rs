@@ -141,8 +141,8 @@ impl Files {
         Ok(())
     }
 
-    /// Takes over a read of an acquired file after its first attempt has returned only `read_bytes`. Whether that is
-    /// the end of the file depends on the file's size, which only the file system knows. This releases the file.
+    /// Continues a read of an acquired file after its first attempt has returned only `read_bytes`. Whether that is the
+    /// end of the file depends on the file's size, which only the file system knows. This releases the file.
     pub(crate) fn finish_short_read(
         &mut self,
         tag: IoTag,

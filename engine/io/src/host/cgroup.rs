@@ -36,8 +36,8 @@ fn group_of<'a>(groups: &'a str, controller: &str) -> Option<&'a Path> {
 
 /// Returns the lowest limit that the files of one group give.
 fn limit_of(dir: &Path) -> Option<u64> {
-    // Above `memory.high`, the kernel throttles the process so heavily that it is as good as dead. The value `max`,
-    // which means no limit, does not parse.
+    // Above `memory.high`, the kernel throttles the process so heavily that it makes almost no progress. The value
+    // `max`, which means no limit, does not parse.
     let limits = ["memory.max", "memory.high", "memory.limit_in_bytes"].map(|name| read(&dir.join(name)));
     // Version 1 also reports the limits of ancestors that are outside the mounted part.
     let inherited_limit = read(&dir.join("memory.stat")).and_then(|stat| {

@@ -21,7 +21,7 @@ impl UringIo {
     /// Starts a file operation, or queues it if too many are in flight.
     pub(super) fn begin_file(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         let submitted_op = match op {
-            // An operation in the ring could not be held back.
+            // A simulated hang blocks only the file threads, so the operation must not go through the ring.
             op if simulated_hang::is_on() => return self.files.submit(tag, op, &mut self.ready),
             Op::Write { file, offset, data } => {
                 let durable = false;

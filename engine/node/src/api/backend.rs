@@ -4,12 +4,11 @@
 //! A write goes to the local replica if that replica is the leader, and a read goes to the local replica if one exists.
 //! Every other request is forwarded through a network client. A forwarded write keeps its session (which deduplicates
 //! retries) and its fencing token. If the leadership moves before the local replica has accepted a write, the shard
-//! forwards it. Like any append around a leader change, it may then be overtaken by a later one unless it is in a
-//! session. A write with an unknown outcome is never retried here, because only the caller knows whether a retry is
-//! safe.
+//! forwards it. As with any leader change, a later append may then overtake it, unless both are in one session. A write
+//! with an unknown outcome is never retried here, because only the caller knows whether a retry is safe.
 //!
-//! While the local disk keeps a replica from following its leader, reads of records are forwarded too. Reads that
-//! concern the local state machine never are.
+//! While the local disk keeps a replica from following its leader, reads of records are forwarded too. Queries, and
+//! reads that wait for the local state machine, always stay local.
 
 use crate::mailbox::forwarder::Forwarder;
 use crate::mailbox::inbox::Inbox;
@@ -77,8 +76,8 @@ impl EmbeddedBackend {
         self.inbox.lifecycle().forwarder.get().filter(|_| self.may_forward)
     }
 
-    /// Returns the forwarder, or `None` if the request should go to the local replica. `is_local_read` says that any
-    /// local replica can serve it.
+    /// Returns the forwarder, or `None` if the request should go to the local replica. `is_local_read` says that the
+    /// request is a read which the local replica can serve even as a follower.
     #[inline]
     fn route(&self, is_local_read: bool, target: &Target) -> Option<&Forwarder> {
         let forwarder = self.forwarder()?;

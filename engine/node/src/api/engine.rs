@@ -327,8 +327,8 @@ impl Handles {
     /// leadership changes or it is removed. A commit wakes the waker before any of its entries is acknowledged.
     ///
     /// A commit that races with this call may be missed, so read from the replica afterwards: every commit that the
-    /// response does not reflect wakes the waker. It runs on the shard's thread, so it must return quickly, and must
-    /// neither create nor drop a watch.
+    /// response does not reflect wakes the waker. The waker runs on the shard's thread, so it must return quickly, and
+    /// must neither create nor drop a watch.
     pub fn watch(&self, id: PartitionId, waker: std::task::Waker) -> Watch {
         Watch::new(self.shared.inboxes.for_partition(id).lifecycle().replicas.watermarks(id), waker)
     }

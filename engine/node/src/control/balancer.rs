@@ -11,9 +11,10 @@
 //! of the consistent core spreads them evenly over all shards. Each transfer brings one more partition to its preferred
 //! leader, so balancing converges. The consistent core's own partition is not counted, because it carries little load.
 //!
-//! **Cut links.** A leader that cannot reach a running node leaves that node without entries, and its applications
-//! without service. So the leadership moves to a voter that has fewer cut links, even if balancing is off. Balancing
-//! never moves it to a voter that has a cut link, so it returns only when the link works again.
+//! **Cut links.** A link is *cut* if two running nodes cannot reach each other (a partial network partition). A
+//! follower at the other end of a leader's cut link receives no entries, so the leadership moves to a voter that has
+//! fewer cut links, even if balancing is off. Balancing never chooses a voter that has a cut link, so the leadership
+//! moves back only when the link works again.
 //!
 //! **Moves.** Leadership is not transferred to a replica that is about to move to another node, because that replica
 //! would have to pass the leadership on again. Nor is it transferred to a log-only replica, which does not run its
@@ -31,8 +32,8 @@ use tidelog_types::{Clock, Monotonic, NodeId, PartitionId};
 
 /// The maximum number of leadership transfers that one check starts.
 const TRANSFERS_MAX: usize = 64;
-/// The same limit for a shard whose disk lags, which may soon run out of room for appends. It equals the number of a
-/// shard's replicas that may campaign at once.
+/// The same limit for a shard whose disk lags, which may soon run out of room for appends. It equals the default of
+/// `Options::campaigns_max`, the number of a shard's replicas that may campaign at once.
 const URGENT_TRANSFERS_MAX: usize = 512;
 /// The interval between checks on a node that still leads a partition although it is drained or has a cut link.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -92,7 +93,7 @@ impl LeaderBalancer {
             tracing::info!(drained, "an operator changed the drain state of this node");
             let next_check_at = if drained { now } else { now.after(self.balance_after) };
             let (disk_state, is_stably_full) = (self.disk_state, self.is_stably_full);
-            // `has_cut_link` is recorded again at the next check of the links, which brings the next check forward.
+            // `has_cut_link` is recorded again at the next check of the links, which then reschedules the balancer.
             *self = LeaderBalancer {
                 drained,
                 disk_state,

@@ -1,4 +1,4 @@
-//! Judges a node's failures over a window of time, so that a node in a crash loop counts as absent although it keeps
+//! Tracks a node's failures over a window of time, so that a node in a crash loop counts as absent although it keeps
 //! coming back.
 //!
 //! Failures form one *series* while the *runs* between them, in which the node works, are shorter than the window. A
@@ -15,8 +15,8 @@ use tidelog_types::Monotonic;
 
 /// A node that has been failing for this long counts as absent for re-replication.
 pub(super) const ABSENT_AFTER: Duration = Duration::from_secs(10);
-/// A node has failed once it has been offline, or its disk has hung, for this long. That leaves other nodes the time to
-/// report that only one link is cut, and ignores short stalls.
+/// A node has failed once it has been offline, or its disk has hung, for this long. The delay ignores short stalls, and
+/// gives other nodes time to report that only one link is cut.
 const FAILED_AFTER: Duration = Duration::from_secs(3);
 /// The length of the window in intervals of the absence counters. It is two minutes with the default settings, and
 /// never less than [`ABSENT_AFTER`].

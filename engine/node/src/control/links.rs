@@ -1,11 +1,11 @@
-//! Tells a node that is down from a network link that is cut, by asking the other nodes.
+//! Distinguishes a node that is down from a cut network link (a partial network partition), by asking the other nodes.
 //!
 //! A shard that has no channel (connection) to a node reports that to its other peers, and repeats the report while the
 //! channel is missing. A peer that does have a channel to that node responds, and so becomes a *witness* that the node
 //! is running. A missing channel with a witness is a *cut link*. While all nodes are connected, nothing is sent.
 //!
-//! The reports are advice. A false or lost report can move a leadership, or change when replicas are re-replicated, but
-//! no quorum counts it.
+//! The reports are only hints. A false or lost report can move a leadership, or change when replicas are re-replicated,
+//! but no quorum counts it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,10 +16,10 @@ use tidelog_types::{Monotonic, NodeId};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval at which a missing channel is reported again.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a report is believed. This allows for one lost repetition.
+/// How long a report stays valid. This allows for one lost repetition.
 const REPORT_TTL: Duration = Duration::from_secs(3);
 /// How long a missing channel must have had a witness to count as a cut link. The nodes do not all notice at the same
-/// moment that a node has stopped or returned, and that must move no leadership.
+/// moment that a node has stopped or returned, and that delay must not cause a leadership transfer.
 const CUT_AFTER: Duration = Duration::from_secs(2);
 
 /// A shard's statement on whether it has a channel to a node.
@@ -107,7 +107,7 @@ impl LinkMonitor {
     }
 
     /// The running nodes that `peer` may be unable to reach. A peer that reaches a node which this shard has reported
-    /// would have responded, so its silence counts against it.
+    /// would have responded, so a peer that has not responded counts as cut off from that node.
     pub(super) fn peer_cuts(&self, peer: NodeId) -> impl Iterator<Item = NodeId> {
         let unconfirmed = self.missing.keys().copied();
         let unconfirmed =

@@ -1,7 +1,7 @@
 //! The decisions that the leader of the consistent core makes about the cluster: the core's own membership, the
 //! registration of nodes (their addresses and topologies), and the next move requests (reassignments of a partition's
-//! replicas). The placement rules are in `tidelog-metadata`; this module tells them which nodes are up. The leader
-//! never concludes from its own connection alone that a node is down, if other nodes report that they reach it.
+//! replicas). The placement rules are in `tidelog-metadata`; this module tells them which nodes are up. A node that the
+//! leader cannot reach still counts as up if another node reaches it, unless a majority of the core's voters cannot.
 //!
 //! The *initial members* are the nodes that bootstrapped the cluster. A *directory tag* is a short identifier of a
 //! node's data directory, which shows whether a node still runs on the directory with which it became a member. A
@@ -148,7 +148,7 @@ impl Planner {
             let (connected_tag, is_lost) =
                 (core.nodes.connected_directory_tag(node), map.is_lost(members, node));
             let has_channel = node == local_node || connected_tag.is_some();
-            // A node that runs on another data directory has said so itself, so that needs no second observer.
+            // A node that reports another data directory counts as offline, whatever the other nodes report.
             let is_online = node == local_node
                 || connected_tag.is_none_or(|tag| tag == members.directory(node))
                     && core.links.is_online(node, &members.voters, (local_node, has_channel));

@@ -7,7 +7,7 @@
 //! | Level | Version | What it allows |
 //! |---|---|---|
 //! | 1 | 0.2 | the formats of that version |
-//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels; fragments; pipelined snapshots; compaction; users; follower fetch |
+//! | 2 | 0.3 | logs that retain their records until they are snapshotted; reports of missing channels; fragmented peer frames; pipelined snapshot transfers; compaction by key; users; Kafka fetches from followers |
 //!
 //! Tests set [`Options::feature_level`](crate::internal::Options::feature_level) to a level that no release has yet.
 //!

@@ -194,8 +194,8 @@ impl From<&Config> for Options {
             matches!(key.section(), "replication" | "limits" | "admin")
                 || key.section() == "kafka" && config.kafka.listen.is_some()
         });
-        // The paths of files are nobody else's concern, and the further listeners are shown by their addresses, from
-        // which the other Kafka gateways learn them.
+        // The status omits the paths of TLS files. For each additional Kafka listener it has only the advertised
+        // address, which the other nodes' Kafka gateways read from there.
         let keys_shown_in_status = keys_shown_in_status
             .filter(|key| !key.name.starts_with("kafka.tls_") && key.name != "kafka.listeners");
         let listener_addresses = config.kafka.listeners.iter().filter_map(|listener| {

@@ -190,8 +190,8 @@ pub struct LeaderWatermarks {
 }
 
 impl LeaderWatermarks {
-    /// Returns a follower's request to be sent each new high-water mark at once. It is an update of nothing, which a
-    /// leader never sends, and which version 0.2 ignores.
+    /// Returns a follower's request to be sent each new high-water mark at once. It is encoded as an update whose
+    /// watermarks are both 0, which a leader never sends and version 0.2 ignores.
     pub const fn subscription(partition: PartitionId, generation: Generation) -> LeaderWatermarks {
         LeaderWatermarks { partition, generation, high_water: Index::ZERO, replicated: Index::ZERO }
     }
@@ -428,7 +428,7 @@ pub trait MessageTransport: PeerTransport + ClientTransport {}
 
 impl<T: PeerTransport + ClientTransport> MessageTransport for T {}
 
-/// The state of a channel on which bulk data waits for the link.
+/// The state of a channel in which bulk data is queued, because the link cannot carry it fast enough.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Congestion {
     /// The time at which any bytes last arrived from the peer.
@@ -446,8 +446,8 @@ pub trait PeerTransport {
     fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat);
     /// The number of bytes for a partition that can still be queued to a peer before `send` rejects bulk data.
     fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize;
-    /// The bytes of entries for a partition's next append to a peer, which are few on a slow link. A single entry may
-    /// be larger if the result is at least [`LARGE_PAYLOAD_BYTES`](tidelog_types::limits::LARGE_PAYLOAD_BYTES). A
+    /// The size limit of a partition's next append to a peer, in bytes. It is low on a slow link. A single entry may
+    /// exceed it if the result is at least [`LARGE_PAYLOAD_BYTES`](tidelog_types::limits::LARGE_PAYLOAD_BYTES). A
     /// smaller result is a strict limit, because it comes from the room that a full channel reserves for small appends.
     fn append_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
         self.send_capacity(to, partition)

@@ -111,7 +111,8 @@ pub(crate) struct PartitionReplica {
     transfers: Transfers,
     publisher: Publisher,
     /// Set when the WAL rejected a read. No read starts before this time, because otherwise every event-loop iteration
-    /// would retry immediately. It is the number of a [`Monotonic`], which halves the size of the option.
+    /// would retry immediately. The time is stored as a non-zero number, because an optional [`Monotonic`] would be
+    /// twice as large.
     read_retry_at: Option<NonZeroU64>,
     schedule: ScheduleState,
 }
@@ -234,7 +235,8 @@ impl PartitionReplica {
         self.publisher.publish(&self.replica, self.applier.watermarks(&self.replica))
     }
 
-    /// Sends readers elsewhere once the disk keeps this replica from following its leader.
+    /// Releases the waiting reads that another node can serve, once the disk keeps this replica from following its
+    /// leader.
     #[inline]
     pub(crate) fn check_held_back(&mut self, cx: &mut Context<'_>) {
         if self.publisher.update_held_back(&self.replica, cx.storage.disk) {
@@ -243,7 +245,7 @@ impl PartitionReplica {
     }
 
     /// Whether this is a leader whose followers have committed all its entries, including some that its own disk has
-    /// yet to write. Returns `None` if it is no leader, or if its disk has written everything.
+    /// yet to write. Returns `None` if it is not the leader, or if its disk has written everything.
     pub(crate) fn has_committed_all_without_disk(&self) -> Option<bool> {
         let watermarks = self.replica.watermarks();
         (self.replica.is_leader() && watermarks.durable < watermarks.last)

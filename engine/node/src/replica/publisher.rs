@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tidelog_consensus::{DiskHealth, DiskState, Replica};
 use tidelog_types::{Index, Position};
 
-/// A write that is younger than this many milliseconds holds no replica back. A stalled write is always older.
+/// A replica can be held back only while a write has been pending for at least this many milliseconds.
 const HELD_BACK_AFTER_MS: u64 = 20;
 
 /// The values that a replica has last published or reported to its shard.

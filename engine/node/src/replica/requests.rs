@@ -173,7 +173,8 @@ impl PartitionReplica {
     }
 
     /// Forwards a write from a handle in this process that arrived while the leadership was moving. A network client
-    /// would retry it by itself. Returns `false` if the request is of another kind, or if no leader is in sight.
+    /// would retry it by itself. Returns `false` if the request is of another kind, or if this replica knows of no
+    /// current or upcoming leader.
     #[cold]
     fn forward(&self, cx: &mut Context<'_>, queued: &mut QueuedRequest) -> bool {
         let may_forward = matches!(&queued.reply_to, ReplyTo::Local(responder) if responder.may_forward())

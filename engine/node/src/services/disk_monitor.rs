@@ -27,10 +27,11 @@ const FAILURE_WINDOW: Duration = Duration::from_secs(600);
 
 /// The minimum age of a write at which the disk lags. The jitter of a healthy disk stays well below it.
 const LAG_MIN: Duration = Duration::from_millis(150);
-/// The same minimum while writers wait for room, so that every further millisecond adds to their latency.
+/// The minimum while writers wait for room in the WAL. It is lower, because every further millisecond adds to their
+/// latency.
 const BLOCKING_LAG_MIN: Duration = Duration::from_millis(25);
-/// A lagging disk has a write that is this many times as old as a commit without the disk takes. A record may wait for
-/// two writes here and for only one at a follower, so equally slow disks reach a factor of 2.
+/// A disk lags if the age of its oldest write is this many times the latency of a commit by the followers alone. A
+/// record may wait for two writes here and for only one at a follower, so equally slow disks reach a factor of 2.
 const LAG_FACTOR: u32 = 4;
 
 /// The commit of an entry that the leader's own disk has yet to write.
@@ -62,10 +63,11 @@ impl LagDetector {
         let earlier_latency = self.fastest.filter(|(start, _)| *start == since).map(|(_, latency)| latency);
         let latency = earlier_latency.into_iter().chain(commit.map(|commit| commit.latency)).min();
         self.fastest = latency.map(|latency| (since, latency));
-        // Only a late commit shows that the followers' disks work now. They may share a device that has stalled since.
+        // An early commit does not show that the followers' disks still work, because they may share a device that has
+        // stalled since. So the commit must have happened when the write was already old.
         let has_late_commit =
             commit.is_some_and(|commit| commit.at.since(since) >= LAG_MIN.max(commit.latency * LAG_FACTOR));
-        // Without room there can be no further commit, so an earlier one has to do.
+        // While the WAL has no room, there can be no further commit, so an earlier commit counts too.
         let lags_at = latency.map(|latency| since.after(BLOCKING_LAG_MIN.max(latency * LAG_FACTOR)));
         let lags_at = lags_at.filter(|_| is_bottleneck());
         self.deadline = lags_at.filter(|at| now < *at);
@@ -197,7 +199,7 @@ impl DiskMonitor {
         self.lag_age.is_some()
     }
 
-    /// Advances the backoff for a stall or a lag that begins now, unless the other of the two has begun already.
+    /// Advances the backoff for a stall or a lag that begins now, unless the disk is already stalled or lagging.
     fn count_incident(&mut self) {
         if !self.is_lagging() && self.stalled_since.is_none() {
             let is_repeated = self.now < self.backoff_reset_at;

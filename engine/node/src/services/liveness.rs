@@ -30,7 +30,7 @@
 //! help to elect another leader for a while (see `raft/shard_heartbeats.rs` in [`tidelog_consensus`]).
 //!
 //! A follower with waiting readers can [subscribe](subscriptions) to its leader's high-water mark. The subscription and
-//! the marks are sent at once, in messages that are no heartbeats and need no ack.
+//! the marks are sent at once, in messages that do not count as heartbeats and need no ack.
 //!
 //! This module does not count votes or entries.
 

@@ -11,7 +11,8 @@
 //! | [`PendingRead`] | a client's read, from its arrival until its response |
 //! | `sweeps` | the order in which partitions read for a lagging peer |
 //! | [`BatchDelay`] | group commit: how long a WAL batch waits for more writers |
-//! | [`DiskMonitor`] | disks that hang or fail |
+//! | `padding_delay` | how long a batch that would be mostly padding waits for more records |
+//! | [`DiskMonitor`] | disks that lag, hang or fail |
 //! | [`SpaceMonitor`] | disks that are full |
 //! | [`FullDiskBudget`] | the rate of operations on a full disk |
 //! | [`WalLoad`] | the write rate of the WAL, to which background work yields |

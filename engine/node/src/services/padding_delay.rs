@@ -1,8 +1,8 @@
 //! [`PaddingDelay`]: lets a batch that would be mostly padding wait for more records (`wal.padding_delay`).
 //!
 //! A write takes at least two pages. A fast disk completes it before a second small record arrives, so a shard would
-//! write 64 bytes for each byte of a 128-byte record. Waiting helps only if other writers can arrive meanwhile, so
-//! batches wait only while several appends have been sharing batches, and while the waits have been gaining appends.
+//! write 64 bytes for each byte of a 128-byte record. Waiting helps only if other writers can arrive meanwhile, so a
+//! batch waits only if recent batches had several appends, and if further appends arrived during recent waits.
 //!
 //! The wait is measured from the end of the previous write. A batch after a pause is therefore not delayed, and a
 //! follower does not add its own delay to that of its leader.
@@ -13,8 +13,8 @@ use tidelog_types::limits::PAGE_BYTES;
 
 /// Several writers count as active if this many of the last eight batches had more than one append.
 const SHARED_BATCHES_MIN: u32 = 2;
-/// After this many consecutive waits that gained nothing, the next `UNDELAYED_BATCHES` batches do not wait. That happens
-/// if all writers are waiting for the batch itself.
+/// After this many consecutive waits in which no append arrived, the next `UNDELAYED_BATCHES` batches do not wait. That
+/// happens if all writers are waiting for the batch itself.
 const FUTILE_WAITS_MAX: u8 = 3;
 const UNDELAYED_BATCHES: u8 = 64;
 

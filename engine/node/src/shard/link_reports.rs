@@ -13,7 +13,7 @@ pub(super) fn exchange(host: &mut ControlHost<'_>, messages: &mut Vec<(NodeId, P
         let PeerBody::Link { node, is_up } = message.message else { return true };
         if host.network.is_peer(node) {
             host.control.links.record(now, *from, LinkReport { node, is_up });
-            // The sender evidently knows this message, so a response needs no check of the feature level.
+            // The sender has shown that it supports this message, so a response needs no check of the feature level.
             if !is_up && host.network.channel_to(node).is_some() {
                 send(host, *from, message.partition, LinkReport { node, is_up: true });
             }
@@ -40,8 +40,8 @@ pub(super) fn exchange(host: &mut ControlHost<'_>, messages: &mut Vec<(NodeId, P
     }
 }
 
-/// Returns a partition id that belongs to both this shard and `peer`. A message finds its shard by such an id, whether or
-/// not the partition exists.
+/// Returns a partition id that belongs to both this shard and `peer`. A message is routed to its shard by its partition
+/// id, whether or not the partition exists.
 fn common_partition(host: &ControlHost<'_>, peer: PeerShard) -> Option<PartitionId> {
     let (shard, shards) = (u64::from(host.options.shard.get()), u64::from(host.options.shards.max(1)));
     (0..u64::from(peer.shards)).map(|n| PartitionId(shard + n * shards)).find(|id| peer.owns_partition(*id))

@@ -185,8 +185,8 @@ impl OpenWal {
         self.wal.writing_since().or(self.blocked_since)
     }
 
-    /// The time at which the entries that wait for the write in flight are replicated ahead of it. A shard without
-    /// peers gains nothing from that.
+    /// The time at which the write in flight becomes overdue, so that later entries are replicated without waiting for
+    /// it. Returns `None` on a shard without peers, which would gain nothing from that.
     #[inline]
     pub(super) fn overdue_at(&self) -> Option<Monotonic> {
         if self.liveness.has_peers() { self.wal.overdue_at() } else { None }

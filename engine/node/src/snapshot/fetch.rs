@@ -1,11 +1,12 @@
 //! Fetches a snapshot from a peer.
 //!
 //! The snapshot comes from a single peer, chunk by chunk. Each chunk is requested while the previous one is being
-//! written, but the peer may have sent it already (see [`super::window`]). The file has the suffix `.recv` and the peer's node ID, and only parts with valid checksums are appended to
-//! it. The transfer can therefore resume after a broken channel, an unresponsive peer, or a restart of either node. The
-//! complete file is fsynced, read back, verified in full, and renamed. The snapshot takes effect once the log starts
-//! after it ([`PartitionReplica::install_snapshot`]), which is a single durable step. Until then, WAL recovery removes
-//! the renamed file.
+//! written, but the peer may have sent it already (see [`super::window`]). The file has the suffix `.recv` and the
+//! peer's node ID, and only parts with valid checksums are appended to it. The transfer can therefore resume after a
+//! broken channel, an unresponsive peer, or a restart of either node. The complete file is fsynced, read back, verified
+//! in full, and renamed. The snapshot takes effect once the log starts after it
+//! ([`PartitionReplica::install_snapshot`]), which is a single durable step. Until then, WAL recovery removes the
+//! renamed file.
 //!
 //! - **Every request has a timeout.** If a peer does not respond, the request is retried, and eventually sent to
 //!   another peer.

@@ -65,8 +65,8 @@ impl IncomingChunks {
         })
     }
 
-    /// Records that only the first `verified_bytes` of a chunk were accepted. A rest that is as long as a whole part is
-    /// corrupt, and is not kept.
+    /// Records that only the first `verified_bytes` of a chunk were accepted. A remainder that is as long as a whole
+    /// part is corrupt, and is not kept.
     pub(super) fn keep_remainder(&mut self, mut chunk: IncomingChunk, verified_bytes: usize) {
         chunk.bytes = chunk.bytes.slice(verified_bytes..);
         chunk.offset += verified_bytes as u64;

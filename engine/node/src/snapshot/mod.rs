@@ -9,6 +9,8 @@
 //! - `stream`: sends the state of an on-disk state machine to a peer, without a file.
 //! - `export`: provides a snapshot to a backup.
 //! - `fetch`: receives a peer's snapshot.
+//! - `window`: limits how far `serve` and `stream` send ahead of the peer's requests.
+//! - `incoming`: queues the chunks that `fetch` has yet to verify and write.
 //!
 //! For a state machine that keeps its state on disk, the file contains only the replication protocol's state. It
 //! serves as proof that the state machine has flushed its own state.

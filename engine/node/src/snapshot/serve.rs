@@ -129,7 +129,7 @@ impl SnapshotSender {
         (transfer.covered == request.covered).then_some(&mut transfer.window)
     }
 
-    /// Gives a transfer a turn, replacing any earlier one of that peer for the same partition.
+    /// Queues a transfer for its next chunk, replacing any queued request of that peer for the same partition.
     fn enqueue(&mut self, request: ChunkRequest) {
         self.requests
             .retain(|queued| (queued.partition, queued.to.node) != (request.partition, request.to.node));

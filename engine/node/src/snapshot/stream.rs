@@ -76,7 +76,7 @@ impl PeerStreams {
             })
         });
         let Some(mut stream) = stream else { return false };
-        // The streams retain their windows in memory, so they share one window's worth of it.
+        // The streams retain their windows in memory, so the limit is divided among them.
         let ahead_bytes_max = conditions.ahead_bytes_max / (self.0.len() as u64 + 1);
         stream.window.on_request(stream.acked_offset, SendConditions { ahead_bytes_max, ..conditions });
         replica.snapshots().record_fetcher(now, to.node, stream.covered.index);

@@ -1,14 +1,17 @@
 //! The sliding window of a snapshot transfer, as its sender sees it.
 //!
 //! The receiver's request names the offset up to which it has the file, so it also acknowledges everything before that
-//! offset. The sender then sends further chunks ahead of the requests, which keeps a long path busy. The window starts
-//! with a single chunk and grows with each acknowledgement, so little is wasted on a receiver that has chosen another
-//! peer. A request that acknowledges nothing new means that a chunk was lost, and the sender goes back to its offset.
+//! offset. The sender then sends further chunks ahead of the requests, which keeps a link with a long round trip busy.
+//! The window starts with a single chunk and grows with each acknowledgement, so little is wasted on a receiver that
+//! has chosen another peer. A request that acknowledges nothing new means that a chunk was lost, and the sender goes
+//! back to its offset.
 
-/// The most bytes that are sent ahead of the receiver's requests. They fill a path of 1 Gbit/s and 80 ms.
+/// The most bytes that are sent ahead of the receiver's requests. That covers the bandwidth-delay product of a link
+/// with 1 Gbit/s and a round trip of 80 ms.
 pub(super) const AHEAD_BYTES_MAX: u64 = 12 << 20;
-/// The number of repeated requests that are ignored because the chunks may still be in the channel's queue. The queue
-/// may hold other data of the partition instead, so the sender goes back before the receiver tries another peer.
+/// The number of repeated requests that are ignored because the chunks may still be in the channel's queue. The number
+/// is limited, because the queue may hold other data of the partition instead, and a lost chunk must be resent before
+/// the receiver tries another peer.
 const IGNORED_REPEATS_MAX: u32 = 8;
 
 /// The window's limit and the state of the channel at the time of a request.
@@ -48,7 +51,7 @@ impl TransferWindow {
         (self.sent - self.acked <= self.ahead_bytes).then_some(self.sent)
     }
 
-    /// Whether the receiver is waiting for the next chunk itself, and not for one that was sent.
+    /// Whether everything that was sent is acknowledged, so that the receiver is waiting for the next chunk.
     pub(super) fn is_empty(&self) -> bool {
         self.sent == self.acked
     }

@@ -1,4 +1,4 @@
-//! The way of a connection's bytes from its outbox onto the network, and the completion of sends.
+//! Moves a connection's bytes from its outbox onto the network, and completes sends.
 //!
 //! Bytes are *unsent* while they are in the outbox, and *in flight* from then until the peer's process has read them.
 //! On an unshaped path, a send completes when nothing is unsent. On a shaped path, it completes as on Linux, as soon as
@@ -133,7 +133,8 @@ impl WorldState {
     }
 
     /// Sends the unsent bytes of completed sends when their connection is closed, as the kernel does after `close`.
-    /// They take their time, but they do not hold up other connections, which would otherwise wait behind all of them.
+    /// They need the usual transmission time, but they do not hold up other connections, which would otherwise wait
+    /// behind all of them.
     pub(super) fn send_buffered_bytes(&mut self, at: u64, node_id: u64, conn: ConnId) {
         let Some(peer) = self.endpoint(node_id, conn).map(|endpoint| endpoint.peer_node) else { return };
         let (path, mut departure) = (self.shaping.path(node_id, peer), at);

@@ -11,11 +11,11 @@ use tidelog_types::{Index, Monotonic, PartitionId, RecordHeader, RecordKind};
 
 /// The interval at which hints are written.
 const HINT_INTERVAL: Duration = Duration::from_millis(100);
-/// The range of the number of hints that one interval writes, if that many are pending.
+/// The lower and upper limits on the hints that one interval writes, if that many are pending.
 const HINTS_MIN: usize = 128;
 const HINTS_MAX: usize = 1024;
-/// Within that range, an interval writes one in this many of the pending hints. With thousands of active partitions,
-/// each then gets a hint about once a second. There would otherwise be nearly as many hints as entries.
+/// Within those limits, an interval writes the number of pending hints divided by this. With thousands of active
+/// partitions, each then gets a hint about once a second. There would otherwise be nearly as many hints as entries.
 const PENDING_PER_HINT: usize = 10;
 
 /// The partitions whose high-water mark has yet to be written.

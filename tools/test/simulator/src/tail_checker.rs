@@ -1,7 +1,6 @@
 //! Checks tails, the streaming reads that follow a log (invariant 14). A tail must deliver every committed record from
-//! its start position on, exactly once and in order, unless compaction has removed it.
-//! It must report once that it has caught up, and only after it has
-//! delivered every record that was acknowledged before it began.
+//! its start position on, exactly once and in order, unless compaction has removed it. It must report once that it has
+//! caught up, and only after it has delivered every record that was acknowledged before it began.
 
 use crate::checkers::{Checkers, Violation, ensure, violated};
 use tidelog::reads::{Start, TailError, TailEvent};

@@ -111,7 +111,8 @@ impl CarriedDirectory {
         older_entries.last().map_or(Offset::ZERO, |entry| entry.offsets.end)
     }
 
-    /// Returns the highest boundary of two entries from which `set` has at least `bytes` bytes, or zero.
+    /// Returns the highest offset at an entry boundary from which `set` still has at least `bytes` bytes, or zero if
+    /// the whole set is smaller.
     pub(crate) fn first_to_retain(&self, set: CarriedSet, mut bytes: u64) -> Offset {
         if bytes == 0 {
             return set.end;

@@ -95,8 +95,8 @@ impl Log {
         self.carried().end_before(set, time)
     }
 
-    /// Whether the log has carried entries, and a log start that may make them its set has not taken effect here,
-    /// because it is uncommitted or unknown.
+    /// Whether a round of compaction may have ended without taking effect here. That is possible if the log has carried
+    /// entries, and also an uncommitted log start or an entry that was corrupt before this replica read it.
     pub fn may_await_compaction(&self) -> bool {
         self.carried().last().is_some() && (self.log_starts().is_pending() || self.sessions().has_unknown())
     }

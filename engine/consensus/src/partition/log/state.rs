@@ -82,9 +82,8 @@ impl StateChange {
         matches!(self.control, Control::LogStart { .. })
     }
 
-    /// Returns the state change of an entry, if it has one. Control entries other than session entries and carried
-    /// entries do, and so does
-    /// the first entry of a recovery epoch.
+    /// Returns the state change of an entry, if it has one. The first entry of a recovery epoch has one, and so do all
+    /// control entries except session entries and carried entries.
     #[inline]
     pub(crate) fn from_entry(entry: &EntryMeta) -> Option<StateChange> {
         let (index, recovery_epoch) = (entry.position.index, entry.position.generation.recovery_epoch());
@@ -297,7 +296,7 @@ impl PartitionState {
                 (self.writer, self.awaits_new_writer) = (self.writer.max(token), false)
             }
             Control::LogStart { offset, carried, .. } => {
-                // A restore skips the offsets of a set with a gap, so the set lowers the start again.
+                // A restore first imports a gap in place of the set's offsets, so the set must lower the start again.
                 let is_restored_set = carried.is_some() && self.is_restoring();
                 self.start = if is_restored_set { offset } else { self.start.max(offset) };
                 self.carried = carried.map(Box::new);

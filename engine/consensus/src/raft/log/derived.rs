@@ -115,8 +115,8 @@ pub trait SnapshotData: Clone + Debug + Eq {
     /// See [`DerivedState::retains_entries`].
     fn retains_entries(&self) -> bool;
 
-    /// Whether a log that removes the entries before a snapshot point can be read only with this state, because later
-    /// entries have taken their place.
+    /// Whether later entries have replaced the entries before the snapshot point, as in a compacted log. A log that
+    /// removes those entries can then be read only with this state.
     fn replaces_entries(&self) -> bool {
         false
     }

@@ -147,8 +147,8 @@ impl Applier {
         self.machine().map_or(self.log_floor, |machine| machine.applied().max(self.log_floor))
     }
 
-    /// The applied index as readers see it. It is capped at the high-water mark, because the state machine
-    /// itself may be ahead of that after a restart.
+    /// The applied index as readers see it. It is capped at the high-water mark, because the state machine itself may
+    /// be ahead of that mark after a restart.
     #[inline]
     pub(crate) fn applied(&self, replica: &Replica) -> Index {
         if self.machine.is_none() {

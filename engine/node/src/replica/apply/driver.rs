@@ -45,7 +45,7 @@ impl MachineDriver<'_> {
     }
 
     /// Whether committed entries are applied before they are durable here. Only a leader does that, because clients
-    /// wait for it, and only while its disk is late.
+    /// wait for it, and only while a write to its disk is overdue.
     #[inline]
     fn may_apply_ahead(&self, ports: &ApplyPorts<'_>) -> bool {
         ports.log.wal().is_overdue()

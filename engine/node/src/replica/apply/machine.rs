@@ -47,8 +47,9 @@ const TRANSFER_BACKOFF_MIN: Duration = Duration::from_secs(1);
 const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of snapshots that wait for the state machine to reach their entries.
 const SCHEDULED_SNAPSHOTS_MAX: usize = 16;
-/// How long a flush may be deferred because the state is ahead of the durable log, before the state waits for the log.
-/// A leader whose disk hangs has handed over its leadership by then.
+/// A flush is deferred while the state is ahead of the durable log. After this long, the state machine stops applying
+/// entries that are not durable, so that the log can catch up. A leader whose disk hangs has handed over its leadership
+/// by then.
 const FLUSH_DEFERRAL_MAX: Duration = Duration::from_secs(1);
 /// A count of applied bytes so large that a snapshot is due immediately.
 const SNAPSHOT_DUE: u64 = u64::MAX / 2;
@@ -812,7 +813,7 @@ impl Machine {
         is_ahead
     }
 
-    /// Whether the state must let the durable log catch up, because a flush would otherwise never find its moment.
+    /// Whether the state must let the durable log catch up, because its flush could otherwise be deferred forever.
     pub(super) fn must_await_log(&self, now: Monotonic) -> bool {
         self.flush_deferred_since.is_some_and(|since| now.since(since) >= FLUSH_DEFERRAL_MAX)
     }

@@ -91,7 +91,7 @@ pub(super) enum Source {
     Carried(Index, Offset),
     /// The entry is not known until this index is committed here.
     Uncommitted(Index),
-    /// The entry, or one that decides which it is, was corrupt before this replica read it.
+    /// This index was corrupt before the replica read it. It is the required entry, or is needed to find that entry.
     Corrupt(Index),
 }
 
@@ -100,8 +100,9 @@ pub(super) enum Source {
 #[inline]
 pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> Source {
     let (log, marks) = (replica.log(), replica.watermarks());
-    // A restart can forget that a log start was committed, although the entries below it are gone. If it was the end of
-    // a round, their records are not trimmed, but are in a set that the committed state does not name yet.
+    // A restart can forget that a log start was committed, although the entries below it are gone. If that log start
+    // ended a round of compaction, their records are not trimmed: they are in a carried set that the committed state
+    // does not name yet.
     if marks.low_water > replica.log_start() && log.may_await_compaction() {
         return log
             .unknown_from(Index(1))

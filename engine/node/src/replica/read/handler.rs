@@ -41,7 +41,7 @@ use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Clock, Index, Offset, OffsetAndEpoch, Offsets, PartitionId, Position, filled, record};
 use tidelog_wal::{ReadError, RecordRange, Seek};
 
-/// The size that a disk read of a carried entry counts as, whatever the reader has asked for.
+/// The bytes that are charged for a disk read of a carried entry, regardless of the size that the reader requested.
 const CARRIED_READ_BYTES: usize = tidelog_protocol::carried::ENTRY_BYTES;
 
 /// Handles reads from their arrival to their response. Its state is in the [`ReadQueue`].
@@ -71,8 +71,8 @@ fn is_from_network_client(read: &PendingRead) -> bool {
     matches!(read.reply_to, ReplyTo::Client(_))
 }
 
-/// Whether a read is sent again after a rejection, and then to a node that is not held back. That includes the long poll
-/// of a tail in this process.
+/// Whether a rejected read is retried at a node that is not held back. Network clients do that, and so does the long
+/// poll of a tail in this process.
 fn is_retried(read: &PendingRead) -> bool {
     is_from_network_client(read) || read.wait_condition == Until::FirstRecord
 }

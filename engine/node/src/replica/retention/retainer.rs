@@ -139,7 +139,7 @@ impl Retainer {
     ) -> Option<Monotonic> {
         let (applied_index, low_water) =
             (view.applier.applied_or_floor(), view.replica.watermarks().low_water);
-        // A leader whose disk is late also applies entries that are not durable here, and may have to retry those.
+        // A leader whose write is overdue also applies entries that are not durable here, and may have to retry those.
         let last_applicable = match machine.retry_at() {
             Some(_) if view.replica.is_leader() => view.replica.committed_after(applied_index),
             _ => view.replica.applicable_after(applied_index),

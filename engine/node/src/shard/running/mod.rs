@@ -142,7 +142,8 @@ impl RunningShard<'_> {
         }
     }
 
-    /// Whether this tick has a completion for the WAL. If so, the shard may have been late and not the disk.
+    /// Whether this tick has a completion for the WAL. If so, the write may only seem overdue because the shard itself
+    /// ran late.
     fn has_wal_completion(&self) -> bool {
         self.base.completions.iter().any(|completion| completion.tag.class == IoClass::Wal)
     }

@@ -1,5 +1,6 @@
-//! Gray failures under random faults: networks that are narrow, long or lossy, disks that stay slow, and leaders whose
-//! disk hangs for a moment. Nothing returns an error, so the cluster keeps working while the other faults strike.
+//! Gray failures under random faults: networks with a low bandwidth, a long round trip or packet loss, disks that stay
+//! slow, and leaders whose disk hangs for a moment. Nothing returns an error, so the cluster keeps working while the
+//! other faults strike.
 //!
 //! These faults have a random stream of their own, so a seed that enables none of them runs as if they did not exist.
 

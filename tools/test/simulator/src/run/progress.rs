@@ -2,7 +2,7 @@
 //! majority exists (invariant 53), and a busy but healthy network causes no election (invariant 52).
 //!
 //! While other faults are injected, a checker cannot know which fault explains an election or a slow append. So these
-//! trials run in the fault-free phase, with the other clients paused, and only on a cluster that has come to rest.
+//! trials run in the fault-free phase, with the other clients paused, and only on a cluster that has converged.
 
 use super::{Run, SECOND};
 use crate::checkers::{CheckResult, Violation, ensure, violated};
@@ -19,7 +19,7 @@ pub(super) const TRIALS: [&str; 2] = [SLOW_DISK_TRIAL, BUSY_NETWORK_TRIAL];
 const SLOW_DISK_TRIAL: &str = "progress: a small writer beside a slow disk";
 const BUSY_NETWORK_TRIAL: &str = "progress: a burst on narrow links";
 
-/// The longest wait for the cluster to come to rest. After that the trial is left out.
+/// The longest wait for the cluster to converge. After that the trial is skipped.
 const REST_MAX_NS: u64 = 10 * SECOND;
 const POLL_INTERVAL_NS: u64 = SECOND / 4;
 /// The time limit for a series of appends, which is longer than the timeout of each.
@@ -47,7 +47,7 @@ impl Run {
         Ok(())
     }
 
-    /// Pauses the clients, and runs `trial` if the cluster comes to rest.
+    /// Pauses the clients, and runs `trial` if the cluster converges.
     fn run_at_rest(&mut self, trial: fn(&mut Run) -> CheckResult) -> CheckResult {
         self.workload.set_paused(true);
         let deadline = self.world.now() + REST_MAX_NS;
@@ -90,8 +90,8 @@ impl Run {
         }
     }
 
-    /// Hangs or slows one disk, usually a leader's. No append may fail, or take an election timeout longer than twice
-    /// the slowest append with healthy disks. That is shorter than any wait for a timeout of the disk.
+    /// Hangs or slows one disk, usually a leader's. No append may fail. The latency limit is twice the highest latency
+    /// with healthy disks, plus one election timeout, so an append that waits for a disk timeout exceeds it.
     fn check_latency_beside_slow_disk(&mut self) -> CheckResult {
         let random = &mut self.gray.random;
         let leader =

@@ -141,7 +141,8 @@ fn busy_leader_with_a_slow_network_can_be_drained() {
     });
 }
 
-/// Bytes from the followers keep a congested leader in office, but only until they close their silent channels.
+/// Bytes from the followers keep a congested leader from stepping down, but only until they close their silent
+/// channels.
 #[test]
 fn congested_leader_that_nobody_hears_steps_down() {
     scenario_with(default_settings, |s| {
