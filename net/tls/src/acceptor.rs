@@ -1,11 +1,10 @@
 //! [`Acceptor`] is the TLS server of a Kafka listener that has settings of its own. Unlike the node's own port, it can
 //! present any certificate, allow TLS 1.2, and accept clients that have no certificate or only a common name.
 
+use crate::crypto::{key_mismatch, parse_certificates, parse_key, provider};
 use crate::files::{TlsError, read, read_secret};
-use crate::session::{
-    CertificateVerifier, PeerName, TlsSession, certificate_name, key_mismatch, parse_certificates, parse_key,
-    provider,
-};
+use crate::session::{PeerName, TlsSession};
+use crate::verifier::{CertificateVerifier, certificate_name};
 use crate::{reload, version_1};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoClientAuth, NoServerSessionStorage};

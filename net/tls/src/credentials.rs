@@ -1,9 +1,9 @@
 //! Loads the certificate, key and CA files of a node or client, and reloads them when they change.
 
 use crate::directory_secret::DirectorySecret;
+use crate::endpoint::TlsEndpoint;
 use crate::files::{Files, Pems, TlsError};
 use crate::reload;
-use crate::session::TlsEndpoint;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tidelog_connection::{ByteLayer, LayerFactory};

@@ -14,14 +14,17 @@ mod acceptor;
 #[cfg(feature = "authority")]
 mod authority;
 mod credentials;
+mod crypto;
 mod der;
 mod directory_secret;
+mod endpoint;
 mod files;
 mod name;
 mod reload;
 mod roots;
 mod session;
 mod uri_constraints;
+mod verifier;
 mod version_1;
 
 #[doc(hidden)]

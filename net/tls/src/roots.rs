@@ -141,7 +141,7 @@ mod tests {
         let mut store = rustls::RootCertStore::empty();
         store.add(root.der().clone()).unwrap();
         let roots =
-            TrustedRoots::new(store.roots, crate::session::provider().signature_verification_algorithms.all);
+            TrustedRoots::new(store.roots, crate::crypto::provider().signature_verification_algorithms.all);
         roots.verify(
             leaf.der(),
             chain,
