@@ -1,9 +1,14 @@
 //! The definition of one configuration key: its type and bounds, how its value is parsed into a [`Config`], and how it
 //! is formatted again.
 
+mod initial_members;
+mod listeners;
+
 use super::kafka::{KafkaListener, KafkaProtocol, expand_pattern};
 use super::unit;
 use super::{BackEnd, Config, CopyCheck, InitialMember, SecurityMode, Switch, SyncMethod};
+use initial_members::{format_initial_members, parse_initial_members};
+use listeners::{LISTENERS_MAX, format_listeners, parse_listeners};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,11 +21,6 @@ use toml::de::DeValue;
 pub(super) const INITIAL_MEMBERS_MAX: usize = 64;
 /// Maximum length of a cluster name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
-/// Maximum number of items of `kafka.listeners`.
-const LISTENERS_MAX: usize = 8;
-/// The keys of the section `[kafka]` that each item of `kafka.listeners` has too.
-const LISTENER_KEYS: [&str; 7] =
-    ["listen", "advertise", "protocol", "tls_certificate", "tls_key", "tls_client_ca", "allow_tls12"];
 
 /// The definition of a configuration key.
 pub struct Key {
@@ -303,25 +303,7 @@ impl Key {
             ValueKind::CopyCheck(field) => toml_string(keyword_of(&COPY_CHECKS, (field.get)(config))),
             ValueKind::Flag(field) => (field.get)(config).to_string(),
             ValueKind::Switch(field) => toml_string(keyword_of(&SWITCHES, (field.get)(config))),
-            ValueKind::InitialMembers(field) => {
-                let initial_members = (field.get)(config).iter().map(|initial_member| {
-                    match initial_member.addresses.as_slice() {
-                        [address] => {
-                            format!("  {{ id = {}, address = \"{address}\" }},\n", initial_member.id)
-                        }
-                        per_shard => {
-                            let per_shard: Vec<String> =
-                                per_shard.iter().map(|address| toml_string(&address.to_string())).collect();
-                            format!(
-                                "  {{ id = {}, addresses = [{}] }},\n",
-                                initial_member.id,
-                                per_shard.join(", ")
-                            )
-                        }
-                    }
-                });
-                format!("[\n{}]", initial_members.collect::<String>())
-            }
+            ValueKind::InitialMembers(field) => format_initial_members((field.get)(config)),
         })
     }
 
@@ -349,7 +331,7 @@ impl Key {
                 }
                 return;
             }
-            // A string, as the builder writes it, has the list in it.
+            // The builder passes the list as TOML text inside a string, which `set_string` parses below.
             (list, ValueKind::Listeners(field)) if !list.is_str() => {
                 if let Some(listeners) = parse_listeners(value, report) {
                     *(field.set)(config) = listeners;
@@ -514,163 +496,6 @@ fn format_cores(cores: &[u16]) -> String {
         })
         .collect();
     if ranges.is_empty() { ANY_CORE.into() } else { ranges.join(",") }
-}
-
-/// Parses and sorts the list of initial members. Returns `None` if anything in it is invalid.
-fn parse_initial_members(
-    value: &Spanned<DeValue<'_>>,
-    report: DiagnosticSink<'_>,
-) -> Option<Vec<InitialMember>> {
-    let Some(list) = value.get_ref().as_array() else {
-        report(value.span(), "must be a list such as [{ id = 1, address = \"10.0.0.1:7101\" }]".into());
-        return None;
-    };
-    if list.is_empty() || list.len() > INITIAL_MEMBERS_MAX {
-        report(value.span(), format!("must have 1 to {INITIAL_MEMBERS_MAX} nodes, has {}", list.len()));
-        return None;
-    }
-    let mut members: Vec<InitialMember> = Vec::new();
-    let mut valid = true;
-    let mut report = |span: Range<usize>, problem: String| {
-        valid = false;
-        report(span, problem);
-    };
-    for item in list {
-        let Some(initial_member) = parse_initial_member(item, &mut report) else { continue };
-        if members.iter().any(|member| member.id == initial_member.id) {
-            report(item.span(), format!("id {} is listed twice", initial_member.id));
-        }
-        for (i, address) in initial_member.addresses.iter().enumerate() {
-            let is_duplicate = address.port() != 0 && initial_member.addresses[..i].contains(address);
-            if is_duplicate || members.iter().any(|member| member.addresses.contains(address)) {
-                report(item.span(), format!("address {address} is listed twice"));
-            }
-            // Only the node of a single-node cluster may use any free port or a wildcard, because no peer dials it.
-            if list.len() > 1 && (address.port() == 0 || address.is_wildcard()) {
-                let problem = format!(
-                    "{address} is not reachable by other nodes: it needs a specific host and a port other than 0"
-                );
-                report(item.span(), problem);
-            }
-        }
-        members.push(initial_member);
-    }
-    members.sort_by_key(|member| member.id);
-    valid.then_some(members)
-}
-
-fn parse_initial_member(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>) -> Option<InitialMember> {
-    let Some(table) = item.get_ref().as_table() else {
-        report(item.span(), "must be a table such as { id = 1, address = \"10.0.0.1:7101\" }".into());
-        return None;
-    };
-    let (mut id, mut addresses, mut valid) = (None, None, true);
-    for (name, value) in table {
-        let result = match (name.get_ref().as_ref(), value.get_ref()) {
-            ("id", DeValue::Integer(number)) => match u64::from_str_radix(number.as_str(), number.radix()) {
-                Ok(number) if number > NodeId::MAX.0 => Err(format!("id must be at most {}", NodeId::MAX)),
-                Ok(number) if number > 0 => {
-                    id = Some(NodeId(number));
-                    Ok(())
-                }
-                _ => Err("id must be a whole number, 1 or more".into()),
-            },
-            ("id", _) => Err("id must be a whole number, 1 or more".into()),
-            ("address", DeValue::String(text)) => {
-                parse_address(text).map(|address| addresses = Some(vec![address]))
-            }
-            ("addresses", DeValue::Array(list)) if !list.is_empty() => {
-                let list: Result<Vec<Address>, String> = list
-                    .iter()
-                    .map(|address| match address.get_ref() {
-                        DeValue::String(text) => parse_address(text),
-                        other => Err(format!(
-                            "each address must be a string such as \"10.0.0.1:7101\", not {}",
-                            toml_type_name(other)
-                        )),
-                    })
-                    .collect();
-                list.map(|list| addresses = Some(list))
-            }
-            ("address", _) => Err("address must be a string such as \"10.0.0.1:7101\"".into()),
-            ("addresses", _) => Err("addresses must be a list of strings, one for each shard".into()),
-            (other, _) => {
-                Err(format!("unknown key {other:?}; valid keys: id, and either address or addresses"))
-            }
-        };
-        if let Err(problem) = result {
-            valid = false;
-            report(value.span(), problem);
-        }
-    }
-    if valid && table.contains_key("address") && table.contains_key("addresses") {
-        valid = false;
-        report(item.span(), "has both address and addresses: set only one of them".into());
-    }
-    if !valid {
-        return None;
-    }
-    let missing_key = if id.is_none() { "id" } else { "address" };
-    match (id, addresses) {
-        (Some(id), Some(addresses)) => Some(InitialMember { id, addresses }),
-        _ => {
-            report(item.span(), format!("{missing_key} is missing"));
-            None
-        }
-    }
-}
-
-fn listener_keys() -> impl Iterator<Item = &'static Key> {
-    super::keys().iter().filter(|key| key.section() == "kafka" && LISTENER_KEYS.contains(&key.short_name()))
-}
-
-/// Parses the items of `kafka.listeners`. Returns `None` if anything in them is invalid.
-fn parse_listeners(value: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>) -> Option<Vec<KafkaListener>> {
-    let Some(list) = value.get_ref().as_array().filter(|list| list.len() <= LISTENERS_MAX) else {
-        let example = "{ name = \"external\", listen = \"0.0.0.0:9094\" }";
-        report(value.span(), format!("must be a list of at most {LISTENERS_MAX} tables such as {example}"));
-        return None;
-    };
-    let listeners = Vec::from_iter(list.iter().map(|item| parse_listener(item, report)));
-    listeners.into_iter().collect()
-}
-
-/// Parses an item as the section `[kafka]` of a separate configuration, so that it has the same syntax and defaults.
-fn parse_listener(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>) -> Option<KafkaListener> {
-    let (mut config, mut name, mut problems) = (Config::defaults(), None, Vec::new());
-    for (key_name, value) in item.get_ref().as_table().into_iter().flatten() {
-        let (span, key_name): (_, &str) = (key_name.span(), key_name.get_ref().as_ref());
-        if key_name == "name" {
-            name = value.get_ref().as_str().filter(|name| is_name(name));
-        } else if let Some(key) = listener_keys().find(|key| key.short_name() == key_name) {
-            key.set_toml(&mut config, value, &mut |span, problem| {
-                problems.push((span, format!("{key_name} {problem}")))
-            });
-        } else {
-            problems.push((span, format!("unknown key; valid keys: name, {}", LISTENER_KEYS.join(", "))));
-        }
-    }
-    if name.is_none() {
-        problems.push((item.span(), "a listener needs a name of letters, digits, '-', '_' and '.'".into()));
-    } else if problems.is_empty() && config.kafka.listen.is_none() {
-        problems.push((item.span(), "a listener needs listen, an address such as \"0.0.0.0:9094\"".into()));
-    }
-    let is_valid = problems.is_empty();
-    for (span, problem) in problems {
-        report(span, problem);
-    }
-    config.kafka.to_listener(name?).filter(|_| is_valid)
-}
-
-fn format_listeners(listeners: &[KafkaListener]) -> String {
-    let items = listeners.iter().map(|listener| {
-        let mut config = Config::blank();
-        config.kafka.set_listener(listener.clone());
-        let keys = listener_keys()
-            .filter_map(|key| Some(format!(", {} = {}", key.short_name(), key.value(&config)?)));
-        format!("  {{ name = {}{} }},\n", toml_string(&listener.name), keys.collect::<String>())
-    });
-    if listeners.is_empty() { "[]".into() } else { format!("[\n{}]", items.collect::<String>()) }
 }
 
 fn is_name(text: &str) -> bool {
