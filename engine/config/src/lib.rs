@@ -496,6 +496,23 @@ impl Config {
         }
     }
 
+    /// Whether nothing has set the key. An application may also have assigned the field, which leaves no origin.
+    fn is_at_default(&self, key: &Key) -> bool {
+        matches!(self.origin(key.name), Origin::Default | Origin::Derived(_))
+            && !self.differs_from_default(key)
+    }
+
+    /// Whether the key's value is not its default. A derived default is computed from this configuration.
+    fn differs_from_default(&self, key: &Key) -> bool {
+        let mut default = self.clone();
+        match key.default {
+            key::KeyDefault::Literal(text) => drop(key.set_text(&mut default, text)),
+            key::KeyDefault::Derived { derive, .. } => derive(&mut default),
+            key::KeyDefault::Required => {}
+        }
+        key.value(&default) != key.value(self)
+    }
+
     /// Computes the defaults that are derived from other keys, except for keys that were set explicitly.
     fn derive_defaults(&mut self) {
         for key in keys() {

@@ -3,7 +3,7 @@
 //! The budgets are limits that a node reaches only under load or during a fault. Without this, a small container would
 //! work in tests, and be killed for lack of memory exactly when a disk hangs or a follower lags.
 
-use super::key::{Key, KeyDefault, Number, ValueKind};
+use super::key::{Key, Number, ValueKind};
 use super::{Config, Origin, shards, table};
 
 /// The budgets that each shard has.
@@ -56,23 +56,6 @@ impl Config {
                 self.origins.insert(key.name, original.origin(key.name).clone());
             }
         }
-    }
-
-    /// Whether nothing has set the key. An application may also have assigned the field, which leaves no origin.
-    pub(super) fn is_at_default(&self, key: &Key) -> bool {
-        matches!(self.origin(key.name), Origin::Default | Origin::Derived(_))
-            && !self.differs_from_default(key)
-    }
-
-    /// Whether the key's value is not its default. A derived default is computed from this configuration.
-    pub(super) fn differs_from_default(&self, key: &Key) -> bool {
-        let mut default = self.clone();
-        match key.default {
-            KeyDefault::Literal(text) => drop(key.set_text(&mut default, text)),
-            KeyDefault::Derived { derive, .. } => derive(&mut default),
-            KeyDefault::Required => {}
-        }
-        key.value(&default) != key.value(self)
     }
 }
 
