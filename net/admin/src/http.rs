@@ -205,6 +205,7 @@ impl Write for DeadlineStream<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::{RwLock, mpsc};
 
     struct Echo;
 
@@ -216,16 +217,69 @@ mod tests {
         fn on_rejected(&self, _: Option<&Principal>, _: SocketAddr, _: &str) {}
     }
 
-    fn echo_server() -> String {
+    /// Reports each request, and echoes it as soon as no writer holds the lock.
+    struct BlockedEcho(mpsc::Sender<()>, Arc<RwLock<()>>);
+
+    impl Handler for BlockedEcho {
+        fn handle(&self, path: &str, _: Option<&Principal>, _: SocketAddr) -> Response {
+            self.0.send(()).unwrap();
+            let _unblocked = self.1.read().unwrap();
+            Response::text(200, path)
+        }
+
+        fn on_rejected(&self, _: Option<&Principal>, _: SocketAddr, _: &str) {}
+    }
+
+    fn start_server(handler: impl Handler + Send + 'static) -> String {
         let listener = ServiceSocket::bind(&"127.0.0.1:0".parse().unwrap(), "admin.listen").unwrap();
         let address = listener.address().to_string();
-        std::thread::spawn(move || serve(&listener, None, &Echo));
+        std::thread::spawn(move || serve(&listener, None, &handler));
         address
+    }
+
+    fn send_request(mut stream: TcpStream) -> TcpStream {
+        stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").unwrap();
+        stream
+    }
+
+    fn read_response(mut stream: TcpStream) -> String {
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
+    }
+
+    #[test]
+    fn connection_above_the_limit_closes_only_the_oldest_one() {
+        let address = start_server(Echo);
+        let [mut oldest, second_oldest, _others @ ..] =
+            [(); CONNECTIONS_MAX].map(|()| TcpStream::connect(&address).unwrap());
+        assert_eq!(get(&address, "/livez", None).unwrap(), b"/livez");
+        // The read must give up before the server's own timeout would close the connection.
+        oldest.set_read_timeout(Some(REQUEST_TIMEOUT / 2)).unwrap();
+        assert_eq!(oldest.read(&mut [0]).ok(), Some(0), "the oldest connection was closed");
+        assert!(read_response(send_request(second_oldest)).ends_with("/livez"));
+    }
+
+    /// Closing a connection does not end a thread that is still rendering its page, so the threads need their own limit.
+    #[test]
+    fn slow_pages_occupy_a_bounded_number_of_threads() {
+        let ((sender, handled), lock) = (mpsc::channel(), Arc::new(RwLock::new(())));
+        let blocked = lock.write().unwrap();
+        let address = start_server(BlockedEcho(sender, Arc::clone(&lock)));
+        let request = || send_request(TcpStream::connect(&address).unwrap());
+        for _ in 0..THREADS_MAX {
+            let _stream = request();
+            handled.recv_timeout(REQUEST_TIMEOUT).unwrap();
+        }
+        let waiting = request();
+        assert!(handled.recv_timeout(20 * ACCEPT_BACKOFF).is_err(), "a thread above the limit was started");
+        drop(blocked);
+        assert!(read_response(waiting).ends_with("/livez"), "the request is served once a thread is free");
     }
 
     #[test]
     fn idle_connections_do_not_lock_out_health_probe() {
-        let address = echo_server();
+        let address = start_server(Echo);
         let idle_connections =
             Vec::from_iter((0..2 * THREADS_MAX).map(|_| TcpStream::connect(&address).unwrap()));
         assert_eq!(get(&address, "/livez?verbose", None).unwrap(), b"/livez");
@@ -236,11 +290,14 @@ mod tests {
     #[test]
     fn other_methods_garbage_and_long_requests_are_rejected() {
         // With the 5 bytes of "GET /", the long request fills the server's buffer before its head is complete.
-        let (address, long_request) = (echo_server(), format!("GET /{}", "a".repeat(HEAD_BYTES_MAX - 5)));
+        let (address, long_request) =
+            (start_server(Echo), format!("GET /{}", "a".repeat(HEAD_BYTES_MAX - 5)));
+        let many_headers = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(HEADERS_MAX + 1));
         for (request, code) in [
             ("POST / HTTP/1.1\r\n\r\n", 405),
             ("\0\0\0", 400),
             (&long_request, 400),
+            (many_headers.as_str(), 400),
             ("HEAD / HTTP/1.0\n\n", 200),
         ] {
             let (mut stream, mut response) = (TcpStream::connect(&address).unwrap(), String::new());
