@@ -64,8 +64,8 @@ pub struct KafkaListener {
 impl KafkaListener {
     /// The name of the listener that `kafka.listen` describes.
     pub const DEFAULT_NAME: &str = "default";
-    /// A node's status has the advertised address of each item of `kafka.listeners` among its settings, under this
-    /// prefix followed by the listener's name.
+    /// A node publishes the advertised address of each item of `kafka.listeners` among the settings in its status. The
+    /// key is this prefix followed by the listener's name.
     pub const STATUS_PREFIX: &str = "kafka.listeners.";
 
     /// Expands [`Self::advertise`] for `node`, given the address of that node's first shard. Returns `None` if the

@@ -446,7 +446,7 @@ impl Config {
     }
 
     /// Formats each warning as one line for the user. A warning about a value in the document begins with its position,
-    /// such as `node.toml:13:21`. The source of a deprecated key is always worded as its [`Origin`].
+    /// such as `node.toml:13:21`. If a deprecated key was set somewhere else, its warning ends with that [`Origin`].
     pub fn warning_lines(&self) -> Vec<String> {
         let document_name = self.origins.values().find_map(|origin| match origin {
             Origin::Document { source_name, .. } => Some(source_name),

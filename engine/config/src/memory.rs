@@ -48,8 +48,9 @@ impl Config {
         adjustable.into_iter().filter_map(lower).collect()
     }
 
-    /// Marks the keys that are fitted to the host as defaults again, if they were at their defaults in `original`.
-    /// Parsing the text of [`Config::to_toml`] makes every key look as if it had been set.
+    /// Parsing the text of [`Config::to_toml`] makes every key look as if it had been set, so [`Config::fit_to_memory`]
+    /// and [`Config::fit_to_shards`] would change nothing. This marks their keys as defaults again, if they were at
+    /// their defaults in `original`.
     pub(super) fn restore_fitted_origins(&mut self, original: &Config) {
         for key in budget_keys().chain(shards::dependent_keys()).filter(|key| original.is_at_default(key)) {
             if !matches!(self.origin(key.name), Origin::Environment(_)) {

@@ -106,7 +106,7 @@ impl LogInfo {
     }
 
     /// Whether the log has `cleanup.policy=compact`, without `delete`. Kafka clients then rely on the last record of
-    /// each key, so the log has no retention.
+    /// each key, so the log has no retention. To find out whether compaction runs, use [`Self::is_compacted`].
     pub fn is_compact(&self) -> bool {
         self.properties.get("cleanup.policy").is_some_and(|policy| policy == "compact")
     }

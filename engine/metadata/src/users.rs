@@ -146,10 +146,10 @@ pub struct UserView {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum UserChange {
-    /// Adds the user, or replaces its verifiers for these mechanisms. The key must be random. The core keeps the one
-    /// that came with its first user, because it cannot generate random numbers itself.
+    /// Adds the user, or replaces its verifiers for these mechanisms. The caller supplies a random [`DecoyKey`],
+    /// because the core cannot generate random numbers. The core keeps only the key that came with its first user.
     Set(Vec<Verifier>, DecoyKey),
-    /// Like [`Self::Set`], but leaves an existing user as it is, whose password is newer than that in a backup.
+    /// Like [`Self::Set`], but does not change an existing user, because its password may be newer than the backup's.
     Restore(Vec<Verifier>, DecoyKey),
     /// Removes the user.
     Remove,
@@ -181,7 +181,7 @@ impl Users {
         self.by_id.range(first..).map(|(_, user)| &**user)
     }
 
-    /// The cluster's key for decoys, or `None` if it has never had a user.
+    /// The cluster's [`DecoyKey`], or `None` if it has never had a user.
     pub fn decoy_key(&self) -> Option<DecoyKey> {
         self.decoy_key
     }

@@ -331,7 +331,7 @@ impl Pipe {
     pub fn track_partial_frame(&mut self, now: Monotonic) {
         let frame_number = self.inbound.frames_consumed();
         if !self.receiving {
-            self.partial_bytes = self.inbound.arrived_bytes(); // a receive borrows the buffers
+            self.partial_bytes = self.inbound.arrived_bytes(); // while a receive is in flight, it owns the buffers
         }
         self.partial_frame = match self.partial_frame {
             _ if !self.inbound.is_partial() => None,

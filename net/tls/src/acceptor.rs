@@ -18,16 +18,16 @@ use tidelog_connection::ByteLayer;
 /// The certificates that an [`Acceptor`] requires from its clients.
 #[derive(Debug)]
 pub enum ClientCertificates {
-    /// None, so a client has no identity after the handshake.
+    /// No certificate is requested, so a client has no identity after the handshake.
     NotRequested,
-    /// The same as on the node's own port.
+    /// A client needs a certificate of the cluster, as on the node's own port.
     OfCluster {
         /// The CAs that the node trusts.
         ca: PathBuf,
         /// The node's certificate, which names the cluster.
         node_certificate: PathBuf,
     },
-    /// Any that these CAs have signed. The common name is the client's name.
+    /// A client needs a certificate that one of these CAs has signed. Its common name (CN) is the client's name.
     ByCommonName {
         /// The CAs of the clients.
         ca: PathBuf,

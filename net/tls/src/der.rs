@@ -1,4 +1,4 @@
-//! The little of DER, the encoding of certificates, that this crate needs in addition to webpki.
+//! A minimal parser and encoder for DER, the encoding of certificates. It reads fields that webpki does not expose.
 
 use std::ops::Range;
 

@@ -4,8 +4,11 @@
 //! `tidelog://CLUSTER/client/NAME`, or a SPIFFE ID. Each end accepts only certificates for the same cluster as its own.
 //! Host names are not verified, because a node may change its address.
 //!
-//! - **Guarantees.** No byte of a frame is sent or delivered before the other end is authenticated. TLS sessions are
-//!   never resumed.
+//! A Kafka listener can have other rules. Depending on its settings, it also allows TLS 1.2, identifies clients by their
+//! common names, or does not request client certificates.
+//!
+//! - **Guarantees.** No byte of a frame is sent or delivered before the handshake is complete, which authenticates the
+//!   other end unless it was not asked for a certificate. TLS sessions are never resumed.
 //! - **Out of scope.** Sockets, cluster membership, and permissions.
 //!
 //! `docs/operations/security.md` describes the setup.

@@ -76,7 +76,7 @@ impl core::fmt::Display for CertificateName {
     }
 }
 
-/// Returns the client that the only common name (CN) in a certificate's `subject` names.
+/// Returns the client whose name is the common name (CN) in a certificate's `subject`. There must be exactly one CN.
 pub(crate) fn client_by_common_name(subject: &[u8]) -> Result<Principal, String> {
     /// The encoded object identifier 2.5.4.3.
     const COMMON_NAME: &[u8] = &[0x06, 3, 85, 4, 3];

@@ -38,8 +38,8 @@ async fn read_entry(
 }
 
 impl SetCopy {
-    /// Returns `None` if the partition, which had these `bounds` just now, has no set. `files` are those in its
-    /// directory.
+    /// Prepares the copy, or returns `None` if the partition has no carried set. `bounds` are the partition's current
+    /// bounds, and `files` are the files that the destination has for it.
     pub(crate) async fn begin(
         uploader: &Uploader<'_>,
         remote: &RemotePartition,
@@ -69,7 +69,7 @@ impl SetCopy {
         self.set.end
     }
 
-    /// Returns the copy of what a trim to `start` leaves of the set.
+    /// Skips the offsets below `start`, which were trimmed. Returns `None` if the whole set was trimmed.
     pub(crate) fn trimmed_to(self, start: Offset) -> Option<SetCopy> {
         (start < self.set.end).then_some(SetCopy { start: start.max(self.start), ..self })
     }

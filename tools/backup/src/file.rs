@@ -108,7 +108,7 @@ impl Link {
     }
 }
 
-/// A backup file that contains consecutive carried entries, which hold the survivors of one round of compaction.
+/// A backup file that contains consecutive carried entries, with records that survived one round of compaction.
 #[derive(Clone, Debug)]
 pub(crate) struct SetFile {
     /// The offsets that the entries cover.

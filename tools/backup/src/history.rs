@@ -20,6 +20,7 @@ use tidelog_types::checksum;
 
 /// The newest format of an entry.
 const FORMAT_MAX: u32 = 3;
+/// The format of a prune entry, which has not changed since version 0.2.
 pub(crate) const PRUNE_FORMAT: u32 = 2;
 const ENTRIES_DIR: &str = "backups";
 /// After each entry, an empty *receipt* file is written to this directory, so that the loss of the newest entry is

@@ -97,7 +97,7 @@ impl Coverage {
                 .map(|(span, _)| span.end)
                 .or(self.has_complete_backup.then_some(Offset::ZERO));
             // The log of Kafka's consumer groups is exempt, because it rewrites its rows before it removes the old
-            // ones. The records that compaction has replaced are no gap either, although they end the span.
+            // ones. Records that compaction has replaced do not count as a gap either, but a new span begins after them.
             if let Some(covered_end) =
                 covered_end.filter(|covered_end| *covered_end < saved.log_start() && log != LogName::GROUPS)
             {

@@ -116,7 +116,8 @@ pub(crate) struct ImportStep<'a> {
 }
 
 impl ImportStep<'_> {
-    /// The `offsets` of a step that imports carried entries. They take no offsets, so all of them belong to the step.
+    /// The `offsets` of a step that imports carried entries. These entries consume no offsets, so the range is unlimited
+    /// in order to select every entry of the file.
     const CARRIED: Offsets = Offsets { start: Offset::ZERO, end: Offset(u64::MAX) };
 
     pub(crate) fn is_carried(&self) -> bool {
@@ -440,7 +441,8 @@ impl Planner<'_> {
         // A carried set replaces the records below the saved start, if none of them is newer than the target time.
         let usable_set =
             |partition: &SavedPartition| partition.carried.clone().filter(|set| set.is_complete_at(until));
-        // It must not begin after the base's start, because a later trim is to be undone.
+        // The later backup's set is not used if it begins after the base's start, because the restore must undo a trim
+        // that happened after the base backup.
         let has_later_set = usable_set(saved).is_some_and(|set| set.start <= at_base.log_start());
         let start =
             if has_later_set { saved.bounds.start } else { at_base.bounds.start.min(saved.bounds.start) };

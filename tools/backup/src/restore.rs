@@ -439,7 +439,8 @@ impl<'a> PartitionRestore<'a> {
             }
             let content = timestamp_max.map_or(content.clone(), |limit| clamp_timestamps(&content, limit));
             let batches = split_into_batches(&content, step.offsets);
-            // A carried entry that overtook the first one would begin the set, so these are not pipelined.
+            // Carried entries are imported one batch at a time. If they were pipelined, a later entry could arrive
+            // first, and the partition would take it for the beginning of the set.
             let import = async {
                 for batches in batches.chunks(if step.is_carried() { 1 } else { usize::MAX }) {
                     self.remote.import(batches).await?;

@@ -53,8 +53,9 @@ const EVALUATION_NS: u64 = 5000;
 const RESPONSE_SHARE_DIVISOR: usize = 32;
 /// The maximum unsent bytes that the kernel buffers for a connection, which the client's account cannot track.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
-/// An upload is *steady* if it has averaged this many bytes per second, and has not paused for `UPLOAD_PAUSE_MAX`.
+/// An upload (a request that is still arriving) is *steady* if it has averaged at least this many bytes per second.
 const UPLOAD_RATE_MIN: u64 = 16 << 10;
+/// An upload is not steady while no byte of it has arrived for this long.
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(3);
 const TOO_MANY_LONG_POLLS: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(200), reason: BusyReason::Waits };
@@ -911,7 +912,8 @@ impl ClientServer {
         let is_upload_steady = since_received < UPLOAD_PAUSE_MAX
             && upload_time
                 .is_some_and(|time| pipe.partial_bytes() as u64 >= time.as_secs() * UPLOAD_RATE_MIN);
-        // A client on a narrow link gets more time, because its retry would be just as slow.
+        // A steady upload may exceed the timeout, because on a slow link its retry would take just as long. This
+        // exception ends as soon as an upload is paused.
         let is_frame_overdue = upload_time.is_some_and(|time| time >= limits.frame_timeout)
             && (!is_upload_steady || self.uploads.values().any(|(_, key)| self.is_upload_paused(*key)));
         // This timeout also applies to a connection that is waiting for memory, because the clients that hold the
@@ -939,7 +941,7 @@ impl ClientServer {
             );
         }
         // A client that is waiting for memory gets a keepalive too. The write also detects whether it is still
-        // connected. A client whose request is still arriving gets one because it would take the silence for a failure.
+        // connected. So does a client with a steady upload, which would otherwise conclude that the node has failed.
         if since_sent >= limits.client_keepalive
             && (requests.pending.len() > 0 || *pause_reason != PauseReason::NotPaused || is_upload_steady)
             && !requests.has_responses()

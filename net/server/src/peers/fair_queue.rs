@@ -37,11 +37,11 @@ pub(super) struct Fragment {
 /// The limits of one send.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SendLimits {
-    /// The bytes that the send should have.
+    /// The target size of the send.
     pub(super) budget_bytes: usize,
-    /// The bytes that it has already.
+    /// The bytes that the send already contains, such as urgent messages.
     pub(super) used_bytes: usize,
-    /// A larger message is fragmented.
+    /// The size of the largest message that is sent without fragmentation.
     pub(super) whole_bytes_max: usize,
 }
 

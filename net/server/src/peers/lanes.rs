@@ -31,10 +31,10 @@ use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 /// the sending and the receiving replica.
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
 
-/// The appends that one partition may have queued, in send budgets. They last longer than a heartbeat interval, after
-/// which the leader adds more at the latest.
+/// The limit on the bytes that one partition may queue on a slow link, as a multiple of the send budget. Sending them
+/// takes longer than a heartbeat interval, and the leader queues more at least that often, so the link stays busy.
 const QUEUED_BUDGETS_MAX: usize = 64;
-/// The share of the limit on bulk data that is reserved for small appends of partitions that have nothing queued.
+/// The limit on bulk data, divided by this number, is reserved for small appends of partitions with nothing queued.
 const RESERVE_DIVISOR: usize = 4;
 
 /// A queued frame, described by how much of its lane's arrays it covers.
@@ -269,7 +269,7 @@ impl Lanes {
         !self.waiting.is_empty()
     }
 
-    /// Whether a partition has messages among those of [`Self::has_backlog`].
+    /// Whether bulk messages of this partition wait for a later send than the next one.
     pub(crate) fn has_backlog_of(&self, partition: PartitionId) -> bool {
         self.waiting.bytes_of(partition) > 0
     }

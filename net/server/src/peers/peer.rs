@@ -259,8 +259,8 @@ impl Channel {
         }
     }
 
-    /// Notices a send that the link has held up for `blocked_after`, and expires what was observed long ago. Call it
-    /// periodically.
+    /// Marks the channel as congested if a send with bulk data has been in flight for `blocked_after`. Otherwise, lets
+    /// an old congestion mark and an old measurement of the send budget expire. Call it periodically.
     pub(crate) fn observe_link(&mut self, io: &dyn Io, pipe: &Pipe, blocked_after: Duration) {
         let now = io.clock().now;
         if self.lanes.bulk_bytes() > 0 && pipe.is_sending() && now.since(pipe.last_sent) >= blocked_after {
