@@ -182,14 +182,39 @@ impl Peers {
         }
     }
 
-    /// Returns the peers that answer but lead nothing, and whose catalog has lagged for `lag_max`, as it does on a
-    /// full disk. Such a peer closes the connections of its clients.
-    pub(super) fn outdated_nodes(&self, lag_max: Duration) -> BTreeSet<NodeId> {
+    /// Returns the peers that answer, but close the connections of their clients. Such a peer leads no partition, and
+    /// either one of its shards is silent, or its catalog has lagged for `lag_max`, as it does on a full disk.
+    pub(super) fn unavailable_nodes(&self, lag_max: Duration) -> BTreeSet<NodeId> {
         let lagging = self.answered().filter(|(_, state)| state.lag.is_some_and(|(_, time)| time >= lag_max));
         let mut nodes = BTreeSet::from_iter(lagging.map(|(id, _)| id.node));
+        let silent = self.probes.iter().filter(|(_, state)| self.is_silent(state));
+        let silent = Vec::from_iter(silent.map(|(id, _)| *id));
+        if !silent.is_empty() {
+            let answering = BTreeSet::from_iter(self.answered().map(|(id, _)| id.node));
+            nodes.extend(silent.iter().map(|id| id.node).filter(|node| answering.contains(node)));
+        }
         let leading = self.answered().filter(|(_, state)| state.report.as_ref().is_some_and(|it| it.leads));
         leading.for_each(|(id, _)| _ = nodes.remove(&id.node));
+        // If only the link from this node is broken, a silent shard may still lead partitions.
+        for id in silent {
+            if nodes.contains(&id.node) && self.has_referral(id) {
+                nodes.remove(&id.node);
+            }
+        }
         nodes
+    }
+
+    /// Whether a peer sends the clients of any partition to the shard that `id` probes.
+    fn has_referral(&self, id: ProbeId) -> bool {
+        let Some(host) = self.host(id.node) else { return false };
+        let reports = self.answered().filter_map(|(_, state)| state.report.as_ref());
+        reports.filter(|report| report.contacts.contains(&id.node)).any(|report| {
+            let partitions = (report.routes.first.0..=u64::MAX).map(PartitionId);
+            partitions.take(report.routes.partitions.len()).any(|partition| {
+                ProbeId::covering(host, partition) == id
+                    && report.route(partition).is_some_and(|(named, _)| named == id.node)
+            })
+        })
     }
 
     /// The probes of the shards that are not silent.

@@ -202,8 +202,8 @@ impl Answers<'_> {
     /// The nodes to list as brokers. Admin clients wait for an answer from each of them, so a node that serves nobody is
     /// omitted. But clients forget a broker that is not listed, so a minority lists all nodes.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &Host> {
-        let outdated = self.view.peers.outdated_nodes(self.view.timeout);
-        let serves = move |node| self.is_running(node) && !outdated.contains(&node);
+        let unavailable = self.view.peers.unavailable_nodes(self.view.timeout);
+        let serves = move |node| self.is_running(node) && !unavailable.contains(&node);
         self.view.peers.hosts().filter(move |host| self.is_in_minority || serves(host.node))
     }
 

@@ -10,7 +10,7 @@ use tidelog_types::{Generation, Index, Position};
 const SERVING: Availability = Availability::Serving;
 const TICK_MS: u64 = 200;
 
-/// The surroundings of the view. The local node has two shards, and each peer has one.
+/// The surroundings of the view. The local node has two shards, and by default each peer has one.
 struct Fixture {
     view: BrokerView,
     core: Core,
@@ -22,6 +22,8 @@ struct Fixture {
     peers_ahead_by: u64,
     /// The peers whose catalog stays at a version.
     stuck_versions: BTreeMap<u64, u64>,
+    /// The peers' shards at this port do not answer.
+    silent_port: Option<u16>,
     shard_progress: [u64; 2],
     stopped_shards: ShardSet,
     leading_shards: ShardSet,
@@ -45,6 +47,7 @@ impl Fixture {
             reports: (2..=nodes).map(|node| (node, Vec::new())).collect(),
             peers_ahead_by: 0,
             stuck_versions: BTreeMap::new(),
+            silent_port: None,
             shard_progress: [0; 2],
             stopped_shards: ShardSet(0),
             leading_shards: ShardSet(0),
@@ -79,12 +82,14 @@ impl Fixture {
                     None => PartitionRoute::Unknown,
                 };
                 let stuck_version = self.stuck_versions.get(&probe.id.node.0).copied();
-                let routes = self.reports.get(&probe.id.node.0).map(|leaders| Routes {
-                    map_version: stuck_version.unwrap_or(self.version() + self.peers_ahead_by),
-                    hosts: self.hosts.clone(),
-                    first: PartitionId(0),
-                    partitions: leaders.iter().map(route).collect(),
-                });
+                let is_silent = self.silent_port == Some(probe.address.port());
+                let routes =
+                    self.reports.get(&probe.id.node.0).filter(|_| !is_silent).map(|leaders| Routes {
+                        map_version: stuck_version.unwrap_or(self.version() + self.peers_ahead_by),
+                        hosts: self.hosts.clone(),
+                        first: PartitionId(0),
+                        partitions: leaders.iter().map(route).collect(),
+                    });
                 self.view.peers.record(probe.id, routes.map(Arc::new));
             }
             self.now_ms += TICK_MS;
@@ -142,6 +147,29 @@ fn peer_with_outdated_catalog_is_not_listed_unless_it_leads_a_partition() {
         assert_eq!((fixture.run(200), fixture.brokers()), (SERVING, brokers));
     }
     fixture.stuck_versions.clear();
+    assert_eq!((fixture.run(200), fixture.brokers()), (SERVING, vec![1, 2, 3]));
+}
+
+#[test]
+fn peer_with_hung_shard_is_not_listed_unless_it_leads_a_partition() {
+    let mut fixture = Fixture::serving(3, &[&[1, 2, 3], &[1, 2, 3]]);
+    // Node 3 gets a second shard, which holds partition 1 and does not answer.
+    fixture.hosts[2].ports = vec![2];
+    fixture.view.peers.set_hosts(&fixture.hosts);
+    fixture.silent_port = Some(2);
+    assert_eq!((fixture.run(2800), fixture.brokers()), (SERVING, vec![1, 2, 3]));
+    assert_eq!((fixture.run(200), fixture.brokers()), (SERVING, vec![1, 2]));
+    for (of_node_2, of_node_3, brokers) in [
+        // The shard that runs leads partition 0.
+        (vec![0, 2], vec![3, 0], vec![1, 2, 3]),
+        // Node 2 still follows the silent shard, so only the link from node 1 is broken.
+        (vec![2, 3], vec![2, 0], vec![1, 2, 3]),
+        (vec![2, 2], vec![2, 0], vec![1, 2]),
+    ] {
+        fixture.reports = [(2, of_node_2), (3, of_node_3)].into();
+        assert_eq!((fixture.run(200), fixture.brokers()), (SERVING, brokers));
+    }
+    fixture.silent_port = None;
     assert_eq!((fixture.run(200), fixture.brokers()), (SERVING, vec![1, 2, 3]));
 }
 
