@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 use tidelog_metadata::{LogInfo, PermissionKind};
-use tidelog_net::internal::{Pool, PortClient, PortIdentity};
+use tidelog_net::internal::{PortClient, PortIdentity};
 use tidelog_node::{Error, PartitionId, RequestError};
 use tidelog_protocol::{Cost, Request};
 use tidelog_types::{Monotonic, PrincipalId};
@@ -194,11 +194,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Returns an empty reservation in the pool of responses, or in that of decoded requests.
-    pub(crate) fn new_reservation(&self, pool: Pool) -> Reservation<'_> {
-        self.reservation_for(if pool == Pool::Responses { Purpose::Response } else { Purpose::Request })
-    }
-
+    /// Returns an empty reservation.
     pub(crate) fn reservation_for(&self, purpose: Purpose) -> Reservation<'_> {
         Reservation { client: self, claim: Claim::new(self.connection, purpose) }
     }

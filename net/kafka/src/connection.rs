@@ -27,7 +27,6 @@ use futures_util::{FutureExt, StreamExt};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
-use tidelog_net::internal::Pool;
 
 /// The maximum size of a Produce request (the same as in Kafka), and of any other request.
 const PRODUCE_BYTES_MAX: usize = 100 << 20;
@@ -82,7 +81,7 @@ async fn receive<'c>(
         *buffer = BytesMut::from(&buffer[..]);
     }
     let client_id = Option::<String>::read(&mut body).ok_or_else(|| malformed(api))?.unwrap_or_default();
-    let decoded = client.new_reservation(Pool::Requests);
+    let decoded = client.reservation_for(Purpose::Request);
     let uncharged_bytes = length - upload.bytes();
     Ok(Frame { client, api, version, correlation_id, client_id, body, uncharged_bytes, upload, decoded })
 }

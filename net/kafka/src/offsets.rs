@@ -3,6 +3,7 @@
 use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
 use crate::lock;
+use crate::memory::Purpose;
 use crate::reads::{read, read_error_code};
 use crate::time_index::{Match, Target, scan_page};
 use crate::wire::messages::{delete_records, list_offsets};
@@ -11,7 +12,6 @@ use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tidelog_metadata::PermissionKind;
-use tidelog_net::internal::Pool;
 use tidelog_node::{ConsistencyLevel, LocalReplica, Offset};
 use tidelog_protocol::{Bounds, Operation, Request, Start};
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -174,7 +174,7 @@ async fn search(
     bounds: Bounds,
 ) -> Result<Option<Match>, Code> {
     let (node, time_indexes) = (&client.gateway.node, &client.gateway.time_indexes);
-    let (index, mut memory) = (time_indexes.of(replica.id()), client.new_reservation(Pool::Responses));
+    let (index, mut memory) = (time_indexes.of(replica.id()), client.reservation_for(Purpose::Response));
     let mut gap_pages_left = if time_indexes.is_rebuilding(replica.id()) { 0 } else { GAP_PAGES_MAX };
     lock(&index).observe(bounds);
     loop {

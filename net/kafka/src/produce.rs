@@ -10,6 +10,7 @@ use crate::catalog::Catalog;
 use crate::client::Client;
 use crate::failed_batches::hash_partition;
 use crate::gateway::Gateway;
+use crate::memory::Purpose;
 use crate::reads::read;
 use crate::time_index::{SharedIndex, Span};
 use crate::topic_config::{has_append_time, needs_keys};
@@ -23,7 +24,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tidelog_metadata::PermissionKind;
-use tidelog_net::internal::Pool;
 use tidelog_node::errors::BusyReason;
 use tidelog_node::{
     Appended, Batch, ConsistencyLevel, Error, LocalReplica, Offset, PartitionId, Pending, RequestError,
@@ -333,7 +333,7 @@ async fn read_append_time(
     high_water: Index,
 ) -> Option<i64> {
     // A new entry shares its buffer with the shard's cache. An older one may come from the disk, and have any size.
-    let mut memory = client.new_reservation(Pool::Responses);
+    let mut memory = client.reservation_for(Purpose::Response);
     if appended.position.index <= high_water {
         memory.grow(APPEND_BYTES_MAX).await;
     }

@@ -2,12 +2,12 @@
 
 use crate::catalog::Catalog;
 use crate::client::{Client, Reservation};
+use crate::memory::Purpose;
 use crate::reads::read_error_code;
 use crate::wire::messages::describe_producers::{self, PartitionResult, Producer};
 use crate::wire::{Code, Rejection, flatten, regroup};
 use std::time::Duration;
 use tidelog_metadata::PermissionKind;
-use tidelog_net::internal::Pool;
 use tidelog_protocol::ProducerSession;
 
 /// The timeout of a whole request, which has none of its own.
@@ -24,7 +24,7 @@ pub(crate) async fn describe(
 ) -> describe_producers::Response {
     let node = &client.gateway.node;
     let catalog = node.catalog_with(flatten(&request.topics).map(|(name, index)| (name, *index))).await;
-    let (deadline, mut memory) = (node.now().after(TIMEOUT), client.new_reservation(Pool::Responses));
+    let (deadline, mut memory) = (node.now().after(TIMEOUT), client.reservation_for(Purpose::Response));
     let mut results = Vec::new();
     for (name, &index) in flatten(&request.topics) {
         let timeout = deadline.since(node.now());

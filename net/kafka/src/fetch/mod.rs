@@ -14,6 +14,7 @@ mod session;
 use crate::brokers::broker_id;
 use crate::catalog::Catalog;
 use crate::client::{Client, Reservation};
+use crate::memory::Purpose;
 use crate::node::LEADER_CHECK_INTERVAL;
 use crate::subscriptions::{Slot, Subscriber};
 use crate::wire::Code;
@@ -24,7 +25,6 @@ use redirects::{Redirects, voter_in_zone};
 use session::Session;
 use std::time::Duration;
 use tidelog_metadata::PermissionKind;
-use tidelog_net::internal::Pool;
 use tidelog_node::Pending;
 use tidelog_node::internal::feature_level;
 use tidelog_protocol::Records;
@@ -92,7 +92,7 @@ impl<'a> Fetcher<'a> {
             release_request();
         }
         let wait_max = if holds_request { REQUEST_MEMORY_CHECK_INTERVAL } else { Duration::MAX };
-        let mut memory = self.client.new_reservation(Pool::Responses);
+        let mut memory = self.client.reservation_for(Purpose::Response);
         let mut catalog = Some(self.catalog().await);
         while !self.session.is_empty() {
             let unread = self.visit_due(catalog.take(), &mut draft).await;

@@ -6,11 +6,11 @@ use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_GROUP, DESCRIBE_TOPIC, WRITE_GROUP};
 use crate::coordinator::group::{Context, Group};
 use crate::coordinator::records::{Commit, GroupRecord, TopicPartition};
+use crate::memory::Purpose;
 use crate::wire::messages::{offset_commit, offset_delete, offset_fetch};
 use crate::wire::{Code, Topic, flatten, regroup};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{LogInfo, PermissionKind};
-use tidelog_net::internal::Pool;
 
 /// Kafka's default of `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4096;
@@ -109,7 +109,7 @@ async fn committed_offsets(
 ) -> Result<BTreeMap<TopicPartition, Commit>, Code> {
     let (node, handle) =
         (&client.gateway.node, GroupHandle::open(client, &request.group, DESCRIBE_GROUP).await?);
-    let mut memory = client.new_reservation(Pool::Responses);
+    let mut memory = client.reservation_for(Purpose::Response);
     memory.grow(handle.with_group(|group, _| Ok(group.stored.offset_bytes))?).await;
     let requested_partitions = request
         .topics
