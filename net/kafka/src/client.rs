@@ -109,6 +109,21 @@ impl<'a> Client<'a> {
             })
     }
 
+    /// Returns the bit field of the ACL operations that the client may perform on `name`, or `i32::MIN` if it was not
+    /// requested. `table` has the bits of some operations, each with the permissions that allow them.
+    pub(crate) fn authorized_operations(
+        &self,
+        is_requested: bool,
+        table: &[(i32, &[PermissionKind])],
+        name: Option<&str>,
+    ) -> i32 {
+        if !is_requested {
+            return i32::MIN;
+        }
+        let allowed = table.iter().filter(|(_, permissions)| self.has_permission(permissions, name));
+        allowed.map(|(bits, _)| bits).sum()
+    }
+
     /// Like [`Self::has_permission`], but audits a denial and returns its error code.
     pub(crate) fn require(&self, permissions: &[PermissionKind], name: &str) -> Result<(), Code> {
         if self.has_permission(permissions, Some(name)) {

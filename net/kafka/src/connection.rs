@@ -19,7 +19,7 @@ use crate::memory::{
 use crate::produce::Producer;
 use crate::wire::messages::{self as m, APIS};
 use crate::wire::{Api, ApiRequest, Code, Decoder, Encoder, Wire};
-use crate::{admin, configs, groups, offsets, produce, topics, users};
+use crate::{admin, configs, groups, metadata, offsets, produce, topics, users};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::{Either, LocalBoxFuture, select};
 use futures_util::stream::FuturesOrdered;
@@ -216,8 +216,8 @@ impl Frame<'_> {
             m::list_offsets::KEY => call!(offsets::list, version),
             m::delete_records::KEY => call!(offsets::trim),
             m::init_producer_id::KEY => call!(produce::init_producer),
-            m::metadata::KEY => describe!(topics::metadata, version),
-            m::describe_cluster::KEY => call!(topics::describe_cluster),
+            m::metadata::KEY => describe!(metadata::describe_topics, version),
+            m::describe_cluster::KEY => call!(metadata::describe_cluster),
             m::create_topics::KEY => call!(topics::create),
             m::delete_topics::KEY => call!(topics::delete),
             m::create_partitions::KEY => call!(topics::create_partitions),

@@ -11,7 +11,7 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Connections | `port`, `connection`, `authentication`, `channel` |
-//! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups`, `admin`, `users` |
+//! | Request handlers | `produce`, `fetch`, `offsets`, `metadata`, `topics`, `configs`, `groups`, `admin`, `users` |
 //! | Authorization and accounting for one connection | `client` |
 //! | The state that all connections share | `gateway`, which owns `auto_creation`, `brokers`, `compaction`, `coordinator`, `failed_batches`, `handshakes`, `memory`, `subscriptions` and `time_index` |
 //! | The settings of a port, and the exchange of a login | `listener`, [`sasl`] |
@@ -40,6 +40,7 @@ mod groups;
 mod handshakes;
 mod listener;
 mod memory;
+mod metadata;
 mod node;
 mod offsets;
 mod port;

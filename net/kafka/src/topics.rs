@@ -1,23 +1,20 @@
-//! The Metadata and DescribeCluster APIs, and the creation, expansion and deletion of topics. Every broker acts as the
-//! controller.
+//! The CreateTopics, CreatePartitions and DeleteTopics APIs. Every broker acts as the controller.
 //!
 //! The topics are stored in the consistent core (the cluster's metadata Raft group), and a [`Catalog`] is this node's
 //! copy of them. A catalog is *fresh* if the core has confirmed it during the current request.
 
 use crate::auto_creation::AutoCreation;
-use crate::brokers::{Layout, broker_id};
 use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
-use crate::gateway::Gateway;
 use crate::millis;
 use crate::topic_config::TopicConfig;
-use crate::wire::messages::{create_partitions, create_topics, delete_topics, describe_cluster, metadata};
+use crate::wire::messages::{create_partitions, create_topics, delete_topics};
 use crate::wire::{Code, Rejection};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, stream};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_metadata::{Command, LogInfo, LogSpec, PartitionMap, PermissionKind};
+use tidelog_metadata::{Command, LogInfo, LogSpec, PermissionKind};
 use tidelog_node::errors::LogRejection;
 use tidelog_node::logs::LogChange;
 use tidelog_node::{Cluster, Error};
@@ -37,41 +34,6 @@ const BLOCKING_CODES: &[Code] = &[
     Code::INVALID_REPLICATION_FACTOR,
     Code::POLICY_VIOLATION,
 ];
-
-/// Kafka's ACL operations on a topic as bit masks, each with the permissions that allow it. In order: Read; Write;
-/// Create, Delete, Alter and AlterConfigs; Describe and DescribeConfigs.
-const TOPIC_OPERATIONS: &[(i32, &[PermissionKind])] = &[
-    (1 << 3, &[PermissionKind::ReadLogs]),
-    (1 << 4, &[PermissionKind::AppendLogs]),
-    (0b111 << 5 | 1 << 11, &[PermissionKind::OwnLogs]),
-    (1 << 8 | 1 << 10, DESCRIBE_TOPIC),
-];
-/// The same for the cluster. In order: Create; Alter, ClusterAction and AlterConfigs; Describe and DescribeConfigs;
-/// IdempotentWrite.
-const CLUSTER_OPERATIONS: &[(i32, &[PermissionKind])] = &[
-    (1 << 5, &[PermissionKind::OwnLogs]),
-    (0b10101 << 7, &[PermissionKind::Admin]),
-    (1 << 8 | 1 << 10, DESCRIBE_TOPIC),
-    (1 << 12, &[PermissionKind::AppendLogs]),
-];
-
-/// Returns the bit field of the operations that the client is authorized for, or `i32::MIN` if it was not requested.
-pub(crate) fn authorized_operations(
-    client: &Client<'_>,
-    is_requested: bool,
-    table: &[(i32, &[PermissionKind])],
-    name: Option<&str>,
-) -> i32 {
-    if is_requested {
-        table
-            .iter()
-            .filter(|(_, permissions)| client.has_permission(permissions, name))
-            .map(|(bits, _)| bits)
-            .sum()
-    } else {
-        i32::MIN
-    }
-}
 
 /// Returns the timeout for an admin request. It has a minimum, because some clients send 0 for "do not wait".
 pub(crate) fn admin_timeout(timeout_ms: i32) -> Duration {
@@ -130,148 +92,12 @@ pub(crate) fn owned_topic<'c>(
     }
 }
 
-fn cluster_id(gateway: &Gateway) -> Option<String> {
-    gateway.node.cluster.backend().cluster_tag().map(|tag| format!("tidelog-{tag:08x}"))
-}
-
-pub(crate) async fn metadata(
-    client: &Client<'_>,
-    request: metadata::Request,
-    version: i16,
-) -> metadata::Response {
-    // No list requests all topics. In version 0, so does an empty list.
-    let (gateway, requested) =
-        (client.gateway, request.topics.filter(|topics| version > 0 || !topics.is_empty()));
-    let mut catalog = gateway.node.catalog();
-    let (mut names, mut seen, mut creation_errors) = (Vec::new(), BTreeSet::new(), BTreeMap::new());
-    let mut unknown_ids = Vec::new();
-    match requested {
-        // From version 12, a request may identify topics by their IDs. As in Kafka, its names are then ignored.
-        Some(requested) if version >= 12 && requested.iter().any(|topic| topic.id != 0) => {
-            let ids = requested.iter().map(|topic| topic.id).filter(|id| *id != 0);
-            (names, unknown_ids) = look_up_ids(client, ids.collect()).await;
-        }
-        Some(requested) => names.extend(
-            requested
-                .into_iter()
-                .map(|topic| topic.name.unwrap_or_default())
-                .filter(|name| seen.insert(name.clone())),
-        ),
-        None => names.extend(
-            catalog
-                .map
-                .logs()
-                .map(|log| log.name.clone())
-                .filter(|name| catalog.topic(name).is_some() && is_visible(client, name)),
-        ),
-    }
-    // Every topic has a partition 0, so this refreshes the catalog if any topic is missing.
-    catalog = gateway.node.catalog_with(names.iter().map(|name| (&**name, 0))).await;
-    // A topic that was found by its ID, and has been deleted since, must not be created again. Only the names that the
-    // client has sent are in `seen`.
-    let may_create = request.allow_auto_topic_creation && gateway.node.options.auto_create;
-    for name in names.iter().filter(|name| may_create && seen.contains(*name)) {
-        if catalog.is_fresh
-            && catalog.map.log_named(name).is_none()
-            && name.parse::<LogName>().is_ok()
-            && client.has_permission(&[PermissionKind::OwnLogs], Some(name))
-        {
-            creation_errors
-                .extend(create_automatically(client, &catalog, name).await.err().map(|code| (name, code)));
-            catalog = gateway.node.fresh_catalog().await;
-        }
-    }
-    let started_at = gateway.node.now();
-    let mut topics = Vec::from_iter(names.iter().map(|name| {
-        let response = metadata::TopicMetadata {
-            name: Some(name.clone()),
-            is_internal: name == LogName::GROUPS,
-            ..Default::default()
-        };
-        let code = match client.partition(&catalog, DESCRIBE_TOPIC, name, 0) {
-            Ok((log, _)) => {
-                let operation_bits = authorized_operations(
-                    client,
-                    request.include_topic_authorized_operations,
-                    TOPIC_OPERATIONS,
-                    Some(name),
-                );
-                return metadata::TopicMetadata {
-                    id: log.topic_id(),
-                    authorized_operations: operation_bits,
-                    ..response
-                };
-            }
-            _ if name.parse::<LogName>().is_err() => Code::INVALID_TOPIC,
-            // A client would conclude from an unknown topic that the name is free.
-            Err(Code::UNKNOWN_TOPIC_OR_PARTITION) if catalog.deleting_topic(name).is_some() => {
-                Code::LEADER_NOT_AVAILABLE
-            }
-            Err(code)
-                if code == Code::NOT_LEADER
-                    || creation_errors.get(name).is_some_and(|code| code.is_retriable()) =>
-            {
-                Code::LEADER_NOT_AVAILABLE
-            }
-            Err(code) => code,
-        };
-        metadata::TopicMetadata { code, ..response }
-    }));
-    let (brokers, controller) =
-        gateway.brokers.with_layout(&gateway.node, client.listener, &catalog.map, |layout| {
-            for topic in topics.iter_mut().filter(|topic| topic.code == Code::NONE) {
-                let log = topic.name.as_ref().and_then(|name| catalog.topic(name));
-                topic.partitions =
-                    log.map(|log| partition_metadata(layout, &catalog.map, log)).unwrap_or_default();
-            }
-            (layout.brokers().cloned().collect(), layout.controller())
-        });
-    topics.extend(unknown_ids);
-    client.charge_cpu(gateway.node.now().since(started_at));
-    let operation_bits = authorized_operations(
-        client,
-        request.include_cluster_authorized_operations,
-        CLUSTER_OPERATIONS,
-        None,
-    );
-    metadata::Response {
-        brokers,
-        cluster: cluster_id(gateway),
-        controller,
-        topics,
-        authorized_operations: operation_bits,
-        throttle_ms: 0,
-    }
-}
-
-/// Returns the names of the topics with these IDs, and a response for each ID that the client cannot see.
-async fn look_up_ids(
-    client: &Client<'_>,
-    ids: BTreeSet<u128>,
-) -> (Vec<String>, Vec<metadata::TopicMetadata>) {
-    let look_up = |catalog: &Catalog| {
-        let (started_at, mut unknown_ids) = (client.gateway.node.now(), ids.clone());
-        let logs = catalog.map.logs().filter(|log| {
-            ids.contains(&log.topic_id())
-                && catalog.topic(&log.name).is_some()
-                && is_visible(client, &log.name)
-                && unknown_ids.remove(&log.topic_id())
-        });
-        let names = Vec::from_iter(logs.map(|log| log.name.clone()));
-        let code = if catalog.is_fresh { Code::UNKNOWN_TOPIC_ID } else { Code::LEADER_NOT_AVAILABLE };
-        let responses =
-            unknown_ids.into_iter().map(|id| metadata::TopicMetadata { code, id, ..Default::default() });
-        client.charge_cpu(client.gateway.node.now().since(started_at));
-        (names, Vec::from_iter(responses))
-    };
-    match look_up(&client.gateway.node.catalog()) {
-        (names, unknown) if unknown.is_empty() => (names, unknown),
-        _ => look_up(&client.gateway.node.fresh_catalog().await),
-    }
-}
-
 /// Creates a topic with the default settings, unless its creation with other settings has just been rejected.
-async fn create_automatically(client: &Client<'_>, catalog: &Catalog, name: &str) -> Result<(), Code> {
+pub(crate) async fn create_automatically(
+    client: &Client<'_>,
+    catalog: &Catalog,
+    name: &str,
+) -> Result<(), Code> {
     let is_blocked = AutoCreation::is_blocked(&client.gateway.node, name, client.id()).await;
     if is_blocked.or(Err(Code::LEADER_NOT_AVAILABLE))? {
         return Err(Code::POLICY_VIOLATION);
@@ -282,70 +108,11 @@ async fn create_automatically(client: &Client<'_>, catalog: &Catalog, name: &str
 
 /// Whether the client may see a topic that it has not requested by name. `__consumer_offsets` is shown only to clients
 /// that may read it.
-fn is_visible(client: &Client<'_>, name: &str) -> bool {
+pub(crate) fn is_visible(client: &Client<'_>, name: &str) -> bool {
     client.has_permission(
         if name == LogName::GROUPS { &[PermissionKind::ReadLogs] } else { DESCRIBE_TOPIC },
         Some(name),
     )
-}
-
-fn partition_metadata(layout: &Layout<'_>, map: &PartitionMap, log: &LogInfo) -> Vec<metadata::Partition> {
-    let describe = |(index, id)| {
-        // Kafka's tools take the first replica for the preferred leader.
-        let mut voters = map.entry(id).map(|entry| entry.members.voters.clone()).unwrap_or_default();
-        let preferred_leader = map.entry(id).map(|entry| entry.preferred_leader);
-        voters.sort_by_key(|node| Some(*node) != preferred_leader);
-        let broker_ids = |is_up| {
-            voters
-                .iter()
-                .filter(|node| layout.is_running(**node) == is_up)
-                .map(|node| broker_id(*node))
-                .collect()
-        };
-        let (code, leader) =
-            layout.leader(id).map_or((Code::LEADER_NOT_AVAILABLE, -1), |broker| (Code::NONE, broker.id));
-        let replicas = voters.iter().copied().map(broker_id).collect();
-        metadata::Partition {
-            code,
-            index,
-            leader,
-            leader_epoch: -1,
-            replicas,
-            in_sync: broker_ids(true),
-            offline: broker_ids(false),
-        }
-    };
-    (0..).zip(log.partitions.iter()).map(describe).collect()
-}
-
-pub(crate) async fn describe_cluster(
-    client: &Client<'_>,
-    request: describe_cluster::Request,
-) -> describe_cluster::Response {
-    const BROKERS: i8 = 1;
-    if request.endpoint_type != BROKERS {
-        let (code, message) = (Code::MISMATCHED_ENDPOINT_TYPE, Some("Tidelog has no controllers".into()));
-        return describe_cluster::Response { code, message, ..Default::default() };
-    }
-    let (node, to_described) = (&client.gateway.node, |metadata::Broker { id, host, port, rack }| {
-        describe_cluster::Broker { id, host, port, rack, is_fenced: false }
-    });
-    let (brokers, controller) =
-        client.gateway.brokers.with_layout(node, client.listener, &node.catalog().map, |layout| {
-            (layout.brokers().cloned().map(to_described).collect(), layout.controller())
-        });
-    describe_cluster::Response {
-        cluster: cluster_id(client.gateway).unwrap_or_default(),
-        controller,
-        brokers,
-        authorized_operations: authorized_operations(
-            client,
-            request.include_authorized_operations,
-            CLUSTER_OPERATIONS,
-            None,
-        ),
-        ..Default::default()
-    }
 }
 
 pub(crate) async fn create(client: &Client<'_>, request: create_topics::Request) -> create_topics::Response {

@@ -9,7 +9,6 @@ use crate::coordinator::records::{PARTITIONS, StoredMember, partition_of_group};
 use crate::coordinator::{Coordinator, NOT_STORED};
 use crate::gateway::Gateway;
 use crate::memory::Purpose;
-use crate::topics::authorized_operations;
 use crate::wire::messages::{
     self as m, delete_groups, describe_groups, find_coordinator, join_group, leave_group, list_groups,
     sync_group,
@@ -339,8 +338,7 @@ pub(crate) async fn describe(
             result.unwrap_or_else(|code| describe_groups::DescribedGroup { code, ..Default::default() });
         groups.push(describe_groups::DescribedGroup {
             group: name.clone(),
-            authorized_operations: authorized_operations(
-                client,
+            authorized_operations: client.authorized_operations(
                 request.include_authorized_operations,
                 OPERATIONS,
                 Some(name),
