@@ -1,9 +1,10 @@
 //! The payload of a carried entry, which holds the records that have survived compaction.
 //! `docs/internals/formats/record.md` specifies it.
 //!
-//! The payload is a Kafka batch that spans the offsets which the entry covers, followed by a *note* for each record
-//! with what that format has no field for: the time of the append, and the time since which a tombstone has been
-//! carried. [`SetBuilder`] writes such entries, and [`visit_entry`] reads the records of any entry, carried or not.
+//! The payload is a Kafka batch that spans the offsets which the entry covers, followed by a *note* for each record.
+//! The note holds the data for which Kafka's format has no field: the time of the append, whether the record is native,
+//! and the time since which a tombstone has been carried. [`SetBuilder`] writes such entries, and [`visit_entry`] reads
+//! the records of any entry, carried or not.
 
 use crate::kafka::KafkaBatchError::{self, Malformed, TooLarge};
 use crate::kafka::{CODEC_MASK, KafkaBatch, RecordView, VARLONG_BYTES_MAX, nullable_bytes, varint};

@@ -23,7 +23,7 @@ const LOG_OVERHEAD_BYTES: usize = 12;
 /// The only supported version of the record batch format.
 const MAGIC: u8 = 2;
 
-/// The facts about some batches that a lookup by time needs.
+/// What the time index needs to know about one or more batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Summary {
     /// No record has a higher timestamp.

@@ -32,14 +32,15 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 /// Any one of these permissions lets a client see a topic.
 pub(crate) const DESCRIBE_TOPIC: &[PermissionKind] =
     &[PermissionKind::ReadLogs, PermissionKind::AppendLogs, PermissionKind::OwnLogs, PermissionKind::Observe];
-/// The same for a consumer group, and the permission to join or change one.
+/// Any one of these permissions lets a client see a consumer group.
 pub(crate) const DESCRIBE_GROUP: &[PermissionKind] =
     &[PermissionKind::ReadResources, PermissionKind::WriteResources, PermissionKind::Observe];
+/// The permission to join or change a consumer group.
 pub(crate) const WRITE_GROUP: &[PermissionKind] = &[PermissionKind::WriteResources];
 
 pub(crate) struct Client<'a> {
     pub(crate) gateway: &'a Gateway,
-    /// The listener at which the client has connected. It is sent to the same listener of the other brokers.
+    /// The listener at which the client has connected. Responses name the same listener of the other brokers.
     pub(crate) listener: &'a Listener,
     pub(crate) remote: SocketAddr,
     /// The gate's handle for this connection, which identifies the client and its account.
@@ -250,7 +251,7 @@ impl Reservation<'_> {
         self.grow_or_queue(additional_bytes, None)
     }
 
-    /// Waits for its turn and for room in the pool, and then grows. The wait ends eventually, because the connections
+    /// Waits in the queue until the pool has room, and then grows. The wait ends eventually, because the connections
     /// that hold the memory either make progress or are closed.
     pub(crate) async fn grow(&mut self, additional_bytes: usize) {
         /// Leaves the queue if the wait is cancelled.
@@ -280,7 +281,7 @@ impl Reservation<'_> {
         bytes <= BUFFER_BYTES.max(self.bytes()) || self.try_grow(bytes - self.bytes())
     }
 
-    /// Waits for the memory of a response that had `bytes`, and may have grown a little when it is built again.
+    /// Waits for the memory of a response of `bytes`, plus a margin in case it is larger when it is built again.
     pub(crate) async fn await_room(&mut self, bytes: usize) {
         self.set(0);
         self.grow(bytes + bytes / 8).await;

@@ -63,7 +63,7 @@ pub(crate) struct Handshakes {
     hosts: BTreeMap<IpAddr, Host>,
     /// The source of the connections' numbers and of the hosts' positions.
     last_number: u64,
-    /// The time at which the steps so far are paid off at the allowed share.
+    /// The time by which the allowed share of CPU time covers all steps so far, as in a token bucket.
     paid_off_at: Monotonic,
 }
 

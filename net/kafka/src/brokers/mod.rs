@@ -161,9 +161,9 @@ impl Brokers {
         }
     }
 
-    /// Copies the list of the cluster's nodes from the local node. If that is busy, the previous list stays.
+    /// Keeps copying the list of the cluster's nodes from the local node. If a request fails, the previous list stays.
     async fn list_hosts(&self, local_node: &LocalNode) {
-        // The page around this ID has no partitions, so the request costs the shard next to nothing.
+        // Routes come in pages of partitions. The page with this ID is empty, so the shard only has to list the nodes.
         let no_partition = local_node.handles.replica(PartitionId(u64::MAX - 1));
         loop {
             if let Ok(routes) = request_routes(&no_partition).await {
@@ -233,7 +233,7 @@ impl Brokers {
             if let view = lock(&self.view)
                 && view.needs_core_version(&map)
             {
-                // A peer with the same version will do for a node that has just started.
+                // Prefer a peer with a newer catalog. After a start, a peer with the same version is enough.
                 let peer = [0, 1]
                     .into_iter()
                     .find_map(|lag| view.peers.peer_ahead_of(map.version().saturating_sub(lag)))

@@ -25,7 +25,7 @@ use tidelog_types::Monotonic;
 /// How long a peer may be silent, a shard may make no progress, or the catalog may lag, before that counts as a fault.
 /// It is far above ordinary jitter, and leaves clients enough time to move within ten seconds.
 pub(super) const FAULT_TIMEOUT_MIN: Duration = Duration::from_secs(3);
-/// The most time that one tick counts.
+/// The most by which one tick advances the timeouts. A longer interval means that the process was paused.
 const STEP_MAX: Duration = Duration::from_millis(500);
 
 /// Whether a broker serves clients.

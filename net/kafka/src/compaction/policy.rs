@@ -107,8 +107,8 @@ impl Policy {
         backlog.limit > backlog.dirty.start && (is_requested && backlog.frees_a_set() || nears_quota)
     }
 
-    /// Whether a round is due only to remove tombstones. It waits a quarter longer than it must, because every round of
-    /// the past would otherwise be followed by another one for its tombstones.
+    /// Whether a round is due only to remove tombstones. It waits a quarter longer than `delete.retention.ms`, because
+    /// otherwise every earlier round would be followed by a second one, just for its tombstones.
     pub(super) fn are_tombstones_due(&self, backlog: &Backlog, now: ReplicatedMs) -> bool {
         let wait_ms =
             self.compaction.delete_retention_ms.saturating_add(self.compaction.delete_retention_ms / 4);

@@ -57,7 +57,7 @@ impl Schedule {
             })
     }
 
-    /// Returns the time of the first dirty record, if the last observation had the same one.
+    /// Returns the append time of the first dirty record, if that record was also the first at the last observation.
     pub(super) fn oldest_dirty(&self, offset: Offset) -> Option<ReplicatedMs> {
         self.observation.filter(|seen| seen.backlog.dirty.start == offset)?.backlog.oldest_dirty
     }

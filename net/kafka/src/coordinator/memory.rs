@@ -16,12 +16,12 @@ const MEMBER_BYTES_MAX: usize = 16 << 20;
 pub(super) const OFFSET_BYTES_MAX: usize = 32 << 20;
 /// The memory for offsets above `OFFSET_BYTES_MAX`, which only groups with members may use.
 const LIVE_RESERVE_BYTES: usize = 4 << 20;
-/// The room for offsets that eviction aims at. It starts before the memory is full, so that no request has to fail.
+/// The room for offsets that eviction keeps free. It starts before the memory is full, so that no request has to fail.
 const HEADROOM_BYTES: usize = 2 << 20;
 /// How long a group with offsets must have been unused to count as abandoned.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
-/// The size of the abandoned groups that each owner keeps in any case. If they are fewer, they have not caused the
-/// shortage, and a burst of new groups must not displace them.
+/// The size of the abandoned groups that each owner keeps in any case. Groups that take less than this have not
+/// caused the shortage, and a burst of new groups must not displace them.
 const PROTECTED_BYTES: usize = 4 << 20;
 
 /// The estimated memory of one or more groups, in bytes.
@@ -47,7 +47,7 @@ pub(super) struct IdleGroup<'a> {
     pub(super) name: &'a str,
     pub(super) bytes: usize,
     pub(super) has_offsets: bool,
-    /// Whether members have joined the group more than once, which groups with throwaway names rarely see.
+    /// Whether members have joined the group more than once, which is rare for groups with throwaway names.
     pub(super) was_rejoined: bool,
     pub(super) unused_for: Duration,
 }

@@ -135,7 +135,7 @@ impl Coordinator {
         node.leader_generation(&self.replica) == Some(self.generation) && lock(&self.table).is_some()
     }
 
-    /// Calls `f` with the group table, and has the records appended that it produces.
+    /// Calls `f` with the group table, and wakes [`Self::append_batches`] if there are records to append.
     fn with_table<T>(&self, f: impl FnOnce(&mut GroupTable) -> T) -> Result<T, Code> {
         let (result, has_batch) = lock(&self.table)
             .as_mut()

@@ -19,7 +19,7 @@ use tidelog_types::{Monotonic, PrincipalId};
 const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest interval between two warnings that requests are rejected for lack of memory.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// The generation of a group that one member has joined and left.
+/// The generation that a group reaches when a single member has joined and left it once.
 const SINGLE_USE_GENERATION: i32 = 2;
 
 pub(super) struct GroupTable {
@@ -104,7 +104,7 @@ impl GroupTable {
         result
     }
 
-    /// Like [`Self::update`], for a change that counts only if it is durable, as the receipt will tell.
+    /// Like [`Self::update`], for a change that must be durable. The receipt reports whether it was stored.
     pub(super) fn update_durably<T>(
         &mut self,
         now: Monotonic,

@@ -31,13 +31,14 @@ use tidelog_protocol::Records;
 use tidelog_types::Monotonic;
 use tidelog_types::limits::APPEND_BYTES_MAX;
 
-/// The interval at which a request that is still charged checks whether other connections wait for memory.
+/// The interval at which a waiting request that still holds its memory checks whether other connections need it.
 const REQUEST_MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CONCURRENT_READS_MAX: usize = 16;
 /// The number of visits after which their CPU time is charged, and other connections may run. A request of a few bytes
 /// can make all partitions of a large session due.
 const VISITS_PER_CHARGE: usize = 256;
-/// The interval at which a follower reads its idle partitions again, because nothing marks them if it has fallen behind.
+/// The interval at which a follower reads its idle partitions again. If it has fallen behind, it sees no commits, so
+/// their subscriptions are never marked.
 const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The fetch state of one connection.

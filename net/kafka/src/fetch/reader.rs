@@ -17,7 +17,7 @@ use tidelog_node::{ConsistencyLevel, Error, Offset, PartitionId, Pending, Reques
 use tidelog_protocol::{Records, Start};
 use tidelog_types::{Index, Offsets};
 
-/// The age of its last confirmation from which a follower asks the leader again before it reads.
+/// If the leader last confirmed a follower's state longer ago than this, the follower asks it again before it reads.
 const FOLLOWER_STALENESS_MAX: Duration = Duration::from_secs(5);
 /// The time after which a follower gives up on a read, so that the consumer returns to the leader.
 pub(super) const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,8 +43,8 @@ impl<'a> Reader<'a> {
         self.state.is_follower
     }
 
-    /// Requests a mark at the partition's next change, and then checks that the replica is the leader, or a follower
-    /// of one if `may_follow`.
+    /// Requests a mark at the partition's next change, and then checks that the replica is the leader, or, if
+    /// `may_follow` is set, a follower that knows its leader.
     pub(super) fn arm(&mut self, node: &LocalNode, may_follow: bool) -> Result<(), Code> {
         self.subscription.arm();
         let state =
@@ -93,7 +93,7 @@ impl<'a> Reader<'a> {
         follower_timeout: &mut Duration,
     ) -> Result<Option<Box<Records>>, Code> {
         let mut result = self.await_read(node, read, follower_timeout).await;
-        // Confirm the error. Without a previous read, the second read is linearizable.
+        // Confirm the error with a second read, which is linearizable because `last_read` has been cleared.
         if result == Err(Code::OFFSET_OUT_OF_RANGE) && self.last_read.take().is_some() {
             result = self.await_read(node, self.begin_read(from, Some(1)), follower_timeout).await;
         }

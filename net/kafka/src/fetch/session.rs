@@ -3,8 +3,8 @@
 //!
 //! A *full* request lists all partitions, and its response reports all of them. With epoch 0 it also opens a session.
 //! An *incremental* request names that session, and lists only the partitions to add, change or forget. Its response
-//! omits the partitions about which there is nothing new to say. The partitions are kept between requests for clients
-//! without a session too, because their subscriptions are.
+//! omits the partitions about which there is nothing new to say. Even a client without a session keeps its
+//! partitions between requests, so that it need not subscribe to them again.
 //!
 //! A partition is *due* unless it is known to be idle: its last outcome had no error, the consumer is at its end, and
 //! it has not been marked since. Only due partitions are visited, so the cost of an incremental request does not depend

@@ -25,7 +25,7 @@ pub(crate) const RECLAIM_INTERVAL: Duration = Duration::from_millis(50);
 /// something else, such as an unread response, and must not hold up the waiters after it.
 const WAITER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The use of some memory. Each account has one queue for each purpose.
+/// What a claim's memory is used for. Each account has one queue for each purpose.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Purpose {
     /// The room that must be free before a connection reads another request.
@@ -67,7 +67,8 @@ pub(crate) struct ConnectionId {
     number: u64,
 }
 
-/// The memory that a connection holds for one request or response. Its owner must end it with [`Ledger::set`].
+/// The memory that a connection holds for one request or response. Its owner must release it, by calling
+/// [`Ledger::set`] with 0 bytes.
 pub(crate) struct Claim {
     connection: ConnectionId,
     pub(crate) purpose: Purpose,
@@ -107,7 +108,8 @@ struct Connection {
     /// For each [`Purpose`], the ticket of a wait that was given up. The next wait continues with it, because otherwise
     /// a consumer with a short `fetch.max.wait.ms` would never reach the front of a long queue.
     unused_tickets: [Option<u64>; PURPOSES.len()],
-    /// Dropping this sender closes the connection. It is `None` until the closed connection has released its memory.
+    /// Dropping this sender closes the connection. It is `None` while a closed connection has yet to release its
+    /// memory.
     closer: Option<oneshot::Sender<()>>,
 }
 
@@ -186,7 +188,7 @@ impl Ledger {
         let used_bytes = self.usage[claim.purpose as usize];
         let is_granted = match claim.purpose {
             Purpose::Admission => is_within_share,
-            // Requests hold memory while they wait for that of their responses, so one response must always be possible.
+            // A request holds memory while it waits for the memory of its response, so one response must always fit.
             Purpose::Response | Purpose::Description if used_bytes == 0 => true,
             // Consumers can keep the pool of responses full, and Metadata must not wait for them.
             Purpose::Description if used_bytes + bytes <= self.description_reserve_bytes() => true,

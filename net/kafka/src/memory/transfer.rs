@@ -10,7 +10,8 @@ use tidelog_types::Monotonic;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const BYTES_PER_SECOND_MIN: usize = 1 << 10;
 /// A transfer is late if it makes no progress for this long, or falls this far behind the pace at which all of it would
-/// take [`DURATION_MAX`]. So no pace holds contended memory for longer than the sum of the two.
+/// take [`DURATION_MAX`]. So however slowly a client sends or reads, it holds contended memory for at most the sum
+/// of the two.
 const GRACE: Duration = Duration::from_secs(2);
 const DURATION_MAX: Duration = Duration::from_secs(8);
 
@@ -54,7 +55,8 @@ impl Transfer {
         now >= self.on_schedule_until(DURATION_MAX.mul_f64(done_fraction)).after(GRACE)
     }
 
-    /// `earned` is the time that the bytes so far were allowed to take. A fast start does not excuse a later silence.
+    /// Returns the time until which the transfer was on schedule, if the bytes so far were allowed to take `earned`.
+    /// It is never after the last progress, so a fast start does not excuse a later stall.
     fn on_schedule_until(&self, earned: Duration) -> Monotonic {
         self.started_at.after(earned).min(self.progressed_at)
     }

@@ -58,7 +58,7 @@ fn decoy(users: &Users, name: &str, mechanism: Option<ScramMechanism>) -> Verifi
             length,
         )
     };
-    // The model is the next user on a ring of ids, so a new user changes the model of only a few names.
+    // The decoy imitates the next user on a ring of ids, so adding a user changes the decoys of only a few names.
     let position = PrincipalId(tidelog_types::checksum(&pseudorandom("model", 4)));
     let model = users.iter_from(position).chain(users.iter()).next();
     let model = model.and_then(|user| verifier_for(user, mechanism).or(user.verifiers.first()));

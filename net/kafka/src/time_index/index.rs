@@ -172,8 +172,8 @@ impl TimeIndex {
         self.next_step(target, self.bounds.end).filter(|step| step.is_gap).map(|step| step.from)
     }
 
-    /// Reduces the number of spans to about half or less, by joining the small ones. Of two small spans with a gap between them,
-    /// only the second is kept, because the following spans can still be joined to it.
+    /// Reduces the number of spans to about half or less, by joining the small ones. Of two small spans with a gap
+    /// between them, only the second is kept, because the following spans can still be joined to it.
     pub(super) fn coarsen(&mut self) {
         let total_bytes: u64 = self.spans.iter().map(|span| span.summary.bytes).sum();
         // A span is closed only when it and the next one exceed four times the present average.

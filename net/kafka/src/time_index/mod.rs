@@ -53,7 +53,7 @@ impl TimeIndexes {
         Arc::clone(lock(&self.partitions).entry(partition).or_default())
     }
 
-    /// Has the gaps before `target` read, for as long as this node leads the partition.
+    /// Requests a rebuild, which reads the gaps before `target` for as long as this node leads the partition.
     pub(crate) fn request_rebuild(&self, partition: PartitionId, target: Target) {
         lock(&self.rebuilds).entry(partition).and_modify(|it| *it = target.max(*it)).or_insert(target);
         self.rebuilder.wake();

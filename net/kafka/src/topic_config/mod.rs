@@ -238,7 +238,7 @@ impl TopicConfig {
             record_bytes_max: self
                 .limit(MAX_MESSAGE_BYTES)
                 .map_or(current.record_bytes_max, |bytes| bytes.get() as u32),
-            // An age takes the place of this setting.
+            // Retention by age replaces retention until a snapshot.
             until_snapshotted: current.until_snapshotted && retention_age_ms.is_none(),
             ..current
         };
