@@ -4,9 +4,9 @@
 //! [`Driver`] does here. A *tick* is one iteration of that thread's event loop.
 
 use crate::case::{CostCase, LOG};
+use crate::counted_nodes::{CLIENT, SETUP_NS};
 use crate::load::TIMEOUT;
 use crate::meter::{UncountedIo, measure};
-use crate::simulated::{CLIENT, SETUP_NS};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::iter::Cycle;

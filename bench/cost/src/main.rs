@@ -12,6 +12,7 @@
 mod case;
 mod client;
 mod count;
+mod counted_nodes;
 mod figures;
 mod fleet;
 mod load;

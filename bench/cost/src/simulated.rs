@@ -6,25 +6,20 @@
 
 use crate::case::{CostCase, Scenario, options};
 use crate::client::ClientLoad;
-use crate::load::{EmbeddedLoad, RemoteLoad, RemoteNodes};
+use crate::counted_nodes::{CLIENT, CountedNodes, SECOND_NS};
+use crate::load::{EmbeddedLoad, RemoteLoad};
 use crate::meter::{self, UncountedIo, fixed_latencies};
 use crate::tails::Tails;
 use std::net::SocketAddr;
 use std::path::Path;
 use tidelog::internal::{InboxReceiver, Options};
-use tidelog_io::Wait;
 use tidelog_net::internal::NetTransport;
 use tidelog_sim::World;
-use tidelog_testing::internal::{BareClient, ShardIo, SimNodes, SimProcess, net_options};
+use tidelog_testing::internal::{ShardIo, SimNodes, SimProcess, net_options};
 
 const SEED: u64 = 1;
 /// The port of every node. Each node has its own simulated host.
 const PORT: u16 = 7100;
-/// The id of the client's simulated host. The nodes are numbered from 1.
-pub(crate) const CLIENT: u64 = 100;
-const SECOND_NS: u64 = 1_000_000_000;
-/// The time that a cluster gets to form and create its first segments, and again to elect the leaders of the log.
-pub(crate) const SETUP_NS: u64 = 5 * SECOND_NS;
 
 /// The number of rounds in a steady-state measurement, and in its warm-up. Records of 1 KiB fill two segments in that
 /// many rounds.
@@ -78,7 +73,7 @@ pub(crate) fn run(case: CostCase, length: RunLength) {
     } else {
         let client_io = Box::new(world.boot(CLIENT));
         let nodes = open_nodes(&|id| Box::new(UncountedIo(world.boot(id))));
-        let mut cluster = CountedNodes { world: world.clone(), nodes };
+        let mut cluster = CountedNodes::new(world.clone(), nodes);
         // Slow the disks down during the setup. The elections of a thousand partitions then share a few WAL batches,
         // which saves most of the setup time under valgrind. A factor of 1 is the normal speed.
         let slowdown_factor = if length == RunLength::Short { 25 } else { 1 };
@@ -113,51 +108,4 @@ fn cluster_rounds(case: CostCase, mut cluster: CountedNodes, mut load: RemoteLoa
         (0, _) => cluster.tick(idle_tick_nodes.next().expect("a case has nodes")),
         _ => drop(load.round(records, &mut cluster)),
     })
-}
-
-/// The nodes of a simulated cluster.
-pub(crate) struct CountedNodes {
-    world: World,
-    nodes: SimNodes,
-}
-
-impl CountedNodes {
-    /// Ticks a node although it has no work.
-    fn tick(&mut self, id: u64) {
-        self.nodes
-            .running
-            .get_mut(&id)
-            .expect("every node runs")
-            .tick()
-            .expect("the node runs without faults");
-    }
-
-    /// Lets the client send its queued requests, and runs the simulation for `time_ns`.
-    pub(crate) fn run_for(&mut self, time_ns: u64, client: &mut BareClient) {
-        self.world.wake(CLIENT);
-        let limit_ns = self.world.now() + time_ns;
-        while self.step(limit_ns, client) {}
-    }
-
-    /// Runs the next tick of a node or of the client. Returns `false` if the simulated time reached `limit_ns` instead.
-    fn step(&mut self, limit_ns: u64, client: &mut BareClient) -> bool {
-        self.nodes.step(limit_ns, &mut |_| client.tick(Wait::No)).expect("the nodes run without faults")
-    }
-}
-
-impl RemoteNodes for CountedNodes {
-    fn complete_requests(&mut self, client: &mut BareClient) {
-        self.world.wake(CLIENT);
-        while client.in_flight() > 0 {
-            assert!(
-                self.step(u64::MAX, client),
-                "the simulation always has a next event, because the nodes have timers"
-            );
-        }
-    }
-
-    fn wait_for_elections(&mut self, client: &mut BareClient) {
-        let limit_ns = self.world.now() + SETUP_NS;
-        while self.step(limit_ns, client) {}
-    }
 }

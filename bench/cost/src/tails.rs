@@ -2,8 +2,8 @@
 //! of which waits at the node for its first record.
 
 use crate::case::TAILS;
+use crate::counted_nodes::CountedNodes;
 use crate::load::{RemoteLoad, exchange};
-use crate::simulated::CountedNodes;
 use std::time::Duration;
 use tidelog::ConsistencyLevel;
 use tidelog::reads::Target;
