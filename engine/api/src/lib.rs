@@ -85,7 +85,8 @@ pub mod public {
 
     /// Writer options, conditional appends, sessions (for idempotent appends) and bulk appends.
     pub mod writes {
-        pub use crate::request_queue::{Completed, RequestQueue};
+        pub use crate::request_queue::RequestQueue;
+        pub use crate::response::Completed;
         pub use crate::writer::{Sending, WriterOptions};
         pub use tidelog_types::{
             AppendOptions, Authority, ResourceId, Sequence, SessionId, SessionKey, SessionRef,

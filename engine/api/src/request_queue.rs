@@ -8,7 +8,7 @@
 use crate::Waiting;
 use crate::backend::{Backend, SendOptions};
 use crate::pending::ReplyMapper;
-use crate::response::ResponseQueue;
+use crate::response::{Completed, ResponseQueue};
 use crate::shard_thread::assert_may_block;
 use crate::{Batch, Error, Partition};
 use std::sync::Arc;
@@ -24,19 +24,6 @@ const IN_FLIGHT_LIMIT: usize = 1 << 16;
 /// The number of requests after which the backend is woken even without a flush, so that it can encode them while more
 /// are being appended.
 const AUTO_FLUSH_REQUESTS: usize = 32;
-
-/// A completed request of a [`RequestQueue`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct Completed<T = Appended> {
-    /// The tag that the caller assigned to the request.
-    pub tag: u64,
-    /// The result, or the error.
-    pub outcome: Result<T, Error>,
-    /// The time at which a network client received the response, or at which the queue took it from an embedded node.
-    /// It is measured on this machine's monotonic boot clock.
-    pub at: Monotonic,
-}
 
 /// A queue that pipelines many appends of one thread or task, and delivers their responses in bulk. Created by
 /// [`Cluster::request_queue`](crate::Cluster::request_queue). Dropping it does not cancel any append. It does not keep

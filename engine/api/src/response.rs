@@ -16,12 +16,11 @@
 
 use crate::Error;
 use crate::append_group::{AppendGroup, GroupMember};
-use crate::writes::Completed;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use tidelog_protocol::{Reply, RequestError, Response};
+use tidelog_protocol::{Appended, Reply, RequestError, Response};
 use tidelog_types::{Monotonic, Offsets, Position};
 
 type RequestResult = Result<Reply, Error>;
@@ -36,6 +35,19 @@ const PAGES_MAX: usize = 64;
 
 thread_local! {
     static PAGE_POOL: RefCell<PagePool> = const { RefCell::new(PagePool { pages: VecDeque::new(), used_slots: PAGE_SLOTS }) };
+}
+
+/// A completed request of a [`RequestQueue`](crate::writes::RequestQueue).
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Completed<T = Appended> {
+    /// The tag that the caller assigned to the request.
+    pub tag: u64,
+    /// The result, or the error.
+    pub outcome: Result<T, Error>,
+    /// The time at which a network client received the response, or at which the queue took it from an embedded node.
+    /// It is measured on this machine's monotonic boot clock.
+    pub at: Monotonic,
 }
 
 /// A backend's handle for responding to one request, or to several consecutive requests whose responders were merged.

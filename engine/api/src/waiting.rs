@@ -1,6 +1,6 @@
 //! [`Waiting`]: a wait that borrows its handle, such as the wait for the next item of a stream.
 
-use crate::backend::assert_may_block;
+use crate::shard_thread::assert_may_block;
 use core::pin::Pin;
 use core::task::{Context, Poll};
 
