@@ -7,10 +7,8 @@ pub use crate::append_group::GroupMember;
 pub use crate::blocking_wait::{EventLoop, offer_event_loop};
 pub use crate::clock::Clock;
 pub use crate::open_logs::OpenLogs;
-pub use crate::pages::{PageFetcher, PageRead};
 pub use crate::response::{Responder, ResponseQueue, ResponseReceiver, channel};
 pub use crate::shard_thread::{HostThreadGuard, assert_may_block, enter_node_thread, on_shard_thread};
-pub use crate::window::{Departure, Window};
 pub use crate::writer::WriterCore;
 
 use crate::Pending;

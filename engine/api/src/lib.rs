@@ -58,6 +58,14 @@ mod waiting;
 mod window;
 mod writer;
 
+/// The parts of readers and writers that Tidelog's own tools reuse. They are unstable, and may change or disappear in
+/// any version.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::pages::{PageFetcher, PageRead};
+    pub use crate::window::{Departure, Window};
+}
+
 /// Everything that the backend crates (`tidelog` and `tidelog-client`) re-export.
 #[doc(hidden)]
 pub mod public {

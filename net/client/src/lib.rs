@@ -64,7 +64,7 @@ mod worker;
 pub mod internal {
     pub use crate::coalescer::{Coalescer, Recipient, Recipients};
     pub use crate::driver::Driver;
-    pub use tidelog_api::backend::{Departure, PageFetcher, PageRead, Window};
+    pub use tidelog_api::internal::{Departure, PageFetcher, PageRead, Window};
 }
 
 /// The low-level API: the requests and replies of the protocol, and a client without a thread. It is meant for tools,
