@@ -53,7 +53,26 @@ impl Token {
     }
 
     /// The position without the id of its log. Use it with a log that was restored from a backup, which has a different
-    /// id.
+    /// id. The position keeps its recovery epoch, so the restored log still rejects it if the backup ended before it.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let engine = tidelog::open(tidelog::Config::single(dir.path())).wait()?;
+    /// # let wal = engine.cluster().open_log("default").wait()?.partition(0);
+    /// # // Another log with the same records stands for the restored one.
+    /// # let options = tidelog::LogOptions::until_trimmed();
+    /// # let restored = engine.cluster().create_log("restored", options).wait()?.partition(0);
+    /// # restored.append("in the checkpoint").wait()?;
+    /// # restored.append("not in the checkpoint").wait()?;
+    /// let token = wal.token(&wal.append("in the checkpoint").wait()?);
+    ///
+    /// assert!(restored.resolve(token).is_err()); // the token names the original log
+    /// let records = restored.read_from(token.in_restored_log()).wait()?;
+    /// assert_eq!(records.len(), 1);
+    /// assert_eq!(records[0].payload, "not in the checkpoint");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn in_restored_log(&self) -> OffsetAndEpoch {
         self.position
     }
@@ -134,6 +153,14 @@ impl FromStr for Token {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Without the recovery epoch, a restored log could not detect a position that is past the end of its backup.
+    #[test]
+    fn position_in_restored_log_keeps_recovery_epoch_of_stored_token() {
+        let position = OffsetAndEpoch::new(Offset(17), RecoveryEpoch(2));
+        let text = Token { log: LogId(0xabc), partition: PartitionId(5), position, entry: None }.to_string();
+        assert_eq!(text.parse::<Token>().map(|token| token.in_restored_log()), Ok(position));
+    }
 
     #[test]
     fn token_parses_only_from_canonical_text() {
