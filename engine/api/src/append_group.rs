@@ -1,8 +1,8 @@
 //! [`AppendGroup`]: the responses to single-record appends that travel in one request.
 //!
-//! Such appends nearly always share their fate, and get consecutive offsets. The group therefore stores one
-//! acknowledgement, and the future of an append is only the group and a position in it. The appends can still get
-//! separate results, for example from a state machine.
+//! Such appends nearly always succeed together, and get consecutive offsets. The group therefore stores one
+//! acknowledgement, and the future of an append holds only the group and its own index in the group. The appends can
+//! still get separate results, for example from a state machine.
 //!
 //! As in [`crate::response`], no waker is woken or dropped while the lock is held.
 
@@ -15,13 +15,13 @@ use tidelog_types::{Offset, Offsets, Position};
 /// The state that the futures of a group share with their [`Responder`](crate::response::Responder).
 #[derive(Debug, Default)]
 pub(crate) struct AppendGroup {
-    /// The offset of the first append and the log entry, if one response has acknowledged all appends. It is set before
-    /// the wakers are taken.
+    /// The offset of the first append, and the Raft index and term of the log entry, if one response has acknowledged
+    /// all appends. It is set before the wakers are taken.
     acknowledgement: OnceLock<(Offset, Position)>,
     members: Mutex<Members>,
 }
 
-/// Both lists are indexed by the position of an append, and grow only as needed.
+/// The state of the individual appends. Both lists use the index of an append in its group, and grow only as needed.
 #[derive(Debug, Default)]
 struct Members {
     wakers: Vec<Option<Waker>>,
@@ -58,7 +58,7 @@ impl AppendGroup {
     }
 }
 
-/// The caller's end for one append of a group.
+/// The handle through which the caller receives the response to one append of a group.
 #[derive(Debug)]
 pub struct GroupMember {
     group: Arc<AppendGroup>,

@@ -35,7 +35,7 @@ pub struct SendOptions {
 
 /// A transport for requests. No method blocks unless its documentation says so. A backend responds to every request
 /// exactly once. It preserves the order of the writes from one thread to one partition, except for writes that it has
-/// to send again or elsewhere, for example during a leadership transfer. Only a session orders those too.
+/// to retry or redirect, for example during a leadership transfer. Appends in a session stay in order even then.
 pub trait Backend: core::fmt::Debug + Send + Sync {
     /// Returns the backend for the requests of one partition, which may cache a direct route to that partition.
     fn for_partition(self: Arc<Self>, partition: PartitionId) -> Arc<dyn Backend>;

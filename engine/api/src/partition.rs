@@ -207,8 +207,8 @@ impl Partition {
     // --- reading -----------------------------------------------------------------------------------------
 
     /// Reads the committed records of a range of offsets. The read is linearizable, and stops at the end that the log
-    /// has when it begins. In a compacted log, a range without an end may stop later, so that no key is missed. See
-    /// [`Reader`] for an example.
+    /// has when it begins. In a compacted log, a range without an end may stop later, because compaction may meanwhile
+    /// have replaced a key's record with a newer one past that end. See [`Reader`] for an example.
     pub fn read(&self, range: impl RangeBounds<Offset>) -> Reader {
         let (from, to) = read_bounds(&range);
         Reader::new(self.clone(), from, to)

@@ -129,7 +129,7 @@ impl<T> Pending<T> {
 }
 
 impl Pending<Appended> {
-    /// The result of an append that has joined others.
+    /// Returns the future of an append that travels in one request with other appends.
     #[inline]
     pub(crate) fn appended(member: GroupMember) -> Pending<Appended> {
         let timeout_error = |_| RequestError::Unknown.into();

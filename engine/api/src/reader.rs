@@ -21,9 +21,10 @@ use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 /// A stream of the committed records of a range, from [`Partition::read`]. It ends after its last record, or after an
 /// error. Dropping it cancels its requests.
 ///
-/// After its first two pages, a reader reads ahead over the network: up to 4 MiB if it is near its node, and otherwise
-/// as far as it needs to fill the network path, up to 32 MiB. An entry that is larger than a page counts as one page
-/// towards that limit.
+/// A reader fetches its records in *pages*, each of which is the response to one request. After its first two pages, it
+/// reads ahead over the network: up to 4 MiB if the round trip to its node is short, and otherwise as much as it needs
+/// to use the available bandwidth, up to 32 MiB. A batch that is larger than a page counts as only one page, so large
+/// batches can exceed these limits.
 ///
 /// # Examples
 /// ```
@@ -46,7 +47,7 @@ pub struct Reader {
     progress: ReadProgress,
     /// The exclusive end of the range. The first page limits it to the end that the log had then.
     to: Option<Offset>,
-    /// Whether the caller has named no end.
+    /// Whether the caller's range has no end.
     is_open_ended: bool,
     consistency: ConsistencyLevel,
     bytes_max: u32,
@@ -226,7 +227,8 @@ impl ReadProgress {
     pub(crate) fn on_page(&mut self, page: Page) -> Result<(), Error> {
         let mut first_offset = page.records.first().map(|record| record.offset);
         if page.is_compacted {
-            // Compaction leaves gaps, so the page continues at the position if it has nothing below it.
+            // Compaction leaves gaps in the offsets, so any page that begins at or after the position continues the
+            // stream.
             let (first, position) = (first_offset.unwrap_or(page.next.offset), self.fetch_position());
             first_offset = Some(position.map_or(first, |position| position.offset.min(first)));
         }

@@ -7,8 +7,8 @@
 //!
 //! A response is stored either in a slot of a shared page (a fixed array of slots) or under a caller-chosen tag in a
 //! shared queue. The requests of one thread get consecutive slots or tags, so a backend can [merge](Responder::merge)
-//! the responders of consecutive requests and complete all of them with a single lock acquisition. Appends that are known
-//! to travel together from the start share an [`AppendGroup`] instead.
+//! the responders of consecutive requests and complete all of them with a single lock acquisition. An append that is
+//! added to a queued request needs neither a slot nor a tag, because it joins an [`AppendGroup`] instead.
 //!
 //! Dropping a `Responder` without responding completes its requests with an unknown outcome, so no caller waits
 //! forever. A waker is never woken or dropped while a lock is held, because that may run or drop a task that has
@@ -132,7 +132,8 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Responder {
-    /// Returns the responder of a new group of single-record appends. At least one must [join](Self::join_group) it.
+    /// Returns the responder of a new group of single-record appends. At least one append must [join](Self::join_group)
+    /// the group.
     pub fn for_group() -> Responder {
         let sink = Some(ResponseSink::Group(Arc::default()));
         Responder { sink, first_key: 0, request_count: 0, uses_cached_catalog: false, may_forward: false }
@@ -262,7 +263,8 @@ impl Responder {
 
     /// Undoes [`Self::merge`]: returns a responder for each request, in order.
     pub fn split(mut self) -> impl Iterator<Item = Responder> {
-        // `rest` keeps the duty for the requests that have not been returned, in case the iterator is dropped.
+        // `rest` remains responsible for the requests that have not been returned yet, so they fail with an unknown
+        // outcome if the iterator is dropped.
         std::iter::from_fn(move || {
             let rest = &mut self;
             rest.request_count = rest.request_count.checked_sub(1)?;
@@ -273,7 +275,7 @@ impl Responder {
         })
     }
 
-    /// Moves the duty to respond into a new responder. Responding through `self` then has no effect.
+    /// Returns a new responder for the same requests. Responding through `self` then has no effect.
     #[must_use]
     pub fn take(&mut self) -> Responder {
         Responder { sink: self.sink.take(), ..*self }

@@ -90,9 +90,9 @@ pub enum TailError {
 
 /// A stream of a partition's committed records, which follows new commits: see [`Partition::tail`].
 ///
-/// It continues through failovers, restarts and membership changes, without gaps or duplicates, except that it
-/// skips the records that compaction has removed. It ends when the log is
-/// sealed or deleted. Dropping it cancels its requests at the node.
+/// It continues through failovers, restarts and membership changes, without gaps or duplicates, except that it skips
+/// the records that compaction has removed. It ends when the log is sealed or deleted. Dropping it cancels its requests
+/// at the node.
 ///
 /// A tail at the end of the log fetches the next page only when all buffered records have been consumed. A tail that
 /// has fallen behind reads ahead like a [`Reader`](crate::reads::Reader), within [`Tail::buffer_bytes`].

@@ -16,8 +16,9 @@ pub(crate) const LONG_PATH_LATENCY: Duration = Duration::from_millis(5);
 /// The longest time for which a stream's requests should be queued behind each other. It is well below the default
 /// timeouts, so that a narrow path causes backpressure instead of timeouts.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(1);
-/// The value of [`Window::limit`] before the first response, and its lowest value.
+/// The value of [`Window::limit`] before the first response.
 const LIMIT_INITIAL: usize = 1 << 20;
+/// The lowest value of [`Window::limit`].
 const LIMIT_MIN: usize = 256 << 10;
 
 /// The circumstances in which a request was sent, which its sender keeps until the response arrives.
@@ -34,8 +35,8 @@ pub struct Departure {
 /// Estimates the capacity of a path from the responses to a stream's requests.
 #[derive(Debug)]
 pub struct Window {
-    /// The lowest latency since the last but one request that was sent alone. A stream's own queue never raises it, and
-    /// neither does a single slow response.
+    /// The lowest latency among the last two requests that were sent alone, and all responses since then. A stream's
+    /// own queue therefore never raises it, and neither does a single slow response.
     base_latency: Duration,
     /// The latency of the last request that was sent alone.
     lone_latency: Duration,
@@ -52,7 +53,8 @@ impl Default for Window {
 }
 
 impl Window {
-    /// Returns the window for requests with this timeout, which shortens their queue if it is below five seconds.
+    /// Returns the window for requests with this timeout. It limits their queueing time to one second, or to a fifth of
+    /// the timeout if that is shorter.
     pub fn for_timeout(timeout: Duration) -> Window {
         let (base_latency, lone_latency, queue_time) =
             (Duration::MAX, Duration::MAX, QUEUE_TIME_MAX.min(timeout / 5));
@@ -65,8 +67,8 @@ impl Window {
         self.target
     }
 
-    /// The bytes in flight from which further requests should wait, because the path would need more than about a
-    /// second for them.
+    /// The number of bytes in flight at which further requests should wait, because the path would need more than about
+    /// a second to carry them.
     pub fn limit(&self) -> usize {
         self.limit
     }

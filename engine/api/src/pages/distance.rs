@@ -1,8 +1,8 @@
 //! [`Distance`]: finds out whether a stream's pages are slow because its node is far away.
 //!
-//! A page also takes long if the node reads it from a slow disk, or if the link is narrow. A wide window would then
-//! only take memory, and add to a queue that other requests share. So before a stream widens its window, it times a
-//! read of an empty range, which involves neither the disk nor the other replicas.
+//! A page is also slow if the node reads it from a slow disk, or if the link has little bandwidth. More reads in flight
+//! would then only take memory, and lengthen a queue that other requests share. So before a stream widens its window,
+//! it measures the round trip with a read of an empty range, which involves neither the disk nor the other replicas.
 
 use super::page_read::PageRead;
 use crate::window::LONG_PATH_LATENCY;

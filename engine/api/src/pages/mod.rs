@@ -1,9 +1,10 @@
 //! [`PageFetcher`]: the read requests of a stream that pages through a partition.
 //!
-//! A *page* is the response to one read. Readers, tails, `tidelog read` and backups all ask for one page after the
-//! other, and decide from each page what to ask for next. The fetcher begins by sending exactly those requests. That
-//! leaves the disk, the network and the application idle in turn, so from the third page on, and while the log has
-//! further committed records, the fetcher [reads ahead](read_ahead), and returns the next page from there.
+//! A *page* is the response to one read. Readers, tails, `tidelog read` and backups all request one page after the
+//! other, and decide from each page what to request next. At first, the fetcher sends exactly those requests. With one
+//! request at a time, however, the disk, the network and the application each wait for the other two. So from the third
+//! page on, the fetcher [reads ahead](read_ahead) for as long as the log has further committed records, and returns the
+//! pages that it has prefetched.
 
 mod distance;
 mod page_read;
@@ -63,7 +64,8 @@ impl PageFetcher {
         }
     }
 
-    /// Polls for the response to `read`. Its first entries may lie entirely before its `offsets`.
+    /// Polls for the response to `read`. A prefetched page may begin with entries that are entirely before the page's
+    /// `offsets`, and the caller must skip those entries.
     pub fn poll(&mut self, cx: &mut Context<'_>, read: &PageRead) -> Poll<Result<Box<Records>, Error>> {
         loop {
             self.request(read);

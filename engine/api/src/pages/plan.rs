@@ -20,7 +20,7 @@ pub(super) struct Claim {
     pub(super) has_arrived: bool,
 }
 
-/// The sizes of the records and entries in recent pages. Each page counts twice as much as the one before it.
+/// The sizes of the records and entries in recent pages. Each page has twice the weight of the page before it.
 #[derive(Debug, Default)]
 pub(super) struct EntrySizes {
     bytes: u64,
@@ -57,7 +57,7 @@ impl EntrySizes {
     }
 }
 
-/// The rules for one round of requests.
+/// Decides which ranges to request next, for one position of the stream and one size of its window.
 #[derive(Debug)]
 pub(super) struct Plan {
     /// The offsets from the stream's position to the end of the records that are known to be committed.
@@ -71,8 +71,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Plans to keep `window_bytes` in flight, in at most `pages_max` pages of `page_bytes`. `held_records` have
-    /// arrived, but wait behind a missing range.
+    /// Plans to keep `window_bytes` in flight, in at most `pages_max` pages of `page_bytes`. `held_records` is the
+    /// number of records that have arrived, but cannot be returned until an earlier range arrives.
     pub(super) fn new(
         remaining: Offsets,
         held_records: u64,
@@ -86,7 +86,8 @@ impl Plan {
         let range_records = (page_bytes * 3 / 4 / record_bytes).max(sizes.entry_records_max).max(1);
         let may_split_entries = sizes.entry_records_max <= 1 + range_records / 16;
         // Held records are no longer in flight, so without further requests the link would be idle while a gap is
-        // filled. With two steps, half of the ranges are in flight at any time.
+        // filled. If large entries are read in two steps, only half of the ranges are in flight at any time, so the
+        // reach is doubled.
         let extra_bytes =
             if may_split_entries { held_records.saturating_mul(record_bytes) } else { window_bytes };
         let reach_bytes = window_bytes.saturating_add(extra_bytes);
@@ -98,7 +99,8 @@ impl Plan {
         Plan { remaining, range_records, reach, may_split_entries }
     }
 
-    /// Whether a range was requested under an estimate that was so wrong that it will not be needed for a long time.
+    /// Whether a range is so far ahead that the stream will not need it for a long time. That happens if it was
+    /// requested with a very wrong estimate of the record size.
     pub(super) fn is_far_off(&self, claim: Claim) -> bool {
         claim.offsets.start > after(self.remaining.start, 2 * self.reach)
     }

@@ -14,7 +14,8 @@
 //! If the application runs a state machine on the partition, applying an entry produces one *result*, which is returned
 //! with the acknowledgement. Each send then needs its own entry, so sends are packed only after a response has shown
 //! that the partition has no state machine. If it has one, a writer with a backlog switches to a session with a wider
-//! *window* (more entries in flight) instead. So does a writer whose full entries do not fill a long network path.
+//! *window* (more entries in flight) instead. A writer also widens its window if the round trip to the leader is so
+//! long that a window of full entries does not use the available bandwidth.
 
 use super::backlog::{Backlog, PackedSends, buffer_cost};
 use super::options::{WriterMode, WriterOptions};
@@ -400,8 +401,9 @@ impl WriterCore {
             self.retry.on_failure(error, now);
             EntryState::Unsent
         });
-        // Twice the bandwidth-delay product exceeds the bytes in flight until they queue up. A margin keeps a writer
-        // that just fills its path from changing its session.
+        // The target is twice the bandwidth-delay product, so it exceeds the bytes in flight for as long as the path
+        // has spare bandwidth. The margin of a quarter keeps a writer that only just fills its path from replacing its
+        // session.
         self.has_long_path |= self.unacked.len() >= self.options.entries_in_flight
             && self.has_full_entry()
             && self.window.target() > self.unacked_bytes + self.unacked_bytes / 4;

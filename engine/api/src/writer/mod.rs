@@ -129,8 +129,8 @@ impl Writer {
     /// quorum.
     ///
     /// If the first future fails or is dropped, the batch is not sent, and the writer remains usable. Sends whose first
-    /// futures are pending at the same time may be accepted in any order. Space is set aside for them in order of
-    /// arrival, so a waiting send must be polled or dropped, and not just kept.
+    /// futures are pending at the same time may be accepted in any order. Buffer space is reserved for them in order of
+    /// arrival, so poll or drop a waiting send: otherwise its reservation is never released.
     pub fn send(&self, batch: impl Into<Batch>) -> Sending<'_> {
         Sending { driver: self.driver(), batch: Some(batch.into()), expected_end: None, ticket: None }
     }

@@ -1,8 +1,8 @@
 //! [`SpaceQueue`]: the sends that wait for space in a writer's buffer.
 //!
 //! Space is granted in order of arrival, so a large batch is not starved by the small batches of other tasks. A grant
-//! reserves the space until the woken task uses it. A task that is slow to do so therefore delays nobody for whom there
-//! is further space.
+//! reserves the space until the woken task uses it. A slow task therefore does not delay later sends, as long as the
+//! rest of the buffer has room for them.
 
 use super::backlog::buffer_cost;
 use super::core::WriterCore;
@@ -21,7 +21,7 @@ pub(super) struct SpaceQueue {
 }
 
 impl SpaceQueue {
-    /// Whether a new send can proceed without waiting. One that is too large does, so that it fails at once.
+    /// Whether a new send can proceed without waiting. An oversized send is always admitted, so that it fails at once.
     #[inline]
     pub(super) fn admits(&self, core: &WriterCore, payload_bytes: usize) -> bool {
         self.waiting.is_empty() && core.has_space(self.reserved_bytes, payload_bytes)
