@@ -21,7 +21,8 @@ const INITIAL_RECORDS: usize = 4;
 
 /// The destination of a request's result.
 pub trait Recipient {
-    /// Takes over the duty of `next`, which belongs to the following append. Returns whether that is possible.
+    /// Merges `next`, the recipient of the following append, into this recipient. Returns `false` if the two cannot be
+    /// merged.
     fn absorb(&mut self, next: &mut Self) -> bool;
 }
 
@@ -32,7 +33,7 @@ impl Recipient for Responder {
     }
 }
 
-/// A caller's tag.
+/// A tag that the caller has chosen. Tags are never merged.
 impl Recipient for u64 {
     fn absorb(&mut self, _: &mut u64) -> bool {
         false
@@ -87,7 +88,8 @@ impl<R: Recipient> Coalescer<R> {
     }
 
     /// Copies a record into the newest request of its partition and lane, as a non-idempotent append. Returns the
-    /// recipients of that request, to which the caller must add one, or `None` if the record needs its own request.
+    /// recipients of that request, to which the caller must add the record's recipient, or `None` if the record needs
+    /// its own request.
     #[inline]
     pub fn try_add_record(
         &mut self,
@@ -147,7 +149,7 @@ impl<R: Recipient> Coalescer<R> {
         self.requests.get_mut(*self.newest.get(&stream)?)
     }
 
-    /// Queues a request of its own.
+    /// Queues a request without coalescing it with an earlier request.
     #[inline(never)]
     pub fn push(&mut self, request: Request, send_options: &SendOptions, recipient: R) {
         let partition = partition_of(&request);
@@ -164,7 +166,7 @@ impl<R: Recipient> Coalescer<R> {
 }
 
 impl<R> QueuedRequest<R> {
-    /// Adds an append that has the same destination and timeout, if there is room for it. Returns whether it has.
+    /// Adds an append if it has the same destination and timeout, and if there is room. Returns whether it was added.
     #[inline]
     fn add(&mut self, record: &[u8], send_options: &SendOptions) -> bool {
         if self.first.target != send_options.target || self.first.timeout != send_options.timeout {

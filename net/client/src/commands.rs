@@ -51,8 +51,8 @@ impl CommandQueue {
     /// Queues a request. If the worker has stopped, the request is dropped, which its waiting caller notices.
     #[inline]
     pub(crate) fn push_request(&self, request: Request, send_options: &SendOptions, responder: Responder) {
-        // A request whose record has been copied is dropped after the lock is released, because that may run the code of
-        // the payload's owner.
+        // If the record was copied, `request` is dropped only after the lock is released, because dropping its payload
+        // may run the application's code.
         if let Some(work) = &mut *self.lock()
             && let Err(responder) = work.requests.try_add(&request, send_options, responder)
         {
@@ -76,7 +76,7 @@ impl CommandQueue {
         })
     }
 
-    /// Queues a command, or drops it like a request.
+    /// Queues a command. If the worker has stopped, the command is dropped, which its waiting caller notices.
     pub(crate) fn push(&self, command: WorkerCommand) {
         if let Some(work) = &mut *self.lock() {
             work.commands.push(command);

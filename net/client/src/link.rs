@@ -21,7 +21,7 @@ impl ClientOptions {
 }
 
 impl Lanes {
-    /// Returns the lane of a request that is no long poll. `requested` is the caller's choice.
+    /// Returns the lane of a request that is not a long poll. `requested` is the lane that the caller has chosen.
     #[inline]
     pub(super) fn regular(self, partition: PartitionId, requested: Option<u32>) -> u32 {
         match requested {
@@ -86,7 +86,8 @@ pub(super) struct Link {
     pub(super) queue: VecDeque<SlabKey>,
     /// Reads that were sent, and whose cancellation waits to be sent.
     pub(super) cancelled: Vec<SlabKey>,
-    /// Whether the next send begins with the declaration that this client can read compacted logs.
+    /// Whether the next send must begin by declaring that this client can decode *carried* entries, which hold the
+    /// records that have survived a compaction.
     pub(super) must_accept_carried: bool,
     /// The number of requests that were sent and have no response yet.
     pub(super) in_flight: usize,

@@ -17,7 +17,8 @@ const TAGS_PER_REQUEST: u64 = COALESCED_APPENDS_MAX as u64;
 
 #[derive(Debug)]
 struct ResultSink {
-    /// The responders in the order of the appends. Each may stand for several appends until one of them finishes alone.
+    /// The responders in the order of the appends. A responder may cover several appends. As soon as an append gets a
+    /// separate result, they are split so that each covers one append.
     responders: Recipients<Responder>,
     /// The number of appends without a result, or 1 for any other request.
     pending_count: usize,

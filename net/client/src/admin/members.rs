@@ -473,8 +473,9 @@ impl AdminCall {
         }
     }
 
-    /// Whether `node` is still a voter of the core, although its `successors` are enough to fill all voter seats. A core
-    /// with five voters shrinks to three if necessary, unless the cluster was created with five or more replicas.
+    /// Whether `node` is still a voter of the core, although there are enough `successors` to provide all voters
+    /// without it. Three are enough, because a core with five voters shrinks to three if necessary. The core does not
+    /// shrink if the cluster was created with five or more replicas, and then needs five successors.
     async fn has_transferable_vote(&self, node: NodeId, successors: usize) -> Result<bool, StepFailure> {
         let core = self.core_members().await?;
         let seats = if core.replication >= 5 && core.voters.len() > 3 { 5 } else { 3 };

@@ -4,8 +4,9 @@
 //! queue the same bytes again, so the reader would never make progress. The deadline of a read is therefore extended
 //! while bytes of its own response arrive, or of a response that it may be queued behind.
 //!
-//! The extension ends, because only responses to requests that were sent within the read's own timeout count. A read
-//! that the node never answers thus times out even if the connection stays busy with later reads.
+//! The deadline cannot be extended forever, because a download counts only if its request was sent at most one timeout
+//! after the read. A read that the node never answers thus times out even if the connection stays busy with later
+//! reads.
 
 use super::coalescing::WireRequestId;
 use super::{ClientCore, LINK_CHECK_INTERVAL, RequestLocation};

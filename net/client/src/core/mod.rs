@@ -402,8 +402,8 @@ impl ClientCore {
         self.cluster_tag.get_or_insert(cluster);
     }
 
-    /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once. Each request is sent on its own,
-    /// so many small records are best appended as a [`Batch`](crate::Batch).
+    /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once. `ClientCore` does not coalesce
+    /// requests, so append many small records as one [`Batch`](crate::Batch).
     ///
     /// # Errors
     /// Returns the request if the in-flight limits of the options are reached.

@@ -233,7 +233,9 @@ impl ClientCore {
                 self.record_outcome(address, error.to_string());
                 self.requeue(key);
             }
-            // The declaration is sent only on demand, so that a cluster at feature level 1 never sees it.
+            // The log is compacted, and the node serves it only to clients that have declared that they can decode it.
+            // The client declares that only after this rejection, so that a cluster at feature level 1 never receives
+            // the declaration.
             Err(RequestError::Invalid { reason: InvalidReason::Compacted, .. }) => {
                 self.links.get_mut(link).into_iter().for_each(|link| link.must_accept_carried = true);
                 self.requeue(key);
