@@ -946,14 +946,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn node_that_most_peers_reach_is_not_advised_to_be_replaced() {
+    fn unreachable_node_is_reported_as_running_if_most_peers_reach_it() {
         let mut reports = cluster();
         stop_node(&mut reports[2]);
-        let is_said_to_run = |peer: usize| {
+        let is_reported_as_running = |peer: usize| {
             reports[peer].status.connected.push(NodeId(3));
             Health::from_reports(&reports).findings[0].advice.contains("The node is running")
         };
-        assert_eq!([0, 1].map(is_said_to_run), [false, true]);
+        assert_eq!([0, 1].map(is_reported_as_running), [false, true]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! [`AppendWindow`]: decides how many batches `tidelog append` keeps in flight.
 //!
-//! On a narrow network path, as many batches as `--in-flight` permits would queue up until they time out, and their
-//! outcome would then be unknown.
+//! On a link with little bandwidth, the batches that `--in-flight` permits would queue up until they time out, and
+//! their outcome would then be unknown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use tidelog::writes::Completed;
 use tidelog_net::client::internal::{Departure, Window};
 use tidelog_types::{Generation, Monotonic};
 
-/// The bytes in flight from which batches wait on any path, so that the client's own limit of 64 MiB rejects none.
+/// Further batches wait once this many bytes are in flight, however fast the path is. That stays below the client's own
+/// limit of 64 MiB, so the client rejects no batch.
 const BYTES_MAX: usize = 32 << 20;
 /// The approximate size of an append's frame without its payload.
 const OVERHEAD_BYTES: usize = 64;

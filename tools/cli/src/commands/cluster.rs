@@ -121,7 +121,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             && !std::mem::replace(&mut has_listed_logs, true)
             && list_compacted_logs(&args, &client)?
         {
-            // Scripts of version 0.2 may rely on the default address, so they need no `--yes`.
+            // Unlike other destructive commands, this one needs neither `--cluster` nor `--yes` in a script, because
+            // scripts for version 0.2 may rely on the default address.
             let confirmation = args.yes.begin_in(&args.cluster, args.dry_run);
             confirmation.confirm("remove all but the newest record of each key from these logs")?;
             deadline = clock::now().after(args.timeout);
@@ -148,8 +149,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// Names the logs that have kept every record so far, and will lose the older records of each key. Returns whether
-/// there are any.
+/// Prints the logs that the upgrade will begin to compact. Returns whether there are any.
 fn list_compacted_logs(args: &FinalizeArgs, client: &Client) -> Result<bool, Failure> {
     let logs = client.cluster().list_logs().wait().map_err(|error| {
         Failure::failed(format!("cannot list the logs that the upgrade would compact: {error}"))

@@ -1,5 +1,5 @@
-//! Waits until every node enforces a change to a client's password, permissions or quotas. Each node has its own copy of
-//! them, so a committed change is not in effect everywhere yet.
+//! Waits until every node enforces a change to a client's password, permissions or quotas. Each node has its own copy
+//! of these settings, so a change takes effect on a node only some time after it is committed.
 
 use super::ClusterArgs;
 use crate::failure::{Exit, Failure};

@@ -327,7 +327,7 @@ fn finish_read(
             |record: &Record| !matches!(parameters.from, Start::Time(time) if record.timestamp < time);
         records.into_iter().filter(is_requested).try_for_each(&mut on_record)?;
         // The end offset comes from the first page, because otherwise the read would never end on a growing log.
-        // Compaction moves it, because it may have removed records in favour of newer ones after that offset.
+        // A compacted page resets the end offset, because compaction may have replaced records with newer ones past it.
         if page.is_compacted && parameters.to.is_none() {
             (to, first_page) = (None, None);
         }

@@ -41,8 +41,8 @@ replaced records, and `sealed` at the end of a sealed log.";
 
 /// The memory that the buffered pages of all partitions share.
 const BUFFER_BYTES: u32 = 64 << 20;
-/// The smallest page that a partition requests, however many partitions there are.
-const PAGE_BYTES_MIN: u32 = 4 << 10;
+/// The smallest buffer that a partition's tail gets, however many partitions there are.
+const TAIL_BUFFER_BYTES_MIN: u32 = 4 << 10;
 
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("partition", |partition| partition.help(PARTITION_HELP)))]
@@ -93,7 +93,7 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     let is_whole_log = selection.is_whole_log();
     let start_tail = |named: &NamedPartition, from: Start| {
         let tail_count = named.partition_count.filter(|_| is_whole_log).unwrap_or(1);
-        let buffer_bytes = (BUFFER_BYTES / tail_count).max(PAGE_BYTES_MIN);
+        let buffer_bytes = (BUFFER_BYTES / tail_count).max(TAIL_BUFFER_BYTES_MIN);
         let tail = handle_of(named).tail(from).within(args.timeout).buffer_bytes(buffer_bytes);
         PartitionTail { named: named.clone(), tail, expects_replica: false, missing_replica: None }
     };

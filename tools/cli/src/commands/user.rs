@@ -39,7 +39,7 @@ certificate with this name stays valid, so also run `tidelog acl revoke` to bloc
 const LIST_EXAMPLES: &str = "Example:
   tidelog user list --cluster 127.0.0.1:7101 --output json";
 
-/// The maximum length of a password, with which a PLAIN login fits into the gateway's limit for its frames.
+/// The maximum length of a password. It ensures that a PLAIN login fits into the gateway's limit on frame size.
 const PASSWORD_BYTES_MAX: usize = 1024;
 
 #[derive(clap::Subcommand, Debug)]
@@ -108,7 +108,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         Command::Remove(args) => {
             let client = args.common.cluster.connect()?;
-            // The command succeeds anyway, so that it can be repeated until all nodes have confirmed the removal.
+            // Removing an unknown user succeeds, so that the command can be repeated until all nodes have confirmed the
+            // removal.
             let exists = users(&client)?.iter().any(|user| user.name == args.name);
             args.apply(&client, UserChange::Remove, if exists { "is removed" } else { "does not exist" })
         }

@@ -139,8 +139,8 @@ impl Ledger {
         })
     }
 
-    /// Returns the latency of each request that was sent to one of `partitions` during `period`, or `None` for a request
-    /// that was not acknowledged.
+    /// Returns the latency of each request that was sent to one of `partitions` during `period`, or `None` for a
+    /// request that was not acknowledged.
     pub(crate) fn latencies(&self, partitions: &[u64], period: &Range<Duration>) -> Vec<Option<Duration>> {
         let is_selected =
             |entry: &&Entry| partitions.contains(&entry.partition) && period.contains(&entry.sent_at);

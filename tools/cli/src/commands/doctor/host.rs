@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cgroup_limit_lowers_default_budgets_and_warns_of_set_ones() {
+    fn cgroup_limit_lowers_default_budgets_and_warns_if_explicit_budgets_exceed_it() {
         let machine =
             Machine { memory_bytes: 64 << 30, memory_limit_bytes: Some(256 << 20), ..Machine::default() };
         let mut config = Config::single("/proc/none");
