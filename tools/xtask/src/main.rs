@@ -57,6 +57,7 @@ const TASKS: &[Task] = &[
     script("pages", "Write the generated pages of the documentation, and the CLI transcripts"),
     script("book", "Build the documentation as a book in target/book"),
     script("crates", "Build every public crate from its package alone"),
+    script("dist [OPTIONS]", "Build the release archives and their checksums in target/archives"),
 ];
 
 impl Task {
