@@ -9,15 +9,19 @@
 use crate::clock::wait_for;
 use crate::command::{ProgramOutput, TIDELOG_BIN, run};
 use crate::node::{self, Process, ProcessExt, free_address};
+use crate::security::log_in;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
-use tidelog::internal::request::{Read, Reply, Request, Write};
-use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, WireError};
-use tidelog_types::u32_at;
+use tidelog::Bytes;
+use tidelog::internal::request::{Operation, Read, Reply, Request, Write, carried};
+use tidelog::internal::transport::PeerBody;
+use tidelog_io::BufferPool;
+use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, Reassembly, WireError};
+use tidelog_types::{RecordKind, u32_at};
 
 /// Version 0.1 had a frame kind and a response code for each admin request. These numbers must never be reused.
 const RETIRED_KINDS: [u8; 10] = [36, 37, 38, 39, 40, 41, 42, 43, 47, 56];
@@ -34,13 +38,28 @@ const RESPONSE_EXTRA_LEN_OFFSET: usize = 12;
 /// The names of the two nodes' data directories, and of their configuration files.
 const DATA_DIRS: [&str; 2] = ["data1", "data2"];
 
+/// The users that the recordings have from version 0.3 on, with their passwords. The first is in the snapshot of the
+/// consistent core, and the second only in its log.
+const USERS: [(&str, &str); 2] = [("shop", "first-password"), ("later", "second-password")];
+
+/// The major and the minor number of a release.
+type Version = (u32, u32);
+const V0_1: Version = (0, 1);
+const V0_2: Version = (0, 2);
+const V0_3: Version = (0, 3);
+
+fn parse_version(text: &str) -> Version {
+    let mut numbers = text.split('.').map(|number| number.parse().unwrap());
+    (numbers.next().unwrap(), numbers.next().unwrap())
+}
+
 fn dir_entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
 }
 
 /// The unpacked files of one release.
 struct Release {
-    is_v0_1: bool,
+    version: Version,
     dir: TempDir,
     /// The address of the first node.
     address: String,
@@ -52,7 +71,12 @@ impl Release {
     fn all() -> Vec<Release> {
         let folders = dir_entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen"));
         let releases: Vec<Release> = folders.filter(|path| path.is_dir()).map(Release::unpack).collect();
-        assert!(releases.len() >= 2, "a release is missing");
+        for version in [V0_1, V0_2, parse_version(env!("CARGO_PKG_VERSION"))] {
+            assert!(
+                releases.iter().any(|release| release.version == version),
+                "the files of version {version:?} are missing: see \"Making a release\" in CONTRIBUTING.md"
+            );
+        }
         releases
     }
 
@@ -72,7 +96,8 @@ impl Release {
         }
         let recorded_commands =
             crate::command::json_lines(&fs::read_to_string(folder.join("expected.jsonl")).unwrap());
-        Release { is_v0_1: folder.ends_with("0.1"), dir, address, recorded_commands }
+        let version = parse_version(folder.file_name().unwrap().to_str().unwrap());
+        Release { version, dir, address, recorded_commands }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -89,6 +114,24 @@ impl Release {
         // Some commands give up early while a partition elects its leader.
         wait_for("the leaders", || (self.run_json("status").code == 0).then_some(()));
         nodes
+    }
+
+    /// Starts both nodes with a Kafka gateway, and asserts that only the recorded passwords are accepted. `serve` starts no
+    /// gateway, because that would expire the recorded offsets of consumer groups as the recording gets older.
+    fn assert_users_log_in(&self) {
+        let mut nodes = DATA_DIRS.map(|node| {
+            let mut serve = self.command(&format!("serve --config {node}.toml"));
+            serve.env("TIDELOG_KAFKA_LISTEN", free_address().to_string());
+            serve.env("TIDELOG_KAFKA_PROTOCOL", "sasl_plaintext");
+            node::spawn(serve)
+        });
+        for node in &mut nodes {
+            let kafka = node.wait_ready()["kafka"].as_str().unwrap().to_owned();
+            for (name, password) in USERS {
+                wait_for("a login", || log_in(&kafka, name, password).map(drop));
+                assert!(log_in(&kafka, name, "wrong").is_none(), "{name}");
+            }
+        }
     }
 
     /// Runs a command with JSON output. Its stdin has one record, `again`, for the commands that append.
@@ -142,7 +185,7 @@ fn suggests_backup_and_restore(message: &str) -> bool {
 
 #[test]
 fn node_starts_on_data_directory_of_each_release() {
-    for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
+    for release in Release::all().into_iter().filter(|it| it.version >= V0_2) {
         release.run_ok("wal verify data1");
         let nodes = release.serve();
         release.recorded_commands.iter().for_each(|expected| release.assert_replays(expected));
@@ -159,6 +202,9 @@ fn node_starts_on_data_directory_of_each_release() {
             );
         }
         release.run_ok("wal verify data1");
+        if release.version >= V0_3 {
+            release.assert_users_log_in();
+        }
     }
 }
 
@@ -166,7 +212,7 @@ fn node_starts_on_data_directory_of_each_release() {
 /// identity file. So `verify` accepted a WAL that was moved in from another node.
 #[test]
 fn verify_and_start_reject_wal_of_another_node() {
-    for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
+    for release in Release::all().into_iter().filter(|it| it.version >= V0_2) {
         let [own_wal, other_wal] = DATA_DIRS.map(|node| release.dir.path().join(node).join("shard-0000"));
         fs::remove_dir_all(&own_wal).unwrap();
         fs::rename(other_wal, own_wal).unwrap();
@@ -186,7 +232,7 @@ fn verify_and_start_reject_wal_of_another_node() {
 /// two groups (independent sequences of entries) 7 and 8.
 #[test]
 fn local_log_of_each_release_opens() {
-    for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
+    for release in Release::all().into_iter().filter(|it| it.version >= V0_2) {
         let mut options = tidelog_local::Options::new(release.dir.path().join("local"));
         options.segment_bytes = 1 << 20;
         let log = tidelog_local::LocalLog::open(options).wait().unwrap();
@@ -199,7 +245,7 @@ fn local_log_of_each_release_opens() {
 
 #[test]
 fn directory_of_earlier_format_is_rejected_untouched() {
-    for release in Release::all().into_iter().filter(|it| it.is_v0_1) {
+    for release in Release::all().into_iter().filter(|it| it.version == V0_1) {
         let directory = release.dir.path().join("data1");
         let files_before = read_files(&directory);
         for line in [
@@ -223,19 +269,45 @@ fn backup_of_each_release_restores() {
         for node in DATA_DIRS {
             fs::remove_dir_all(release.dir.path().join(node)).unwrap();
         }
-        let _nodes = release.serve();
+        let nodes = release.serve();
         release.run_ok("restore --from backup");
         // `restored` marks the commands whose output is the same on a restored cluster.
         for expected in release.recorded_commands.iter().filter(|expected| expected["restored"] == true) {
             release.assert_replays(expected);
         }
+        drop(nodes);
+        if release.version >= V0_3 {
+            release.assert_users_log_in();
+        }
     }
 }
 
-/// Returns the user records in a sequence of encoded entries, as text.
+/// Returns the user records in a sequence of encoded entries, as text. A record that has survived a compaction is
+/// preceded by its offset.
 fn record_texts(entries: &[u8]) -> Vec<String> {
-    let entries = tidelog_types::record::records(entries).map(Result::unwrap);
-    entries.flat_map(|(_, header, payload)| header.batch.records(payload)).map(to_text).collect()
+    let mut texts = Vec::new();
+    for (_, header, payload) in tidelog_types::record::records(entries).map(Result::unwrap) {
+        if header.kind == RecordKind::Carried {
+            carried::visit_entry(&header, &Bytes::copy_from_slice(payload), |record| {
+                let value = record.view.value.map_or_else(|| "tombstone".to_owned(), to_text);
+                texts.push(format!("{}:{value}", record.offset.0));
+            })
+            .unwrap();
+        } else {
+            texts.extend(header.batch.records(payload).map(to_text));
+        }
+    }
+    texts
+}
+
+/// Returns the user records of an *Append* frame, as text.
+fn appended_texts(meta: &[u8], payload: Bytes) -> Result<Vec<String>, WireError> {
+    let mut texts = Vec::new();
+    for decoded in wire::decode_appends(meta, payload) {
+        let (_, entries) = decoded?;
+        texts.extend(record_texts(&entries));
+    }
+    Ok(texts)
 }
 
 fn to_text(bytes: &[u8]) -> String {
@@ -243,14 +315,24 @@ fn to_text(bytes: &[u8]) -> String {
 }
 
 /// Decodes a complete frame, and returns descriptions of parts of its content. Asserts that requests and responses
-/// re-encode to the same bytes.
-fn describe_frame(header: &FrameHeader, frame: &[u8], is_v0_1: bool) -> Result<Vec<String>, WireError> {
+/// re-encode to the same bytes. `reassembly` holds the earlier fragments of the frame's connection.
+fn describe_frame(
+    header: &FrameHeader,
+    frame: &[u8],
+    version: Version,
+    reassembly: &mut Reassembly,
+    pool: &BufferPool,
+) -> Result<Vec<String>, WireError> {
+    let is_v0_1 = version == V0_1;
     let (meta, payload) = frame[wire::HEADER_BYTES..].split_at(header.meta_padded());
     header.check_meta(meta)?;
     let meta = &meta[..header.meta_len as usize];
-    let payload = payload[..header.payload_len as usize].to_vec().into();
+    let payload = Bytes::copy_from_slice(&payload[..header.payload_len as usize]);
     let mut parts = Vec::new();
     match header.kind {
+        FrameKind::Keepalive if header.fields == wire::ACCEPTS_CARRIED => {
+            parts.push("accepts carried".to_owned())
+        }
         FrameKind::Keepalive => {}
         FrameKind::Hello if is_v0_1 => {
             assert!(suggests_backup_and_restore(
@@ -265,13 +347,25 @@ fn describe_frame(header: &FrameHeader, frame: &[u8], is_v0_1: bool) -> Result<V
             let hello = wire::PeerHello::decode(header, meta)?.hello;
             parts.push(format!("node {} of {}", hello.node, hello.cluster_name));
         }
-        FrameKind::Messages => wire::decode_messages(meta).try_for_each(|message| message.map(drop))?,
-        FrameKind::Append => {
-            for decoded in wire::decode_appends(meta, payload) {
-                let (_, entries) = decoded?;
-                parts.extend(record_texts(&entries));
+        FrameKind::Messages => {
+            for message in wire::decode_messages(meta) {
+                if let (_, _, PeerBody::Link { node, is_up: false }) = message? {
+                    parts.push(format!("no channel to node {node}"));
+                }
             }
         }
+        FrameKind::Append => parts.extend(appended_texts(meta, payload)?),
+        FrameKind::Fragment => match reassembly.push(pool, header, &payload)? {
+            Some((FrameKind::Append, entries)) => {
+                parts.extend(
+                    appended_texts(meta, entries)?
+                        .iter()
+                        .map(|text| format!("record of {} bytes", text.len())),
+                );
+            }
+            Some(_) => _ = wire::decode_fetched(meta)?,
+            None => {}
+        },
         FrameKind::Fetched => _ = wire::decode_fetched(meta)?,
         FrameKind::ShardHeartbeat => _ = wire::decode_shard_heartbeat(header, meta)?,
         FrameKind::ClientHello => parts.push(wire::decode_client_hello(header, meta)?),
@@ -321,9 +415,16 @@ fn describe_frame(header: &FrameHeader, frame: &[u8], is_v0_1: bool) -> Result<V
                 }
                 Request::Write(Write::Command { command }) => {
                     let command = tidelog_metadata::Command::decode(&command).expect("a command");
-                    if let tidelog_metadata::Command::Put { key, value, .. } = command {
-                        parts.push(format!("{} = {}", to_text(&key), to_text(&value)));
+                    match command {
+                        tidelog_metadata::Command::Put { key, value, .. } => {
+                            parts.push(format!("{} = {}", to_text(&key), to_text(&value)));
+                        }
+                        tidelog_metadata::Command::User { name, .. } => parts.push(format!("user {name}")),
+                        _ => {}
                     }
+                }
+                Request::Write(Write::Operate { operation: Operation::Compact(_), .. }) => {
+                    parts.push("compact".to_owned())
                 }
                 _ => {}
             }
@@ -340,13 +441,19 @@ const EXPECTED_FRAMES: &str = "Hello, ClientHello other, Rejected, ServerHello n
     Query, Routes, Operate, Export, Import";
 /// The frames that version 0.1 did not have, or that are no longer decoded in its format.
 const EXPECTED_FRAMES_SINCE_0_2: &str = "Hello node 2 of frozen, Messages, ShardHeartbeat, Append plain, Append in-session, Append conditional, Admin";
+/// The frames of feature level 2.
+const EXPECTED_FRAMES_SINCE_0_3: &str = "Fragment record of 131072 bytes, Messages no channel to node 3, \
+    Command user talker, Operate compact, Append 1:kept, Keepalive accepts carried, \
+    Records 1:kept 3:tombstone 4:newest";
 
 #[test]
 fn frames_of_each_release_decode() {
+    let pool = BufferPool::new(0);
     for release in Release::all() {
         let mut found_frames = BTreeSet::new();
         for path in dir_entries(&release.dir.path().join("frames")) {
             let mut stream = &fs::read(&path).unwrap()[..];
+            let mut reassembly = Reassembly::default();
             while !stream.is_empty() {
                 if RETIRED_KINDS.contains(&stream[FRAME_KIND_OFFSET]) {
                     assert_eq!(FrameHeader::decode(stream), Err(WireError::Kind(stream[FRAME_KIND_OFFSET])));
@@ -357,16 +464,20 @@ fn frames_of_each_release_decode() {
                 }
                 let header = FrameHeader::decode(stream).unwrap().expect("a complete header");
                 let frame = stream.split_off(..header.frame_bytes()).expect("a complete frame");
-                let parts = describe_frame(&header, frame, release.is_v0_1)
+                let parts = describe_frame(&header, frame, release.version, &mut reassembly, &pool)
                     .unwrap_or_else(|e| panic!("{path:?}, {header:?}: {e}"));
                 found_frames.insert(format!("{:?}", header.kind));
                 found_frames.extend(parts.iter().map(|part| format!("{:?} {part}", header.kind)));
             }
         }
-        let version_specific = if release.is_v0_1 { "retired" } else { EXPECTED_FRAMES_SINCE_0_2 };
+        let version_specific = match release.version {
+            V0_1 => vec!["retired"],
+            V0_2 => vec![EXPECTED_FRAMES_SINCE_0_2],
+            _ => vec![EXPECTED_FRAMES_SINCE_0_2, EXPECTED_FRAMES_SINCE_0_3],
+        };
         let missing: Vec<&str> = EXPECTED_FRAMES
             .split(", ")
-            .chain(version_specific.split(", "))
+            .chain(version_specific.into_iter().flat_map(|frames| frames.split(", ")))
             .filter(|expected| !found_frames.contains(*expected))
             .collect();
         assert!(missing.is_empty(), "{missing:?} are not among {found_frames:?}");

@@ -132,7 +132,7 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
 }
 
 /// Logs in to a Kafka port with PLAIN, and returns the connection unless the node closes it.
-fn log_in(address: &str, name: &str, password: &str) -> Option<std::net::TcpStream> {
+pub(crate) fn log_in(address: &str, name: &str, password: &str) -> Option<std::net::TcpStream> {
     let mut stream = std::net::TcpStream::connect(address).unwrap();
     // Version 0 of SaslHandshake (API key 17), after which the token is a frame of its own.
     for frame in ["\0\x11\0\0\0\0\0\x01\0\0\0\x05PLAIN", &format!("\0{name}\0{password}")] {
