@@ -134,11 +134,13 @@ class CachedDisk(Disk):
 
 
 class SlowDisk(Disk):
-    """A disk whose flushes can be slow, or whose I/O can hang below the file system. Its image is behind a FUSE server."""
+    """A disk whose flushes can be slow, or whose I/O can hang below the file system. The image of its lowest layer is behind a FUSE server."""
 
     FOREVER = float('inf')
 
     async def mount(self, image, at):
+        if image != self.layers[0][0]:
+            return await super().mount(image, at)
         self.device, self.delays = pathlib.Path(f'{image}.fuse'), pathlib.Path(f'{image}.delays')
         self.device.touch()
         self.delays.write_bytes(slow_file.DELAYS.pack(0, 0))
@@ -173,6 +175,10 @@ class SlowDisk(Disk):
     def thaw(self):
         self.set_delays(0, 0)
         Disk.frozen.discard(self)
+
+
+class SlowCachedDisk(SlowDisk, CachedDisk):
+    """A disk that can be slow, hang and lose power. The delays apply below its write cache, so they affect only the flushes and the cache misses."""
 
 
 def host(node, network=1):
@@ -423,6 +429,8 @@ class Rig:
         """Copies the data directories, because the nodes' disks disappear with the namespace."""
         for node in self.nodes.values():
             node.send(signal.SIGSTOP)
+        for disk in list(Disk.frozen):
+            disk.thaw()
         for node in self.nodes.values():
             subprocess.run(['cp', '-a', '--sparse=always', node.data, f'{self.root}/data-{node.id}'])
 

@@ -74,6 +74,11 @@ class Shaper:
             process.kill()
             process.communicate()
 
+    def packets(self):
+        """The number of packets that have passed the links which are shaped now."""
+        with open('/proc/net/dev') as devices:
+            return sum(int(line.partition(':')[2].split()[1]) for line in devices if line.lstrip().startswith('shape'))
+
     def apply(self):
         rules = [f'add rule ip shapes out {match} meta mark set {mark}' for pair, mark in self.marks.items() for match in self.rig.network.matches(*pair)]
         self.rig.network.nft(';'.join(['flush chain ip shapes out', *rules]))
