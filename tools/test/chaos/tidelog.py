@@ -206,7 +206,8 @@ class Commands:
 # The wire format
 
 HEADER, ANSWER, RECORD = struct.Struct('<4sBBHIII5Q'), struct.Struct('<QB3xIQQ'), struct.Struct('<8xIBxBB8xQQQQ4xI')
-REFUSED, CLIENT_HELLO, SERVER_HELLO, ANSWERS, RECORDS = 2, 16, 17, 48, 49
+REFUSED, KEEPALIVE, CLIENT_HELLO, SERVER_HELLO, ANSWERS, RECORDS = 2, 3, 16, 17, 48, 49
+DATA, CARRIED = 2, 12  # kinds of entries
 LEVELS = ['linearizable', 'local', 'stale', 'session', 'lease']
 CODES = {1: 'appended', 2: 'opened', 4: 'appended', 10: 'answer', 16: 'notleader', 17: 'busy', 18: 'fenced', 19: 'truncated', 20: 'unknown'}
 CODES |= {21: 'expired', 22: 'gap', 23: 'old', 24: 'toolarge', 25: 'crc', 26: 'nopart', 27: 'ahead', 28: 'unavailable', 29: 'invalid'}
@@ -246,8 +247,8 @@ def responses(meta):
         at += len(padded(raw, 8))
 
 
-def kafka_values(batch):
-    """The values of an uncompressed batch of format 2. Its numbers are in zigzag form."""
+def kafka_records(batch):
+    """The offset delta, the key and the value of each record in an uncompressed batch of format 2. Its numbers are in zigzag form."""
     at = 40
 
     def number():
@@ -256,27 +257,38 @@ def kafka_values(batch):
         at += len(encode(value))
         return -(value & 1) ^ value >> 1
 
+    def nullable_bytes():
+        nonlocal at
+        if (length := number()) < 0:
+            return None
+        at += length
+        return batch[at - length : at]
+
     while at < len(batch):
         end = number() + at
-        _attributes, _time, _offset, key = (number() for _ in range(4))
-        at += max(key, 0)
-        length = number()
-        yield batch[at : at + length]
+        _attributes, _time, delta = (number() for _ in range(3))
+        yield delta, nullable_bytes(), nullable_bytes()
         at = end
 
 
 def records(data):
-    """Yields the records in a buffer of complete entries."""
+    """Yields the records in a buffer of complete entries. The last field of `rest` is the Kafka key, or None."""
     at = 0
     while at < len(data):
         length, kind, flags, framed, index, generation, offset, timestamp, count = RECORD.unpack_from(data, at)
         at += 64
-        session = data[at : at + 16] if flags & 1 else b''
+        extension = data[at : at + 64] if flags & 1 else b''
         at += 64 * bool(flags)
-        payload = data[at : at + length]
-        if kind == 2:
-            for ordinal, record in enumerate(kafka_values(payload) if framed == 2 else decode(payload, 'b' * count) if framed else [payload], offset + 1):
-                yield Record(ordinal, generation, record, (index, timestamp, session))
+        payload, session, found = data[at : at + length], extension[:16], []
+        if kind == CARRIED:
+            offset, batch_length = struct.unpack_from('<Q24xQ', extension)
+            session, found = b'', kafka_records(payload[:batch_length]) if batch_length else [(0, None, payload)]
+        elif kind == DATA and framed == 2:
+            found = kafka_records(payload)
+        elif kind == DATA:
+            found = [(delta, None, value) for delta, value in enumerate(decode(payload, 'b' * count) if framed else [payload])]
+        for delta, key, value in found:
+            yield Record(offset + delta + 1, generation, value, (index, timestamp, session, key))
         at += length + -length % 64
 
 
@@ -425,6 +437,10 @@ class Connection:
         self.dead = True
         for request in list(self.pending):
             self.resolve(request, UNKNOWN)
+
+    def accept_carried_entries(self):
+        """Allows the node to send the compacted part of a log. Only a cluster at feature level 2 knows this declaration."""
+        self.writer.write(frame(KEEPALIVE, (1, 0, 0, 0, 0)))
 
     def token(self, partition, index, generation):
         return self.tag, partition, generation, index
