@@ -132,12 +132,12 @@ class Clients:
             await self.append(p)
             await self.pause()
 
-    async def session(self, p):
-        """Appends in a session, and retries each batch of up to three records until it is acknowledged."""
+    async def session(self, p, stopped=None):
+        """Appends in a session, and retries each batch of up to three records until it is acknowledged. Ends between batches once `stopped` is set."""
         request = tidelog.open_session(p, next(self.numbers))
         while (opened := await self.call_leader(p, request)).code != 'opened':
             await self.pause(0.5)
-        for sequence in itertools.count(1):
+        for sequence in itertools.takewhile(lambda _: not (stopped and stopped.is_set()), itertools.count(1)):
             batch = [self.payload() for _ in range(random.randint(1, 3))]
             while (response := await self.call_leader(p, tidelog.append(p, batch, opened.extra, sequence))).code != 'appended':
                 await self.pause(0.5)

@@ -12,9 +12,9 @@ from kafka import brokers, gateway
 from ledger import Ledger
 from rig import host, run_checked, require, info, until
 from tidelog import BIN, now
-from workload import NODE, TIMEOUT_SECONDS, Audit, KafkaClients
+from workload import NODE, PASSWORD, TIMEOUT_SECONDS, Audit, KafkaClients, gateway_with_sasl, sasl_brokers
 
-TIMEOUT, BACKUP_INTERVAL_SECONDS, SASL_PORT, PASSWORD = f'{TIMEOUT_SECONDS}s', 10, 9094, 'two apples'
+TIMEOUT, BACKUP_INTERVAL_SECONDS = f'{TIMEOUT_SECONDS}s', 10
 RAISE_FEATURE_LEVEL = intruder.admin_request(9)
 # A backup's id and the version that took it, and what the clients knew when it began.
 Backup = collections.namedtuple('Backup', 'id program time ends committed topic_settings')
@@ -245,21 +245,17 @@ class Upgrade(TwoVersions):
             await self.take_snapshots()
             return (described := await cli.describe('digest')) and described['start'] > end
 
-        def with_sasl(node):
-            address = f'{host(node.id)}:{SASL_PORT}'
-            return gateway(node) | {'TIDELOG_KAFKA_LISTENERS': f'[{{ name = "users", listen = "{address}", advertise = "{address}", protocol = "sasl_plaintext" }}]'}
-
         await until('compaction', is_compacted, TIMEOUT_SECONDS)
         async with self.backup_lock:
             self.native.ledger.trimmed[self.digest], end = math.inf, self.audit.ends()['digest', 0]
             await cli.run_json('log', 'alter', 'digest', '--until-snapshotted')
             await until('the truncation after a snapshot', is_truncated, TIMEOUT_SECONDS)
         await cli.run_json('user', 'set', 'shop', input=f'{PASSWORD}\n'.encode())
-        self.rig.environment = with_sasl
+        self.rig.environment = gateway_with_sasl('sasl_plaintext')
         await self.kill_all()
         await self.check('all nodes have restarted with the features of level 2')
         login = {'security.protocol': 'sasl_plaintext', 'sasl.mechanism': 'SCRAM-SHA-256', 'sasl.username': 'shop', 'sasl.password': PASSWORD}
-        client = Client(','.join(f'{host(node.id)}:{SASL_PORT}' for node in self.nodes), login)
+        client = Client(sasl_brokers(self.rig), login)
         await client.produce('limited', [dict(value=b'logged in')], settings={'enable.idempotence': False, 'message.timeout.ms': 60_000})
         await self.rig.replace(node := self.rig.random.choice(self.nodes))
         await self.check(f'node {node.id} is replaced')
