@@ -4,21 +4,29 @@ import asyncio, collections, contextlib, functools, itertools, os, shutil, stati
 import intruder, tidelog
 from backups import run_json
 from clients import Clients
-from kafka import gateway
-from rig import PORT, CachedDisk, host, run_checked, require, info, until
+from ledger import Ledger
+from rig import CLIENTS, PORT, SlowCachedDisk, host, run_checked, require, info, until
+from shaping import Shaper, both_ways
 from tidelog import now
-from workload import NODE, TIMEOUT_SECONDS, Audit, KafkaClients
+from workload import NODE, PASSWORD, SASL_PORT, TIMEOUT_SECONDS, USER, Audit, CompactedTopic, KafkaClients, gateway_with_sasl, password_login, voters
 
 SHARDS, RETENTION = (1, 2, 1, 2, 1), 240
-SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB', 'kafka.memory': '32MiB', 'snapshot.interval': '1min',
+SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB', 'kafka.memory': '32MiB', 'snapshot.interval': '20s',
             'retention.age': f'{RETENTION}s', 'replication.leader_first': 'on'}
-FAULTS = 'kill', 'cut', 'power cut of one', 'lost drive', 'power cut of all'
+GRAY_FAULTS = 'shaped links', 'slow disk', 'hung disk'
+FAULTS = *GRAY_FAULTS, 'kill', 'cut', 'power cut of one', 'lost drive', 'power cut of all'
+# The counts that show that each feature was in use. A run may take `OVERTIME_SECONDS_MAX` longer until none of them, and no fault, is missing.
+FEATURES = ('trim done', 'backup done', 'prune done', 'sorted file seen', 'hostile client denied', 'record removed by compaction', 'truncation advanced',
+            'login accepted', 'login rejected')
+OVERTIME_SECONDS_MAX = 900
+# This is far more than the kernel itself sends on a new device.
+SHAPED_PACKETS_MIN = 500
 # A restart would hide a leak, so only a power loss of all nodes stops this node, and only in the first third of a long run.
 SURVIVOR, LONG_RUN_SECONDS = 1, 1800
 
 
 async def hostile_client(rig, own_partition):
-    """Floods the client's own partition with blocking reads, sends unauthorized requests, and sends random bytes to both ports."""
+    """Floods the client's own partition with blocking reads, sends unauthorized requests, and sends random bytes to all ports."""
     identity = rig.authority.issue('hostile')
     forbidden = [request for request, roles in intruder.requests(b'default', 0, 0, 1) if roles <= {'admin'}] + [tidelog.append(0, [b'forged'])]
     while not await asyncio.sleep(2):
@@ -31,7 +39,7 @@ async def hostile_client(rig, own_partition):
             connection.close()
             require((codes := {it.result().code for it in futures}) <= {'denied', 'unknown', 'unavailable', 'busy'}, 'a hostile request has passed', codes)
             rig.counts['hostile client denied'] += 'denied' in codes
-        for port, tls in itertools.product((PORT, 9092), (None, identity.context())):
+        for port, tls in itertools.product((PORT, 9092, SASL_PORT), (None, identity.context())):
             with contextlib.suppress(OSError):
                 _, writer = await asyncio.wait_for(asyncio.open_connection(host(node.id), port, ssl=tls), 3)
                 writer.write(rig.random.randbytes(5000))
@@ -70,81 +78,216 @@ class Usage:
             require(not must_plateau or last <= (1.05 if name == 'resident MiB' else 1.15) * before, 'a resource does not level off', name)
 
 
-async def together(rig, seconds=300, plot=''):
-    """Native and Kafka clients, a state machine, trims, retention, segment rewrites, backups, a hostile client and re-replication, on five small disks with TLS.
+class SnapshotLedger(Ledger):
+    """The ledger of the native clients. The partition `digest` has no retention by age, because it is truncated after its snapshots.
 
-    The ledger validates every replica after each fault, and a restore at the end. From 30 minutes on, memory, descriptors and disk use must
-    level off. `plot` names an SVG or PNG file for them. Needs root."""
-    for id in range(1, len(SHARDS) + 1):
-        rig.enable_certificates().issue(id, host=host(id))
-    rig.enable_tls()
-    rig.serve, commands, destination = lambda node: (NODE, node.config, *node.seeds), rig.commands, f'{rig.root}/backups'
-    cli = functools.partial(run_json, rig, timeout='60s')
-    await rig.start(3, SHARDS, SETTINGS, CachedDisk, cuts=True, environment=gateway)
-    await run_json(rig, 'cluster', 'set', heal_after='15s')
-    await cli('log', 'create', 'events', partitions=4, retention_age=f'{RETENTION}s')
-    for log in 'digest', 'hostile':
-        await cli('log', 'create', log)
-    await run_json(rig, 'acl', 'grant', 'hostile', 'read,append', log='hostile')
-    digest, hostile = [(await until('a leader', lambda: commands.describe(log)))['id'] for log in ('digest', 'hostile')]
-    native, kafka, usage = Clients(rig, pace=0.3, silence=3, sizes=(100, 1000), retention=RETENTION), KafkaClients(rig, RETENTION), Usage(rig)
-    audit = Audit(rig, native, kafka, digest)
+    Clients cannot see which records a snapshot covers. A truncation beyond it would show as a wrong state after a restart, a replacement or a restore."""
 
-    async def attempt(name, *command):
-        code, _, err = await tidelog.run(*command)
-        rig.counts[f'{name} {"failed" if code else "done"}'] += 1
-        if code:
-            info(name, *err.splitlines()[-2:])
+    def __init__(self, digest):
+        super().__init__(RETENTION)
+        self.digest, self.digest_starts = digest, set()
 
-    async def maintain():
+    def begins(self, log, first):
+        if log == self.digest:
+            self.digest_starts.add(first)
+        else:
+            super().begins(log, first)
+
+
+class Soak:
+    """The load on a running cluster, its faults and its checks. `digest` is the id of the state machine's partition."""
+
+    def __init__(self, rig, shaper, accounts, digest):
+        self.rig, self.commands, self.shaper, self.accounts, self.digest = rig, rig.commands, shaper, accounts, digest
+        self.native, self.kafka = Clients(rig, pace=0.3, silence=3, sizes=(100, 1000)), KafkaClients(rig, RETENTION, password_login(rig, 'SCRAM-SHA-512'))
+        self.native.ledger, self.destination, self.stopped = SnapshotLedger(digest), f'{rig.root}/backups', asyncio.Event()
+        self.audit = Audit(rig, self.native, self.kafka, digest)
+
+    def start_load(self, *others):
+        native, kafka = self.native, self.kafka
+        native.start(*[work(p) for p in self.rig.partitions for work in (native.writer, native.session, native.reader)])
+        native.start(native.keys(), native.leases(), kafka.produce(), kafka.consume(), self.accounts.produce(), self.maintain(), *others)
+        self.digest_writer = self.rig.spawn(native.session(self.digest, self.stopped))
+
+    async def stop_load(self):
+        # The ledger needs the outcome of the last batch, because the log may be truncated before anybody has read that batch.
+        self.stopped.set()
+        await until('the last append to the state machine', self.digest_writer.done, TIMEOUT_SECONDS)
+        for task in self.native.tasks:
+            task.cancel()
+        await asyncio.wait(self.native.tasks)
+        for producer in self.kafka.producer, self.accounts.producer:
+            require(not await asyncio.to_thread(producer.flush, TIMEOUT_SECONDS), 'a producer has undelivered records')
+
+    async def maintain(self):
+        async def attempt(name, *command):
+            code, _, err = await tidelog.run(*command)
+            self.rig.counts[f'{name} {"failed" if code else "done"}'] += 1
+            if code:
+                info(name, *err.splitlines()[-2:])
+
         while not await asyncio.sleep(30):
-            await attempt('trim', *commands.line('log', 'trim', 'digest', before=native.ledger.highest[digest].before(now() - RETENTION)))
-            await attempt('backup', *commands.line('backup', 'create', to=destination))
-            await attempt('prune', tidelog.BIN, 'backup', 'prune', '--from', destination, '--keep', '2min')
+            # These records are too young for the retention, but old enough for the ledger.
+            if end := self.native.ledger.highest[0].before(now() - 0.8 * RETENTION):
+                await attempt('trim', *self.commands.line('log', 'trim', 'default', partition=0, before=end))
+            await attempt('backup', *self.commands.line('backup', 'create', to=self.destination))
+            await attempt('prune', tidelog.BIN, 'backup', 'prune', '--from', self.destination, '--keep', '2min')
 
-    async def lose_drive(node):
+    async def is_truncated(self):
+        await asyncio.sleep(1)
+        return (described := await self.commands.describe('digest')) and described['start'] > 0
+
+    async def wait_for_appends(self, description):
+        before, updated = self.audit.ends(), self.accounts.acked
+        await until(description, lambda: self.accounts.acked > updated and all(end > before[it] for it, end in self.audit.ends().items()), TIMEOUT_SECONDS)
+
+    async def victim(self, kind):
+        """Each kind of fault hits in turn a replica of the state machine, of the compacted topic, and of a native log.
+
+        Every second gray failure hits the survivor instead, because it needs no restart, and could cause a leak."""
+        turn, survivor = self.rig.counts[kind], self.rig.nodes[SURVIVOR]
+        if kind in GRAY_FAULTS and turn % 2:
+            return survivor
+        partition = (self.digest, await self.accounts.partition(), self.rig.random.choice(self.rig.partitions))[turn % 3]
+        candidates = await until('the voters of a partition', lambda: voters(self.rig, partition), TIMEOUT_SECONDS)
+        return self.rig.random.choice([node for node in candidates if node is not survivor])
+
+    async def inject(self, kind):
+        """A fault is counted once its effect has been observed."""
+        rig, node = self.rig, await self.victim(kind)
+        others, seconds = [it.id for it in rig.others(node)], rig.random.uniform(1, 12)
+        info(kind, node.id)
+
+        async def is_disk_reported():
+            await asyncio.sleep(0.5)
+            findings = [it for health in await self.commands.json('cluster', 'health', wait='0s') for it in health.get('findings', ())]
+            return any(it['kind'] == 'disk_slow' and node.id in it['nodes'] for it in findings)
+
+        async def endure(effect, has_effect):
+            """A majority of each partition is healthy during a gray failure, so all appends must continue."""
+            await asyncio.sleep(seconds)
+            await until(effect, has_effect, TIMEOUT_SECONDS)
+            await self.wait_for_appends(f'appends despite the {kind} of node {node.id}')
+
+        if kind == 'lost drive':
+            await self.lose_drive(node)
+        elif kind == 'cut':
+            dropped = rig.network.dropped()
+            with rig.network.cut([(node.id, other) for other in others if other != SURVIVOR]):
+                await asyncio.sleep(seconds)
+                await until('the cut to drop a packet', lambda: rig.network.dropped() > dropped)
+        elif kind == 'shaped links':
+            async with self.shaper.shape(both_ways([node.id], [CLIENTS, *others]), rig.random.uniform(20, 150), rig.random.uniform(20, 50)):
+                await endure('packets on the shaped links', lambda: self.shaper.packets() >= SHAPED_PACKETS_MIN)
+        elif kind in ('slow disk', 'hung disk'):
+            delays = (rig.random.uniform(0.15, 0.4), 0) if kind == 'slow disk' else (SlowCachedDisk.FOREVER, SlowCachedDisk.FOREVER)
+            with node.disk.delayed(*delays):
+                await endure(f'`health` to name the disk of node {node.id}', is_disk_reported)
+        else:
+            await rig.crash(list(rig.nodes.values()) if 'all' in kind else [node], 'power' in kind)
+        await asyncio.gather(*(it.ready() for it in rig.nodes.values()))
+        rig.counts[kind] += 1
+
+    async def lose_drive(self, node):
         async def is_rereplicated():
             await asyncio.sleep(2)
-            return (placements := await commands.placements()) and not any(node.id in it['voters'] for it in placements)
+            return (placements := await self.commands.placements()) and not any(node.id in it['voters'] for it in placements)
 
         await node.wipe()
         await until('the replicas to move', is_rereplicated, TIMEOUT_SECONDS)
         node.start()
-        await run_checked(*commands.line('member', 'replace', str(node.id), timeout='60s'), retry_seconds=TIMEOUT_SECONDS)
+        await run_checked(*self.commands.line('member', 'replace', str(node.id), timeout='60s'), retry_seconds=TIMEOUT_SECONDS)
 
-    native.start(*[work(p) for p in rig.partitions for work in (native.writer, native.session, native.reader)], native.session(digest))
-    native.start(native.keys(), native.leases(), kafka.produce(), kafka.consume(), maintain(), hostile_client(rig, hostile), usage.watch())
-    while (age := now() - usage.began) < seconds or not all(rig.counts[kind] for kind in FAULTS):
+    async def check_wrong_password(self):
+        errors, login = [], password_login(self.rig, 'SCRAM-SHA-512', f'not {PASSWORD}')
+        producer = self.kafka.library.Producer(login | {'log_level': 0, 'error_cb': lambda error: errors.append(error.name())})
+
+        def is_rejected():
+            producer.poll(0)
+            return '_AUTHENTICATION' in errors
+
+        await until('the rejection of a wrong password', is_rejected, TIMEOUT_SECONDS)
+        self.rig.counts['login rejected'] += 1
+
+    async def check(self):
+        """All clients must make progress, and every replica must agree with the ledgers."""
+        counts, produced = self.rig.counts, +self.kafka.acked
+        await self.kafka.check_group(+self.kafka.committed)
+        await self.wait_for_appends('appends to all partitions')
+        await until('the consumer group to catch up', lambda: self.kafka.committed >= produced, TIMEOUT_SECONDS)
+        await self.audit.check(self.audit.ends())
+        counts['record removed by compaction'] = await self.accounts.check()
+        await self.check_wrong_password()
+        # The first truncation precedes the faults, so it does not count.
+        counts['truncation advanced'] = max(0, len(self.native.ledger.digest_starts) - 1)
+        counts['sorted file seen'] += sum(name.startswith('4') for it in self.rig.nodes.values() for name in os.listdir(f'{it.data}/shard-0000'))
+
+    async def check_restore(self):
+        """Restores a last backup into a new cluster, which takes the place of the current one."""
+        rig, min_ends, committed = self.rig, self.audit.ends(), +self.kafka.committed
+        await run_json(rig, 'backup', 'create', to=self.destination, timeout='60s')
+        # Starting a cluster deletes the logs of the previous one, which the rig would search only at the end.
+        require(not (panics := [line for line in rig.lines() if tidelog.PANICKED in line]), 'a process has panicked', *panics)
+        backed_up, rig.network = now(), None
+        await rig.start(1, (2, 1, 1), SETTINGS, environment=rig.environment)
+        await run_json(rig, 'restore', timeout='60s', **{'from': self.destination})
+        restored = await until('a leader', lambda: self.commands.describe('digest'))
+        require(restored['start'] > 0, 'the restored state does not depend on a snapshot', restored)
+        await self.audit.check(min_ends, backed_up)
+        await self.kafka.check_group(committed)
+        require(await self.accounts.check(), 'the restored topic is not compacted')
+        rig.counts['restore'] += 1
+
+
+def next_fault(rig, seconds, age):
+    if seconds >= LONG_RUN_SECONDS and age > seconds / 6 and not rig.counts[FAULTS[-1]]:
+        return FAULTS[-1]
+    return rig.least_frequent(FAULTS[:-1] if seconds >= LONG_RUN_SECONDS and age > seconds / 3 else FAULTS)
+
+
+async def together(rig, seconds=300, plot=''):
+    """All features on five small disks with TLS, during kills, cuts, power losses, lost drives, shaped links, and slow and hung disks.
+
+    The load has native clients, Kafka clients with SCRAM logins, a hostile client, a compacted topic, a state machine whose log is truncated after
+    its snapshots, trims, retention, segment rewrites and backups. The ledgers validate every replica after each fault, and a restore at the end.
+    The run continues after `seconds` until each fault and feature has occurred. From 30 minutes on, memory, descriptors and disk use must
+    level off. `plot` names an SVG or PNG file for them. Needs root."""
+    for id in range(1, len(SHARDS) + 1):
+        rig.enable_certificates().issue(id, host=host(id))
+    rig.enable_tls()
+    rig.serve, shaper, accounts = lambda node: (NODE, node.config, *node.seeds), Shaper(rig), CompactedTopic(rig)
+    cli = functools.partial(run_json, rig, timeout='60s')
+    await rig.start(3, SHARDS, SETTINGS, SlowCachedDisk, cuts=True, environment=gateway_with_sasl('sasl_ssl'))
+    await run_json(rig, 'cluster', 'set', heal_after='15s')
+    await cli('log', 'create', 'events', partitions=4, retention_age=f'{RETENTION}s')
+    await cli('log', 'create', 'digest', '--until-snapshotted')
+    await cli('log', 'create', 'hostile')
+    await run_json(rig, 'user', 'set', USER, input=f'{PASSWORD}\n'.encode())
+    await run_json(rig, 'acl', 'grant', 'hostile', 'read,append', log='hostile')
+    await run_json(rig, 'acl', 'grant', USER, 'read,append', log='events')
+    await run_json(rig, 'acl', 'grant', USER, 'read', log=accounts.NAME)
+    for group in 'readers', 'unused':
+        await run_json(rig, 'acl', 'grant', USER, 'write', resources=group)
+    await accounts.create()
+    digest, hostile = [(await until('a leader', lambda: rig.commands.describe(log)))['id'] for log in ('digest', 'hostile')]
+    soak, usage = Soak(rig, shaper, accounts, digest), Usage(rig)
+    soak.start_load(hostile_client(rig, hostile), usage.watch())
+    # From here on, a node that restarts or gets a replica needs a snapshot to rebuild the state.
+    await until('the first truncation', soak.is_truncated, TIMEOUT_SECONDS)
+    await until('the consumer group to commit', soak.kafka.committed.total, TIMEOUT_SECONDS)
+    await soak.check()
+
+    def missing():
+        return [it for it in (*FAULTS, *FEATURES) if not rig.counts[it]]
+
+    while (age := now() - usage.began) < seconds or missing():
+        require(age < seconds + OVERTIME_SECONDS_MAX, 'the run proves nothing about these', missing())
         await asyncio.sleep(rig.random.uniform(5, 25 if seconds < LONG_RUN_SECONDS else 75))
-        kind, (node, *others) = rig.least_frequent(FAULTS[:-1] if seconds >= LONG_RUN_SECONDS and age > seconds / 3 else FAULTS), rig.others(rig.nodes[SURVIVOR])
-        info(kind, node.id)
-        rig.counts[kind] += 1
-        if kind == 'lost drive':
-            await lose_drive(node)
-        elif kind == 'cut':
-            with rig.network.cut([(node.id, other.id) for other in others]):
-                await asyncio.sleep(rig.random.uniform(1, 12))
-        else:
-            await rig.crash(list(rig.nodes.values()) if 'all' in kind else [node], 'power' in kind)
-        await asyncio.gather(*(node.ready() for node in rig.nodes.values()))
-        before, produced = audit.ends(), +kafka.acked
-        await kafka.check_group(+kafka.committed)
-        await until('all clients to go on', lambda: all(end > before[partition] for partition, end in audit.ends().items()) and kafka.committed >= produced, TIMEOUT_SECONDS)
-        await audit.check(audit.ends())
-        rig.counts['sorted file seen'] += sum(name.startswith('4') for it in rig.nodes.values() for name in os.listdir(f'{it.data}/shard-0000'))
+        await soak.inject(next_fault(rig, seconds, age))
+        await soak.check()
 
-    for task in native.tasks:
-        task.cancel()
-    kafka.producer.flush(TIMEOUT_SECONDS)
+    await soak.stop_load()
     if plot:
         usage.plot(plot)
-    min_ends, committed = audit.ends(), +kafka.committed
-    await cli('backup', 'create', to=destination)
-    backed_up, rig.network = now(), None
-    await rig.start(1, (2, 1, 1), SETTINGS, environment=gateway)
-    await cli('restore', **{'from': destination})
-    await audit.check(min_ends, backed_up)
-    await kafka.check_group(committed)
+    await soak.check_restore()
     usage.check(seconds >= LONG_RUN_SECONDS)
-    missing = [it for it in ('trim done', 'backup done', 'prune done', 'sorted file seen', 'hostile client denied') if not rig.counts[it]]
-    require(not missing, 'the run proves nothing about these', missing)
