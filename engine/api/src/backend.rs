@@ -9,7 +9,6 @@ pub use crate::clock::Clock;
 pub use crate::open_logs::OpenLogs;
 pub use crate::response::{Responder, ResponseQueue, ResponseReceiver, channel};
 pub use crate::shard_thread::{HostThreadGuard, assert_may_block, enter_node_thread, on_shard_thread};
-pub use crate::writer::WriterCore;
 
 use crate::Pending;
 use crate::reads::Target;

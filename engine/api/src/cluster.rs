@@ -8,7 +8,8 @@
 use crate::backend::{Backend, SendOptions, send};
 use crate::cached_catalog::CachedCatalog;
 use crate::logs::{LogChange, PerPartition};
-use crate::partition::{into_appended, into_query_result};
+use crate::partition::into_query_result;
+use crate::pending::into_appended;
 use crate::reads::Target;
 use crate::writes::RequestQueue;
 use crate::{Error, Log, LogOptions, Partition, Pending};

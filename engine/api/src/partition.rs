@@ -12,7 +12,7 @@
 //! - A *tail* is a read that follows the log as new records commit.
 
 use crate::backend::{Backend, SendOptions, send};
-use crate::pending::ReplyMapper;
+use crate::pending::{ReplyMapper, into_appended};
 use crate::reads::{Reader, Tail, Target};
 use crate::token::TokenSource;
 use crate::writes::WriterOptions;
@@ -483,14 +483,6 @@ impl Partition {
     #[inline]
     pub(crate) fn send_options(&self) -> &SendOptions {
         &self.send_options
-    }
-}
-
-#[inline]
-pub(crate) fn into_appended(reply: Reply) -> Result<Appended, Error> {
-    match reply {
-        Reply::Appended { offsets, position, result } => Ok(Appended::new(offsets, position, result)),
-        _ => Err(Error::unexpected_reply()),
     }
 }
 

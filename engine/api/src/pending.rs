@@ -2,7 +2,6 @@
 
 use crate::Error;
 use crate::append_group::GroupMember;
-use crate::partition::into_appended;
 use crate::response::ResponseReceiver;
 use crate::shard_thread::assert_may_block;
 use core::future::Future;
@@ -13,6 +12,14 @@ use tidelog_protocol::{Appended, Reply, RequestError, UnavailableReason};
 
 /// Converts a node's reply to the result of a call.
 pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
+
+#[inline]
+pub(crate) fn into_appended(reply: Reply) -> Result<Appended, Error> {
+    match reply {
+        Reply::Appended { offsets, position, result } => Ok(Appended::new(offsets, position, result)),
+        _ => Err(Error::unexpected_reply()),
+    }
+}
 
 /// The pending result of a call: a future that any executor can run or spawn. `.await` it, or block on it with
 /// [`Pending::wait`] without an executor. Dropping it does not cancel a write. A call that consists of several requests

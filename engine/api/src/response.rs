@@ -627,8 +627,7 @@ mod tests {
             // The receiver of request 0 is dropped after its response has arrived.
             receivers.remove(0);
             let relative_offset = |receiver| {
-                wait(receiver).and_then(crate::partition::into_appended).unwrap().offsets.start.0
-                    - first_offset
+                wait(receiver).and_then(crate::pending::into_appended).unwrap().offsets.start.0 - first_offset
             };
             assert_eq!(Vec::from_iter(receivers.into_iter().map(relative_offset)), [1, 3, 4]);
         }

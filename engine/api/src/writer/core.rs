@@ -49,7 +49,7 @@ const RESULT_BYTES_IN_FLIGHT: usize = 128 << 10;
 /// The protocol state of a writer. The caller sends each request that `next_request` returns, and passes exactly one
 /// response for it to `on_response`.
 #[derive(Debug)]
-pub struct WriterCore {
+pub(super) struct WriterCore {
     partition: PartitionId,
     options: WriterOptions,
     /// Identifies the request that opens the session, so that a retry of that request finds the same session.
@@ -191,7 +191,7 @@ impl InFlightEntry {
 impl WriterCore {
     /// Creates a writer. `session_key` must be random, because the partition recognises retries of the request that
     /// opens the session, or acquires the writer, by it. The first request is due immediately.
-    pub fn new(
+    pub(super) fn new(
         partition: PartitionId,
         session_key: SessionKey,
         options: WriterOptions,
@@ -226,29 +226,29 @@ impl WriterCore {
 
     /// Whether the writer has started: the request that acquires the partition, or opens the first session, is
     /// committed.
-    pub fn is_open(&self) -> bool {
+    pub(super) fn is_open(&self) -> bool {
         self.recovery_epoch.is_some()
     }
 
     /// The position after the last acknowledged record, or the end of the log when the writer was acquired.
-    pub fn end(&self) -> Option<OffsetAndEpoch> {
+    pub(super) fn end(&self) -> Option<OffsetAndEpoch> {
         self.end
     }
 
     /// The fence obtained when the writer was acquired.
-    pub fn fence(&self) -> Option<Fence> {
+    pub(super) fn fence(&self) -> Option<Fence> {
         self.fence
     }
 
     /// The error that has terminated the writer.
-    pub fn failure(&self) -> Option<&Error> {
+    pub(super) fn failure(&self) -> Option<&Error> {
         self.failure.as_ref()
     }
 
     /// Whether a send with this payload need not wait, if `reserved_bytes` of the buffer are set aside for other sends.
     /// No send waits once the writer has terminated.
     #[inline]
-    pub fn has_space(&self, reserved_bytes: usize, payload_bytes: usize) -> bool {
+    pub(super) fn has_space(&self, reserved_bytes: usize, payload_bytes: usize) -> bool {
         let used_bytes = self.buffered_bytes + reserved_bytes;
         used_bytes + buffer_cost(payload_bytes) <= self.options.buffer_bytes
             || used_bytes == 0
@@ -279,7 +279,7 @@ impl WriterCore {
     ///
     /// # Errors
     /// If the batch is invalid, the buffer is full, or the writer has terminated. The batch is not sent.
-    pub fn send(
+    pub(super) fn send(
         &mut self,
         batch: Batch,
         expected_end: Option<OffsetAndEpoch>,
@@ -308,22 +308,22 @@ impl WriterCore {
     }
 
     /// Closes the session once every send has its outcome. No send may follow.
-    pub fn close(&mut self) {
+    pub(super) fn close(&mut self) {
         self.is_close_requested = true;
     }
 
     /// Whether the writer was closed, but has not finished closing its session yet.
-    pub fn is_closing(&self) -> bool {
+    pub(super) fn is_closing(&self) -> bool {
         self.is_close_requested && (self.has_work() || self.session.is_some() || self.requests_in_flight > 0)
     }
 
     /// Returns the outcome of the oldest send, once it is known.
-    pub fn next_outcome(&mut self) -> Option<Result<Appended, Error>> {
+    pub(super) fn next_outcome(&mut self) -> Option<Result<Appended, Error>> {
         self.outcomes.pop_front()
     }
 
     /// The time at which [`Self::next_request`] must be called, unless a response arrives earlier.
-    pub fn deadline(&self) -> Option<Monotonic> {
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
         let timeout_at = self.has_work().then(|| self.retry.last_progress.after(self.options.timeout))?;
         Some(
             self.retry
@@ -334,7 +334,7 @@ impl WriterCore {
     }
 
     /// Returns the next request to send, with the tag that identifies its response.
-    pub fn next_request(&mut self, now: Monotonic) -> Option<(u64, Request)> {
+    pub(super) fn next_request(&mut self, now: Monotonic) -> Option<(u64, Request)> {
         if !self.has_work() {
             return self.close_request();
         }
@@ -360,7 +360,7 @@ impl WriterCore {
     }
 
     /// Handles the response to the request with this tag.
-    pub fn on_response(&mut self, tag: u64, response: Result<Reply, Error>, now: Monotonic) {
+    pub(super) fn on_response(&mut self, tag: u64, response: Result<Reply, Error>, now: Monotonic) {
         self.requests_in_flight -= 1;
         if self.failure.is_some() || tag == CLOSE_TAG {
             return;

@@ -14,11 +14,11 @@ mod space;
 #[cfg(test)]
 mod tests;
 
-pub use self::core::WriterCore;
+use self::core::WriterCore;
 pub use options::WriterOptions;
 
 use crate::clock::Timer;
-use crate::partition::into_appended;
+use crate::pending::into_appended;
 use crate::response::{Responder, ResponseQueue, channel};
 use crate::shard_thread::assert_may_block;
 use crate::writes::Completed;
