@@ -26,7 +26,7 @@
 //! | a remote client | [`connect`], or [`client::Client`] for TLS and administration |
 //!
 //! All of them lead to a [`Cluster`], which creates and opens logs. A [`Log`] has partitions, and a [`Partition`] numbers
-//! its records by [`Offset`], from 0 and without gaps.
+//! its records by [`Offset`], from 0 and without gaps. Only compaction by key leaves gaps later.
 //!
 //! Every call that can wait has two forms: block the thread with `.wait()`, or `.await` it on any executor.
 //!
