@@ -158,6 +158,9 @@ pub struct Records {
     pub staleness: Option<Duration>,
     /// The encoded entries back to back, in one or more chunks. [`records_in_buffers`] iterates over them.
     pub records: Vec<Bytes>,
+    /// The client's estimate of the network round trip to the responding node, without time spent in queues or on the
+    /// disk. The node does not send it, and it is zero for a response from the same process.
+    pub round_trip: Duration,
 }
 
 /// The reason why the entries in a read response do not decode to the records that the response announces.

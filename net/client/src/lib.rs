@@ -54,6 +54,7 @@ mod link;
 mod options;
 mod request;
 mod result_sinks;
+mod round_trip;
 mod route;
 mod watch;
 mod worker;

@@ -4,6 +4,7 @@
 
 use crate::ClientOptions;
 use crate::request::URGENT_LANE;
+use crate::round_trip::RoundTrip;
 use crate::route::AddressId;
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -106,6 +107,9 @@ pub(super) struct Link {
     pub(super) suspicion_timer: Option<(Monotonic, Duration)>,
     /// The most recent progress of a response with records that did not arrive at once.
     pub(super) download: Option<Download>,
+    pub(super) round_trip: RoundTrip,
+    /// The latest request that was sent while no other was in flight.
+    pub(super) unqueued_request: Option<SlabKey>,
 }
 
 impl Link {
@@ -127,6 +131,8 @@ impl Link {
             dirty: false,
             suspicion_timer: None,
             download: None,
+            round_trip: RoundTrip::UNKNOWN,
+            unqueued_request: None,
         }
     }
 

@@ -6,7 +6,6 @@
 //! page on, the fetcher [reads ahead](read_ahead) for as long as the log has further committed records, and returns the
 //! pages that it has prefetched.
 
-mod distance;
 mod page_read;
 mod plan;
 mod read_ahead;

@@ -5,13 +5,13 @@
 //! within the same *recovery epoch* (which changes when a log may have lost committed records). Anything else, such as
 //! a rejection or a lagging replica, ends the read-ahead, and the stream's own read then finds out what has happened.
 
-use super::distance::Distance;
 use super::page_read::PageRead;
 use super::plan::{Claim, EntrySizes, Plan};
-use crate::window::{Departure, Window};
+use crate::window::{Departure, LONG_PATH_LATENCY, Window};
 use crate::{Error, Partition, Pending};
 use core::pin::Pin;
-use core::task::{Context, Poll, ready};
+use core::task::{Context, Poll};
+use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_protocol::{Bounds, ConsistencyLevel, Records, Start};
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -42,7 +42,8 @@ pub(super) struct ReadAhead {
     /// The highest end of the log that a node has reported in `recovery_epoch`.
     log_end: Offset,
     buffer_bytes: u32,
-    distance: Distance,
+    /// The [round trip](Records::round_trip) to the node that sent the latest page.
+    round_trip: Duration,
     window: Window,
     /// Whether `window` has learned from a read of the stream itself.
     is_measured: bool,
@@ -79,7 +80,7 @@ impl ReadAhead {
             recovery_epoch: bounds.recovery_epoch,
             log_end: bounds.end,
             buffer_bytes,
-            distance: Distance::Unknown,
+            round_trip: Duration::ZERO,
             window: Window::default(),
             is_measured: false,
             sizes: EntrySizes::default(),
@@ -95,6 +96,7 @@ impl ReadAhead {
     /// Learns from the response to a read of the stream itself. `sent_at` is set if that read did not wait for records.
     pub(super) fn on_ordinary_page(&mut self, page: &Records, sent_at: Option<Monotonic>) {
         self.log_end = self.log_end.max(page.bounds.end);
+        self.round_trip = page.round_trip;
         if let Some(at) = sent_at {
             let bytes_in_flight = page.records.iter().map(bytes::Bytes::len).sum();
             self.window.on_response(Departure { at, bytes_in_flight, is_alone: true }, self.now());
@@ -103,15 +105,16 @@ impl ReadAhead {
         }
     }
 
+    /// Whether a few pages fill the path. Pages also take long if the node's disk is slow, or if other streams share the
+    /// connection. A wide window would then only lengthen the queue, so the connection's round trip must be long too.
     fn is_near(&self) -> bool {
-        self.window.target() == 0 || self.distance.is_near(self.now())
+        self.window.target() == 0 || self.round_trip < LONG_PATH_LATENCY
     }
 
     /// The bytes to keep in flight. Reading ahead is only worthwhile if they are more than a page.
     fn window_bytes(&self, read: &PageRead) -> usize {
         if !self.is_near() {
-            // Before the distance is measured, the ranges drain, because the measurement would wait behind them.
-            return if self.distance.is_far() || self.ranges.is_empty() { self.window.target() } else { 0 };
+            return self.window.target();
         }
         let near_bytes = NEAR_WINDOW_PAGES * read.bytes_max as usize;
         if self.is_measured && near_bytes < self.window.limit() { near_bytes } else { 0 }
@@ -130,10 +133,6 @@ impl ReadAhead {
         cx: &mut Context<'_>,
         read: &PageRead,
     ) -> Poll<Result<Option<Box<Records>>, Interruption>> {
-        if self.window.target() > 0 && self.ranges.is_empty() {
-            ready!(self.distance.poll_measure(cx, &self.partition))
-                .map_err(|error| Some(error).filter(is_timeout))?;
-        }
         if !self.serves(read) {
             return Poll::Ready(Ok(None));
         }
@@ -203,6 +202,7 @@ impl ReadAhead {
                 && page.offsets.start < page.offsets.end;
             let entries = is_usable.then(|| self.sizes.learn(&page)).flatten().ok_or(None)?;
             self.window.on_response(*departure, now);
+            self.round_trip = page.round_trip;
             self.log_end = self.log_end.max(page.bounds.end);
             // The first and the last entry are committed as a whole, so their records outside the range are valid too,
             // unless they have been trimmed.
@@ -264,8 +264,8 @@ impl ReadAhead {
 
 impl Drop for ReadAhead {
     fn drop(&mut self) {
-        if !self.ranges.is_empty() || matches!(self.distance, Distance::Measuring { .. }) {
-            (self.ranges, self.distance) = Default::default();
+        if !self.ranges.is_empty() {
+            self.ranges.clear();
             self.partition.backend().on_read_dropped(self.partition.id());
         }
     }

@@ -98,7 +98,12 @@ impl NodeModel {
         self.link_free_at = self
             .link_free_at
             .after(Duration::from_nanos(bytes as u64 * 1_000_000_000 / self.bytes_per_second));
-        Ok(Reply::Records(Box::new(filled!(Records { offsets, bounds, records }))))
+        Ok(Reply::Records(Box::new(filled!(Records {
+            offsets,
+            bounds,
+            records,
+            round_trip: self.round_trip
+        }))))
     }
 }
 
@@ -181,11 +186,16 @@ impl FarNode {
             {
                 return item;
             }
-            let (arrives_at, responder, response) =
-                self.model().responses.pop_front().expect("a read is in flight");
-            self.clock.advance(arrives_at);
-            drop(responder.finish(response));
+            self.deliver_response();
         }
+    }
+
+    /// Advances the clock to the arrival of the next response, and delivers it.
+    fn deliver_response(&self) {
+        let (arrives_at, responder, response) =
+            self.model().responses.pop_front().expect("a read is in flight");
+        self.clock.advance(arrives_at);
+        drop(responder.finish(response));
     }
 
     /// Takes the records at `offsets` from a reader.
@@ -246,6 +256,28 @@ fn near_reader_fills_link_with_few_pages() {
         assert!(node.link_percent() >= 90, "{}%", node.link_percent());
         assert!(node.model().reads_in_flight_max <= 4, "{}", node.model().reads_in_flight_max);
     }
+}
+
+/// Each reader's pages wait for those of the others, which must not look like a long path to any of them. A reader with
+/// a wider window would leave the others behind, and the node could no longer share its disk reads among them.
+#[test]
+fn near_readers_that_share_a_connection_stay_together() {
+    let (node, partition) = FarNode::new(Duration::from_millis(1), 1000);
+    (0..3000).for_each(|_| node.model().append(1, 1000));
+    let mut readers: Vec<_> = (0..10).map(|_| (partition.read(..).at_most(PAGE_BYTES), 0)).collect();
+    while readers.iter().all(|(_, record_count)| *record_count < 3000) {
+        for (reader, record_count) in &mut readers {
+            let mut cx = Context::from_waker(Waker::noop());
+            while let Poll::Ready(Some(record)) = Pin::new(&mut *reader).poll_next(&mut cx) {
+                assert_eq!(record.unwrap().offset, Offset(*record_count));
+                *record_count += 1;
+            }
+        }
+        node.deliver_response();
+    }
+    let record_counts: Vec<_> = readers.iter().map(|(_, record_count)| *record_count).collect();
+    assert!(record_counts.iter().all(|record_count| *record_count > 2900), "{record_counts:?}");
+    assert!(node.model().reads_in_flight_max <= 40, "{}", node.model().reads_in_flight_max);
 }
 
 #[test]

@@ -419,7 +419,8 @@ pub fn decode_records(
     };
     let records = if payload.is_empty() { Vec::new() } else { vec![payload] };
     let staleness = staleness.checked_sub(1).map(Duration::from_micros);
-    let records = Records { offsets, bounds, high_water: Index(high_water), staleness, records };
+    let records =
+        Records { offsets, bounds, high_water: Index(high_water), staleness, records, ..Records::default() };
     Ok(DecodedResponse { request_id, response: Ok(Reply::Records(Box::new(records))) })
 }
 

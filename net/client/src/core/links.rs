@@ -111,7 +111,7 @@ impl ClientCore {
     /// frame are still processed.
     fn process_received(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), LinkFailure> {
         let mut responses = std::mem::take(&mut self.response_buffer);
-        let outcome = self.decode_frames(key, &mut responses);
+        let outcome = self.decode_frames(key, io.clock().now, &mut responses);
         if outcome.is_ok()
             && let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut())
         {
@@ -129,6 +129,7 @@ impl ClientCore {
     fn decode_frames(
         &mut self,
         key: SlabKey,
+        now: Monotonic,
         responses: &mut Vec<DecodedResponse>,
     ) -> Result<(), LinkFailure> {
         let to_failure = |error: WireError| match error {
@@ -155,6 +156,7 @@ impl ClientCore {
                 }
                 (LinkState::AwaitingHello, FrameKind::ServerHello) => {
                     let hello = ServerHello::decode(&header, inbound.meta()).map_err(to_failure)?;
+                    link.round_trip.on_probe(now.since(link.state_since));
                     self.on_hello(key, &hello)?;
                 }
                 (LinkState::Up, kind) => {

@@ -751,6 +751,9 @@ impl ClientCore {
                 );
                 pending.location = RequestLocation::Sent(key);
                 pending.sent_at = now;
+                if link.in_flight == 0 {
+                    link.unqueued_request = Some(request);
+                }
                 link.in_flight += request_count;
                 if matches!(pending.route, RouteKey::Leader(_)) {
                     earliest_deadline = earliest_deadline.min(pending.deadline);

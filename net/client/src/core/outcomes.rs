@@ -79,7 +79,7 @@ impl ClientCore {
     }
 
     /// Handles a response that arrived on `link`, by finishing its request or scheduling a retry.
-    pub(super) fn on_response(&mut self, io: &mut dyn Io, link: SlabKey, decoded: DecodedResponse) {
+    pub(super) fn on_response(&mut self, io: &mut dyn Io, link: SlabKey, mut decoded: DecodedResponse) {
         let request_id = WireRequestId(decoded.request_id);
         let Some(source_link) = self.links.get_mut(link) else { return };
         source_link.in_flight = source_link.in_flight.saturating_sub(request_id.request_count());
@@ -96,6 +96,21 @@ impl ClientCore {
                 self.finish(key, Ok(reply));
             }
             return;
+        }
+        if let (Request::Read(_), Ok(reply), Some(source_link)) =
+            (&pending.request, &mut decoded.response, self.links.get_mut(link))
+        {
+            let latency = io.clock().now.since(pending.sent_at);
+            let may_have_waited = source_link.unqueued_request != Some(key)
+                || is_long_poll(&pending.request)
+                || matches!(reply, Reply::Records(page) if !page.records.is_empty());
+            match may_have_waited {
+                true => source_link.round_trip.on_response(latency),
+                false => source_link.round_trip.on_probe(latency),
+            }
+            if let Reply::Records(page) = reply {
+                page.round_trip = source_link.round_trip.estimate();
+            }
         }
         if let Some(sent_at) = pending.leadership_confirmed_at(&decoded.response) {
             let route = pending.route;
