@@ -23,7 +23,7 @@ const LOG_OVERHEAD_BYTES: usize = 12;
 /// The only supported version of the record batch format.
 const MAGIC: u8 = 2;
 
-/// What the time index needs to know about one or more batches.
+/// A summary of one or more batches for the time index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Summary {
     /// No record has a higher timestamp.

@@ -16,7 +16,7 @@ SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8M
 GRAY_FAULTS = 'shaped links', 'slow disk', 'hung disk'
 FAULTS = *GRAY_FAULTS, 'kill', 'cut', 'power cut of one', 'lost drive', 'power cut of all'
 # The counts that show that each feature was in use. A run may take `OVERTIME_SECONDS_MAX` longer until none of them, and no fault, is missing.
-FEATURES = ('trim done', 'backup done', 'prune done', 'sorted file seen', 'hostile client denied', 'record removed by compaction', 'truncation advanced',
+FEATURES = ('trim done', 'backup done', 'prune done', 'sorted segment seen', 'hostile client denied', 'record removed by compaction', 'truncation advanced',
             'login accepted', 'login rejected')
 OVERTIME_SECONDS_MAX = 900
 # This is far more than the kernel itself sends on a new device.
@@ -220,7 +220,7 @@ class Soak:
         await self.check_wrong_password()
         # The first truncation precedes the faults, so it does not count.
         counts['truncation advanced'] = max(0, len(self.native.ledger.digest_starts) - 1)
-        counts['sorted file seen'] += sum(name.startswith('4') for it in self.rig.nodes.values() for name in os.listdir(f'{it.data}/shard-0000'))
+        counts['sorted segment seen'] += sum(name.startswith('4') for it in self.rig.nodes.values() for name in os.listdir(f'{it.data}/shard-0000'))
 
     async def check_restore(self):
         """Restores a last backup into a new cluster, which takes the place of the current one."""

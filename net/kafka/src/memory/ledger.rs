@@ -25,7 +25,7 @@ pub(crate) const RECLAIM_INTERVAL: Duration = Duration::from_millis(50);
 /// something else, such as an unread response, and must not hold up the waiters after it.
 const WAITER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a claim's memory is used for. Each account has one queue for each purpose.
+/// The purpose of a claim's memory. Each account has one queue for each purpose.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Purpose {
     /// The room that must be free before a connection reads another request.
