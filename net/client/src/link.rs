@@ -108,8 +108,6 @@ pub(super) struct Link {
     /// The most recent progress of a response with records that did not arrive at once.
     pub(super) download: Option<Download>,
     pub(super) round_trip: RoundTrip,
-    /// The latest request that was sent while no other was in flight.
-    pub(super) unqueued_request: Option<SlabKey>,
 }
 
 impl Link {
@@ -132,7 +130,6 @@ impl Link {
             suspicion_timer: None,
             download: None,
             round_trip: RoundTrip::UNKNOWN,
-            unqueued_request: None,
         }
     }
 

@@ -752,7 +752,7 @@ impl ClientCore {
                 pending.location = RequestLocation::Sent(key);
                 pending.sent_at = now;
                 if link.in_flight == 0 {
-                    link.unqueued_request = Some(request);
+                    link.round_trip.on_sent_while_idle(request);
                 }
                 link.in_flight += request_count;
                 if matches!(pending.route, RouteKey::Leader(_)) {

@@ -101,15 +101,9 @@ impl ClientCore {
             (&pending.request, &mut decoded.response, self.links.get_mut(link))
         {
             let latency = io.clock().now.since(pending.sent_at);
-            let may_have_waited = source_link.unqueued_request != Some(key)
-                || is_long_poll(&pending.request)
-                || matches!(reply, Reply::Records(page) if !page.records.is_empty());
-            match may_have_waited {
-                true => source_link.round_trip.on_response(latency),
-                false => source_link.round_trip.on_probe(latency),
-            }
+            let round_trip = source_link.round_trip.on_read(key, &pending.request, reply, latency);
             if let Reply::Records(page) = reply {
-                page.round_trip = source_link.round_trip.estimate();
+                page.round_trip = round_trip;
             }
         }
         if let Some(sent_at) = pending.leadership_confirmed_at(&decoded.response) {
