@@ -137,7 +137,7 @@ fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler:
 /// an error.
 ///
 /// # Errors
-/// If the port cannot be reached, does not speak HTTP, or denies access.
+/// If the port cannot be reached, does not speak HTTP, denies access, or sends more than 64 MiB.
 pub fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<Vec<u8>> {
     let try_connect = |previous: Result<TcpStream>, addr| {
         previous.or_else(|_| TcpStream::connect_timeout(&addr, REQUEST_TIMEOUT / 4))
@@ -146,7 +146,9 @@ pub fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<
     let (mut stream, mut page) =
         (MaybeTlsStream::new(DeadlineStream::new(&stream), tls.map(LayerFactory::client_layer))?, Vec::new());
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-    stream.take(PAGE_BYTES_MAX).read_to_end(&mut page)?;
+    if stream.take(PAGE_BYTES_MAX + 1).read_to_end(&mut page)? as u64 > PAGE_BYTES_MAX {
+        return Err(Error::other(format!("the page {path} is larger than {} MiB", PAGE_BYTES_MAX >> 20)));
+    }
     match httparse::Response::new(&mut [httparse::EMPTY_HEADER; HEADERS_MAX]).parse(&page) {
         Ok(httparse::Status::Complete(head_len)) if page.starts_with(b"HTTP/1.1 403") => {
             Err(Error::other(String::from_utf8_lossy(&page[head_len..]).trim()))
@@ -275,6 +277,21 @@ mod tests {
         assert!(handled.recv_timeout(20 * ACCEPT_BACKOFF).is_err(), "a thread above the limit was started");
         drop(blocked);
         assert!(read_response(waiting).ends_with("/livez"), "the request is served once a thread is free");
+    }
+
+    #[test]
+    fn oversized_page_is_an_error_and_is_not_truncated() {
+        struct Oversized;
+
+        impl Handler for Oversized {
+            fn handle(&self, _: &str, _: Option<&Principal>, _: SocketAddr) -> Response {
+                Response::text(200, "a".repeat(PAGE_BYTES_MAX as usize))
+            }
+
+            fn on_rejected(&self, _: Option<&Principal>, _: SocketAddr, _: &str) {}
+        }
+        let error = get(&start_server(Oversized), "/metrics", None).map(|page| page.len()).unwrap_err();
+        assert_eq!(error.to_string(), "the page /metrics is larger than 64 MiB");
     }
 
     #[test]
