@@ -16,9 +16,6 @@ use tidelog_client::errors::LogRejection;
 use tidelog_metadata::{AccountChange, Command, Core, Outcome, PlacementNode, UserChange};
 use tidelog_types::{Control, Import, Index, NodeId, Offset, Position, RecoveryEpoch};
 
-/// The feature level that a cluster needs for users.
-const USERS_FEATURE_LEVEL: u32 = 2;
-
 /// The disk space that a restore needs on one node, and the space that is available.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct NodeSpace {
@@ -97,10 +94,10 @@ impl CorePreview {
         }
         if let Some(saved) = &mut plan.core {
             if !saved.users.verifiers.is_empty()
-                && nodes.statuses.values().all(|status| status.feature_level < USERS_FEATURE_LEVEL)
+                && nodes.statuses.values().all(|status| status.feature_level < UserChange::FEATURE_LEVEL)
             {
                 return reject(
-                    format!("the backup has users, which need feature level {USERS_FEATURE_LEVEL}"),
+                    format!("the backup has users, which need feature level {}", UserChange::FEATURE_LEVEL),
                     "Upgrade all nodes, and run `tidelog cluster finalize-upgrade`",
                 );
             }

@@ -31,8 +31,8 @@ pub(crate) const PIPELINED_SNAPSHOTS: u32 = 2;
 pub const COMPACTION: u32 = 2;
 /// The level from which Kafka consumers are sent to followers. An earlier version would not serve them there.
 pub const FOLLOWER_FETCH: u32 = 2;
-/// The level that users (`Command::User`) need. An earlier version could apply neither the command nor the snapshot.
-pub(crate) const USERS: u32 = 2;
+/// The level that users (`Command::User`) need.
+pub(crate) const USERS: u32 = tidelog_metadata::UserChange::FEATURE_LEVEL;
 
 /// The level of a directory before its cluster is bootstrapped.
 pub(crate) const INITIAL_LEVEL: u32 = 1;
