@@ -140,16 +140,21 @@ class Client:
     def consumer(self, group, settings={}):
         return self.library.Consumer(self.settings | {'group.id': group, 'enable.auto.commit': False, 'check.crcs': True} | settings)
 
-    async def read(self, topic, partition=0):
-        """The records that a new consumer gets."""
+    async def read(self, topic, partition=0, is_growing=False):
+        """The records that a new consumer gets.
+
+        librdkafka reports the end of a partition only after an empty response, which a busy producer prevents. With `is_growing`, the read
+        therefore ends at the high-water mark of the latest response."""
 
         def consume():
             records = []
             with contextlib.closing(self.consumer('unused', {'enable.partition.eof': True, 'auto.offset.reset': 'error'})) as consumer:
-                consumer.assign([self.library.TopicPartition(topic, partition, self.library.OFFSET_BEGINNING)])
+                consumer.assign([source := self.library.TopicPartition(topic, partition, self.library.OFFSET_BEGINNING)])
                 while (message := consumer.poll(120)) is not None:
                     if not (error := message.error()):
                         records.append((message.offset(), message.timestamp()[1], message.key(), message.value()))
+                        if is_growing and consumer.get_watermark_offsets(source, cached=True)[1] == message.offset() + 1:
+                            return records
                     elif error.name() == '_PARTITION_EOF':
                         return records
                     else:

@@ -202,7 +202,7 @@ class CompactedTopic:
 
         async def consumer_agrees():
             client = Client(sasl_brokers(self.rig), password_login(self.rig, 'SCRAM-SHA-256'))
-            records = [(offset + 1, key, value) for offset, _, key, value in await client.read(self.NAME)]
+            records = [(offset + 1, key, value) for offset, _, key, value in await client.read(self.NAME, is_growing=True)]
             # Compaction never removes the last record of a log.
             self.validate('a consumer', records, end := records[-1][0] if records else 0)
             return end >= min_end
