@@ -136,7 +136,15 @@ async def waiting_consumers(rig, seconds=300, consumers=200, partitions=1000, ra
         ends[index] += 1
         rig.counts['record'] += 1
         await asyncio.sleep(1 / rate)
-    await until('every consumer to have every record', lambda: all(offsets.items() <= ends.items() for offsets in positions))
+
+    def missing():
+        """The number of missing records on each connection that has any."""
+        return {number: count for number, offsets in enumerate(positions) if (count := sum(ends[index] - offset for index, offset in offsets.items()))}
+
+    deadline = now() + 60
+    while lagging := missing():
+        require(now() < deadline, 'after 60 s, these connections are still missing records', len(lagging), list(lagging.items())[:20])
+        await asyncio.sleep(0.2)
     elected = {partition for (_, partition), _ in (await generations()).items() - generations_before.items()}
     require(not elected, 'partitions have had elections', len(elected))
     info(f'the slowest Metadata response took {slowest * 1000:.0f} ms; CPU seconds and MiB of the nodes:', *(node.usage() for node in rig.nodes.values()))
