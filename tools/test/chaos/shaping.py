@@ -65,7 +65,9 @@ class Shaper:
             process = subprocess.Popen(command, pass_fds=[tun.fileno()], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
         try:
             process.stdout.readline()  # it is ready
+            # With an IPv6 address on the only device besides loopback, getaddrinfo's AI_ADDRCONFIG would reject 127.0.0.1 for Kafka clients.
             shell(f"""cd /proc/sys/net/ipv4/conf/{name}; echo 1 >route_localnet; echo 1 >accept_local; echo 0 >rp_filter
+                [ ! -d /proc/sys/net/ipv6 ] || echo 1 >/proc/sys/net/ipv6/conf/{name}/disable_ipv6
                 ip link set {name} mtu {MTU} txqueuelen 10000 up; ip route add default dev {name} table {table}
                 ip rule add preference 10 fwmark {mark} lookup {table}""")
             yield
