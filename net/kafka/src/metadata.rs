@@ -70,8 +70,12 @@ pub(crate) async fn describe_topics(
         if catalog.is_fresh
             && catalog.map.log_named(name).is_none()
             && name.parse::<LogName>().is_ok()
-            && client.has_permission(&[PermissionKind::OwnLogs], Some(name))
+            && client.has_permission(DESCRIBE_TOPIC, Some(name))
         {
+            if let Err(code) = client.require(&[PermissionKind::OwnLogs], name) {
+                creation_errors.insert(name, code);
+                continue;
+            }
             creation_errors
                 .extend(create_automatically(client, &catalog, name).await.err().map(|code| (name, code)));
             catalog = gateway.node.fresh_catalog().await;
@@ -98,6 +102,10 @@ pub(crate) async fn describe_topics(
                 };
             }
             _ if name.parse::<LogName>().is_err() => Code::INVALID_TOPIC,
+            // As in Kafka. A producer would otherwise wait for the topic until its records time out.
+            _ if creation_errors.get(name) == Some(&Code::TOPIC_AUTHORIZATION_FAILED) => {
+                Code::TOPIC_AUTHORIZATION_FAILED
+            }
             // A client would conclude from an unknown topic that the name is free.
             Err(Code::UNKNOWN_TOPIC_OR_PARTITION) if catalog.deleting_topic(name).is_some() => {
                 Code::LEADER_NOT_AVAILABLE

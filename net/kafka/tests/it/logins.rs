@@ -94,6 +94,18 @@ fn user_has_permissions_and_quotas_of_its_name() {
 }
 
 #[test]
+fn automatic_creation_without_permission_is_an_authorization_failure() {
+    let harness = &mut cluster(1);
+    change_account(harness, AccountChange::Grant(vec![Grant::exact(PermissionKind::AppendLogs, "new")]));
+    let mut shop = try_login(harness, 1, SALTED_PASSWORD).unwrap();
+    let codes = [true, false].map(|allow_auto_topic_creation| {
+        let request = metadata::Request { allow_auto_topic_creation, ..metadata_request("new") };
+        harness.run(shop.call(&request)).unwrap().topics[0].code
+    });
+    assert_eq!(codes, [Code::TOPIC_AUTHORIZATION_FAILED, Code::UNKNOWN_TOPIC_OR_PARTITION]);
+}
+
+#[test]
 fn sasl_ssl_listener_needs_both_tls_and_password() {
     let harness = &mut cluster(1);
     harness.tls = Some(Arc::new(FakeTls));
