@@ -130,7 +130,7 @@ impl<'a> Client<'a> {
         if self.has_permission(permissions, Some(name)) {
             return Ok(());
         }
-        self.gateway.gate().audit_denial(&self.port_client.borrow(), permissions[0], name);
+        self.gateway.gate().audit_denial(&self.port_client.borrow(), permissions, name);
         Err(if permissions.contains(&PermissionKind::WriteResources) {
             Code::GROUP_AUTHORIZATION_FAILED
         } else {

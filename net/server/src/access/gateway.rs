@@ -146,13 +146,14 @@ impl PortGate {
             || matches!(&client.caller.permissions, CallerPermissions::Client(account) if account.has_permission(permission, name.map(str::as_bytes)))
     }
 
-    /// Writes to the audit log that a client is missing a permission.
-    pub fn audit_denial(&mut self, client: &PortClient, permission: PermissionKind, name: &str) {
-        let grant = tidelog_metadata::Grant::exact(permission, truncated_name(name.as_bytes()));
+    /// Writes to the audit log that a client has none of `permissions`, any one of which would have been enough.
+    pub fn audit_denial(&mut self, client: &PortClient, permissions: &[PermissionKind], name: &str) {
+        let grant = |permission| tidelog_metadata::Grant::exact(permission, truncated_name(name.as_bytes()));
+        let grants = Vec::from_iter(permissions.iter().map(|permission| grant(*permission).to_string()));
         self.audit_rejection(
             Some(client),
             client.caller.remote,
-            &format!("a Kafka request requires the permission {grant}"),
+            &format!("a Kafka request requires the permission {}", grants.join(", or ")),
         );
     }
 
