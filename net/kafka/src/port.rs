@@ -10,7 +10,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidelog_net::internal::{ServiceSocket, listener_tls};
+use tidelog_net::internal::{ServiceSocket, listener_tls, missing_host_warning};
 use tidelog_node::config::{Config, Diagnostic, KafkaListener, KafkaProtocol, SecurityMode};
 use tidelog_node::embedded::OpenedNode;
 use tidelog_node::internal::engine::Service;
@@ -42,6 +42,10 @@ fn bind_rejection(config: &Config, listener: &KafkaListener, address: SocketAddr
     )
 }
 
+fn diagnostic(listener: &KafkaListener, problem: String) -> Diagnostic {
+    Diagnostic { at: None, key: key_of(listener).into(), value: listener.listen.to_string(), problem }
+}
+
 impl Port {
     /// Returns the reasons why [`Port::bind`] would reject this configuration, without binding a socket.
     pub fn rejections(config: &Config) -> Vec<Diagnostic> {
@@ -53,13 +57,14 @@ impl Port {
             let has_files = listener.tls_certificate.is_some() || listener.tls_client_ca.is_some();
             let tls_error = || has_files.then(|| listener_tls(config, &listener).err()).flatten();
             let problem = exposure.or_else(|| tls_error().map(|error| error.to_string()))?;
-            Some(Diagnostic {
-                at: None,
-                key: key_of(&listener).into(),
-                value: listener.listen.to_string(),
-                problem,
-            })
+            Some(diagnostic(&listener, problem))
         };
+        config.kafka.all_listeners().filter_map(check).collect()
+    }
+
+    /// Returns the problems that do not keep the port from starting, but that keep some clients from connecting.
+    pub fn warnings(config: &Config) -> Vec<Diagnostic> {
+        let check = |listener| Some(diagnostic(&listener, missing_host_warning(config, &listener)?));
         config.kafka.all_listeners().filter_map(check).collect()
     }
 
@@ -88,6 +93,9 @@ impl Port {
                 tracing::warn!("the Kafka port {address} does not encrypt passwords or records");
             }
             settings.listen = address.into();
+            if let Some(warning) = missing_host_warning(config, &settings) {
+                tracing::warn!("{warning}");
+            }
             let tls = listener_tls(config, &settings)?;
             listeners.push((Arc::new(Listener::new(settings, &config.security, tls)), Arc::new(socket)));
         }

@@ -42,7 +42,7 @@ pub mod internal {
     pub use crate::accounts::Pool;
     pub use crate::audit::{Audit, CLIENT_LINE, allowed as audit_allowed};
     pub use crate::descriptors::descriptors_max;
-    pub use crate::listener_tls::{TlsServer, listener_tls};
+    pub use crate::listener_tls::{TlsServer, listener_tls, missing_host_warning};
     pub use crate::open::{config_errors, credentials, preflight_errors, prepare};
     pub use crate::options::{Limits, NetOptions, Security, Tls};
     pub use crate::service_socket::ServiceSocket;

@@ -2,6 +2,7 @@
 //! the build has TLS.
 
 use crate::open::credentials;
+use std::path::Path;
 use std::sync::Arc;
 use tidelog_connection::ByteLayer;
 use tidelog_node::EngineError;
@@ -32,6 +33,33 @@ pub fn listener_tls(config: &Config, listener: &KafkaListener) -> Result<Option<
     load(&config.security, listener, requests_certificates)
         .map(Some)
         .map_err(|reason| EngineError::Host { reason })
+}
+
+/// Returns a warning if the listener presents the node's certificate, and that certificate does not name the advertised
+/// host. Only the clients would notice otherwise, and their errors usually blame the CA.
+pub fn missing_host_warning(config: &Config, listener: &KafkaListener) -> Option<String> {
+    let uses_tls = !matches!(listener.protocol, KafkaProtocol::Plaintext | KafkaProtocol::SaslPlaintext);
+    let certificate =
+        config.security.certificate.as_ref().filter(|_| uses_tls && listener.tls_certificate.is_none())?;
+    let address = listener.advertised_address(config.node.id, &config.advertised_address()?)?;
+    let host = address.name().map(String::from).or_else(|| Some(address.socket()?.ip().to_string()))?;
+    is_host_missing(certificate, &host).then(|| {
+        format!(
+            "the certificate {} does not name the advertised host {host}, so Kafka clients that verify host names \
+             will reject it. Issue it with `--host {host}`",
+            certificate.display()
+        )
+    })
+}
+
+#[cfg(feature = "tls")]
+fn is_host_missing(certificate: &Path, host: &str) -> bool {
+    tidelog_client::tls::Hosts::read(certificate).is_ok_and(|hosts| !hosts.covers(host))
+}
+
+#[cfg(not(feature = "tls"))]
+fn is_host_missing(_: &Path, _: &str) -> bool {
+    false
 }
 
 #[cfg(feature = "tls")]

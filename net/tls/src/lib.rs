@@ -22,6 +22,7 @@ mod der;
 mod directory_secret;
 mod endpoint;
 mod files;
+mod hosts;
 mod name;
 mod reload;
 mod roots;
@@ -36,3 +37,5 @@ pub use acceptor::{Acceptor, AcceptorSettings, ClientCertificates};
 pub use authority::Authority;
 pub use credentials::Credentials;
 pub use files::{Files, TlsError};
+#[doc(hidden)]
+pub use hosts::Hosts;

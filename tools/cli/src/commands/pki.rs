@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_net::ClientOptions;
-use tidelog_tls::{Authority, Credentials, Files};
+use tidelog_tls::{Authority, Credentials, Files, Hosts};
 use tidelog_types::{NodeId, Principal};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -130,8 +130,8 @@ pub(crate) struct IssueArgs {
     /// Directory of the CA, as created by `tidelog pki init`
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Host name or IP address to add to a node's certificate, for tools that verify host names, such as Prometheus.
-    /// Tidelog itself does not verify them. Can be repeated
+    /// Host name or IP address to add to a node's certificate, for programs that verify host names, such as Kafka
+    /// clients and Prometheus. {id} stands for the node's id. Can be repeated
     #[arg(long, value_name = "HOST")]
     host: Vec<String>,
     /// How long the certificates are valid
@@ -178,7 +178,20 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
     let validity = validity_from_now(args.valid);
     let expires = iso_time(validity.end.as_secs() * 1000);
     for principal in principals {
-        let files = authority.issue(&principal, &args.host, validity.clone()).map_err(Failure::failed)?;
+        let hosts = Vec::from_iter(args.host.iter().map(|host| match principal {
+            Principal::Node(id) => host.replace("{id}", &id.to_string()),
+            Principal::Client(_) => host.clone(),
+        }));
+        let path = Authority::files(&args.dir, &principal).certificate;
+        let previous_hosts = Hosts::read(&path).map(|hosts| hosts.list()).unwrap_or_default();
+        let files = authority.issue(&principal, &hosts, validity.clone()).map_err(Failure::failed)?;
+        let new_hosts = Hosts::read(&path).map_err(Failure::failed)?.list();
+        for host in previous_hosts.iter().filter(|host| !new_hosts.contains(host)) {
+            crate::logging::eprint_line(&format!(
+                "warning: the previous certificate of {principal} named the host {host}, but the new one does not. If \
+                 clients verify that name, repeat the command with `--host {host}`"
+            ));
+        }
         let [ca, certificate, key] =
             [files.ca, files.certificate, files.key].map(|path| path.display().to_string());
         args.output.print(

@@ -145,6 +145,30 @@ pub(crate) fn log_in(address: &str, name: &str, password: &str) -> Option<std::n
 }
 
 #[test]
+fn certificate_without_the_advertised_kafka_host_causes_warnings() {
+    let dir = tempfile::tempdir().unwrap();
+    let tidelog = |line: &str| run(&mut tidelog_command(dir.path(), line), Vec::new());
+    assert_output(&tidelog("pki init --dir ."), 0, "wrote");
+    assert_output(&tidelog("pki issue node 1 --dir . --host kafka-{id}.example.org"), 0, "wrote");
+    let init = "config init n.toml --id 1 --nodes 127.0.0.1:7101 --set security.ca=ca.pem \
+        --set security.certificate=node-1.pem --set security.key=node-1.key --set kafka.listen=127.0.0.1:9092 \
+        --set kafka.advertise=kafka-{id}.example.org:9092";
+    assert_output(&tidelog(init), 0, "n.toml");
+    let checked = tidelog("config check n.toml");
+    assert!(checked.code == 0 && !format!("{checked:?}").contains("--host"), "{checked:?}");
+    assert_output(
+        &tidelog("pki issue node 1 --dir ."),
+        0,
+        "named the host kafka-1.example.org, but the new one",
+    );
+    assert_output(
+        &tidelog("config check n.toml"),
+        0,
+        "does not name the advertised host kafka-1.example.org",
+    );
+}
+
+#[test]
 fn user_is_set_listed_audited_and_removed() {
     let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
     let user = |line: &str, input: &str| {
