@@ -9,6 +9,7 @@
 //! data directory was replaced or has lost acknowledged data.
 
 use super::directory_checks;
+use super::peer_rejections::PeerRejections;
 use super::shard_identity::ShardIdentity;
 use crate::mailbox::inbox_receiver::InboxReceiver;
 use crate::mailbox::lifecycle::{Lifecycle, ServingStatus};
@@ -28,13 +29,8 @@ use crate::shard::{MachineFactory, Shard};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use tidelog_io::Io;
 use tidelog_types::{Address, ClusterId, Monotonic, NodeId, ShardId};
-
-/// How long a rejection is reported as the reason why the node is not serving. A rejected node reconnects within a few
-/// seconds, so a rejection whose cause persists is renewed before it expires.
-const REJECTION_TTL: Duration = Duration::from_secs(15);
 
 /// The node-wide state: the node's identity, its bootstrap progress and its address book.
 pub(super) struct Coordinator {
@@ -43,9 +39,7 @@ pub(super) struct Coordinator {
     shard_identity: ShardIdentity,
     /// Hellos received before the bootstrap.
     hellos: BTreeMap<NodeId, Hello>,
-    /// For each peer, the time and reason of the latest rejected handshake since the peer was last connected. Either
-    /// side may have rejected the other.
-    rejections: BTreeMap<NodeId, (Monotonic, String)>,
+    rejections: PeerRejections,
     /// The nodes of the cluster. The view has a copy.
     addresses: AddressBook,
     /// The content of the file `addresses`, as last read or submitted for writing.
@@ -92,7 +86,7 @@ impl Coordinator {
             shard_identity: ShardIdentity::new(identity.clone(), &options),
             options,
             hellos: BTreeMap::new(),
-            rejections: BTreeMap::new(),
+            rejections: PeerRejections::default(),
             view: Arc::new(NodeView {
                 bootstrapped: identity.bootstrapped.clone(),
                 shards: identity.shard_count,
@@ -149,7 +143,7 @@ impl Coordinator {
         let reopened_wal = self.shard_identity.reopen_wal_if_needed(io, shard)?;
         let now = shard.clock().now;
         if !self.rejections.is_empty() {
-            self.rejections.retain(|_, (rejected_at, _)| now.since(*rejected_at) < REJECTION_TTL);
+            self.rejections.expire(now);
         }
         self.publish_serving(shard);
         Ok(had_events || reopened_wal)
@@ -172,9 +166,9 @@ impl Coordinator {
                 }
                 self.on_hello(io, shard, hello, dialled, admitted)?;
             }
-            ShardEvent::Up(node) => _ = self.rejections.remove(&node),
+            ShardEvent::Up(node) => self.rejections.remove(node),
             ShardEvent::Down(node) => _ = self.hellos.remove(&node),
-            ShardEvent::Rejected(node, reason) => _ = self.rejections.insert(node, (io.clock().now, reason)),
+            ShardEvent::Rejected(node, reason) => self.rejections.record(io.clock().now, node, reason),
             ShardEvent::Excluded(excluded) if self.shard_identity.identity.excluded.is_none() => {
                 tracing::error!(
                     "{excluded}. The node no longer votes or acknowledges records, even after a restart. {}",
@@ -433,17 +427,6 @@ impl Coordinator {
                 excluded.advice()
             ));
         }
-        let rejection_summary = || {
-            // A reason says who rejects whom, and then the cause, which is long and usually the same for all peers.
-            let mut previous_cause = None;
-            let reasons = self.rejections.iter().map(|(node, (_, reason))| match reason.split_once(": ") {
-                Some((direction, cause)) if previous_cause.replace(cause) == Some(cause) => {
-                    format!("node {node}: {direction} for the same reason")
-                }
-                _ => format!("node {node}: {reason}"),
-            });
-            reasons.collect::<Vec<_>>().join("; ")
-        };
         if shard.is_bootstrapped() {
             // One connected peer is enough, even if the others have rejected this node. The node also serves its log if
             // its peers are merely down.
@@ -455,7 +438,7 @@ impl Coordinator {
             }
             return match (is_connected, self.rejections.is_empty()) {
                 (true, _) => None,
-                (false, false) => Some(rejection_summary()),
+                (false, false) => Some(self.rejections.summary()),
                 (false, true) => just_started().then(|| "no peer has connected yet".to_owned()),
             };
         }
@@ -467,8 +450,11 @@ impl Coordinator {
             let node = self.options.node;
             let address = self.advertised_address().filter(|address| !address.is_wildcard());
             let address_flag = address.map_or(String::new(), |address| format!(" --address {address}"));
-            let rejections_suffix =
-                if self.rejections.is_empty() { String::new() } else { format!(". {}", rejection_summary()) };
+            let rejections_suffix = if self.rejections.is_empty() {
+                String::new()
+            } else {
+                format!(". {}", self.rejections.summary())
+            };
             let has_waited_for_seeds =
                 shard.clock().now.since(self.listening_since) >= self.options.replication.election_timeout;
             if has_waited_for_seeds
@@ -485,7 +471,7 @@ impl Coordinator {
             ));
         }
         if !self.rejections.is_empty() {
-            return Some(format!("this node is not bootstrapped yet; {}", rejection_summary()));
+            return Some(format!("this node is not bootstrapped yet; {}", self.rejections.summary()));
         }
         if let Some(reason) = self.layout_error() {
             return Some(format!("the cluster is not bootstrapped: {reason}"));

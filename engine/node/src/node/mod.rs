@@ -12,6 +12,7 @@ mod coordinator;
 pub(crate) mod copy_detection;
 pub(crate) mod directory_checks;
 pub(crate) mod dry_run;
+mod peer_rejections;
 mod shard_identity;
 mod subscriber;
 

@@ -921,7 +921,7 @@ impl PeerNetwork {
                     Some(RejectionCode::Identity | RejectionCode::DuplicateProcess | RejectionCode::Denied)
                 ))
         {
-            let reason = format!("it rejects this node: {}", rejection.reason);
+            let reason = format!("node {node} rejects this node: {}", rejection.reason);
             cx.events.push(TransportEvent::Rejected {
                 node,
                 reason,
@@ -954,7 +954,7 @@ impl PeerNetwork {
         }
         self.close_with_reason(cx, key, code, reason);
         if matches!(code, RejectionCode::Identity | RejectionCode::Replaced | RejectionCode::RolledBack) {
-            let reason = format!("this node rejects it: {reason}");
+            let reason = format!("this node rejects node {peer_node}: {reason}");
             cx.events.push(TransportEvent::Rejected { node: peer_node, reason, exclusion: None });
         }
         let (now, random) = (cx.io.clock().now, cx.io.random());
