@@ -86,16 +86,24 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
     let client = args.cluster.connect()?;
     // Each partition is paired with a flag that is false if it is known to have no leader.
-    let mut partitions = match args.scope.partition() {
-        Some(_) if !args.dry_run => vec![(args.scope.id(&client)?, true)],
+    let (mut partitions, labels) = match args.scope.partition() {
+        Some(_) if !args.dry_run => {
+            let id = args.scope.id(&client)?;
+            (vec![(id, true)], BTreeMap::from([(id, args.scope.label(id))]))
+        }
         _ => {
             let requested_ids = args.scope.ids(&client)?;
             let reports = query_all(&client, &args.cluster.cluster)?;
             let leaders = current_leaders(&reports, requested_ids, &args)?;
+            let labels =
+                BTreeMap::from_iter(reports.iter().flat_map(NodeReport::partitions).map(|replica| {
+                    let id = replica.partition.get();
+                    (id, partition_label(id, &replica.log, replica.number))
+                }));
             if args.dry_run {
-                return print_plan(&args, &leaders, &reports);
+                return print_plan(&args, &leaders, &labels);
             }
-            leaders.into_iter().map(|(partition, leader)| (partition, leader.is_some())).collect()
+            (leaders.into_iter().map(|(partition, leader)| (partition, leader.is_some())).collect(), labels)
         }
     };
     // Partitions are popped from the end, so reversing the list starts the transfers in ascending order.
@@ -160,14 +168,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             match args.output.output {
                 Output::Json => out.object(&line)?,
                 Output::Text => {
-                    let failure = line
-                        .error
-                        .clone()
-                        .map(|reason| (format!("partition {}", PartitionId(partition)), reason));
+                    let failure = line.error.clone().map(|reason| (labels[&partition].clone(), reason));
                     failures
                         .record(failure)
                         .into_iter()
-                        .chain(line.success_text())
+                        .chain(line.success_text(&labels[&partition]))
                         .try_for_each(|line| out.line(line))?;
                 }
             }
@@ -239,12 +244,8 @@ fn current_leaders(
 fn print_plan(
     args: &Args,
     leaders: &BTreeMap<u64, Option<u64>>,
-    reports: &[NodeReport],
+    labels: &BTreeMap<u64, String>,
 ) -> Result<Exit, Failure> {
-    let labels = BTreeMap::from_iter(reports.iter().flat_map(NodeReport::partitions).map(|replica| {
-        let id = replica.partition.get();
-        (id, partition_label(id, &replica.log, replica.number))
-    }));
     let mut out = Printer::new();
     for (&partition, &leader) in leaders {
         let to = args.to.map_or("the most suitable voter".to_owned(), |to| format!("node {to}"));
@@ -301,11 +302,8 @@ impl TransferLine {
     }
 
     /// Returns the text line for a successful transfer, or `None` if it failed.
-    fn success_text(&self) -> Option<String> {
+    fn success_text(&self, label: &str) -> Option<String> {
         let (leader, generation, took_ms) = (self.leader?, self.generation?, self.took_ms?);
-        Some(format!(
-            "partition {}: node {leader} leads, in generation {generation} ({took_ms} ms)",
-            PartitionId(self.partition)
-        ))
+        Some(format!("{label}: node {leader} leads, in generation {generation} ({took_ms} ms)"))
     }
 }
