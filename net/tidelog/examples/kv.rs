@@ -81,6 +81,9 @@ pub(crate) fn open_store(config: &Config) -> Result<Partition> {
 
 /// Returns when the change is durable on a majority. The writer retries through a failover without duplicates.
 pub(crate) fn put(store: &Partition, key: &str, value: &str) -> Result<()> {
+    if key.contains('=') {
+        return Err("a key must not contain `=`".into());
+    }
     let writer = store.writer().wait()?; // a long-running application keeps its writer
     let appended = writer.send(format!("{key}={value}")).wait()?.wait()?;
     writer.close().wait()?;

@@ -18,6 +18,7 @@ fn store_survives_restart_and_replacement_after_truncation() {
     let store = kv::open_store(&configs[0]).unwrap();
     kv::put(&store, "colour", "red").unwrap();
     assert!(kv::put(&store, "two", "lines\n").is_err());
+    assert!(kv::put(&store, "a=b", "c").is_err());
     assert!(
         http_get(second.ready().admin_address.unwrap(), "/metrics").contains("tidelog_wal_records_total")
     );
