@@ -5,7 +5,8 @@
 //! network and process namespaces, so the ports are free and no node outlives it.
 //!
 //! A page that is run says so in a comment. With `<!-- ci: run -->` it starts from nothing. With
-//! `<!-- ci: run with three nodes -->` the cluster of the page "Getting started" is already running.
+//! `<!-- ci: run with three nodes -->` the cluster of the page "Getting started" is already running. With
+//! `<!-- ci: run after security.md -->`, so is the cluster of that page's section "Set up mTLS".
 
 use crate::command::TIDELOG_BIN;
 use std::fmt::Write as _;
@@ -80,6 +81,9 @@ fn run_page(path: &str) {
         let getting_started = read_page("docs/guide/getting-started.md");
         setup = examples(getting_started.split_once("## Three nodes").expect("the section").1);
         setup.truncate(3); // write the configuration files, start the nodes, append records
+    } else if page.contains("<!-- ci: run after security.md -->") {
+        let security = read_page("docs/operations/security.md");
+        setup = examples(security.split_once("### Connect an application").expect("the section").0);
     } else {
         assert!(page.contains("<!-- ci: run -->"), "{path} does not say how it is run");
     }
@@ -107,6 +111,7 @@ page_tests! {
     deploy_page_works: "docs/operations/deploy.md",
     disaster_recovery_page_works: "docs/operations/disaster-recovery.md",
     disk_space_page_works: "docs/operations/disk-space.md",
+    kafka_security_page_works: "docs/operations/kafka-security.md",
     logs_page_works: "docs/operations/logs.md",
     monitoring_page_works: "docs/operations/monitoring.md",
     partitions_page_works: "docs/operations/partitions.md",
