@@ -380,6 +380,13 @@ async fn check_unused(client: &Client, log: &LogInfo) -> Result<()> {
             return Ok(());
         }
     }
+    if log.name == LogName::GROUPS {
+        return Err(Error::Rejected(format!(
+            "a Kafka consumer group has already used this cluster, and a restore never overwrites data. To discard \
+             all groups, stop the consumers, and run `tidelog log delete {} --internal`",
+            log.name
+        )));
+    }
     Err(conflict_error(&format!("the log {}", log.name)))
 }
 

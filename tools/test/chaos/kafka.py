@@ -57,6 +57,11 @@ async def kcat(rig):
     lost_ms = (await cli('read', log='shop-orders'))[5]['timestamp_ms']
     await cli('backup', 'create', to=f'{rig.root}/backups')
     await rig.start(shards=(1,), environment=gateway)
+    # A consumer that connects too early blocks the restore, until the command in the error message is run.
+    await run('admin', '-G', 'early', '-e', 'default')
+    code, _, err = await tidelog.run(*rig.commands.line('restore', **{'from': f'{rig.root}/backups'}))
+    require(code == 1 and 'log delete __consumer_offsets --internal' in err, 'a restore does not say how to discard the groups', code, err)
+    await cli('log', 'delete', '__consumer_offsets', '--internal', '--yes')
     await cli('restore', until=datetime.fromtimestamp((lost_ms - 2) / 1000, timezone.utc).isoformat(), **{'from': f'{rig.root}/backups'})
     await run('shop', '-Pt', 'shop-orders', input=b'new\n')
     require((await cli('group', 'describe', 'shop-billing'))[0]['lag'] == 1, 'the restored group has another lag')
