@@ -58,7 +58,7 @@ use tidelog_net::client::status::NodeStatus;
 use tidelog_net::client::wire::{AdminReply, Reply};
 use tidelog_net::client::{Appended, Offset, RequestError};
 use tidelog_net::{ClientOptions, ClientRequest, Error};
-use tidelog_sim::{Bandwidth, LinkShape, Random, SimEvent, World};
+use tidelog_sim::{Bandwidth, LinkShape, Random, SimEvent, World, WorldConfig};
 use tidelog_types::{Index, NodeId, PartitionId};
 
 /// The first partition.
@@ -84,11 +84,16 @@ fn scenario(test: impl Fn(&Scenario)) {
 /// Like `scenario`, with a profile modified by `adjust`. Setting `Profile::clients` adds the random load of the
 /// randomised runs.
 fn scenario_with(adjust: impl Fn(&mut Profile), test: impl Fn(&Scenario)) {
+    scenario_in(WorldConfig::default, adjust, test);
+}
+
+/// Like `scenario_with`, in a world with other latencies.
+fn scenario_in(world: impl Fn() -> WorldConfig, adjust: impl Fn(&mut Profile), test: impl Fn(&Scenario)) {
     for seed in 1..=test_rounds() {
         let mut profile = Profile::fixed();
         profile.certificates = seed % 2 == 0;
         adjust(&mut profile);
-        let scenario = Scenario::new(seed, profile);
+        let scenario = Scenario::new(seed, world(), profile);
         test(&scenario);
         scenario.finish();
     }
@@ -130,8 +135,8 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn new(seed: u64, profile: Profile) -> Scenario {
-        let world = World::new(seed);
+    fn new(seed: u64, world: WorldConfig, profile: Profile) -> Scenario {
+        let world = World::with_config(seed, world);
         let last_client = Cell::new(FIRST_CLIENT_ID + profile.clients);
         let mut run = Run::new(world.clone(), profile, Schedule::none(), Random::new(seed));
         // `fault_free` makes it a violation if a node fails by itself. Together with `shutting_down`, it also keeps

@@ -331,6 +331,11 @@ fn memory_stops_growing_while_leader_disk_hangs() {
     });
 }
 
+/// The default network delays about one append in eleven if only two replicas are fast, so chance would decide a p90.
+fn even_network() -> WorldConfig {
+    WorldConfig { uneven_network: false, ..WorldConfig::default() }
+}
+
 fn slow_down_leader_disk(s: &Scenario) {
     lead_all_from_node_1(s);
     let probe = s.probe(P0, ms(20));
@@ -344,12 +349,12 @@ fn slow_down_leader_disk(s: &Scenario) {
 
 #[test]
 fn latency_recovers_from_slow_leader_disk() {
-    scenario_with(default_settings, slow_down_leader_disk);
+    scenario_in(even_network, default_settings, slow_down_leader_disk);
 }
 
 #[test]
 fn latency_of_state_machine_recovers_from_slow_leader_disk() {
-    scenario_with(with_state_machines, slow_down_leader_disk);
+    scenario_in(even_network, with_state_machines, slow_down_leader_disk);
 }
 
 #[test]
