@@ -219,6 +219,8 @@ fn run_with_lost_response<T: 'static>(
     meanwhile: impl FnOnce(),
 ) -> T {
     s.wait_for_moves();
+    // The core records the return of a node, and that entry must not be mistaken for the command.
+    s.wait_for_convergence();
     let leader = s.leader(CORE);
     let last_index = |node| s.replica(node, CORE).map(|replica| replica.watermarks().last);
     let (index_before, task) = (last_index(leader), client.spawn(command));

@@ -67,20 +67,19 @@ fn snapshot_transfer_sends_many_chunks_in_each_round_trip() {
             s.run_for(secs(2));
             s.shape_links(LinkShape { round_trip: ROUND_TRIP, ..LinkShape::default() });
             s.start(3);
-            let [first_chunk_at, nearly_done_at] = [1, BYTES as u64 - (1 << 20)].map(|bytes| {
-                s.wait_until(WAIT_TIMEOUT, "node 3 receives the snapshot", || {
-                    let status = s.status(3).partitions.into_iter().find(|status| status.partition == P0);
-                    status
-                        .and_then(|status| status.receives_snapshot)
-                        .is_some_and(|it| it.received_bytes >= bytes)
-                });
-                s.now()
+            let (mut first_chunk_at, mut previous_bytes) = (s.now(), 0);
+            s.wait_until(WAIT_TIMEOUT, "node 3 has nearly all of the snapshot", || {
+                let status = s.status(3).partitions.into_iter().find(|status| status.partition == P0);
+                let bytes =
+                    status.and_then(|status| status.receives_snapshot).map_or(0, |it| it.received_bytes);
+                // The transfer starts over if its sender has just taken a newer snapshot.
+                if previous_bytes == 0 || bytes < previous_bytes {
+                    first_chunk_at = s.now();
+                }
+                previous_bytes = bytes;
+                bytes >= BYTES as u64 - (1 << 20)
             });
-            assert!(
-                nearly_done_at - first_chunk_at < 5 * ROUND_TRIP,
-                "{:?}",
-                nearly_done_at - first_chunk_at
-            );
+            assert!(s.now() - first_chunk_at < 5 * ROUND_TRIP, "{:?}", s.now() - first_chunk_at);
             s.wait_until(WAIT_TIMEOUT, "node 3 installs the snapshot", || has_caught_up(s, P0));
         });
     }
