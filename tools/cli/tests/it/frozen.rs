@@ -122,6 +122,8 @@ impl Release {
         let mut nodes = DATA_DIRS.map(|node| {
             let mut serve = self.command(&format!("serve --config {node}.toml"));
             serve.env("TIDELOG_KAFKA_LISTEN", free_address().to_string());
+            // The nodes share a host, so they must advertise different ports. A login does not use them.
+            serve.env("TIDELOG_KAFKA_ADVERTISE", "{host}:{9091+id}");
             serve.env("TIDELOG_KAFKA_PROTOCOL", "sasl_plaintext");
             node::spawn(serve)
         });
