@@ -210,7 +210,7 @@ impl Frame<'_> {
         Ok(match self.api.key {
             m::fetch::KEY => {
                 let request = self.decode().await?;
-                let response = fetcher.fetch(request, || self.release()).await;
+                let response = fetcher.fetch(request, version, || self.release()).await;
                 self.encode(&response)
             }
             m::list_offsets::KEY => call!(offsets::list, version),

@@ -10,6 +10,7 @@ mod draft;
 mod reader;
 mod redirects;
 mod session;
+mod strays;
 
 use crate::brokers::broker_id;
 use crate::catalog::Catalog;
@@ -24,6 +25,7 @@ use reader::{FOLLOWER_TIMEOUT, Reader};
 use redirects::{Redirects, voter_in_zone};
 use session::Session;
 use std::time::Duration;
+use strays::Strays;
 use tidelog_metadata::PermissionKind;
 use tidelog_node::Pending;
 use tidelog_node::internal::feature_level;
@@ -54,6 +56,9 @@ pub(crate) struct Fetcher<'a> {
     follower_timeout: Duration,
     next_follower_check_at: Monotonic,
     redirects: Redirects,
+    /// Whether the version of the current request has the preferred read replica, which is how a consumer is redirected.
+    accepts_redirects: bool,
+    strays: Strays,
 }
 
 impl<'a> Fetcher<'a> {
@@ -68,6 +73,8 @@ impl<'a> Fetcher<'a> {
             follower_timeout: FOLLOWER_TIMEOUT,
             next_follower_check_at: Monotonic(0),
             redirects: Redirects::default(),
+            accepts_redirects: false,
+            strays: Strays::default(),
         }
     }
 
@@ -76,8 +83,10 @@ impl<'a> Fetcher<'a> {
     pub(crate) async fn fetch(
         &mut self,
         mut request: fetch::Request,
+        version: i16,
         release_request: impl FnOnce(),
     ) -> fetch::Response {
+        self.accepts_redirects = version >= 11;
         let node = &self.client.gateway.node;
         let try_retain = |bytes| self.subscriber.try_retain(bytes);
         if let Err(code) = self.session.begin(&request, || node.random() as u32, try_retain) {
@@ -218,7 +227,9 @@ impl<'a> Fetcher<'a> {
             (self.client, self.session.partition(slot).reader.take());
         draft.fail(slot, code);
         // After `NOT_LEADER`, franz-go and kcat stay with their follower for minutes, because the leader has not changed.
-        if let Some(reader) = reader.filter(|_| code == Code::NOT_LEADER && self.is_nearby) {
+        if let Some(reader) = reader.filter(|_| code == Code::NOT_LEADER && self.accepts_redirects)
+            && (self.is_nearby || self.strays.on_rejection(reader.partition(), gateway.node.now()))
+        {
             let (node, map) = (&gateway.node, gateway.node.catalog().map);
             let leader = gateway.brokers.with_layout(node, listener, &map, |layout| {
                 layout.leader(reader.partition()).map(|broker| broker.id)

@@ -69,6 +69,21 @@ fn consumer_is_sent_to_follower_in_its_zone_and_follows_the_log_there() {
     assert_eq!(outcome(harness.run(connection.receive::<fetch::Request>()).unwrap()), Ok((-1, vec![1])));
 }
 
+/// Regression test: after two contradictory Metadata responses, librdkafka kept fetching from a former leader.
+#[test]
+fn consumer_that_ignores_not_leader_is_redirected_to_the_leader() {
+    let (harness, leader, follower) = &mut cluster_in_zones(FOLLOWER_FETCH);
+    let connection = &mut harness.net.connect(*follower);
+    let (rejected, redirected) = (Err(Code::NOT_LEADER), Ok((*leader, vec![])));
+    // A rejection long ago does not count, and a redirect starts the wait again.
+    for (pause, expected) in
+        [(0, &rejected), (60, &rejected), (2, &rejected), (2, &redirected), (1, &rejected)]
+    {
+        harness.wait(pause * SECOND);
+        assert_eq!(fetch(harness, connection, &fetch_request(0, 1000)), *expected, "after {pause} s");
+    }
+}
+
 #[test]
 fn leader_serves_consumer_that_comes_back_or_whose_follower_is_down() {
     let (harness, leader, follower) = &mut cluster_in_zones(FOLLOWER_FETCH);
