@@ -9,8 +9,8 @@
 mod draft;
 mod reader;
 mod redirects;
+mod rejections;
 mod session;
-mod strays;
 
 use crate::brokers::broker_id;
 use crate::catalog::Catalog;
@@ -23,9 +23,9 @@ use crate::wire::messages::fetch;
 use draft::{Draft, Step};
 use reader::{FOLLOWER_TIMEOUT, Reader};
 use redirects::{Redirects, voter_in_zone};
+use rejections::RecentRejections;
 use session::Session;
 use std::time::Duration;
-use strays::Strays;
 use tidelog_metadata::PermissionKind;
 use tidelog_node::Pending;
 use tidelog_node::internal::feature_level;
@@ -58,7 +58,7 @@ pub(crate) struct Fetcher<'a> {
     redirects: Redirects,
     /// Whether the version of the current request has the preferred read replica, which is how a consumer is redirected.
     accepts_redirects: bool,
-    strays: Strays,
+    rejections: RecentRejections,
 }
 
 impl<'a> Fetcher<'a> {
@@ -74,7 +74,7 @@ impl<'a> Fetcher<'a> {
             next_follower_check_at: Monotonic(0),
             redirects: Redirects::default(),
             accepts_redirects: false,
-            strays: Strays::default(),
+            rejections: RecentRejections::default(),
         }
     }
 
@@ -228,7 +228,7 @@ impl<'a> Fetcher<'a> {
         draft.fail(slot, code);
         // After `NOT_LEADER`, franz-go and kcat stay with their follower for minutes, because the leader has not changed.
         if let Some(reader) = reader.filter(|_| code == Code::NOT_LEADER && self.accepts_redirects)
-            && (self.is_nearby || self.strays.on_rejection(reader.partition(), gateway.node.now()))
+            && (self.is_nearby || self.rejections.on_rejection(reader.partition(), gateway.node.now()))
         {
             let (node, map) = (&gateway.node, gateway.node.catalog().map);
             let leader = gateway.brokers.with_layout(node, listener, &map, |layout| {
@@ -304,6 +304,9 @@ impl<'a> Fetcher<'a> {
         let (from, mut follower_timeout) = (draft.next_offset(slot), self.follower_timeout);
         let page = self.reader(slot).finish_read(node, from, read, &mut follower_timeout).await;
         self.follower_timeout = follower_timeout;
-        page?.map_or(Ok(false), |page| draft.add_batches(slot, &page))
+        let Some(page) = page? else { return Ok(false) };
+        let partition = self.reader(slot).partition();
+        self.rejections.on_success(partition);
+        draft.add_batches(slot, &page)
     }
 }
