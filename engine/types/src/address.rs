@@ -18,6 +18,7 @@ const NAME_BYTES_MAX: usize = 253;
 /// let address: Address = "db1.example.org:7101".parse()?;
 /// assert_eq!((address.name(), address.port()), (Some("db1.example.org"), 7101));
 /// assert!("[::1]:7101".parse::<Address>()?.socket().is_some());
+/// assert_eq!("[::1]:7101".parse::<Address>()?.host(), "::1");
 /// # Ok::<(), tidelog_types::InvalidAddress>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -52,6 +53,14 @@ impl Address {
         match &self.0 {
             AddressForm::Socket(_) => None,
             AddressForm::Name(name, _) => Some(name),
+        }
+    }
+
+    /// Returns the host name or the IP address. An IPv6 address has no brackets.
+    pub fn host(&self) -> String {
+        match &self.0 {
+            AddressForm::Socket(socket) => socket.ip().to_string(),
+            AddressForm::Name(name, _) => name.to_string(),
         }
     }
 

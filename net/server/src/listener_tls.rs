@@ -41,8 +41,7 @@ pub fn missing_host_warning(config: &Config, listener: &KafkaListener) -> Option
     let uses_tls = !matches!(listener.protocol, KafkaProtocol::Plaintext | KafkaProtocol::SaslPlaintext);
     let certificate =
         config.security.certificate.as_ref().filter(|_| uses_tls && listener.tls_certificate.is_none())?;
-    let address = listener.advertised_address(config.node.id, &config.advertised_address()?)?;
-    let host = address.name().map(String::from).or_else(|| Some(address.socket()?.ip().to_string()))?;
+    let host = listener.advertised_address(config.node.id, &config.advertised_address()?)?.host();
     is_host_missing(certificate, &host).then(|| {
         format!(
             "the certificate {} does not name the advertised host {host}, so Kafka clients that verify host names \

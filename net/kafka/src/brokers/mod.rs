@@ -95,11 +95,7 @@ impl Brokers {
         let answers = view.answers(map, local_node.known_leader(PartitionId::CORE));
         let brokers = answers.hosts().filter_map(|Host { node, address, .. }| {
             let address = lock(&self.addresses).get(&listener.settings, *node, address)?;
-            let host = address
-                .name()
-                .map(String::from)
-                .or(address.socket().map(|socket| socket.ip().to_string()))?;
-            let rack = map.nodes().zone(*node).map(String::from);
+            let (host, rack) = (address.host(), map.nodes().zone(*node).map(String::from));
             Some((*node, Broker { id: broker_id(*node), host, port: address.port().into(), rack }))
         });
         let brokers = brokers.collect();
