@@ -91,6 +91,10 @@ pub(crate) fn run_shards(shards: u32) -> Result<()> {
     config.set("node.shards", &shards.to_string())?;
     let engine = tidelog::open(config).wait()?;
     let log = engine.cluster().create_log("cost", LogOptions::until_trimmed().partitions(shards)).wait()?;
+    // Under valgrind, a shard can take longer to start a new partition than it holds the appends to that partition.
+    for partition in log.partitions() {
+        engine.replica(partition.id()).wait_for_leader().wait()?;
+    }
     let (mut queue, mut completions) = (engine.cluster().request_queue(BATCH_RECORDS as usize), Vec::new());
     let payload = bytes::Bytes::from_static(&[0; CostCase::SMALL]);
     let mut append_batches = |count: u64| {
