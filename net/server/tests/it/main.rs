@@ -19,6 +19,7 @@ mod reads;
 mod retries;
 mod shards;
 mod shared_writer;
+mod single_node;
 mod slow_links;
 mod slow_nodes;
 mod snapshots;

@@ -25,6 +25,7 @@ use replica_builder::ReplicaBuilder;
 use state_machines::StateMachines;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tidelog_consensus::{Observation, RestoredState};
 use tidelog_io::{Completion, Foreground, Io, Op, Output};
 use tidelog_metadata::{PartitionLifecycle, PartitionMap};
@@ -33,6 +34,9 @@ use tidelog_wal::RecoveryReport;
 
 /// The maximum number of catalog steps in one tick.
 const STEPS_PER_TICK: usize = 256;
+/// How long requests wait for the first election of a partition with one replica. The election waits only for the local
+/// disk, and a rejected request would have no other node to turn to.
+const ONLY_REPLICA_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts and removes a shard's replicas. It persists when the WAL is reopened.
 pub(super) struct ReplicaManager {
@@ -233,8 +237,11 @@ impl ReplicaManager {
         let restored = RestoredState::joining(Position::ZERO, ticket, (Generation::ZERO, None));
         let partition = self.builder(open, clock).create(io, id, &origin, restored);
         open.insert_replica(network, clock, partition);
-        let (should_campaign, deadline) =
-            (origin.is_preferred_leader(self.options.node), open.new_partition_deadline(clock.now));
+        let should_campaign = origin.is_preferred_leader(self.options.node);
+        let deadline = match origin.nodes().count() {
+            1 => clock.now.after(ONLY_REPLICA_ELECTION_TIMEOUT),
+            _ => open.new_partition_deadline(clock.now),
+        };
         let (replicas, _, mut cx) = open.split(io, network, clock);
         replicas.origins.insert(id, origin);
         replicas.writes.expect_leader(id, deadline);

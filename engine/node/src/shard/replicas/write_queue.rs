@@ -274,12 +274,13 @@ impl WriteQueue {
         self.holds.values().map(|hold| hold.deadline).min()
     }
 
-    /// Creates a hold for a partition whose first election is in progress, unless it already has one or there are too
-    /// many holds.
+    /// Holds the requests for a partition whose first election is in progress, unless there are too many holds. An
+    /// existing hold gets the new deadline.
     pub(in crate::shard) fn expect_leader(&mut self, id: PartitionId, deadline: Monotonic) {
         if self.holds.len() < HELD_MAX {
             self.holds
                 .entry((id, HoldReason::NoLeader))
+                .and_modify(|hold| hold.deadline = deadline)
                 .or_insert(HeldRequests { deadline, requests: Vec::new() });
         }
     }
