@@ -20,7 +20,7 @@ use tidelog_backup::{
     RestoreOptions, RestoreOutcome, Span, Store, Summary, block_on,
 };
 use tidelog_net::Client;
-use tidelog_types::{LogName, ReplicatedMs};
+use tidelog_types::{LogName, Offsets, ReplicatedMs};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog backup create --to backups --cluster 127.0.0.1:7101
@@ -273,6 +273,10 @@ impl From<Error> for Failure {
             Error::Corrupt { .. } => failure.advise(CORRUPT_HINT),
             Error::Rejected(_) => failure,
             _ if is_transient(&error) => failure.advise(RETRY_HINT),
+            // The message names the permission for the request that came first, and granting only that would not help.
+            Error::Cluster { error, .. } if error.is_denied() => {
+                failure.advise("check that the client has the permission admin, which backups and restores need")
+            }
             Error::Cluster { .. } => failure,
         }
     }
@@ -527,6 +531,20 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
+/// Formats the offsets of all partitions of a log. If they are too many to list, the empty ones are omitted first.
+fn format_offsets(partitions: &[Offsets]) -> String {
+    let format_range = |offsets: &Offsets| format!("{}..{}", offsets.start, offsets.end);
+    if partitions.len() <= LISTED_ITEMS_MAX {
+        return format!("offsets by partition: {}", abbreviate(partitions.iter().map(format_range), ", "));
+    }
+    let non_empty = partitions.iter().enumerate().filter(|(_, offsets)| !offsets.is_empty());
+    let listed = non_empty.map(|(index, offsets)| format!("{} in partition {index}", format_range(offsets)));
+    match abbreviate(listed, ", ") {
+        listed if listed.is_empty() => format!("{} empty partitions", partitions.len()),
+        listed => format!("offsets {listed}"),
+    }
+}
+
 fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreOutcome) -> String {
     if restored.was_restored {
         return format!(
@@ -537,15 +555,12 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
     let logs = restored.logs.iter().map(|log| {
         let (name, records, replicas) =
             (&log.name, count(log.records, "record"), count(log.replicas.into(), "replica"));
-        let offsets = abbreviate(
-            log.partitions.iter().map(|partition| format!("{}..{}", partition.start, partition.end)),
-            ", ",
-        );
+        let offsets = format_offsets(&log.partitions);
         let advice = format!(
             "; its retention is suspended until you run `tidelog log alter {name} --resume-retention`"
         );
         format!(
-            "{name}: {records} (offsets by partition: {offsets}), {replicas}{}\n",
+            "{name}: {records} ({offsets}), {replicas}{}\n",
             if log.retention_suspended { &advice } else { "" }
         )
     });
@@ -570,4 +585,19 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
         .chain(base_backup)
         .chain([format!("backup {backup} {verb} restored: {}", counts.join(", "))])
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidelog_types::Offset;
+
+    /// Regression test: the summary of a restore showed ten empty partitions, and omitted the one with the records.
+    #[test]
+    fn offsets_of_many_partitions_omit_the_empty_ones() {
+        let mut partitions = vec![Offsets::new(Offset(3), 0); 16];
+        assert_eq!(format_offsets(&partitions), "16 empty partitions");
+        partitions[12] = Offsets::new(Offset(0), 5);
+        assert_eq!(format_offsets(&partitions), "offsets 0..5 in partition 12");
+    }
 }

@@ -77,6 +77,7 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     let admin_port = node.wait_ready()["admin"].as_str().unwrap().to_owned();
 
     assert_output(&run_as("shop", "read"), 1, "missing permission read --log ");
+    assert_output(&run_as("shop", "backup create --to backups"), 1, "has the permission admin");
     // `append` is a permission on logs, so it cannot be granted for metadata keys.
     assert_output(&run_as("admin", "acl grant shop append --keys k"), 2, "permissions do not match");
     // `--log` grants access to exactly one name, so `def` does not cover the cluster's initial log (named `default`).
