@@ -1,6 +1,6 @@
 """A soak test of all features on one cluster, during faults. It needs the modules confluent-kafka and matplotlib."""
 
-import asyncio, collections, contextlib, functools, itertools, os, shutil, statistics
+import asyncio, collections, contextlib, functools, itertools, json, os, re, shutil, statistics
 import intruder, tidelog
 from backups import run_json
 from clients import Clients
@@ -58,6 +58,22 @@ class Usage:
                 values = node.usage()[1], len(os.listdir(f'/proc/{node.process.pid}/fd')), shutil.disk_usage(node.disk.path).used >> 20
                 for name, value in zip(('resident MiB', 'descriptors', 'MiB on disk'), values):
                     self.samples[name][node.id].append(((now() - self.began) / 60, value))
+
+    async def record_memory(self):
+        """Appends a line to memory.jsonl twice a minute, which shows afterwards where a node's memory has grown.
+
+        The line has the cluster's status, with its queues and replicas, and the resident KiB of each node's large mappings."""
+
+        def large_mappings(node):
+            with open(f'/proc/{node.process.pid}/smaps') as smaps:
+                mappings = re.findall(r'^(\w+-\w+) .*?^Rss: +(\d+) .*?^VmFlags: ([^\n]*)', smaps.read(), re.M | re.S)
+            return [(addresses, int(resident), flags) for addresses, resident, flags in mappings if int(resident) >= 1024]
+
+        while not await asyncio.sleep(30):
+            mappings = {id: large_mappings(node) for id, node in self.rig.nodes.items() if node.process}
+            line = {'minute': (now() - self.began) / 60, 'mappings': mappings, 'status': await self.rig.commands.json('status')}
+            with open(f'{self.rig.root}/memory.jsonl', 'a') as file:
+                print(json.dumps(line), file=file)
 
     def plot(self, path):
         from matplotlib.figure import Figure
@@ -228,6 +244,8 @@ class Soak:
         await run_json(rig, 'backup', 'create', to=self.destination, timeout='60s')
         # Starting a cluster deletes the logs of the previous one, which the rig would search only at the end.
         require(not (panics := [line for line in rig.lines() if tidelog.PANICKED in line]), 'a process has panicked', *panics)
+        for node in rig.nodes.values():
+            shutil.copy(node.log, f'{node.log}.before-restore')
         backed_up, rig.network = now(), None
         await rig.start(1, (2, 1, 1), SETTINGS, environment=rig.environment)
         await run_json(rig, 'restore', timeout='60s', **{'from': self.destination})
@@ -251,7 +269,7 @@ async def together(rig, seconds=300, plot=''):
     The load has native clients, Kafka clients with SCRAM logins, a hostile client, a compacted topic, a state machine whose log is truncated after
     its snapshots, trims, retention, segment rewrites and backups. The ledgers validate every replica after each fault, and a restore at the end.
     The run continues after `seconds` until each fault and feature has occurred. From 30 minutes on, memory, descriptors and disk use must
-    level off. `plot` names an SVG or PNG file for them. Needs root."""
+    level off. `plot` names an SVG or PNG file for them, and memory.jsonl in the work folder has the details of the memory. Needs root."""
     for id in range(1, len(SHARDS) + 1):
         rig.enable_certificates().issue(id, host=host(id))
     rig.enable_tls()
@@ -271,7 +289,7 @@ async def together(rig, seconds=300, plot=''):
     await accounts.create()
     digest, hostile = [(await until('a leader', lambda: rig.commands.describe(log)))['id'] for log in ('digest', 'hostile')]
     soak, usage = Soak(rig, shaper, accounts, digest), Usage(rig)
-    soak.start_load(hostile_client(rig, hostile), usage.watch())
+    soak.start_load(hostile_client(rig, hostile), usage.watch(), usage.record_memory())
     # From here on, a node that restarts or gets a replica needs a snapshot to rebuild the state.
     await until('the first truncation', soak.is_truncated, TIMEOUT_SECONDS)
     await until('the consumer group to commit', soak.kafka.committed.total, TIMEOUT_SECONDS)
