@@ -32,6 +32,7 @@
 //! | `loads`, `disk_forecast` | the load on shards and the free disk space, by which the map and the planner place replicas |
 //! | `keys`, `history` | the key-value store, and its recent changes |
 //! | `leases` | leases on resources and tasks, with their fencing tokens |
+//! | `snapshot` | the encoding of all three parts in a snapshot |
 //!
 //! **The readers** compute answers and decisions from the state, and never change it.
 //!
@@ -86,6 +87,7 @@ mod query;
 mod registry;
 mod rereplication;
 mod ring;
+mod snapshot;
 mod stalls;
 mod state_machines;
 mod stray_learners;
@@ -140,17 +142,7 @@ pub use watches::{ClaimHistory, WatchIndex, WatchProgress};
 
 use keys::Keys;
 use leases::Leases;
-use pages::{Key, PagedMap};
-use std::io::{self, Cursor, Read};
 use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId};
-
-/// The version of the snapshot format.
-const SNAPSHOT_VERSION: u8 = 6;
-/// The version of a snapshot that ends with the users. It is written only once the cluster has had a user, which needs
-/// feature level 2, so nodes of version 0.2 can read every snapshot from before that.
-const SNAPSHOT_VERSION_WITH_USERS: u8 = 7;
-/// A chunk of length 0, which ends a list of pages in a snapshot.
-const END_MARKER: [u8; 4] = 0u32.to_le_bytes();
 
 /// The state of the core. The default is the state before the first command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -344,170 +336,6 @@ impl Core {
     /// Evaluates a query against the state. Returns `None` if there is nothing to report yet.
     pub fn query(&self, query: &Query) -> Option<QueryResponse> {
         query::evaluate(&self.map, &self.keys, &self.leases, query)
-    }
-
-    /// Returns a reader of the encoded state. The reader encodes lazily, from a copy that later commands do not change.
-    pub fn save(&self) -> impl Read + Send + use<> {
-        let users = Some(self.map.access().users().clone()).filter(|users| *users != Users::default());
-        let mut first_chunks =
-            vec![if users.is_some() { SNAPSHOT_VERSION_WITH_USERS } else { SNAPSHOT_VERSION }];
-        write_chunk(&mut first_chunks, &self.map);
-        write_chunk(&mut first_chunks, &(self.first_skipped, self.keys.version));
-        let history = self.keys.history.clone();
-        let (leases, (partitions, logs)) = (&self.leases, self.map.pages());
-        let lease_counters = (leases.granted.last(), leases.granted.min_valid(), leases.clock);
-        let remaining_chunks = std::iter::once_with(move || encode_chunk(&history))
-            .chain(encode_pages(&self.keys.values))
-            .chain(std::iter::once_with(move || encode_chunk(&lease_counters)))
-            .chain(encode_pages(&leases.leases))
-            .chain(encode_pages(&leases.resources))
-            .chain(encode_pages(&leases.groups))
-            .chain(encode_pages(leases.granted.pages()))
-            .chain(encode_pages(partitions))
-            .chain(logs.shared_pages().into_iter().map(|page| {
-                encode_chunk(&(&*page, Vec::from_iter(page.iter().map(|log| &log.1.properties))))
-            }))
-            .chain([END_MARKER.to_vec()])
-            .chain(users.into_iter().map(|users| encode_chunk(&users)));
-        ChunkReader { chunk: Cursor::new(first_chunks), remaining_chunks }
-    }
-
-    /// Replaces the state with a saved snapshot.
-    ///
-    /// # Errors
-    /// If the bytes are not a valid state, or are of a later version.
-    pub fn restore(&mut self, saved: &mut dyn Read) -> io::Result<()> {
-        let mut version = [0];
-        saved.read_exact(&mut version)?;
-        let has_users = version == [SNAPSHOT_VERSION_WITH_USERS];
-        if version != [SNAPSHOT_VERSION] && !has_users {
-            let [version] = version;
-            return Err(invalid_data(format!(
-                "the snapshot of the consistent core has unsupported format version {version}"
-            )));
-        }
-        let missing_chunk =
-            || invalid_data("invalid snapshot of the consistent core: a chunk is missing".into());
-        let mut map: PartitionMap = read_chunk(saved)?.ok_or_else(missing_chunk)?;
-        let (first_skipped, version) = read_chunk(saved)?.ok_or_else(missing_chunk)?;
-        let mut keys = Keys::at_version(version, read_chunk(saved)?.ok_or_else(missing_chunk)?);
-        while let Some(page) = read_chunk(saved)? {
-            if !keys.restore(page) {
-                return Err(invalid_data(
-                    "invalid snapshot of the consistent core: its keys are not in order".into(),
-                ));
-            }
-        }
-        let (last_token, min_valid_token, clock) = read_chunk(saved)?.ok_or_else(missing_chunk)?;
-        let mut leases = Leases { leases: read_pages(saved)?, clock, ..Leases::default() };
-        leases.resources = read_pages(saved)?;
-        leases.groups = read_pages(saved)?;
-        leases.granted = GrantedTokens::from_pages(read_pages(saved)?, last_token, min_valid_token);
-        leases.rebuild_indexes();
-        map.restore(read_pages(saved)?, read_logs(saved)?);
-        if has_users {
-            map.restore_users(read_chunk(saved)?.ok_or_else(missing_chunk)?);
-        }
-        *self = Core { map, keys, leases, first_skipped };
-        Ok(())
-    }
-}
-
-fn invalid_data(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, reason)
-}
-
-/// Appends a part of the state as a length-prefixed chunk.
-fn write_chunk(out: &mut Vec<u8>, part: &impl serde::Serialize) {
-    let bytes = postcard::to_allocvec(part).expect("the state consists only of numbers, strings and lists");
-    out.extend(u32::try_from(bytes.len()).expect("the core's limits keep a chunk below 4 GiB").to_le_bytes());
-    out.extend(bytes);
-}
-
-fn encode_chunk(part: &impl serde::Serialize) -> Vec<u8> {
-    let mut chunk = Vec::new();
-    write_chunk(&mut chunk, part);
-    chunk
-}
-
-/// Returns the encoded pages of a map, followed by an end marker.
-fn encode_pages<V, K>(map: &PagedMap<V, K>) -> impl Iterator<Item = Vec<u8>> + Send + use<V, K>
-where
-    V: Clone + serde::Serialize + Send + Sync + 'static,
-    K: Key + serde::Serialize + Send + Sync + 'static,
-{
-    map.shared_pages().into_iter().map(|page| encode_chunk(&*page)).chain([END_MARKER.to_vec()])
-}
-
-/// Reads a map from its pages.
-fn read_pages<V, K>(saved: &mut dyn Read) -> io::Result<PagedMap<V, K>>
-where
-    V: Clone + serde::de::DeserializeOwned,
-    K: Key + serde::de::DeserializeOwned,
-{
-    let mut map = PagedMap::default();
-    while let Some(page) = read_chunk(saved)? {
-        if !map.append(page) {
-            return Err(invalid_data(
-                "invalid snapshot of the consistent core: its chunks are not in order".into(),
-            ));
-        }
-    }
-    Ok(map)
-}
-
-/// Reads the logs. Each page is followed by the properties of its logs.
-fn read_logs(saved: &mut dyn Read) -> io::Result<PagedMap<LogInfo, tidelog_types::LogId>> {
-    let mut logs = PagedMap::default();
-    while let Some((page, page_properties)) = read_chunk::<(Vec<_>, Vec<_>)>(saved)? {
-        let lengths_match = page.len() == page_properties.len();
-        let page = page
-            .into_iter()
-            .zip(page_properties)
-            .map(|((id, log), properties)| (id, LogInfo { properties, ..log }).into());
-        if !lengths_match || !logs.append(page.collect()) {
-            return Err(invalid_data(
-                "invalid snapshot of the consistent core: its logs are not in order".into(),
-            ));
-        }
-    }
-    Ok(logs)
-}
-
-/// Reads the next chunk of a snapshot. Returns `None` at an end marker.
-fn read_chunk<T: serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Result<Option<T>> {
-    let mut length = [0; 4];
-    saved.read_exact(&mut length)?;
-    let length = u32::from_le_bytes(length) as usize;
-    if length == 0 {
-        return Ok(None);
-    }
-    // The buffer grows only with the bytes actually read, so a corrupt length cannot cause a huge allocation.
-    let mut bytes = Vec::new();
-    saved.take(length as u64).read_to_end(&mut bytes)?;
-    let part = postcard::from_bytes(&bytes)
-        .map_err(|error| invalid_data(format!("invalid snapshot of the consistent core: {error}")))?;
-    Ok(Some(part))
-}
-
-/// A reader over lazily encoded chunks.
-struct ChunkReader<I> {
-    chunk: Cursor<Vec<u8>>,
-    remaining_chunks: I,
-}
-
-impl<I: Iterator<Item = Vec<u8>>> Read for ChunkReader<I> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let bytes_read = self.chunk.read(buf)?;
-            if bytes_read > 0 || buf.is_empty() {
-                return Ok(bytes_read);
-            }
-            match self.remaining_chunks.next() {
-                Some(next) => self.chunk = Cursor::new(next),
-                None => return Ok(0),
-            }
-        }
     }
 }
 
