@@ -9,6 +9,7 @@
 //!
 //! *The core* is the consistent core, the Raft group that stores the cluster's metadata.
 
+use crate::snapshot::encode;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -154,6 +155,17 @@ impl ChangeHistory {
         )
     }
 
+    /// Returns the same bytes as serializing the history, but in parts of at most one change each.
+    ///
+    /// A full history has megabytes. The allocator would retain a buffer of that size for each thread that has ever
+    /// read a snapshot.
+    pub(crate) fn into_encoded_parts(self) -> impl Iterator<Item = Vec<u8>> + Send {
+        let ChangeHistory { changes, bytes, last_dropped, summary } = self;
+        std::iter::once(encode(&changes.len()))
+            .chain(changes.into_iter().map(|change| encode(&change)))
+            .chain([encode(&(bytes, last_dropped, summary))])
+    }
+
     /// The changes from this version on.
     pub(crate) fn iter_from(&self, version: u64) -> impl Iterator<Item = &Change> {
         self.changes
@@ -180,6 +192,22 @@ mod tests {
             for (version, key) in (1..).zip(&keys) {
                 prop_assert!((0..=key.len()).all(|length| summary.last_version(&key.as_bytes()[..length]) >= version));
             }
+        }
+    }
+
+    /// Regression test: a snapshot encoded the whole history into one buffer.
+    #[test]
+    fn history_is_encoded_in_small_parts_with_unchanged_format() {
+        for change_count in [0, 1, 200, 5000] {
+            let mut history = ChangeHistory::default();
+            for version in 1..=change_count {
+                let value = (version % 10 != 0).then(|| vec![7; 1000]);
+                history.add(Change { version, key: vec![version as u8 % 50], value });
+            }
+            assert_eq!(history.last_dropped > 0, change_count == 5000, "only the last history is full");
+            let parts = Vec::from_iter(history.clone().into_encoded_parts());
+            assert!(parts.concat() == encode(&history), "{change_count} changes");
+            assert!(parts.iter().all(|part| part.len() < 1100), "{change_count} changes");
         }
     }
 

@@ -1,6 +1,7 @@
 //! The snapshot of the consistent core, which is a series of length-prefixed chunks. `docs/internals/formats/core.md`
 //! defines the format.
 
+use crate::history::ChangeHistory;
 use crate::keys::Keys;
 use crate::leases::Leases;
 use crate::pages::{Key, PagedMap};
@@ -27,7 +28,8 @@ impl Core {
         let history = self.keys.history.clone();
         let (leases, (partitions, logs)) = (&self.leases, self.map.pages());
         let lease_counters = (leases.granted.last(), leases.granted.min_valid(), leases.clock);
-        let remaining_chunks = std::iter::once_with(move || encode_chunk(&history))
+        let remaining_chunks = std::iter::once(history)
+            .flat_map(encode_history)
             .chain(encode_pages(&self.keys.values))
             .chain(std::iter::once_with(move || encode_chunk(&lease_counters)))
             .chain(encode_pages(&leases.leases))
@@ -88,11 +90,27 @@ fn invalid_data(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
+/// Serializes a part of the state, without a length prefix.
+pub(crate) fn encode(part: &impl serde::Serialize) -> Vec<u8> {
+    postcard::to_allocvec(part).expect("the state consists only of numbers, strings and lists")
+}
+
+fn length_prefix(chunk_bytes: usize) -> [u8; 4] {
+    u32::try_from(chunk_bytes).expect("the core's limits keep a chunk below 4 GiB").to_le_bytes()
+}
+
 /// Appends a part of the state as a length-prefixed chunk.
 fn write_chunk(out: &mut Vec<u8>, part: &impl serde::Serialize) {
-    let bytes = postcard::to_allocvec(part).expect("the state consists only of numbers, strings and lists");
-    out.extend(u32::try_from(bytes.len()).expect("the core's limits keep a chunk below 4 GiB").to_le_bytes());
+    let bytes = encode(part);
+    out.extend(length_prefix(bytes.len()));
     out.extend(bytes);
+}
+
+/// Returns the chunk of the history in small parts.
+fn encode_history(history: ChangeHistory) -> impl Iterator<Item = Vec<u8>> + Send {
+    let chunk_bytes = postcard::experimental::serialized_size(&history)
+        .expect("the history consists only of numbers and lists");
+    std::iter::once(length_prefix(chunk_bytes).to_vec()).chain(history.into_encoded_parts())
 }
 
 fn encode_chunk(part: &impl serde::Serialize) -> Vec<u8> {
@@ -161,7 +179,7 @@ fn read_chunk<T: serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Resul
     Ok(Some(part))
 }
 
-/// A reader over lazily encoded chunks.
+/// A reader over lazily encoded chunks, or parts of chunks.
 struct ChunkReader<I> {
     chunk: Cursor<Vec<u8>>,
     remaining_chunks: I,
