@@ -2,8 +2,9 @@
 //! snapshots.
 //!
 //! Calls are queued in *lanes*. The calls of one lane run sequentially, while different lanes run concurrently. A
-//! thread is spawned when a lane has a call and no thread is idle, and exits after it has been idle for a while. The
-//! shard never blocks on a call. It holds a [`CallHandle`], and is woken when the result is ready.
+//! thread is spawned when a lane has a call and no thread is idle, and exits after it has been idle for a while, unless
+//! it is the last one. The shard never blocks on a call. It holds a [`CallHandle`], and is woken when the result is
+//! ready.
 //!
 //! A node that is driven by its caller, as in the simulator, has no threads. Its shard executes the calls itself in a
 //! later step of its tick, so that results still arrive asynchronously.
@@ -22,7 +23,9 @@ use tidelog_types::{Monotonic, PartitionId};
 
 /// The maximum number of apply threads per shard, and thus of state machines that can block without delaying another.
 const THREADS_MAX: usize = 32;
-/// The time after which an idle thread exits.
+/// The time after which an idle thread exits, unless it is the last one. If periodic calls such as snapshots each ran
+/// on a new thread, glibc could give these threads one malloc arena after another, and every arena would retain the
+/// memory that such a call had used.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time after which a call counts as stalled.
 pub(crate) const CALL_STALL_THRESHOLD: Duration = Duration::from_secs(10);
@@ -167,7 +170,7 @@ impl Pool {
         let (mut lanes, mut timed_out) = (self.lock(), false);
         loop {
             let Some(key) = lanes.ready.pop_front() else {
-                if timed_out || self.is_shutting_down.load(Ordering::Acquire) {
+                if (timed_out && lanes.thread_count > 1) || self.is_shutting_down.load(Ordering::Acquire) {
                     (lanes.thread_count, lanes.idle_threads) =
                         (lanes.thread_count - 1, lanes.idle_threads - 1);
                     return;
@@ -457,5 +460,28 @@ impl<'a> CallingThread<'a, '_> {
         let mut io =
             open_back_end(BackEnd::Blocking, &IoOptions::default()).map_err(|error| error.to_string())?;
         Ok(work(&mut Foreground::new(&mut *io)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Barrier;
+
+    /// Regression test: each periodic snapshot ran on a new thread, and the memory of an idle node doubled.
+    #[test]
+    #[ignore = "it waits for real timeouts: `.ci/long` runs it"]
+    #[allow(clippy::disallowed_methods, reason = "the test shows that a real thread outlasts a timeout")]
+    fn idle_threads_exit_except_for_the_last() {
+        let threads = ApplyThreads::new(Some(Waker::none()), Duration::ZERO);
+        let barrier = Arc::new(Barrier::new(4));
+        for partition in 0..3 {
+            let barrier = Arc::clone(&barrier);
+            threads.lane(PartitionId(partition)).spawn("apply", move |_| barrier.wait());
+        }
+        // The barrier opens once each call has a thread of its own.
+        barrier.wait();
+        std::thread::sleep(2 * IDLE_TIMEOUT);
+        assert_eq!(threads.pool.lock().thread_count, 1);
     }
 }
