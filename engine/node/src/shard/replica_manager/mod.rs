@@ -34,9 +34,9 @@ use tidelog_wal::RecoveryReport;
 
 /// The maximum number of catalog steps in one tick.
 const STEPS_PER_TICK: usize = 256;
-/// How long requests wait for the first election of a partition with one replica. The election waits only for the local
+/// How long requests wait for the first leader of a partition with one replica. Its election waits only for the local
 /// disk, and a rejected request would have no other node to turn to.
-const ONLY_REPLICA_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const SINGLE_REPLICA_LEADER_WAIT: Duration = Duration::from_secs(30);
 
 /// Starts and removes a shard's replicas. It persists when the WAL is reopened.
 pub(super) struct ReplicaManager {
@@ -239,7 +239,7 @@ impl ReplicaManager {
         open.insert_replica(network, clock, partition);
         let should_campaign = origin.is_preferred_leader(self.options.node);
         let deadline = match origin.nodes().count() {
-            1 => clock.now.after(ONLY_REPLICA_ELECTION_TIMEOUT),
+            1 => clock.now.after(SINGLE_REPLICA_LEADER_WAIT),
             _ => open.new_partition_deadline(clock.now),
         };
         let (replicas, _, mut cx) = open.split(io, network, clock);

@@ -475,6 +475,14 @@ mod tests {
     }
 
     #[test]
+    fn start_of_replica_replaces_deadline_of_waiting_requests() {
+        let mut queue = WriteQueue::default();
+        queue.await_leader(write(P, 1), Monotonic(10), panic_on_reject);
+        queue.expect_leader(P, Monotonic(20));
+        assert_eq!([19, 20].map(|at| queue.release_leader_holds(Monotonic(at), |_| false).len()), [0, 1]);
+    }
+
+    #[test]
     fn holds_are_bounded_in_requests_and_in_bytes() {
         let mut queue = WriteQueue::default();
         for (capacity, bytes) in [(HELD_MAX, 1), (8, HELD_BYTES_MAX / 8)] {
