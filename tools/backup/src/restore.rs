@@ -194,13 +194,14 @@ impl<'a> RestoreTarget<'a> {
     ) -> Result<RestoreTarget<'a>> {
         let logs = client.cluster().list_logs().await.map_err(Error::with_subject(CORE_SUBJECT))?;
         let plans: BTreeMap<_, _> = plans.iter().map(|plan| (&*plan.name, plan)).collect();
-        let mut was_restored = false;
+        let (mut was_restored, mut has_groups) = (false, false);
         for log in &logs {
             match plans.get(&*log.name) {
                 // An earlier call of the same restore created this log.
                 Some(plan) if plan.has_created(log.id) => was_restored |= !log.settings.is_restoring(),
                 // The restore of a single log ignores unrelated logs.
                 None if saved_core.is_none() => {}
+                _ if log.name == LogName::GROUPS && is_in_use(log) => has_groups = true,
                 _ => check_unused(client, log).await?,
             }
         }
@@ -222,6 +223,14 @@ impl<'a> RestoreTarget<'a> {
             {
                 return Err(conflict_error(&format!("the key {}", conflicting.key.escape_ascii())));
             }
+        }
+        // This advice destroys data, so it is given only if nothing else keeps the restore from succeeding.
+        if has_groups {
+            return Err(Error::Rejected(format!(
+                "a Kafka consumer group has already used this cluster, and a restore never overwrites data. To discard \
+                 all groups, stop the consumers, and run `tidelog log delete {} --internal`",
+                LogName::GROUPS
+            )));
         }
         Ok(RestoreTarget {
             client,
@@ -380,14 +389,12 @@ async fn check_unused(client: &Client, log: &LogInfo) -> Result<()> {
             return Ok(());
         }
     }
-    if log.name == LogName::GROUPS {
-        return Err(Error::Rejected(format!(
-            "a Kafka consumer group has already used this cluster, and a restore never overwrites data. To discard \
-             all groups, stop the consumers, and run `tidelog log delete {} --internal`",
-            log.name
-        )));
-    }
     Err(conflict_error(&format!("the log {}", log.name)))
+}
+
+/// Whether a log is neither being deleted nor being restored.
+fn is_in_use(log: &LogInfo) -> bool {
+    log.state != LogState::Deleting && !log.settings.is_restoring()
 }
 
 fn conflict_error(conflicting_data: &str) -> Error {

@@ -56,6 +56,9 @@ async def kcat(rig):
     require((await cli('group', 'describe', 'shop-billing'))[0]['lag'] == 1 and await consume() == ['lost'], 'the group has another offset')
     lost_ms = (await cli('read', log='shop-orders'))[5]['timestamp_ms']
     await cli('backup', 'create', to=f'{rig.root}/backups')
+    # Discarding the groups would not help in a cluster that has other data too.
+    code, _, err = await tidelog.run(*rig.commands.line('restore', **{'from': f'{rig.root}/backups'}))
+    require(code == 1 and 'has the log shop-orders' in err, 'a restore into a used cluster gives other advice', code, err)
     await rig.start(shards=(1,), environment=gateway)
     # A consumer that connects too early blocks the restore, until the command in the error message is run.
     await run('admin', '-G', 'early', '-e', 'default')
