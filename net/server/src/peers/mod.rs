@@ -997,6 +997,7 @@ impl PeerNetwork {
             if cx.connections.is_new_warning(format!("node {node}"), &reason) {
                 tracing::warn!(%node, reason, "no connection to a peer");
             }
+            let reason = format!("no connection to node {node}: {reason}");
             cx.events.push(TransportEvent::Rejected { node, reason, exclusion: None });
         }
         if let (Some(endpoint), true) = (endpoint, established) {

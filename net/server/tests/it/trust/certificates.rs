@@ -182,6 +182,18 @@ fn node_with_wrong_certificate_gets_no_channel_and_leaks_no_connections() {
 }
 
 #[test]
+fn failed_handshake_is_reported_with_its_peer() {
+    let (pki, other_pki) = (Pki::new(), Pki::new());
+    let mut cluster = start_transports(1, [pki.tls(1), pki.tls(2), other_pki.tls(3)]);
+    cluster.run(10 * SECOND);
+    let rejections = &cluster.nodes[&3].rejections;
+    for peer in [1, 2] {
+        let prefix = format!("no connection to node {peer}: TLS: ");
+        assert!(rejections.iter().any(|reason| reason.starts_with(&prefix)), "{rejections:?}");
+    }
+}
+
+#[test]
 fn handshake_limits_chain_length_and_size() {
     let pki = Pki::new();
     let node_credentials = pki.credentials(&node(1));
