@@ -157,6 +157,12 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
+/// Whether a value of `--host` can match the host to which a client connects.
+fn is_host(pattern: &str) -> bool {
+    let host = pattern.replace("{id}", "1");
+    host.parse::<std::net::IpAddr>().is_ok() || !host.contains([':', '{', '/', ','])
+}
+
 fn issue(args: &IssueArgs) -> Result<(), Failure> {
     let principal = |name: &String| match (args.holder, name.parse().map(NodeId)) {
         (Holder::Client, _) => Ok(Principal::Client(name.clone())),
@@ -168,6 +174,11 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
     let principals: Vec<_> = args.names.iter().map(principal).collect::<Result<_, _>>()?;
     if args.valid > 100 * YEAR {
         return Err(Failure::usage("--valid must be at most 100 years"));
+    }
+    if let Some(host) = args.host.iter().find(|host| !is_host(host)) {
+        return Err(Failure::usage(format!(
+            "--host {host} is neither a host name nor an IP address. Leave out the port, and use no placeholder but {{id}}"
+        )));
     }
     let authority = Authority::open(&args.dir).map_err(|error| {
         Failure::failed(error).advise(

@@ -150,6 +150,10 @@ fn certificate_without_the_advertised_kafka_host_causes_warnings() {
     let dir = tempfile::tempdir().unwrap();
     let tidelog = |line: &str| run(&mut tidelog_command(dir.path(), line), Vec::new());
     assert_output(&tidelog("pki init --dir ."), 0, "wrote");
+    for host in ["example.org:9092", "kafka-{9091+id}", "a.example.org,b.example.org"] {
+        assert_output(&tidelog(&format!("pki issue node 1 --dir . --host {host}")), 2, "neither a host name");
+    }
+    assert_output(&tidelog("pki issue node 2 --dir . --host ::{id}"), 0, "wrote");
     assert_output(&tidelog("pki issue node 1 --dir . --host kafka-{id}.example.org"), 0, "wrote");
     let init = "config init n.toml --id 1 --nodes 127.0.0.1:7101 --set security.ca=ca.pem \
         --set security.certificate=node-1.pem --set security.key=node-1.key --set kafka.listen=127.0.0.1:9092 \
