@@ -269,6 +269,7 @@ class Clients:
         while True:
             first = self.ledger.position(log) + 1
             with open(f'{self.rig.root}/tail-{log}.log', 'a') as errors:
+                errors_from = errors.tell()
                 started = commands.watch('k/', first, errors) if log == KEYS else commands.tail(log, first, seconds=600, errors=errors)
                 process = self.tails[log] = await started
             while (line := await process.stdout.readline()).endswith(b'\n'):
@@ -280,8 +281,12 @@ class Clients:
                     self.counts['tail overtaken by retention'] += 1
                 else:
                     require(event['event'] == 'caught_up' or self.recovered, 'a tail reports an event, and nothing was recovered', log, event)
-            # A recovery of the core ends a watch.
-            if await process.wait() >= 0 and not (log == KEYS and self.recovered):
+            code = await process.wait()
+            with open(errors.name) as errors:
+                errors.seek(errors_from)
+                never_connected = errors.read().startswith('error: cannot connect to ')
+            # A watch has no --timeout, so it fails at once if it starts while all nodes are down. A recovery of the core ends it too.
+            if code >= 0 and not (log == KEYS and (never_connected or self.recovered)):
                 self.deferred_failures.add(f'the tail of {log} has ended by itself: see tail-{log}.log')
             await self.pause(1.25)
 
