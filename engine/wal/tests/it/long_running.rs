@@ -232,6 +232,30 @@ fn live_segment_does_not_block_reclaiming_later_segments() {
     harness.check_across_crash();
 }
 
+/// A restart ends a segment early, and loses the count of the entries that were trimmed from it. The few live entries
+/// then seemed to be all that the segment ever held, so under load each restart cost a segment until half the budget
+/// was used up.
+#[test]
+fn segments_ended_by_restarts_are_reclaimed_under_load() {
+    let mut harness = ModelHarness::opened(25, Options { segment_bytes: 2 << 20, ..tiny_options() });
+    let (partitions, count, keep) = (1, 40, 2);
+    let mut segment_counts = Vec::new();
+    for _ in 0..24 {
+        harness.write(1, b"never trimmed");
+        append_and_trim(&mut harness, partitions, count, keep);
+        // This is enough for a rewrite and two checkpoints, but too short to count as a pause of the appends.
+        harness.idle_for(Duration::from_secs(3));
+        segment_counts.push(segments(&harness).len());
+        harness.world.kill(NODE);
+        harness.open().unwrap();
+    }
+    assert!(
+        segment_counts.iter().all(|&count| count <= 7),
+        "segments before each restart: {segment_counts:?}"
+    );
+    harness.check_across_crash();
+}
+
 /// Segments that nobody reads are closed, and reopened by a read.
 #[test]
 fn cold_segments_are_closed_and_reopened_on_read() {

@@ -10,7 +10,7 @@
 //! |---|---|
 //! | a file is corrupt or missing | those files |
 //! | the interleaved segments exceed the budget | the oldest half |
-//! | four segments are less than 1/16 live | those segments |
+//! | in four segments, less than 1/16 of the entries or 1/256 of the file is live | those segments |
 //! | garbage exceeds a quarter of the live bytes and four segments, or the free space | the emptiest files |
 //! | sixteen small-partition files of one merge level share a partition | those files |
 
@@ -131,7 +131,10 @@ impl RewriteConditions {
 
     fn plan_nearly_empty(&self, candidates: &[Candidate]) -> Option<RewritePlan> {
         let is_nearly_empty = |(base, file): &Candidate| {
-            !is_sorted(*base) && file.live_bytes * NEARLY_EMPTY_DIVISOR < file.stored_bytes
+            // A segment that a restart has ended may have held little, and `stored_bytes` omits what was trimmed from
+            // it before the restart. It takes up a whole file nevertheless.
+            let stored_bytes = file.stored_bytes.max(file.capacity_bytes / NEARLY_EMPTY_DIVISOR);
+            !is_sorted(*base) && file.live_bytes * NEARLY_EMPTY_DIVISOR < stored_bytes
         };
         let nearly_empty = candidates.iter().copied().filter(is_nearly_empty);
         (self.reclaims_eagerly && nearly_empty.clone().count() as u64 >= SLACK_SEGMENTS)
