@@ -9,7 +9,7 @@ TABLES, WIDE_GROUPS, WIDE_BYTES, BATCH = ('unique', 'wide'), 16, 4000, 4
 SETTINGS = {'wal.segment_size': '16MiB', 'wal.spare_segments': 1, 'wal.checkpoint_every': '4MiB', 'retention.follower_bytes': '4MiB'}
 # Nine segments: those that two checkpoints and lagging followers need, those of recent starts, and spares.
 # A log holds at most what the store writes over a few flushes.
-DISK_MIB_MAX, LOG_BYTES_MAX = 144, 1 << 20
+DISK_MIB_MAX, RECLAIM_SECONDS, LOG_BYTES_MAX = 144, 10, 1 << 20
 KILLS = ['store', 'take-over', 'node', 'store and node', 'all nodes']
 
 
@@ -91,16 +91,22 @@ class Run:
         return [await until(f'a description of {table}', lambda: self.rig.commands.describe(f'table-{table}')) for table in TABLES]
 
     async def measure(self):
+        """Each start takes a segment, and freeing one takes a rewrite and two checkpoints, which the next kill would interrupt.
+        So a node that is above the limit gets a few seconds without kills, while the load continues."""
+
         def size(path):
             try:
                 return os.path.getsize(path)
             except FileNotFoundError:
                 return 0
 
-        for node in self.rig.nodes.values():
+        def is_within_limit(node):
             used = sum(map(size, glob.glob(f'{node.data}/**', recursive=True))) >> 20
             self.counts['most MiB on a disk'] = max(used, self.counts['most MiB on a disk'])
-            require(used <= DISK_MIB_MAX, 'a disk grows', node.id, used, f'{self.bytes >> 20} MiB written')
+            return used <= DISK_MIB_MAX
+
+        for node in self.rig.nodes.values():
+            await until(f'node {node.id} to use at most {DISK_MIB_MAX} MiB', lambda: is_within_limit(node), RECLAIM_SECONDS)
 
     async def progress(self):
         target = self.counts['batch acknowledged'] + self.rig.random.randint(5, 150)
