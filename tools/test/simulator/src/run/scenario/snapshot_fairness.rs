@@ -47,7 +47,8 @@ fn restart_and_catch_up(s: &Scenario, partition: PartitionId) {
     s.wait_until(WAIT_TIMEOUT, "node 3 gets a snapshot", || has_caught_up(s, partition));
 }
 
-/// A chunk has at most 1 MiB, so one chunk for each round trip would take at least six round trips.
+/// A chunk has at most 1 MiB, so one chunk for each round trip would take at least six round trips. A sender whose WAL
+/// is busy uses chunks of 256 KiB, which would take 28. Its window starts smaller, and grows for one more round trip.
 #[test]
 fn snapshot_transfer_sends_many_chunks_in_each_round_trip() {
     const ROUND_TRIP: Duration = ms(100);
@@ -67,19 +68,21 @@ fn snapshot_transfer_sends_many_chunks_in_each_round_trip() {
             s.run_for(secs(2));
             s.shape_links(LinkShape { round_trip: ROUND_TRIP, ..LinkShape::default() });
             s.start(3);
-            let (mut first_chunk_at, mut previous_bytes) = (s.now(), 0);
+            let (mut first_chunk_at, mut previous_bytes, mut chunks) = (s.now(), 0, 0);
             s.wait_until(WAIT_TIMEOUT, "node 3 has nearly all of the snapshot", || {
                 let status = s.status(3).partitions.into_iter().find(|status| status.partition == P0);
                 let bytes =
                     status.and_then(|status| status.receives_snapshot).map_or(0, |it| it.received_bytes);
                 // The transfer starts over if its sender has just taken a newer snapshot.
                 if previous_bytes == 0 || bytes < previous_bytes {
-                    first_chunk_at = s.now();
+                    (first_chunk_at, chunks) = (s.now(), 0);
                 }
+                chunks += u32::from(bytes > previous_bytes);
                 previous_bytes = bytes;
                 bytes >= BYTES as u64 - (1 << 20)
             });
-            assert!(s.now() - first_chunk_at < 5 * ROUND_TRIP, "{:?}", s.now() - first_chunk_at);
+            let (elapsed, round_trips_max) = (s.now() - first_chunk_at, if chunks > 20 { 6 } else { 5 });
+            assert!(elapsed < round_trips_max * ROUND_TRIP, "{chunks} chunks took {elapsed:?}");
             s.wait_until(WAIT_TIMEOUT, "node 3 installs the snapshot", || has_caught_up(s, P0));
         });
     }
