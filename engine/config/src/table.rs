@@ -242,8 +242,9 @@ configuration! {
 
         /// Bytes of segments in which each shard retains its partitions' entries in arrival order. Above this budget,
         /// the oldest half is rewritten into sorted segments. Entries that are removed before half the budget has been
-        /// written after them are never rewritten. A larger budget takes more memory, and more space under load. Above
-        /// twice the budget, appends wait for the segment rewrite.
+        /// written after them are not rewritten, unless they are the last ones in a nearly empty segment. A larger
+        /// budget takes more memory, and more space under load. Above twice the budget, appends wait for the segment
+        /// rewrite.
         budget: u64 = Node, Size(64 * MIB, 1024 * GIB, PAGE), Literal("4GiB");
 
         /// Idle time after which one empty batch is written. It proves to a later recovery that the last records were
