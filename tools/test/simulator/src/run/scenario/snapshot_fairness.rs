@@ -48,7 +48,7 @@ fn restart_and_catch_up(s: &Scenario, partition: PartitionId) {
 }
 
 /// A chunk has at most 1 MiB, so one chunk for each round trip would take at least six round trips. A sender whose WAL
-/// is busy uses chunks of 256 KiB, which would take 28. Its window starts smaller, and grows for one more round trip.
+/// is busy uses chunks of 256 KiB, which would take 28. Such a transfer is allowed one more round trip.
 #[test]
 fn snapshot_transfer_sends_many_chunks_in_each_round_trip() {
     const ROUND_TRIP: Duration = ms(100);
@@ -81,7 +81,8 @@ fn snapshot_transfer_sends_many_chunks_in_each_round_trip() {
                 previous_bytes = bytes;
                 bytes >= BYTES as u64 - (1 << 20)
             });
-            let (elapsed, round_trips_max) = (s.now() - first_chunk_at, if chunks > 20 { 6 } else { 5 });
+            let has_small_chunks = BYTES / (chunks as usize) < 400 << 10;
+            let (elapsed, round_trips_max) = (s.now() - first_chunk_at, if has_small_chunks { 6 } else { 5 });
             assert!(elapsed < round_trips_max * ROUND_TRIP, "{chunks} chunks took {elapsed:?}");
             s.wait_until(WAIT_TIMEOUT, "node 3 installs the snapshot", || has_caught_up(s, P0));
         });
