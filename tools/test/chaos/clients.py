@@ -269,8 +269,8 @@ class Clients:
         while True:
             first = self.ledger.position(log) + 1
             with open(f'{self.rig.root}/tail-{log}.log', 'a') as errors:
-                errors_from = errors.tell()
-                started = commands.watch('k/', first, errors) if log == KEYS else commands.tail(log, first, seconds=600, errors=errors)
+                patient = dict(seconds=600, errors=errors)
+                started = commands.watch('k/', first, **patient) if log == KEYS else commands.tail(log, first, **patient)
                 process = self.tails[log] = await started
             while (line := await process.stdout.readline()).endswith(b'\n'):
                 if isinstance(event := tidelog.parse_line(line), Record):
@@ -282,11 +282,8 @@ class Clients:
                 else:
                     require(event['event'] == 'caught_up' or self.recovered, 'a tail reports an event, and nothing was recovered', log, event)
             code = await process.wait()
-            with open(errors.name) as errors:
-                errors.seek(errors_from)
-                never_connected = errors.read().startswith('error: cannot connect to ')
-            # A watch has no --timeout, so it fails at once if it starts while all nodes are down. A recovery of the core ends it too.
-            if code >= 0 and not (log == KEYS and (never_connected or self.recovered)):
+            # A recovery of the core ends a watch.
+            if code >= 0 and not (log == KEYS and self.recovered):
                 self.deferred_failures.add(f'the tail of {log} has ended by itself: see tail-{log}.log')
             await self.pause(1.25)
 

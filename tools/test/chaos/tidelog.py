@@ -199,8 +199,8 @@ class Commands:
         start = {'from': first - 1 if first else 'first'}
         return await self.spawn('tail', partition=partition, **start, node=node, timeout=seconds and f'{seconds}s', errors=errors)
 
-    async def watch(self, prefix, first, errors):
-        return await self.spawn('core', 'watch', prefix, **{'from': first}, errors=errors)
+    async def watch(self, prefix, first, seconds, errors):
+        return await self.spawn('core', 'watch', prefix, **{'from': first}, timeout=f'{seconds}s', errors=errors)
 
 
 # The wire format

@@ -8,13 +8,14 @@ use super::confirmation::DestructiveArgs;
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::{Output, OutputArgs, Printer, count, escaped};
-use crate::{logging, signals};
+use crate::{flag, logging, signals};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use std::io::{Read, Write};
 use std::pin::Pin;
 use std::task::Poll;
+use std::time::Duration;
 use tidelog_metadata::VALUE_BYTES_MAX;
 use tidelog_net::Error;
 use tidelog_net::client::Outcome;
@@ -145,6 +146,9 @@ pub(crate) struct WatchArgs {
     /// Start with the change that has this version. Default: print only new changes
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
+    /// Timeout for starting the watch, including retries. After it has started, the watch waits out any outage
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = flag::duration)]
+    timeout: Duration,
 }
 
 /// The JSON line for a key. A key or value that is not UTF-8 is encoded in base64.
@@ -344,14 +348,17 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
-fn watch(WatchArgs { of: args, from }: &WatchArgs) -> Result<Exit, Failure> {
-    let core = consistent_core(&args.cluster)?;
+fn watch(WatchArgs { of: args, from, timeout }: &WatchArgs) -> Result<Exit, Failure> {
+    let client = args.cluster.connect()?;
     let from_version = match from {
         Some(from) => *from,
-        None => core.version().wait().map_err(Failure::failed)? + 1,
+        None => {
+            let core = client.with_timeout(args.cluster.remaining(*timeout)).consistent_core();
+            core.version().wait().map_err(Failure::failed)? + 1
+        }
     };
     signals::on_stdout_closed(|| Exit::Success)?;
-    let mut watch = core.watch(args.prefix.as_str(), from_version);
+    let mut watch = client.consistent_core().watch(args.prefix.as_str(), from_version);
     let mut out = Printer::new();
     loop {
         let Change { version, key, value } = next_change(|| watch.next().wait())?;

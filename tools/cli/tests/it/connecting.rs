@@ -134,6 +134,20 @@ fn explicit_timeout_and_wait_retry_until_node_has_started() {
 }
 
 #[test]
+fn watch_with_explicit_timeout_retries_until_node_has_started() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
+    let listener = TcpListener::bind(&address).unwrap();
+    let watch =
+        node::spawn(command(dir.path(), &format!("kv watch --from 1 --timeout 5min --cluster {address}")));
+    listener.incoming().take(2).for_each(drop);
+    drop(listener);
+    let mut node = serve(dir.path(), &address, &[]);
+    node.wait_ready();
+    run_in(dir.path(), &format!("kv put colour red --cluster {address}")).assert_success();
+    crate::clock::wait_for("the change", || watch.stdout.text().contains("colour = red").then_some(()));
+}
+
+#[test]
 fn tail_reports_outage_and_continues_after_it() {
     let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     let dir = tempfile::tempdir().unwrap();
