@@ -146,7 +146,8 @@ pub(crate) struct WatchArgs {
     /// Start with the change that has this version. Default: print only new changes
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
-    /// Timeout for starting the watch, including retries. After it has started, the watch waits out any outage
+    /// Timeout for reaching a node and, without --from, for reading the current version. If this flag is given, refused
+    /// connections are retried. After that, the watch waits out any outage
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = flag::duration)]
     timeout: Duration,
 }
