@@ -26,6 +26,8 @@ enum Step {
     Close(Lsn),
     Rename(Lsn, PathBuf),
     Remove(Lsn),
+    /// Removes the target of a failed rename, which may have taken effect nevertheless.
+    RemoveTarget(PathBuf),
     SyncDir,
 }
 
@@ -174,6 +176,7 @@ impl FileWriter {
             Step::Close(base) => Op::CloseFile { file: self.files.get_mut(base)?.file.take()? },
             Step::Rename(base, to) => Op::Rename { from: path(base)?, to: to.clone() },
             Step::Remove(base) => Op::Remove { path: path(base)? },
+            Step::RemoveTarget(path) => Op::Remove { path: path.clone() },
             Step::SyncDir => Op::SyncDir { path: self.dir.clone() },
         })
     }
@@ -190,6 +193,10 @@ impl FileWriter {
                     error,
                 });
             }
+            (Some(Step::Rename(_, to)), Err(error)) => {
+                self.abandon(error);
+                self.steps.extend([Step::RemoveTarget(to), Step::SyncDir]);
+            }
             // The next recovery removes any files that this leaves behind.
             (_, Err(error)) => self.abandon(error),
             (Some(Step::Create(base)), Ok(Output::Opened { file, .. })) => {
@@ -201,5 +208,34 @@ impl FileWriter {
             _ => {}
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test for simulation seed 1040587: the file stayed under its final name until the next recovery.
+    #[test]
+    fn failed_rename_removes_the_file_under_both_names() {
+        let (mut writer, base) = (FileWriter::new("wal".into(), BufferPool::new(0)), Lsn(1 << 62));
+        writer.create(base);
+        writer.finish(base, &[]);
+        let (mut renamed, mut removed) = (Vec::new(), Vec::new());
+        while let Some(op) = writer.next_operation() {
+            let mut result = Ok(Output::Done);
+            match op {
+                Op::Rename { from, to } => {
+                    renamed = vec![from, to];
+                    let (subject, message) = Default::default();
+                    result = Err(IoError { kind: IoErrorKind::Other, operation: "rename", subject, message });
+                }
+                Op::Remove { path } => removed.push(path),
+                _ => {}
+            }
+            writer.on_complete(result).unwrap();
+        }
+        assert!(writer.take_error().is_some());
+        assert_eq!(removed, renamed);
     }
 }
