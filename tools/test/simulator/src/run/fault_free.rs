@@ -13,6 +13,9 @@ use std::time::Duration;
 const STOP_MAX: Duration = Duration::from_secs(8);
 /// The time limit for a node that is still opening its WAL when the faults end.
 const WAL_OPEN_MAX_NS: u64 = 600 * SECOND;
+/// The clients pause after this time until such a node is back. Otherwise it would be minutes behind, which the time
+/// limits of the later checks do not allow for (seed 1040594).
+const WAL_OPEN_UNDER_LOAD_NS: u64 = 10 * SECOND;
 /// The time limit for a replica that needs another replica's snapshot.
 const CATCH_UP_MAX_NS: u64 = 60 * SECOND;
 /// The time limit for finding and repairing corruption after the faults end.
@@ -46,10 +49,14 @@ impl Run {
         }
         // A node that was opening its WAL on a slow disk comes back only when that has finished.
         self.ticked_nodes.clear();
-        let deadline = self.world.now() + WAL_OPEN_MAX_NS;
-        let node_count = self.profile.nodes.len();
-        let all_back = self.run_until(deadline, move |run| run.ticked_nodes.len() == node_count)?;
-        ensure(18, all_back, || format!("only nodes {:?} came back", self.ticked_nodes))?;
+        let (booted_at, node_count) = (self.world.now(), self.profile.nodes.len());
+        let are_all_back = move |run: &mut Run| run.ticked_nodes.len() == node_count;
+        if !self.run_until(booted_at + WAL_OPEN_UNDER_LOAD_NS, are_all_back)? {
+            self.workload.set_paused(true);
+            let all_back = self.run_until(booted_at + WAL_OPEN_MAX_NS, are_all_back)?;
+            ensure(18, all_back, || format!("only nodes {:?} came back", self.ticked_nodes))?;
+            self.workload.set_paused(false);
+        }
         // Wait for operations that were stalled when the faults ended.
         let stall_max_ns = self.schedule.stall_max_ns() + self.gray.flush_delay_max_ns();
         self.run_until(self.world.now() + stall_max_ns, |_| false)?;
