@@ -9,8 +9,9 @@
 //!
 //! A leader notices trouble much earlier, because it can compare: the disk *lags* if a write has been pending several
 //! times as long as the followers need to commit an entry without it. The comparison uses only this node's clock, and
-//! finds no lag among disks that are equally slow. A disk that has lagged is deprioritized as after a stall, and stays
-//! so for as long as its writes remain slow.
+//! finds no lag among disks that are equally slow. If the WAL has no room for such an entry, the write is compared with
+//! the previous write instead. A disk that has lagged is deprioritized as after a stall, and stays so for as long as
+//! its writes remain slow.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -47,6 +48,8 @@ pub(crate) struct RemoteCommit {
 struct LagDetector {
     /// The start of the oldest pending write, and the lowest latency of a commit since then.
     fastest: Option<(Monotonic, Duration)>,
+    /// The time that the write before it took.
+    previous_write: Duration,
     /// The time at which the disk lags if writers keep waiting for it.
     deadline: Option<Monotonic>,
 }
@@ -67,9 +70,13 @@ impl LagDetector {
         // stalled since. So the commit must have happened when the write was already old.
         let has_late_commit =
             commit.is_some_and(|commit| commit.at.since(since) >= LAG_MIN.max(commit.latency * LAG_FACTOR));
-        // While the WAL has no room, there can be no further commit, so an earlier commit counts too.
-        let lags_at = latency.map(|latency| since.after(BLOCKING_LAG_MIN.max(latency * LAG_FACTOR)));
-        let lags_at = lags_at.filter(|_| is_bottleneck());
+        // While the WAL has no room, there can be no further commit, so an earlier commit counts too. If the room ran
+        // out before any commit, the disk can only be compared with itself, which is weaker evidence.
+        let age_max = match latency {
+            Some(latency) => BLOCKING_LAG_MIN.max(latency * LAG_FACTOR),
+            None => LAG_MIN.max(self.previous_write * LAG_FACTOR),
+        };
+        let lags_at = is_bottleneck().then(|| since.after(age_max));
         self.deadline = lags_at.filter(|at| now < *at);
         has_late_commit || lags_at.is_some_and(|at| now >= at)
     }
@@ -152,6 +159,9 @@ impl DiskMonitor {
 
     /// Updates the disk's health. `oldest_write` is the start time of the oldest write that is not yet durable.
     pub(crate) fn observe(&mut self, now: Monotonic, oldest_write: Option<Monotonic>) -> Option<DiskChange> {
+        if let Some(completed) = self.oldest_write.filter(|started_at| Some(*started_at) != oldest_write) {
+            self.lag.previous_write = now.since(completed);
+        }
         (self.now, self.oldest_write) = (now, oldest_write);
         let (age, timeout) = (self.oldest_write_age(), Duration::from_nanos(self.stall_timeout_ns));
         self.has_lagged = self.is_lagging() || self.has_lagged && now < self.deprioritized_until;
@@ -399,6 +409,17 @@ mod tests {
         assert!(!lags(&mut monitor, (0, 25), None, false), "the followers are busy too");
         assert!(!lags(&mut monitor, (26, 60), None, true), "no commit has overtaken this write");
         assert!(lags(&mut monitor, (26, 61), commit(61, 2), true));
+    }
+
+    #[test]
+    fn disk_is_compared_with_its_previous_write_if_writers_wait_before_any_commit() {
+        let mut monitor = new_monitor();
+        assert!(!lags(&mut monitor, (0, 100), None, true));
+        assert_eq!(monitor.deadline(), Some(at(150)));
+        assert!(!lags(&mut monitor, (100, 100), None, true));
+        assert!(!lags(&mut monitor, (100, 499), None, true), "the previous write took 100 ms");
+        assert!(!lags(&mut monitor, (100, 500), None, false), "no writer waits for this disk alone");
+        assert!(lags(&mut monitor, (100, 500), None, true));
     }
 
     #[test]

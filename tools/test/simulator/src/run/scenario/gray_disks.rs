@@ -85,6 +85,39 @@ fn leader_whose_disk_hangs_hands_over_before_it_runs_out_of_room() {
     });
 }
 
+/// Regression test (seed 1040096): the entries of another leader had filled the growing batch, so no commit of its own
+/// could show the node that its disk lags, and appends waited for the stall timeout.
+#[test]
+fn leader_whose_disk_hangs_hands_over_after_its_follower_replicas_have_used_up_the_room() {
+    scenario_with(with_default_partitions(2), |s| {
+        let busy = PartitionId(1);
+        for partition in s.partitions() {
+            s.make_leader(if partition == P0 { 1 } else { 2 }, partition);
+        }
+        s.wait(s.client().append(P0)).unwrap();
+        s.run_for(ms(200));
+        let large = |partition, interval| ProbeOptions {
+            record_bytes: 200 << 10,
+            ..ProbeOptions::small(partition, interval)
+        };
+        let bulk = s.probe_with(&s.client(), large(busy, ms(2)));
+        s.hang_disk(1);
+        s.wait_until(ms(500), "the growing batch of node 1 is full", || {
+            let run = s.run.borrow();
+            run.cluster.nodes[&1].process.as_ref().unwrap().shard().wal().unwrap().room() < 200 << 10
+        });
+        bulk.stop();
+        let (start, probe) = (s.now(), s.probe_with(&s.client(), large(P0, ms(50))));
+        s.run_for(ms(200));
+        probe.stop();
+        let figures = s.figures(&probe, start..s.now());
+        figures.assert_all_acknowledged();
+        assert!(figures.max <= ms(150), "{figures:?}");
+        assert_ne!(s.leader(P0), 1);
+        s.world.resume_disk(1);
+    });
+}
+
 #[test]
 fn appends_continue_while_two_of_five_disks_hang() {
     let five_nodes = |profile: &mut Profile| {
