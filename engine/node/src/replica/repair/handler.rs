@@ -145,6 +145,7 @@ impl RepairHandler<'_> {
     }
 
     fn on_snapshot_point(&mut self, from: Member, snapshot_point: &SnapshotPoint) {
+        self.repairer.record_peer_log_start(snapshot_point.committed_log_start());
         let corrupt = self.replica.log().corrupt_entries();
         if self.replica.handle(self.clock, Input::SnapshotPoint(snapshot_point), self.effects) {
             tracing::warn!(

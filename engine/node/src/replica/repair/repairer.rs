@@ -41,6 +41,25 @@ pub(super) struct RepairStep<'a> {
     pub(super) reads: &'a mut ReadScheduler,
 }
 
+/// What the peers have said about the [most urgent](Replica::most_urgent_repair) corrupt range.
+#[derive(Debug, Default)]
+struct Inquiry {
+    /// The first index of the range.
+    first: Index,
+    /// The peers that cannot supply that entry. Their responses do not say whether it is corrupt there or was removed.
+    missing_on: BTreeSet<NodeId>,
+    /// The number of requests for a snapshot point since then.
+    snapshot_point_requests: usize,
+    /// The highest committed log start in the responses to these requests.
+    log_start: Index,
+}
+
+impl Inquiry {
+    const fn new(first: Index) -> Inquiry {
+        Inquiry { first, missing_on: BTreeSet::new(), snapshot_point_requests: 0, log_start: Index::ZERO }
+    }
+}
+
 /// The repair state of a partition.
 #[derive(Debug, Default)]
 pub(crate) struct Repairer {
@@ -62,9 +81,7 @@ pub(crate) struct Repairer {
     location: String,
     /// The number of corrupt entries at the last check.
     corrupt_count: u64,
-    /// The first index of the [most urgent](Replica::most_urgent_repair) range, and the peers that have reported that
-    /// they cannot supply that entry.
-    missing_on: (Index, BTreeSet<NodeId>),
+    inquiry: Inquiry,
     /// The earliest time of the next request for a snapshot point.
     next_snapshot_point_fetch_at: Monotonic,
     /// Selects the next peer to ask for a snapshot point, round-robin.
@@ -84,7 +101,7 @@ impl ConstDefault for Repairer {
         broadcast_generation: Generation::ZERO,
         location: String::new(),
         corrupt_count: 0,
-        missing_on: (Index::ZERO, BTreeSet::new()),
+        inquiry: Inquiry::new(Index::ZERO),
         next_snapshot_point_fetch_at: Monotonic(0),
         next_snapshot_point_peer: 0,
         peer_requests: PeerRequests::NONE,
@@ -110,7 +127,7 @@ impl Repairer {
         let corrupt = replica.log().corrupt_entries();
         if corrupt > corrupt_before {
             // The peers' earlier negative responses may have covered a smaller range.
-            self.missing_on = Default::default();
+            self.inquiry = Inquiry::default();
             tracing::error!(
                 partition = %id, first = %range.first, last = %range.last, generation = %range.generation, corrupt,
                 "corruption found; the corrupt entries are not served{}",
@@ -175,12 +192,12 @@ impl Repairer {
 
     /// The first entry that keeps this replica from leading, for the status.
     pub(crate) fn corruption_status(&self, replica: &Replica) -> Option<CorruptionStatus> {
-        let (first, (missing_index, peers)) = (replica.first_blocking_entry()?, &self.missing_on);
+        let (first, inquiry) = (replica.first_blocking_entry()?, &self.inquiry);
         Some(filled!(CorruptionStatus {
             index: first,
             generation: replica.log().generation_at(first).unwrap_or_default(),
             generation_before: replica.recoverable_end().map(|end| end.generation),
-            missing_on: peers.iter().filter(|_| *missing_index == first).copied().collect(),
+            missing_on: inquiry.missing_on.iter().filter(|_| inquiry.first == first).copied().collect(),
         }))
     }
 
@@ -403,19 +420,32 @@ impl Repairer {
         if replica.most_urgent_repair().is_none_or(|lost_range| lost_range.first != first) {
             return;
         }
-        if self.missing_on.0 != first {
-            self.missing_on = (first, BTreeSet::new());
+        if self.inquiry.first != first {
+            self.inquiry = Inquiry::new(first);
         }
-        self.missing_on.1.insert(peer);
+        self.inquiry.missing_on.insert(peer);
     }
 
     /// The most urgent corrupt range, if every peer has responded that it cannot supply its first entry. That entry is
     /// unrecoverable, unless a response with it is still in flight.
     pub(crate) fn unrepairable(&self, replica: &Replica) -> Option<CorruptRange> {
-        let (first, peers) = &self.missing_on;
+        let Inquiry { first, missing_on, .. } = &self.inquiry;
         let lost_range = replica.most_urgent_repair()?;
-        (lost_range.first == *first && replica.peers().iter().all(|peer| peers.contains(peer)))
+        (lost_range.first == *first && replica.peers().iter().all(|peer| missing_on.contains(peer)))
             .then_some(lost_range)
+    }
+
+    /// Records the committed log start in a peer's snapshot point, whether or not this log can use the snapshot point.
+    pub(crate) fn record_peer_log_start(&mut self, log_start: Index) {
+        self.inquiry.log_start = self.inquiry.log_start.max(log_start);
+    }
+
+    /// Whether the peers may have removed an [unrepairable](Self::unrepairable) range on purpose, because the log
+    /// starts after it. This is assumed until every source has been asked for a snapshot point and has had time to
+    /// respond.
+    pub(crate) fn may_precede_log_start(&self, replica: &Replica, lost_range: CorruptRange) -> bool {
+        lost_range.last < self.inquiry.log_start
+            || self.inquiry.snapshot_point_requests <= replica.repair_sources().len()
     }
 
     /// Whether only a snapshot point can repair this replica, because it no longer knows the effect of removed entries,
@@ -432,13 +462,14 @@ impl Repairer {
     }
 
     /// Returns the next peer to ask for a snapshot point, and schedules the request after that.
-    pub(super) fn next_snapshot_point_source(&mut self, replica: &Replica, now: Monotonic) -> Option<Member> {
+    pub(crate) fn next_snapshot_point_source(&mut self, replica: &Replica, now: Monotonic) -> Option<Member> {
         let sources = replica.repair_sources();
         let slot = self.next_snapshot_point_peer.checked_rem(sources.len()).unwrap_or(0);
         let ends_round = slot + 1 == sources.len() && likely_needs_operator(replica, now);
         self.next_snapshot_point_fetch_at =
             now.after(if ends_round { ROUND_RETRY_DELAY } else { SNAPSHOT_POINT_FETCH_INTERVAL });
         self.next_snapshot_point_peer = self.next_snapshot_point_peer.wrapping_add(1);
+        self.inquiry.snapshot_point_requests += 1;
         sources.get(slot).copied()
     }
 }

@@ -221,7 +221,10 @@ impl RetentionView<'_> {
         let Some(lost_range) = lost_range.filter(|_| meta.state().retains_entries()) else { return false };
         let is_committed = lost_range.first <= self.replica.watermarks().high_water
             || self.replica.accepts_snapshot(meta.position());
-        !is_committed || lost_range.last < self.replica.log_start().max(meta.log_start())
+        // The log start may have advanced since the snapshot was taken, without this replica's knowledge.
+        !is_committed
+            || lost_range.last < self.replica.log_start().max(meta.log_start())
+            || self.repairer.may_precede_log_start(self.replica, lost_range)
     }
 
     /// Returns the replicas from which to request a snapshot, with the leader first.

@@ -343,3 +343,54 @@ fn state_machine_survives_corruption_of_applied_record() {
         });
     }
 }
+
+/// Regression test (seed 1040701): the peers had trimmed the entry that a replica lost, but only after their snapshots.
+/// The replica took the entry for corrupt on every node, and restarted its log after a snapshot, without the records
+/// between the trim and the snapshot.
+#[test]
+fn replica_that_lost_a_trimmed_record_keeps_the_later_records() {
+    let configure = |profile: &mut Profile| {
+        profile.avoid_redundant_copies();
+        profile.scrub_often();
+        profile.limit_follower_lag();
+        (profile.state_machines, profile.state_machine_profile.on_disk) = (true, 0);
+        profile.election_timeout = secs(3);
+    };
+    scenario_with(configure, |s| {
+        let log = s.wait(s.client().handle.cluster().create_log("wal", LogOptions::until_trimmed()));
+        let id = log.unwrap().partition(0).id();
+        let corrupt_append = append(s, id, 2);
+        append(s, id, 3);
+        s.run_for(secs(1));
+        let follower = s.others(s.leader(id))[0];
+        let peers = s.others(follower);
+        let watermarks = |node| s.replica(node, id).map(|replica| replica.watermarks());
+        s.stop(follower);
+
+        let first_retained = append(s, id, 2);
+        append(s, id, 3);
+        corrupt_all_copies(s, id, corrupt_append.position.index, RecordPart::Payload);
+        let snapshot = |node| s.replica(node, id).expect("the node is running").log().snapshot().index;
+        s.wait_until(WAIT_TIMEOUT, "the peers' snapshots cover a record that will be retained", || {
+            peers.iter().all(|peer| snapshot(*peer) >= first_retained.position.index)
+        });
+        let trim_offset = first_retained.offsets.start;
+        s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(trim_offset.0);
+        s.wait(s.client().partition(id).trim(trim_offset)).unwrap();
+        s.wait_until(WAIT_TIMEOUT, "the peers remove the corrupt record", || {
+            peers.iter().all(|peer| watermarks(*peer).unwrap().low_water > corrupt_append.position.index)
+        });
+
+        // The repair begins before there is a leader, which would report the new log start.
+        s.run_for(secs(1));
+        peers.iter().for_each(|peer| s.crash(*peer));
+        s.start_all();
+        let last = append(s, id, 1).position.index;
+        s.wait_until(WAIT_TIMEOUT, "the follower catches up", || {
+            s.replica(follower, id)
+                .is_some_and(|replica| replica.watermarks().high_water >= last && !replica.log().is_corrupt())
+        });
+        let read = s.client().read(id, trim_offset, ConsistencyLevel::Local, Target::Node(NodeId(follower)));
+        s.wait(read).expect("the follower has every retained record");
+    });
+}
