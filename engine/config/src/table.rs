@@ -154,8 +154,9 @@ configuration! {
         backend: BackEnd = Node, BackEnd, Literal("auto");
 
         /// Whether other threads start a shard's disk reads and writes, so that the shard keeps serving its peers and
-        /// clients while the disk hangs. This adds the wake-up of one thread to each write, about 10 to 30us. With
-        /// false, a hung disk can freeze the shard, and its partitions then fail over only after an election timeout.
+        /// clients while the disk hangs. This adds the wake-up of one thread to each write, which takes tens of
+        /// microseconds. With false, a hung disk can freeze the shard, and its partitions then fail over only after an
+        /// election timeout.
         offload: bool = Node, Flag, Literal("true");
 
         /// Longest time for which a shard busy-polls for a request before it sleeps. It polls only while that pays off.
