@@ -21,6 +21,34 @@ fn idle_leaders_survive_connection_reset_between_last_two_nodes() {
     });
 }
 
+/// No request wakes the idle leader, and no writer waits for room, so the disk does not count as lagging. Only the
+/// notification of the stall can make the leader hand over.
+#[test]
+fn quiesced_leader_without_requests_hands_over_when_disk_stalls() {
+    let configure = |profile: &mut Profile| {
+        with_partitions(2)(profile);
+        profile.write_leader_first();
+    };
+    scenario_with(configure, |s| {
+        const IDLE: PartitionId = PartitionId(1);
+        let leader = s.leader(P0);
+        s.make_leader(leader, IDLE);
+        let client = s.client();
+        s.wait(client.append(IDLE)).unwrap();
+        s.run_for(secs(3));
+
+        s.world.hang_disk(leader, secs(60));
+        let _pending = client.partition(P0).append(vec![7; 64]);
+        let profile = s.run.borrow().profile.clone();
+        let failover_time_max = profile.stall_timeout() + 4 * profile.election_timeout;
+        s.wait_until(failover_time_max, "another node leads the idle partition", || {
+            s.current_leader(IDLE).is_some_and(|node| node != leader)
+        });
+        s.world.resume_disk(leader);
+        s.wait_for_convergence();
+    });
+}
+
 /// Regression test: an idle leader had no tick scheduled, and its requests were waiting for room in the WAL, so it
 /// never learned that its disk had stalled.
 #[test]
