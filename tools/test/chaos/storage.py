@@ -37,8 +37,6 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
         require(code == 0, 'the highest rate is not known', err)
         rate = int(json.loads(out.splitlines()[-1])['records_per_s'] / 3)
     info(f'{rate} records of 1 KiB a second')
-    words = tidelog.options(rate=rate, keep=f'{retention}MiB', seconds=36_000)
-    load = subprocess.Popen([*map(str, bench), *words], stdout=subprocess.DEVNULL)
 
     async def load_log():
         return next((log['name'] for log in await commands.json('log', 'list') if log['name'].startswith('bench-')), None)
@@ -59,6 +57,10 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
         # A leader also reports its role when the members change.
         return len({re.search(r'partition=.* generation=\d+', line)[0] for line in rig.lines() if tidelog.ELECTED in line})
 
+    # The measurement of the highest rate has written to a log of its own, which does not count towards the retention.
+    calibration_bytes = (await report(first))['metrics']['payload_bytes']
+    words = tidelog.options(rate=rate, keep=f'{retention}MiB', seconds=36_000)
+    load = subprocess.Popen([*map(str, bench), *words], stdout=subprocess.DEVNULL)
     log = await until('the log of the load', load_log)
     await until('one node to lead all partitions', leads_all)
     elected, latencies = elections(), {True: [], False: []}
@@ -73,7 +75,7 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
         for _ in range(200):
             rig.spawn(probe())
             await asyncio.sleep(0.01)
-        return (await report(first))['metrics']['payload_bytes'] >= (retention + budget) * MIB
+        return (await report(first))['metrics']['payload_bytes'] - calibration_bytes >= (retention + budget) * MIB
 
     await until('the logs to reach their retention', has_reached_retention, 3600)
     require(min(map(len, latencies.values())) >= 100, 'appends were not timed with and without a pass')
