@@ -7,7 +7,6 @@ import rig
 from backups import backup, backup_reads, pruning
 from commands import proxy, replace, tails
 from compaction import compaction, streams_restore
-from compatibility import compatibility
 from consumers import waiting_consumers
 from faults import cuts, hang, levels, mix, restarts, selftest, shards, stops, upgrade
 from fleet import brakes, hosts
@@ -18,7 +17,6 @@ from logins import logins
 from members import members
 from migration import migration
 from monitoring import monitoring
-from release_upgrade import release_upgrade
 from storage import storage
 from store import remote_wal
 from suites import suite
@@ -28,4 +26,4 @@ from trust import trust
 
 WITH_TLS = [selftest, mix, cuts, stops, restarts, upgrade, hang, gray, levels, shards, replace, tails, members, backup, connections]
 WITH_CONTROL = [migration, logins, compaction, streams_restore, old_timestamps]
-rig.main(__doc__, [*WITH_TLS, compatibility, release_upgrade, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)
+rig.main(__doc__, [*WITH_TLS, proxy, remote_wal, pruning, backup_reads, monitoring, storage, hosts, brakes, trust, kafka, kcat, python_example, clients, pipelines, suite, *WITH_CONTROL, waiting_consumers, together], WITH_TLS)

@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn command_lines_of_version_0_2_keep_their_meaning() {
-        let lines = include_str!("../../tests/frozen/0.2/command-lines.txt").lines();
+        let lines = include_str!("../../tests/command-lines-0.2.txt").lines();
         for line in lines.filter(|line| !line.starts_with('#')) {
             match line.split_once("=>") {
                 Some((old, new)) => assert_eq!(meaning(old), meaning(new), "{line}"),

@@ -9,12 +9,12 @@ mod architecture;
 mod cli;
 mod confirmation;
 mod connecting;
-mod frozen;
 mod hosts;
 
 mod docs;
 mod logs;
 mod monitoring;
+mod old_backup;
 mod replacement;
 mod replication;
 mod security;

@@ -772,3 +772,21 @@ fn verify_validates_every_file_read_at_startup() {
     flip_middle_bit(&data_dir.join("time"));
     assert_verify(0, "time: the file is corrupt (not needed)");
 }
+
+/// Regression: `verify` took the owner of a WAL from its segments, whereas startup takes it from the data directory's
+/// identity file. So `verify` accepted a WAL that was moved in from another node.
+#[test]
+fn verify_and_start_reject_wal_of_another_node() {
+    let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 2, ..ClusterSpec::default() });
+    cluster.start_all();
+    cluster.wait_serving();
+    cluster.stop();
+    let [own_wal, other_wal] = [1, 2].map(|node| cluster.paths(node).data.join("shard-0000"));
+    std::fs::remove_dir_all(&own_wal).expect("the WAL exists");
+    std::fs::rename(other_wal, own_wal).expect("the WAL exists");
+    let (verify_code, verify_output, _) = tidelog(&["wal", "verify", path_str(&cluster.paths(1).data)]);
+    let (serve_code, _, serve_log) = tidelog(&["serve", "--config", path_str(&cluster.paths(1).config)]);
+    let reason = verify_output.lines().find_map(|line| line.strip_prefix("  the node cannot start: "));
+    assert_eq!((verify_code, serve_code), (1, 1), "{verify_output}{serve_log}");
+    assert!(reason.is_some_and(|reason| serve_log.contains(reason)), "{verify_output}{serve_log}");
+}
