@@ -4,7 +4,7 @@
 //! *commits*, the WAL records that list the changes of each write. This snapshot supersedes all earlier commits, so
 //! corruption in those commits is not an error. If the tail of the WAL is lost, the snapshot shows what each group
 //! contained. The snapshot reflects only durable commits, which recovery never truncates, so it stays valid however old
-//! it is. The file is optional: the log also opens without it.
+//! it is. The file is optional: the log also opens without it, and the WAL itself detects the loss of its tail.
 
 use crate::error::{Error, map_io_error};
 use crate::journal::{self, CommittedState};
@@ -62,7 +62,7 @@ impl CleanCloseState {
         }
     }
 
-    /// Replaces the file atomically. The caller must fsync the directory.
+    /// Replaces the file atomically and durably.
     pub(crate) fn save(&self, io: &mut dyn Io, dir: &Path) -> Result<(), Error> {
         let (mut disk, path, content) = (Foreground::new(io), dir.join(TEMP_FILE_NAME), self.encode());
         // A crash may have left the temporary file behind. If the removal fails, creating the file reports the error.
@@ -80,7 +80,8 @@ impl CleanCloseState {
         } else {
             Op::Remove { path }
         };
-        map_io_error(write_result.and(disk.run(final_op))).map(drop)
+        map_io_error(write_result.and(disk.run(final_op)))?;
+        map_io_error(disk.run(Op::SyncDir { path: dir.to_path_buf() })).map(drop)
     }
 
     /// Encodes the state, padded with zeros to whole pages for direct I/O. The last four bytes are a checksum.

@@ -32,7 +32,7 @@ pub struct Driver {
     log: Arc<SharedLog>,
     io: Box<dyn Io>,
     dir: PathBuf,
-    /// The log's id and last known end, which are stored in the name of a file in `dir`.
+    /// The log's id and newest WAL epoch, which are stored in the name of a file in `dir`.
     identity: StoreIdentity,
     is_stopped: bool,
     // Scratch buffers, kept to reuse their allocations.
@@ -60,9 +60,8 @@ impl Driver {
         let space = SpaceMonitor::new(dir, wal_options.segment_bytes);
         let close_state = CleanCloseState::load(&mut *io, dir, identity.store_id)?;
         let (wal, state) =
-            Journal::new(identity.last_record, close_state.map(|close_state| close_state.state))
-                .open(&mut *io, wal_options)?;
-        identity.advance(&mut *io, dir, wal.epoch(), &state)?;
+            Journal::new(close_state.map(|close_state| close_state.state)).open(&mut *io, wal_options)?;
+        identity.advance(&mut *io, dir, wal.epoch())?;
         assert!(chunk_bytes + PAGE_BYTES <= wal.message_bytes_max(), "a chunk fits any empty batch");
         let frontend = Frontend::new(state.table.clone(), options, chunk_bytes, io.waker());
         frontend.set_disk_full(wal.is_full());
@@ -135,23 +134,15 @@ impl Driver {
                 inline_completion.into_iter().for_each(|completion| core.complete(completion));
                 let close_state = is_clean.then(|| core.clean_close_state(self.identity.store_id));
                 core.close(&mut *self.io);
-                if let Some(Err(error)) = close_state.map(|close_state| self.record_clean_close(&close_state))
+                // The log also opens without this file, for which a full disk has no space.
+                if let Some(Err(error)) =
+                    close_state.map(|close_state| close_state.save(&mut *self.io, &self.dir))
                 {
-                    self.log.frontend.fail_close(Error::failed(format!(
-                        "all writes are durable, but the clean shutdown could not be recorded: {error}"
-                    )));
+                    tracing::warn!(%error, "closing a local log without saving a snapshot of its group table");
                 }
             }
         }
         !self.is_stopped
-    }
-
-    fn record_clean_close(&mut self, close_state: &CleanCloseState) -> Result<(), Error> {
-        // A full disk has no space for the state file, but renaming the identity file still works.
-        if let Err(error) = close_state.save(&mut *self.io, &self.dir) {
-            tracing::warn!(%error, "closing a local log without saving a snapshot of its group table");
-        }
-        self.identity.advance(&mut *self.io, &self.dir, close_state.epoch, &close_state.state)
     }
 
     /// The body of a tick. An error is the reason why the log stops.

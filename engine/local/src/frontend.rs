@@ -411,11 +411,6 @@ impl Frontend {
 
     // Methods called during a tick.
 
-    /// Records that the last step of a clean close has failed.
-    pub(crate) fn fail_close(&self, error: Error) {
-        self.lock().stop_reason = Some(error);
-    }
-
     /// Updates and returns whether the log's thread is polling, in which case it must tick again within
     /// [`POLL_INTERVAL`].
     pub(crate) fn update_polling(&self, now: Monotonic) -> bool {

@@ -1,16 +1,14 @@
 //! The identity of a local log's directory, which is encoded in the name of an empty file in it.
 //!
-//! The name is `local-1-STORE-SEGMENT-EPOCH-RECORD`: the format version, a random store id that every WAL batch
-//! repeats, the segment size, and the newest WAL epoch and journal record that the WAL is known to contain. The WAL
-//! epoch increases at every open, and the *journal* is the sequence of WAL records that commit the log's writes.
+//! The name is `local-1-STORE-SEGMENT-EPOCH`: the format version, a random store id that every WAL batch repeats, the
+//! segment size, and the newest WAL epoch that the WAL is known to contain. The WAL epoch increases at every open.
 //!
 //! A file name is created and changed atomically, and needs no checksum. The identity distinguishes a new directory
-//! from one that has lost its segments, and an intact log from one that has lost its tail.
+//! from one that has lost its segments, and an intact log from one that has lost its newest epoch.
 
 use crate::clean_close::with_file;
 use crate::error::{Error, map_io_error};
 use crate::frontend::POLL_INTERVAL;
-use crate::journal::CommittedState;
 use crate::options::{Options, is_valid_segment_size};
 use std::path::Path;
 use tidelog_io::{Foreground, Io, Op, OpenMode, Output};
@@ -30,8 +28,6 @@ pub(crate) struct StoreIdentity {
     pub(crate) segment_bytes: u64,
     /// The WAL epoch, which advances at every open. It is 0 until the first open has completed.
     pub(crate) epoch: u64,
-    /// The last record of the journal at the last open or clean close.
-    pub(crate) last_record: u64,
 }
 
 impl StoreIdentity {
@@ -67,14 +63,9 @@ impl StoreIdentity {
             // An identity file of another format version is not a lost identity, so that error stands.
             Err(error @ Error::Foreign { .. }) if !list_names(io, dir)?.iter().any(is_other_version) => {
                 let header = tidelog_wal::inspect::newest_header(io, dir).ok_or(error)?;
-                // The WAL calls the store id an incarnation. The last known end of the log cannot be reconstructed.
+                // The WAL calls the store id an incarnation. The newest known epoch cannot be reconstructed.
                 Ok((
-                    StoreIdentity {
-                        store_id: header.incarnation.0,
-                        segment_bytes: header.bytes,
-                        epoch: 0,
-                        last_record: 0,
-                    },
+                    StoreIdentity { store_id: header.incarnation.0, segment_bytes: header.bytes, epoch: 0 },
                     true, // reconstructed
                 ))
             }
@@ -89,12 +80,8 @@ impl StoreIdentity {
 
     /// Creates the identity file of a new log. The caller must fsync the directory.
     pub(crate) fn create(io: &mut dyn Io, options: &Options) -> Result<StoreIdentity, Error> {
-        let identity = StoreIdentity {
-            store_id: io.random(),
-            segment_bytes: options.segment_bytes,
-            epoch: 0,
-            last_record: 0,
-        };
+        let identity =
+            StoreIdentity { store_id: io.random(), segment_bytes: options.segment_bytes, epoch: 0 };
         map_io_error(with_file(
             &mut Foreground::new(io),
             &options.dir.join(identity.file_name()),
@@ -104,16 +91,10 @@ impl StoreIdentity {
         Ok(identity)
     }
 
-    /// Records that the WAL has begun `epoch` and that `state` is durable, by renaming the identity file.
-    pub(crate) fn advance(
-        &mut self,
-        io: &mut dyn Io,
-        dir: &Path,
-        epoch: u64,
-        state: &CommittedState,
-    ) -> Result<(), Error> {
+    /// Records that the WAL has begun `epoch`, by renaming the identity file.
+    pub(crate) fn advance(&mut self, io: &mut dyn Io, dir: &Path, epoch: u64) -> Result<(), Error> {
         let old_path = dir.join(self.file_name());
-        (self.epoch, self.last_record) = (epoch, state.last_record);
+        self.epoch = epoch;
         let mut disk = Foreground::new(io);
         map_io_error(disk.run(Op::Rename { from: old_path, to: dir.join(self.file_name()) }))?;
         map_io_error(disk.run(Op::SyncDir { path: dir.to_path_buf() })).map(drop)
@@ -140,8 +121,7 @@ impl StoreIdentity {
     }
 
     fn file_name(&self) -> String {
-        let record = if self.last_record == 0 { String::new() } else { format!("-{:x}", self.last_record) };
-        format!("{PREFIX}{:016x}-{:x}-{:x}{record}", self.store_id, self.segment_bytes, self.epoch)
+        format!("{PREFIX}{:016x}-{:x}-{:x}", self.store_id, self.segment_bytes, self.epoch)
     }
 
     fn parse(name: &str) -> Option<StoreIdentity> {
@@ -150,7 +130,6 @@ impl StoreIdentity {
             store_id: numbers.next()??,
             segment_bytes: numbers.next()??,
             epoch: numbers.next()??,
-            last_record: numbers.next().unwrap_or(Some(0))?,
         };
         // Comparing with `file_name` rejects names with extra fields or non-canonical numbers.
         (identity.file_name() == name && is_valid_segment_size(identity.segment_bytes)).then_some(identity)

@@ -99,8 +99,6 @@ impl CommittedState {
 /// The journal since the checkpoint, as recovery finds it.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
-    /// The index of the last record that is known to have been durable.
-    last_durable_record: u64,
     /// The state at the last clean close.
     close_state: Option<CommittedState>,
     /// The encoded `CommittedState` from the checkpoint, if there is one.
@@ -115,8 +113,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    pub(crate) fn new(last_durable_record: u64, close_state: Option<CommittedState>) -> Journal {
-        Journal { last_durable_record, close_state, ..Journal::default() }
+    pub(crate) fn new(close_state: Option<CommittedState>) -> Journal {
+        Journal { close_state, ..Journal::default() }
     }
 
     /// Opens the WAL, and returns it with the recovered state. A WAL that is missing required data is left unmodified.
@@ -165,7 +163,8 @@ impl Journal {
         {
             state = close_state.clone();
         }
-        let last_durable_record = self.last_durable_record.max(state.last_record);
+        // The saved state is useless without the records that it covers, because new records would reuse their indexes.
+        let last_durable_record = state.last_record;
         if last_found_record < last_durable_record {
             return Err(Error::corrupt(format!(
                 "the end of the journal is lost: found {last_found_record} of {last_durable_record} records"
@@ -179,7 +178,7 @@ impl Journal {
         // A record that is corrupt rather than torn was once durable, so the replay must have passed it.
         let corrupt_range_ends =
             self.lost_ranges(JOURNAL).filter(|lost| !lost.suspect).map(|lost| lost.last.0);
-        if state.last_record < corrupt_range_ends.fold(last_durable_record, u64::max) {
+        if state.last_record < corrupt_range_ends.fold(0, u64::max) {
             return Err(Error::corrupt(format!(
                 "the commit after record {} of the journal is not intact",
                 state.last_record

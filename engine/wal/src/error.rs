@@ -324,6 +324,21 @@ pub enum OpenError {
         /// The newest WAL epoch that is known to have existed.
         known: u64,
     },
+    /// The WAL ends before the position that it had reached at a clean close. [`crate::Wal::accept_lost_end`] lets it
+    /// open again.
+    #[error(
+        "the WAL in {} has lost its end: it ends at LSN {found}, but had reached {known} when it was closed, so \
+         acknowledged writes are missing",
+        dir.display()
+    )]
+    EndLost {
+        /// The directory.
+        dir: PathBuf,
+        /// The LSN at which the batches end.
+        found: Lsn,
+        /// The LSN up to which the WAL is known to have been durable.
+        known: Lsn,
+    },
     /// Neither copy of a segment's header is valid.
     #[error(
         "{}: segment header: {error}; the file's contents are unknown, so any partition of this shard may be affected",

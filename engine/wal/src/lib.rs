@@ -16,6 +16,7 @@
 //! - A payload is copied once, and the same record bytes are written to disk and sent to peers.
 //! - After recovery, the WAL has the state as of some batch, which includes everything that was reported durable.
 //! - A corrupt batch that is known to have been durable is never mistaken for a torn tail.
+//! - After a clean close, the loss of the last batches is never mistaken for the end of the WAL.
 //! - After a failed write or fsync, nothing more is reported ([`WalEvent::Failed`]).
 //!
 //! The WAL knows nothing about elections, quorums, peers, clients or state machines. It performs I/O only through the

@@ -40,12 +40,11 @@ pub(super) struct CorruptLog {
 impl CorruptLog {
     /// Reads the log in `dir` without modifying it, and works out what a salvage keeps and loses.
     pub(super) fn read(io: &mut dyn Io, dir: &Path) -> Result<CorruptLog, Error> {
-        // The identity is the file whose name holds the log's id and its last known end.
+        // The identity is the file whose name holds the log's id and its newest WAL epoch.
         let (identity, is_reconstructed) = StoreIdentity::find_or_reconstruct(io, dir)?;
         let (wal_options, close_state) =
             (identity.wal_options(dir), CleanCloseState::load(io, dir, identity.store_id)?);
-        let mut journal =
-            Journal::new(identity.last_record, close_state.as_ref().map(|close| close.state.clone()));
+        let mut journal = Journal::new(close_state.as_ref().map(|close| close.state.clone()));
         // Replay the WAL as an open would. `last_valid_record` is the last valid record of the journal, if it is known,
         // and `rejection` is the error with which the open would fail.
         let (last_valid_record, rejection) = match inspect::replay(io, &wal_options, &mut journal) {

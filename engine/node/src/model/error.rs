@@ -158,7 +158,9 @@ impl From<&OpenError> for RecoveryReason {
             OpenError::Options { .. } => RecoveryReason::Settings,
             OpenError::Io(_) | OpenError::NoSpace { .. } => RecoveryReason::Disk,
             OpenError::Foreign { .. } => RecoveryReason::Foreign,
-            OpenError::WalMissing { .. } | OpenError::RolledBack { .. } => RecoveryReason::Outdated,
+            OpenError::WalMissing { .. } | OpenError::RolledBack { .. } | OpenError::EndLost { .. } => {
+                RecoveryReason::Outdated
+            }
             OpenError::NewerVersion { .. } => RecoveryReason::NewerVersion,
             OpenError::SegmentHeader { .. }
             | OpenError::SegmentMissing { .. }

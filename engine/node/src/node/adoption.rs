@@ -13,6 +13,7 @@ use crate::node::copy_detection::is_same_file;
 use std::path::Path;
 use tidelog_io::{FileIdentity, Foreground, Io};
 use tidelog_types::ShardId;
+use tidelog_wal::Wal;
 
 /// The number of recovery epochs that a moved directory skips. A recovery from a lost quorum skips three, and a move
 /// skips fewer, so that such a recovery on a node that missed the move still ends up in a later epoch.
@@ -34,8 +35,8 @@ pub struct Adoption {
     pub is_original: bool,
     /// Whether the directory was adopted.
     pub adopted: bool,
-    /// Whether the directory may take part in the cluster again, even though it is missing data or its WAL was rolled
-    /// back.
+    /// Whether the directory may take part in the cluster again, even though it is missing data, or its WAL was
+    /// rolled back or has lost its end.
     pub exclusion_lifted: bool,
 }
 
@@ -93,6 +94,12 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift_exclusion: bool) -> 
         }
         identity.skip_recovery_epochs = identity.skip_recovery_epochs.max(recovery_epochs);
         identity.store(&mut fg, dir)?;
+    }
+    if exclusion_lifted {
+        // This comes last, because a WAL that has lost its end must not open before its new recovery epoch is certain.
+        for shard in (0..identity.shard_count).map(ShardId) {
+            Wal::accept_lost_end(&mut fg, &dir.wal(shard))?;
+        }
     }
     drop(fg.finish());
     Ok(Adoption { identity, recorded, current: file_identity, is_original, adopted, exclusion_lifted })

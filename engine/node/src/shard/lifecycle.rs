@@ -53,6 +53,16 @@ impl Shard {
                 );
                 Err(Error::recovery(RecoveryReason::from(&error), reason))
             }
+            Err(error @ OpenError::EndLost { .. }) => {
+                let reason = format!(
+                    "{error}. Move the data directory aside and run `tidelog serve --join`, then `tidelog node replace \
+                     {}`. If no other node has the records, accept their loss with `tidelog node adopt {} \
+                     --lift-exclusion`",
+                    self.base.options.node,
+                    self.base.options.data_dir.path().display()
+                );
+                Err(Error::recovery(RecoveryReason::from(&error), reason))
+            }
             Err(error) if RecoveryReason::from(&error) == RecoveryReason::Corrupt => {
                 let reason = format!(
                     "{error}. The node may have lost a vote or an acknowledged entry, so it will not start. Move its \

@@ -387,6 +387,12 @@ impl GrowingBatch {
         chunk.expect("a record lies in a chunk").bytes_at(offset)
     }
 
+    /// Whether the batch has a record that recovery cannot do without.
+    #[inline]
+    pub(crate) fn is_needed(&self) -> bool {
+        !self.spans.current().iter().all(|span| span.is_dispensable())
+    }
+
     /// Finishes the batch and begins the next one, which has no LSN until [`Self::start_at`] is called.
     #[inline]
     pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchLink, flags: u32) -> FrozenBatch {

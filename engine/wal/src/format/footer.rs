@@ -39,6 +39,12 @@ pub struct Span {
 }
 
 impl Span {
+    /// Whether the record can be lost without harm: a high-water hint, or part of a checkpoint, which recovery verifies
+    /// separately and can do without.
+    pub(crate) const fn is_dispensable(&self) -> bool {
+        matches!(self.kind, RecordKind::HighWater | RecordKind::CheckpointChunk | RecordKind::CheckpointEnd)
+    }
+
     /// Whether the span describes entries and not a control record.
     pub const fn describes_entries(&self) -> bool {
         self.kind.is_entry()

@@ -24,6 +24,9 @@
 //!   own voters.
 //! - *unknown* (contents unknown): recovery fails, and the files are left unchanged.
 //!
+//! A clean close leaves an [end mark](crate::segment::end_mark). The batches before it are known durable, and recovery
+//! fails if it cannot reach the mark.
+//!
 //! Whatever one recovery accepts, the next must accept too (invariant 51 in `docs/internals/invariants.md`). So every
 //! invalid batch that the WAL continues after goes through the same queue of unconfirmed batches as the valid batches.
 //! It stays in place only if the footer that describes it stays too, because the next recovery would otherwise not know
@@ -47,6 +50,7 @@ use crate::scan::epochs::{EpochChain, ScanStart};
 use crate::scan::salvage::{self, SalvagedItem};
 use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource};
 use crate::segment::allocator::RESERVED_SEGMENTS;
+use crate::segment::end_mark::EndMark;
 use crate::segment::name::is_sorted;
 use crate::segment::owner::Owner;
 use crate::segment::table::SegmentFile;
@@ -56,7 +60,7 @@ use crate::wal::{BadFile, Wal};
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
-use tidelog_io::{Completion, Io, IoErrorKind, Op};
+use tidelog_io::{Completion, Foreground, Io, IoError, IoErrorKind, Op, Output};
 use tidelog_types::{Lsn, PartitionId};
 
 /// What recovery found and did when the WAL was opened.
@@ -214,8 +218,9 @@ impl WalOpener<'_, '_> {
         let chain = build_epoch_chain(&dir, &sources, newest_epoch, scan_start)
             .map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
         self.report.fresh = newest_epoch == 0;
+        let marked_end = directory.end_mark(self.options.incarnation).map_or(Lsn(0), |mark| mark.lsn);
         // Check this before anything is created, so that the next attempt finds the same state.
-        if newest_epoch < self.options.epoch_min {
+        if newest_epoch < self.options.epoch_min || newest_epoch == 0 && marked_end > Lsn(0) {
             let (found, known) = (newest_epoch, self.options.epoch_min);
             return Err(if newest_epoch == 0 {
                 wal_missing_error()
@@ -231,7 +236,7 @@ impl WalOpener<'_, '_> {
         // was full in the previous run.
         scan_result.disk_was_full = directory.spares.len() < RESERVED_SEGMENTS;
         let read_start = disk.clock().now;
-        self.replay_epochs(disk, &sources, &chain, scan_result)
+        self.replay_epochs(disk, &sources, &chain, marked_end, scan_result)
             .map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
         self.report.read_duration = disk.clock().now.since(read_start);
         self.report.last_recovered_batch =
@@ -267,6 +272,10 @@ impl WalOpener<'_, '_> {
             self.remove(disk, path)?;
         }
         unlisted_summaries.iter().chain(&orphans).for_each(|path| self.discard(disk, path));
+        let end_mark = directory.end_mark(self.options.incarnation);
+        for other_mark in directory.end_marks.iter().filter(|mark| Some(**mark) != end_mark) {
+            self.discard(disk, &dir.join(other_mark.file_name()));
+        }
         // The tails that the newest epoch truncated from older epochs must stay for now. That epoch may be readable but
         // not durable, if its recovery failed or crashed before the device confirmed the write. The old tail is then
         // the only copy.
@@ -289,6 +298,7 @@ impl WalOpener<'_, '_> {
         let mut state = std::mem::take(&mut scan_result.state);
         let mut salvaged_partitions = std::mem::take(&mut state.salvaged_partitions);
         let mut wal = self.begin_epoch(disk, &directory.spares, &sources, &scan_result, &state)?;
+        wal.adopt_end_mark(end_mark);
         let checkpoints = state.retained_checkpoints(|batch| corrupt_checkpoints.contains(&batch));
         let rewritten_segments = wal.adopt(state, checkpoints, scan_result.end, scan_result.bytes);
         scan_result.salvaged_partitions = std::mem::take(&mut salvaged_partitions);
@@ -381,11 +391,13 @@ impl WalOpener<'_, '_> {
     }
 
     /// Replays the epochs of `chain` in order, classifies their invalid batches, and determines the unconfirmed tail.
+    /// `marked_end` is the LSN of the end mark, or 0 if there is none.
     fn replay_epochs(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         sources: &[SegmentSource],
         chain: &EpochChain,
+        marked_end: Lsn,
         scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
         // The link to the previous batch is known unless that batch is invalid. Both links carry over from the scanner
@@ -453,7 +465,10 @@ impl WalOpener<'_, '_> {
                         }
                     }
                     ScanEvent::Invalid(invalid_batch) => {
-                        let evidence = scanner.gather_evidence(disk, &invalid_batch)?;
+                        let mut evidence = scanner.gather_evidence(disk, &invalid_batch)?;
+                        let is_before_mark = invalid_batch.lsn < marked_end;
+                        // If the contents are unknown too, the scan ends here, and the check after it reports the loss.
+                        evidence.known_durable |= is_before_mark && evidence.spans.is_some();
                         let looks_corrupt =
                             matches!(classify(&evidence), Classification::Corrupt | Classification::Unknown);
                         if self.dry_run
@@ -545,7 +560,7 @@ impl WalOpener<'_, '_> {
                                 self.report.findings.push(finding);
                                 continue;
                             }
-                            Classification::Torn if evidence.written_ranges.is_empty() => {}
+                            Classification::Torn if is_before_mark || evidence.written_ranges.is_empty() => {}
                             Classification::Torn => self.report.findings.push(finding),
                         }
                         // The batch is torn, so the WAL ends here. The later segments that hold no data can be removed.
@@ -566,6 +581,10 @@ impl WalOpener<'_, '_> {
             }
             scanner.finish(disk)?;
             self.report.bytes += scanner.bytes_read();
+            if part.end.is_none() && scanner.lsn < marked_end {
+                let dir = self.options.dir.clone();
+                return Err(OpenError::EndLost { dir, found: scanner.lsn, known: marked_end });
+            }
             (link, link_before_superseded) = (scanner.link, scanner.link_before_superseded);
             if part.end.is_some()
                 && let Some(last) = unconfirmed_batches.drain(..).next_back()
@@ -624,6 +643,24 @@ impl Wal {
         let mut other_completions = Vec::new();
         let (wal, report) = Wal::open_collecting_completions(io, options, replay, &mut other_completions)?;
         Ok((wal, report, other_completions))
+    }
+
+    /// Durably discards the record of where the WAL in `dir` ended, so that it opens despite [`OpenError::EndLost`].
+    /// The WAL must be closed. Its offsets will be used again, so the caller must first make sure that the next open
+    /// [skips recovery epochs](Options::skip_recovery_epochs).
+    ///
+    /// # Errors
+    /// If the directory cannot be changed. A missing directory is not an error.
+    pub fn accept_lost_end(disk: &mut Foreground<'_>, dir: &Path) -> Result<(), IoError> {
+        let names = match disk.run(Op::List { path: dir.to_path_buf() }) {
+            Ok(Output::Names(names)) => names,
+            Err(error) if error.kind != IoErrorKind::NotFound => return Err(error),
+            _ => return Ok(()),
+        };
+        for name in names.iter().filter(|name| EndMark::parse(name).is_some()) {
+            disk.run(Op::Remove { path: dir.join(name) })?;
+        }
+        disk.run(Op::SyncDir { path: dir.to_path_buf() }).map(drop)
     }
 
     /// Opens the WAL like `open`, but appends the completions of other submitters to `other_completions`, even on

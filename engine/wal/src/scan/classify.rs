@@ -19,8 +19,8 @@ use crate::error::{BatchDefect, Classification, OpenError};
 use crate::format::{BatchHeader, Footer, Span};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::scanner::{RejectedBatch, Scanner, footer_of};
+use tidelog_types::Lsn;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
-use tidelog_types::{Lsn, RecordKind};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
@@ -45,16 +45,10 @@ pub(crate) struct Evidence {
     pub(crate) written_ranges: Vec<(usize, u64, u64)>,
 }
 
-/// Whether a record of this kind can be lost without harm: a high-water hint, or part of a checkpoint, which recovery
-/// verifies separately and can do without.
-const fn is_dispensable(kind: RecordKind) -> bool {
-    matches!(kind, RecordKind::HighWater | RecordKind::CheckpointChunk | RecordKind::CheckpointEnd)
-}
-
 /// Classifies an invalid batch from the evidence about it. `docs/internals/formats/batch.md` has the table.
 pub(crate) fn classify(evidence: &Evidence) -> Classification {
     let is_all_dispensable =
-        evidence.spans.as_ref().is_some_and(|spans| spans.iter().all(|s| is_dispensable(s.kind)));
+        evidence.spans.as_ref().is_some_and(|spans| spans.iter().all(Span::is_dispensable));
     match (evidence.known_durable, &evidence.spans) {
         (true, Some(_)) if is_all_dispensable => Classification::Superseded,
         (true, Some(_)) => Classification::Corrupt,
@@ -246,7 +240,7 @@ impl Scanner<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{Generation, Index, PartitionId};
+    use tidelog_types::{Generation, Index, PartitionId, RecordKind};
 
     /// Checks the classification table in `docs/internals/formats/batch.md`.
     #[test]

@@ -11,12 +11,13 @@ use crate::scan::disk::BlockingDisk;
 use crate::scan::epochs::{ChainError, EpochChain, ScanStart, build_chain};
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::scanner::{RejectedBatch, ScanEvent, Scanner, SegmentSource};
+use crate::segment::end_mark::EndMark;
 use crate::segment::name::{self, WalFileName};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog_io::{IoError, IoErrorKind, OpenMode};
-use tidelog_types::Lsn;
 use tidelog_types::limits::PAGE_BYTES;
+use tidelog_types::{Incarnation, Lsn};
 
 /// The size of a segment's header on disk: one page, and a copy of that page.
 const SEGMENT_HEADER_BYTES: usize = 2 * PAGE_BYTES;
@@ -42,9 +43,20 @@ pub(crate) struct WalDirectory {
     pub(crate) spares: Vec<u64>,
     /// Temporary files whose preparation did not finish.
     pub(crate) unfinished: Vec<PathBuf>,
+    /// The end marks. There is at most one, unless a power loss kept only some of the renames or files were copied in.
+    pub(crate) end_marks: Vec<EndMark>,
 }
 
 impl WalDirectory {
+    /// The newest end mark of the WAL that belongs to the data directory `incarnation`.
+    pub(crate) fn end_mark(&self, incarnation: Incarnation) -> Option<EndMark> {
+        self.end_marks
+            .iter()
+            .filter(|mark| mark.incarnation == incarnation)
+            .max_by_key(|mark| mark.lsn)
+            .copied()
+    }
+
     /// Whether a segment or sorted segment with this base LSN exists.
     pub(crate) fn contains(&self, base: Lsn) -> bool {
         self.sorted_segments.contains(&base)
@@ -62,6 +74,7 @@ pub(crate) fn list_directory(disk: &mut BlockingDisk<'_>, dir: &Path) -> Result<
             WalFileName::Summary(base) => _ = directory.summaries.insert(base),
             WalFileName::Sorted(base) => _ = directory.sorted_segments.insert(base),
             WalFileName::Spare(number) => directory.spares.push(number),
+            WalFileName::EndMark(mark) => directory.end_marks.push(mark),
             WalFileName::Unfinished => directory.unfinished.push(path),
             WalFileName::Other => {}
         }

@@ -2,6 +2,7 @@
 
 pub(crate) mod allocation_policy;
 pub(crate) mod allocator;
+pub(crate) mod end_mark;
 pub(crate) mod file_writer;
 pub(crate) mod name;
 pub(crate) mod open_files;

@@ -5,6 +5,7 @@
 //! their *base*, the LSN of their first byte. A *spare* is a preallocated file for a future segment; it has no LSN yet,
 //! so it is named after a counter.
 
+use super::end_mark::EndMark;
 use tidelog_types::Lsn;
 
 /// The directory for copies of suspect batches, which may be either torn writes or corrupt.
@@ -42,6 +43,8 @@ pub(crate) enum WalFileName {
     Sorted(Lsn),
     /// A finished spare, with its number.
     Spare(u64),
+    /// The record of where the WAL ended at a clean close.
+    EndMark(EndMark),
     /// A file whose preparation did not finish. It holds nothing of value.
     Unfinished,
     /// Any other file.
@@ -75,7 +78,9 @@ pub(crate) fn unfinished(base: Lsn) -> String {
 
 /// Parses a file name.
 pub(crate) fn parse(name: &str) -> WalFileName {
-    let Some((stem, extension)) = name.split_once('.') else { return WalFileName::Other };
+    let Some((stem, extension)) = name.split_once('.') else {
+        return EndMark::parse(name).map_or(WalFileName::Other, WalFileName::EndMark);
+    };
     let number = stem.strip_prefix("free-").and_then(|n| n.parse::<u64>().ok());
     let base = u64::from_str_radix(stem, 16).ok().filter(|base| format!("{base:016x}") == stem).map(Lsn);
     match (extension, number, base) {

@@ -17,6 +17,7 @@ use crate::format::Boundary;
 use crate::index::span::{EntryLocation, LookupSpan};
 use crate::scan::salvage::lost_entries_range;
 use crate::segment::allocator::SegmentAllocator;
+use crate::segment::end_mark::EndMark;
 use crate::state::checkpoint::StoredCheckpoint;
 use crate::state::log_state::ReplayedState;
 use std::path::PathBuf;
@@ -40,6 +41,11 @@ impl Wal {
         self.core.files.adopt(state.files, end);
         self.core.files.set_written_end(end);
         later_segments
+    }
+
+    /// Adopts the end mark that is in the directory, which the next clean close replaces.
+    pub(crate) fn adopt_end_mark(&mut self, mark: Option<EndMark>) {
+        self.core.end_mark.previous = mark;
     }
 
     /// The allocator that prepares further segments.

@@ -336,6 +336,11 @@ impl Wal {
                 PendingOp::WriteHeader => self.scrubber.on_header_written(&mut self.core, io, result),
                 PendingOp::CheckSegment(file) => self.on_segment_checked(file, result),
                 PendingOp::RetryBadFile => self.core.on_bad_file_retried(io, &result),
+                PendingOp::WriteEndMark => {
+                    if let Some(op) = self.core.end_mark.on_complete(result) {
+                        self.core.submit(io, PendingOp::WriteEndMark, op);
+                    }
+                }
                 PendingOp::CloseFile => {}
             }
         }
@@ -457,7 +462,8 @@ impl Wal {
         failed_at.after(READS_WAIT_MAX)
     }
 
-    /// Writes the remaining records and a sync marker, and waits for all operations in flight. A failed WAL only waits.
+    /// Writes the remaining records and a sync marker, records where the WAL ends, and waits for all operations in
+    /// flight. A failed WAL only waits.
     pub fn close(&mut self, io: &mut dyn Io) -> CloseOutcome {
         self.close_until(io, None)
     }
@@ -476,13 +482,18 @@ impl Wal {
                     && (!self.is_tail_confirmed || !self.hints.is_empty())
                     && !self.write_marker(io)
                 {
-                    break; // no room for a sync marker: nothing records that the last batch is durable, which is safe
+                    break; // no room for a sync marker, so only the end mark records that the last batch is durable
                 }
             }
             let is_busy = !self.core.failed && !self.core.is_idle();
             if !is_busy || !self.wait(io, &mut outcome, until) {
                 break;
             }
+        }
+        let is_durable = !self.core.failed && self.core.is_idle();
+        let Options { dir, incarnation, .. } = &self.core.options;
+        if is_durable && let Some(op) = self.core.end_mark.begin(dir, *incarnation) {
+            self.core.submit(io, PendingOp::WriteEndMark, op);
         }
         self.core.stop();
         // Wait for writes to finish, but only briefly for reads, because their results are no longer needed. Abandoning

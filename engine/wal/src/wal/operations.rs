@@ -32,6 +32,8 @@ pub(super) enum PendingOp {
     CheckSegment(FileId),
     /// Another attempt to open or delete an inaccessible file.
     RetryBadFile,
+    /// A step of recording the end of the WAL at a clean close.
+    WriteEndMark,
     CloseFile,
 }
 
@@ -43,6 +45,7 @@ impl PendingOp {
             PendingOp::Batch(_)
             | PendingOp::CheckSegment(_)
             | PendingOp::RetryBadFile
+            | PendingOp::WriteEndMark
             | PendingOp::CloseFile => return None,
             PendingOp::Allocator if is_filling => SlowCause::ZeroFill,
             PendingOp::Allocator => SlowCause::Roll,

@@ -28,6 +28,7 @@ use crate::index::partition::PartitionLog;
 use crate::index::partitions::PartitionIndexes;
 use crate::options::Options;
 use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator, SpareDemand};
+use crate::segment::end_mark::EndMarkWriter;
 use crate::segment::name;
 use crate::segment::open_files::OpenFiles;
 use crate::segment::table::{SegmentFile, SegmentTable};
@@ -68,6 +69,7 @@ pub(crate) struct WalCore {
     pub(super) durable_seq: u64,
     /// The sequence number of the last durable batch whose tickets (the callers' IDs of writes) were reported.
     pub(super) reported_seq: u64,
+    pub(super) end_mark: EndMarkWriter,
     pub(super) writes: BatchWrites,
     pub(super) operations: Operations,
     pub(super) space: SpaceState,
@@ -139,6 +141,7 @@ impl WalCore {
             reported_seq: 0,
             growing,
             link,
+            end_mark: EndMarkWriter::default(),
             writes: BatchWrites::default(),
             operations: Operations::new(epoch),
             space: SpaceState::default(),
@@ -376,7 +379,12 @@ impl WalCore {
             }
         }
         self.stats.markers += u64::from(flags & FLAG_MARKER != 0);
-        self.growing.freeze(&identity, self.link, flags)
+        let is_needed = self.growing.is_needed();
+        let frozen = self.growing.freeze(&identity, self.link, flags);
+        if is_needed {
+            self.end_mark.needed_end = Some(frozen.extent.end());
+        }
+        frozen
     }
 
     /// Advances the end of the WAL past the batch that was just finished, and returns the operation that writes it.

@@ -14,6 +14,7 @@ mod forget;
 mod golden;
 mod kernel;
 mod long_running;
+mod lost_end;
 mod many_partitions;
 mod missing_segments;
 mod moves;

@@ -259,6 +259,10 @@ fn dry_run(io: &mut dyn Io, wal_dir: &Path) -> Result<DryRun, Failure> {
 /// Advice to the operator when a snapshot that the node needs is unusable.
 const CORRUPT_SNAPSHOT_ADVICE: &str = "start the node while the other replicas run, so that it fetches their snapshot. Without other replicas, restore a backup, unless the state machine keeps its own state on disk";
 
+/// Advice to the operator when a WAL ends before the position that it had at a clean shutdown.
+const LOST_END_ADVICE: &str = "replace the node with `tidelog node replace`. If no other node has the lost records, \
+    accept their loss with `tidelog node adopt DIR --lift-exclusion`, which begins a new recovery epoch";
+
 /// Returns the settings for inspecting a WAL whose data directory has this identity.
 fn inspect_options(identity_file: Option<&IdentityFile>) -> InspectOptions {
     let identity = identity_file.map(|identity_file| &identity_file.identity);

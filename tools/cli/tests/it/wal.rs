@@ -299,6 +299,19 @@ fn torn_tail_is_not_corruption() {
 }
 
 #[test]
+fn verify_and_repair_report_erased_end_after_clean_close() {
+    let dir = tempfile::tempdir().expect("a directory");
+    write_three_batches(dir.path()).close();
+    write_identity(dir.path(), 1);
+    let (file, offset, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
+    overwrite(&file, offset, &[0; 64 << 10]);
+    for report in [verify(dir.path()), repair(dir.path(), &[])] {
+        let text = assert_outcome(report, 1, "damaged").to_string();
+        assert!(text.contains("has lost its end") && text.contains("--lift-exclusion"), "{text}");
+    }
+}
+
+#[test]
 fn verify_exits_1_on_corrupt_segment_header() {
     let dir = crashed_wal();
     let (file, _, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");

@@ -4,6 +4,8 @@
 
 use super::logs::create;
 use super::{MIB, append_request};
+use crate::node::adoption::adopt;
+use crate::node::dry_run::DryRun;
 use crate::request::{Reply, Request, Start};
 use crate::shard::TickOutcome;
 use crate::shard::recovery::ReplayCollector;
@@ -181,6 +183,44 @@ fn lost_batches_prevent_startup_only_after_crash() {
                 assert!(!is_clean_stop && error.to_string().contains("`tidelog node replace 1`"), "{error}")
             }
         }
+    }
+}
+
+/// Regression test: with the last batches zeroed after a clean stop, a single node started without their records and
+/// reported nothing.
+#[test]
+fn erased_end_prevents_startup_until_operator_accepts_loss() {
+    let world = World::new(1);
+    let process = open_with_batches(&world, 3);
+    let generation = |process: &Process| process.node.shard().replica(P).unwrap().generation();
+    let old_generation = generation(&process);
+    stop(process);
+    world.crash(1);
+    let (path, offset) = locate_record(&world);
+    assert!(world.write_raw(1, path, offset / 4096 * 4096 + 8192, &[0; 128 << 10]));
+
+    let options = || options(default_retention());
+    let predicted_rejection = || DryRun::for_shard(&mut world.boot(1), &options()).rejection;
+    let prediction = predicted_rejection().expect("the dry run reports the loss").to_string();
+    let Err(error) = Process::open_with(&world, options(), false).unwrap() else { panic!("the node starts") };
+    let message = error.to_string();
+    assert!(prediction.contains("has lost its end") && message.contains(&prediction), "{message}");
+    assert!(
+        message.contains("`tidelog node replace 1`") && message.contains("--lift-exclusion"),
+        "{message}"
+    );
+
+    let (apply, lift_exclusion) = (true, true);
+    adopt(&mut world.boot(1), options().data_dir.path(), apply, lift_exclusion).unwrap();
+    world.crash(1);
+    assert!(predicted_rejection().is_none());
+    for _ in 0..2 {
+        let mut process = Process::open_with(&world, options(), false).unwrap().unwrap();
+        assert!(generation(&process) >= old_generation.plus_recovery_epochs(1));
+        process.append(b"new").unwrap();
+        assert!(is_readable(&mut process));
+        stop(process);
+        world.crash(1);
     }
 }
 

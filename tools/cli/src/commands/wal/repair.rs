@@ -17,8 +17,8 @@ use super::backup::{Backup, list};
 use super::headers::{CorruptHeaderCopy, find_corrupt_copies, rewrite};
 use super::inspection::{Inspection, inspect_wal, is_corruption};
 use super::{
-    CORRUPT_SNAPSHOT_ADVICE, RepairArgs, cannot_read, describe_corrupt_copy, dry_run, find_wal_dirs,
-    inspect_options, load_wal_identity, open_io, salvage,
+    CORRUPT_SNAPSHOT_ADVICE, LOST_END_ADVICE, RepairArgs, cannot_read, describe_corrupt_copy, dry_run,
+    find_wal_dirs, inspect_options, load_wal_identity, open_io, salvage,
 };
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer};
@@ -201,6 +201,7 @@ impl RepairPlan {
                 OpenError::Options { .. } | OpenError::NoSpace { .. } | OpenError::NewerVersion { .. } => {
                     NO_LOSS_ADVICE
                 }
+                OpenError::EndLost { .. } => LOST_END_ADVICE,
                 _ => UNKNOWN_LOSS_ADVICE,
             };
             plan.add_unrepaired("unknown", error.to_string(), advice);

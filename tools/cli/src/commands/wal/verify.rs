@@ -10,8 +10,9 @@
 use super::headers::{CorruptHeaderCopy, find_corrupt_copies};
 use super::inspection::{Inspection, inspect_wal};
 use super::{
-    CORRUPT_SNAPSHOT_ADVICE, NO_IDENTITY, VerifyArgs, cannot_read, describe_corrupt_copy, dry_run,
-    find_wal_dirs, inspect_options, is_in_data_dir, kind_name, load_identity, load_wal_identity, open_io,
+    CORRUPT_SNAPSHOT_ADVICE, LOST_END_ADVICE, NO_IDENTITY, VerifyArgs, cannot_read, describe_corrupt_copy,
+    dry_run, find_wal_dirs, inspect_options, is_in_data_dir, kind_name, load_identity, load_wal_identity,
+    open_io,
 };
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer, count, human_size, ignore_broken_pipe};
@@ -21,7 +22,7 @@ use tidelog::internal::DataDir;
 use tidelog::internal::directory::DryRun;
 use tidelog_io::Io;
 use tidelog_types::ShardId;
-use tidelog_wal::{Classification, Finding};
+use tidelog_wal::{Classification, Finding, OpenError};
 
 pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
@@ -204,7 +205,9 @@ impl VerifyOutput {
         let corrupt = wal_corrupt || startup.rejection.is_some() || has_corrupt_required_file;
         let startup_error = inspection.rejections().next().map(ToString::to_string);
         let startup_error = startup_error.or(startup.rejection.as_ref().map(ToString::to_string));
+        let has_lost_end = inspection.rejections().any(|error| matches!(error, OpenError::EndLost { .. }));
         let startup_notes = [
+            (has_lost_end, LOST_END_ADVICE),
             (has_corrupt_required_file, CORRUPT_SNAPSHOT_ADVICE),
             (
                 has_corrupt_optional_file,
