@@ -524,15 +524,24 @@ fn race_with_writes(node: &Node, inode: u64, offset: u64, read_buffer: &mut [u8]
     }
 }
 
-/// Applies a random part of an operation that was in progress when its process ended.
-pub(crate) fn apply_interrupted_op(node: &mut Node, op: &DiskOp, random: &mut Random) {
+/// Applies a random part of an operation that was in progress when its process ended. A power loss leaves any sectors
+/// of a write. Otherwise the kernel finishes the part that it has begun, so the write is at most cut off at its end.
+pub(crate) fn apply_interrupted_op(node: &mut Node, op: &DiskOp, power_lost: bool, random: &mut Random) {
     let disk = &mut node.disk;
     match &op.request {
         DiskRequest::Write { inode, offset, data, .. } => {
-            let is_complete = random.coin();
-            disk.write(*inode, *offset, data, false, |_| {
-                if is_complete { ALL_SECTORS } else { random.bits() as u8 }
-            });
+            if random.coin() {
+                disk.write(*inode, *offset, data, false, |_| ALL_SECTORS);
+            } else if power_lost {
+                disk.write(*inode, *offset, data, false, |_| random.bits() as u8);
+            } else {
+                let sector_bytes = SECTOR_BYTES as u64;
+                let end = offset + random.below(total_len(data) / sector_bytes) * sector_bytes;
+                disk.write(*inode, *offset, data, false, |page| {
+                    let sectors = end.saturating_sub(page * PAGE).min(PAGE) / sector_bytes;
+                    ((1u16 << sectors) - 1) as u8 // a page has eight sectors
+                });
+            }
         }
         // Every other operation is atomic, and has no effect in half of the cases.
         _ if random.coin() => {}

@@ -19,8 +19,9 @@
 //! - **Directory entries.** A creation, rename or removal is durable after a `SyncDir` of its directory that was
 //!   submitted later. Until then, each change can be lost independently. A rename is atomic. A file whose directory
 //!   entry is lost is lost too, and an fsync of the file does not make its entry durable.
-//! - **Process exit** ([`World::kill`]). Completed writes stay readable, and are as much at risk as before. Operations
-//!   in progress may take effect in any part.
+//! - **Process exit** ([`World::kill`]). Completed writes stay readable, and are as much at risk as before. A write in
+//!   progress is either complete or cut off at its end, so it leaves a prefix of its sectors. Any other operation in
+//!   progress may or may not take effect.
 //! - **A failed write** leaves any subset of its sectors, which may be impossible to make durable. **A short write**
 //!   leaves a prefix of its pages.
 //! - **A failed fsync**, alone or as the second half of a durable write, has one of three outcomes, chosen at random.

@@ -43,7 +43,7 @@ impl WorldState {
             // Operations in progress may have happened in part.
             for in_flight in process.slots.values() {
                 if let InFlight::Disk(op) = in_flight {
-                    apply_interrupted_op(node, op, random);
+                    apply_interrupted_op(node, op, power_lost, random);
                 }
             }
             node.reap_process(&process);

@@ -121,8 +121,8 @@ impl World {
         self.with_state(|state| state.end_process(id, power_lost));
     }
 
-    /// Kills the process, while the machine keeps running. Completed writes remain, and so does an arbitrary part of
-    /// the writes in progress. A later power loss can still lose unsynced data.
+    /// Kills the process, while the machine keeps running. Completed writes remain, and so does an arbitrary prefix of
+    /// each write in progress. A later power loss can still lose unsynced data.
     pub fn kill(&self, id: u64) {
         self.with_state(|state| {
             if state.nodes.get(&id).is_some_and(|node| node.process.is_some()) {

@@ -117,6 +117,27 @@ fn kill_loses_no_writes_until_power_loss() {
 }
 
 #[test]
+fn kill_leaves_prefix_of_write_and_power_loss_leaves_any_sectors() {
+    // For each seed, whether each sector of an interrupted write of two pages has reached the disk.
+    let outcomes = |end_process: fn(&World, u64)| {
+        BTreeSet::from_iter((0..400).map(|seed| {
+            let (world, mut io, file) = world_with_file(seed, 1);
+            write_durable(&mut io, file, PAGE, 1, 2);
+            let data = pages(&io, 2, 2);
+            io.submit(IoTag::wal(5), Op::WriteDurable { file, offset: PAGE, data });
+            end_process(&world, NODE);
+            let bytes = world.read_raw(NODE, "/data/f").unwrap();
+            Vec::from_iter(bytes[PAGE_BYTES..].chunks(SECTOR_BYTES).map(|sector| sector[0] == 2))
+        }))
+    };
+    let sectors = 2 * PAGE_BYTES / SECTOR_BYTES;
+    let prefixes =
+        BTreeSet::from_iter((0..=sectors).map(|len| Vec::from_iter((0..sectors).map(|i| i < len))));
+    assert_eq!(outcomes(World::kill), prefixes);
+    assert!(!outcomes(World::crash).is_subset(&prefixes));
+}
+
+#[test]
 fn operations_of_crashed_process_are_cancelled_without_effect() {
     let world = World::new(3);
     let mut old_process = world.boot(NODE);

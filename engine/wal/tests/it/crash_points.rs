@@ -10,8 +10,9 @@
 //! slices.
 
 use crate::common::scripts::{busy_options, busy_workload, complete_busy_workload};
-use crate::common::{CRASH_POINTS, ModelHarness, NODE, SLICES, check_recovery, slice};
-use tidelog_sim::{CrashPoint, WriteShape};
+use crate::common::{CRASH_POINTS, ModelHarness, NODE, SLICES, check_recovery, slice, tiny_options};
+use tidelog_sim::{CrashPoint, World, WriteShape};
+use tidelog_wal::Classification;
 
 /// Writes that change at most this many sectors are torn in every way.
 const SECTORS_MAX: u32 = 8;
@@ -183,4 +184,22 @@ fn slice_of_repeated_recovery_crashes_recovers() {
         first_recoveries_crashed > 100 && second_recoveries_crashed > 100,
         "{first_recoveries_crashed} and {second_recoveries_crashed} recoveries crashed"
     );
+}
+
+/// Only a suspect batch, whose entries may have been acknowledged, can make a partition wait for an operator.
+#[test]
+fn power_loss_can_leave_suspect_batch_but_kill_cannot() {
+    let leaves_suspect_batch = |end_process: fn(&World, u64)| {
+        (1..=100).any(|seed| {
+            let mut harness = ModelHarness::opened(seed, tiny_options());
+            harness.write(0, b"durable");
+            harness.append_entry(0, &vec![7; 500 * (seed as usize % 20 + 1)]).unwrap();
+            harness.flush();
+            end_process(&harness.world, NODE);
+            let findings = harness.open().unwrap().findings;
+            findings.iter().any(|finding| finding.classification == Classification::Suspect)
+        })
+    };
+    assert!(leaves_suspect_batch(World::crash));
+    assert!(!leaves_suspect_batch(World::kill));
 }

@@ -1,7 +1,7 @@
 //! Recognises *undecided* partitions: those that legitimately have no leader although everything works, because no
 //! replica can tell whether an entry was committed.
 //!
-//! Several nodes may stop while they write the same entries, and each may find afterwards that its torn write is
+//! Several nodes may lose power while they write the same entries, and each may find afterwards that its torn write is
 //! indistinguishable from a complete write that was corrupted later (a *suspect* tail). If a majority may have had an
 //! entry and no replica has its bytes, two different histories lead to the same disk contents, and in one of them the
 //! entry was acknowledged. Such a partition must wait (`docs/internals/design/corruption.md`, "Entries that nobody can

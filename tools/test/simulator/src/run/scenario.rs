@@ -163,7 +163,7 @@ impl Scenario {
             if !run.cluster.running_nodes().is_empty() {
                 run.stop_all()?;
             }
-            // A kill can tear a write, and the node may have stopped before it fetched these entries again.
+            // A power loss can tear a write, and the node may have stopped before it fetched these entries again.
             let mut torn_entries = run.lost_entries.clone();
             for ((node, _), disk) in run.checkers.disks() {
                 for (partition, log) in disk.logs() {

@@ -90,12 +90,6 @@ fn waiting_clients_resume_after_cluster_outage() {
         s.wait_until(secs(1), "the watch receives the change", || changes.successes() == 1);
         assert_eq!(changes.take().remove(0).unwrap().key, b"a");
 
-        // An entry that is torn on a majority would leave the core waiting for an operator.
-        s.wait_until(secs(1), "no entry of the core is being written", || {
-            let mut watermarks =
-                s.nodes().into_iter().filter_map(|node| Some(s.replica(node, CORE)?.watermarks()));
-            watermarks.all(|it| it.durable == it.last)
-        });
         s.kill_all();
         s.assert_throughout(secs(25), "the clients keep waiting", || !waiter.is_done() && !event.is_done());
         let failures = changes.take();
