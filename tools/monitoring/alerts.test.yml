@@ -160,6 +160,17 @@ tests:
             exp_annotations: {summary: "A lagging cursor retains a large backlog on node 2", runbook: docs/operations/runbooks/cursor-behind.md}
 
   - interval: 1m
+    input_series: [{series: 'tidelog_symptom{node="2", kind="possible_loss"}', values: 0 0 1x15 0x40}]
+    promql_expr_test: *alone
+    alert_rule_test:
+      - {alertname: TidelogPossibleLoss, eval_time: 2m}
+      - alertname: TidelogPossibleLoss
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {node: 2, severity: warning}
+            exp_annotations: {summary: "A partition on node 2 may have given up acknowledged records", runbook: docs/operations/runbooks/possible-loss.md}
+
+  - interval: 1m
     input_series: [{series: 'tidelog_symptom{node="2", kind="backup_old"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:

@@ -101,6 +101,15 @@ groups:
           summary: Node {{ $labels.node }} has found corruption in its WAL
           runbook: docs/operations/runbooks/damage.md
 
+      # `for` hides the moment in which a restore has begun a recovery epoch, but has not cleared the alarm yet.
+      - alert: TidelogPossibleLoss
+        expr: max by (job, cluster, node) (tidelog_symptom{kind="possible_loss"}) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A partition on node {{ $labels.node }} may have given up acknowledged records
+          runbook: docs/operations/runbooks/possible-loss.md
+
       - alert: TidelogMoveStuck
         expr: max by (job, cluster, node) (tidelog_symptom{kind="move_stuck"}) == 1
         for: 5m

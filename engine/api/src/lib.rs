@@ -129,6 +129,7 @@ pub mod public {
             PartitionStatus, PeerReport, QueueStatus, ReplicaCounts, ReplicaRole, ScrubStatus, ShardReport,
             SlowBatchStatus, SnapshotProgress, Storage, Traffic, WaitStatus,
         };
+        pub use tidelog_types::PossibleLoss;
     }
 
     /// The parts of a [`Token`], and replication-level numbers such as generations (Raft terms) and log indexes. Tools

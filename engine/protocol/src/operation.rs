@@ -82,6 +82,13 @@ pub enum Operation {
     /// The response is [`Bounds`].
     #[doc(hidden)]
     Compact(Compaction),
+    /// Clears the alarm about a [possible loss](tidelog_types::PossibleLoss) in a partition or in the consistent core.
+    /// The response is [`Bounds`].
+    ClearAlarm {
+        /// The newest recovery epoch that the operator has seen. If a later one has raised the alarm again, nothing is
+        /// cleared, and the request is rejected as diverged.
+        seen: RecoveryEpoch,
+    },
 }
 
 impl Operation {
@@ -96,7 +103,8 @@ impl Operation {
             | Operation::Describe
             | Operation::BeginRecoveryEpoch(_)
             | Operation::CloseSession { .. }
-            | Operation::Compact(_) => None,
+            | Operation::Compact(_)
+            | Operation::ClearAlarm { .. } => None,
         }
     }
 }

@@ -213,6 +213,7 @@ impl Request {
                                 (("close a session", AppendLog, Never), cost.urgent())
                             }
                             Operation::Compact(_) => (("compact a log", Admin, Always), cost),
+                            Operation::ClearAlarm { .. } => (("clear an alarm", Admin, Always), cost),
                             Operation::BeginRecoveryEpoch(_) => {
                                 (("begin a recovery epoch", Admin, Always), cost)
                             }

@@ -314,6 +314,8 @@ pub enum AlarmKind {
     BackupOld,
     /// The disk is nearly full, but the WAL still accepts appends.
     DiskLow,
+    /// A partition may have given up acknowledged records. This alarm stays until an operator clears it.
+    PossibleLoss,
     /// A kind that was added in a later version.
     #[default]
     #[serde(other)]
@@ -322,7 +324,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(AlarmKind, &str); 16] = [
+    pub const NAMES: [(AlarmKind, &str); 17] = [
         (AlarmKind::DiskFull, "disk_full"),
         (AlarmKind::DiskLow, "disk_low"),
         (AlarmKind::NodeSlow, "node_slow"),
@@ -339,6 +341,7 @@ impl AlarmKind {
         (AlarmKind::QuotaReached, "quota_reached"),
         (AlarmKind::AcceptsPlaintext, "accepts_plain"),
         (AlarmKind::BackupOld, "backup_old"),
+        (AlarmKind::PossibleLoss, "possible_loss"),
     ];
 
     /// Returns the name used in JSON, metrics and the log.

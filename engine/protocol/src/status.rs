@@ -11,7 +11,7 @@
 use crate::{Alarm, ShardReport};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidelog_types::{Generation, Index, NodeId, Offset, PartitionId};
+use tidelog_types::{Generation, Index, NodeId, Offset, PartitionId, PossibleLoss};
 
 /// State of a node.
 ///
@@ -367,6 +367,9 @@ pub struct PartitionStatus {
     /// Whether the partition's log is being restored from a backup, during which it serves no requests.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restoring: bool,
+    /// The records that the partition may have given up, until an operator clears this alarm.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub possible_loss: Option<PossibleLoss>,
     /// The replica's role.
     pub role: ReplicaRole,
     /// The partition's leader, if the replica knows one.

@@ -68,7 +68,7 @@ mod field_offset {
 #[repr(u8)]
 pub enum RecordKind {
     /// The empty entry that a leader appends at the start of its generation. With an extension, it is a
-    /// [`Control::SessionClose`] instead.
+    /// [`Control::SessionClose`] or a [`Control::ClearAlarm`] instead.
     Noop = 1,
     /// Entry with a batch of user records. If it belongs to a session, its extension holds the session id and the
     /// sequence number.
@@ -286,6 +286,9 @@ pub enum Control {
     /// Closes a session at its client's request. It is encoded as a no-op rather than as a new record kind, because
     /// reads return raw entries and an older client stops at a kind that it does not know.
     SessionClose(SessionId),
+    /// Clears the partition's [`PossibleLoss`](crate::PossibleLoss) at an operator's request. It is encoded as a no-op
+    /// for the same reason.
+    ClearAlarm,
     /// Makes the client the partition's exclusive writer: opens a session and raises the fencing token of
     /// [`ResourceId::WRITER`], which fences all earlier writers.
     AcquireWriter {
@@ -341,7 +344,7 @@ impl Control {
         Some(match self {
             Control::None => return None,
             Control::Session { .. } => RecordKind::SessionOpen,
-            Control::SessionClose(_) => RecordKind::Noop,
+            Control::SessionClose(_) | Control::ClearAlarm => RecordKind::Noop,
             Control::AcquireWriter { .. } => RecordKind::AcquireWriter,
             Control::LogStart { .. } => RecordKind::LogStart,
             Control::Seal => RecordKind::Seal,
@@ -385,6 +388,7 @@ impl Control {
                 session_words(key, [expiry_ms, evicts.map_or(0, SessionId::get), terms.to_word()])
             }
             Control::SessionClose(session) => [session.0, 0, 0, 0, 0, 0, 0],
+            Control::ClearAlarm => [0, 1, 0, 0, 0, 0, 0],
             Control::AcquireWriter { key, expiry_ms, token, window } => {
                 session_words(key, [expiry_ms, token, window.into()])
             }
@@ -421,6 +425,7 @@ impl Control {
                 evicts: (word3 > 0).then_some(SessionId(word3)),
             },
             RecordKind::Noop if word0 > 0 => Control::SessionClose(SessionId(word0)),
+            RecordKind::Noop if word1 == 1 => Control::ClearAlarm,
             RecordKind::AcquireWriter => {
                 Control::AcquireWriter { key, expiry_ms: word2, token: word3, window: word4.try_into().ok()? }
             }

@@ -251,7 +251,10 @@ impl<'a> RestoreTarget<'a> {
     ) -> Result<Option<String>> {
         let (client, saved_core) = (self.client, plan.core.as_ref().filter(|_| !self.was_restored));
         if let Some(saved_core) = saved_core {
-            RemotePartition::core(client).execute(recovery_epoch_after(plan.recovery_epoch)).await?;
+            let core = RemotePartition::core(client);
+            let seen = core.execute(recovery_epoch_after(plan.recovery_epoch)).await?.recovery_epoch;
+            // Unlike the log of a restored partition, the core's log does not show that this epoch began on purpose.
+            core.execute(Operation::ClearAlarm { seen }).await?;
             execute_core_commands(client, saved_core.revocations()).await?;
         }
         let logs = run_concurrently(REQUESTS_MAX, plan.logs.iter().map(|plan| self.create_log(plan))).await?;

@@ -9,6 +9,7 @@
 
 use crate::node_survey::NodeReport;
 use crate::output::{count, human_size};
+use crate::possible_loss::AffectedPartition;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::config::KafkaListener;
@@ -112,6 +113,10 @@ fn advice_for(kind: &str) -> &'static str {
         }
         "peer_unreachable" | "peer_slow" => "Check the network between the nodes, in both directions.",
         "cursor_behind" => "Start the consumer that advances this cursor, or run `tidelog cursor delete`.",
+        "possible_loss" => {
+            "List the partitions with `tidelog recover clear-alarm --dry-run`, check that your applications are not \
+             missing any data, and then run that command without --dry-run."
+        }
         "backup_old" => "Check the job that runs `tidelog backup create`.",
         "quota_reached" => "Run `tidelog log trim`, or raise the quota with `tidelog log alter`.",
         "accepts_plain" => "Once all nodes and clients use TLS, remove that setting and restart the node.",
@@ -233,6 +238,7 @@ impl Health {
             Finding::new(Severity::Note, "stray_address", [], text, 0)
         }));
         view.add_alarms(&mut findings);
+        findings.extend(view.possible_loss());
         if !under_replicated.is_empty() {
             let (nodes, text) = describe_partitions(
                 under_replicated.len(),
@@ -633,6 +639,18 @@ impl<'a> ClusterView<'a> {
         causes.into_iter().filter_map(finding).collect()
     }
 
+    /// Reports all partitions that may have given up records in one finding, because a power loss can affect many.
+    fn possible_loss(&self) -> Option<Finding> {
+        let affected = AffectedPartition::all(self.reachable.values().copied());
+        let mut texts = Vec::from_iter(affected.iter().take(LISTED_PARTITIONS_MAX).map(ToString::to_string));
+        if affected.len() > LISTED_PARTITIONS_MAX {
+            texts.push(format!("{} partitions are affected in all", affected.len()));
+        }
+        let nodes = affected.iter().flat_map(|partition| partition.nodes.iter().copied());
+        let kind = AlarmKind::PossibleLoss.name();
+        (!affected.is_empty()).then(|| Finding::new(Severity::Warning, kind, nodes, texts.join("; "), 0))
+    }
+
     /// Finds the partitions that have too few copies of their state, because some voters are missing it.
     fn missing_states(&self) -> Option<Finding> {
         let has_too_few_copies = |partition: &&PartitionHealth<'_>| {
@@ -761,6 +779,8 @@ impl<'a> ClusterView<'a> {
                 {
                     Severity::Note
                 }
+                // `possible_loss` reports this alarm once for all nodes.
+                AlarmKind::PossibleLoss => continue,
                 // An old backup must not block a rolling restart.
                 AlarmKind::BackupOld => Severity::Note,
                 // These are for the owner of the log to resolve.
@@ -855,7 +875,7 @@ fn can_write(node: &NodeStatus) -> bool {
 pub(crate) mod tests {
     use super::*;
     use tidelog::status::{CorruptionStatus, FollowerStatus};
-    use tidelog_types::{Generation, Index, filled};
+    use tidelog_types::{Generation, Index, Offset, PossibleLoss, RecoveryEpoch, filled};
 
     /// Returns the reports of four nodes. Nodes 1 to 3 have replicas of the core and of one partition, and node 1 leads
     /// both. Node `n` is `reports[n - 1]`. In its status, `partitions[0]` is `orders/0` and `partitions[1]` is the
@@ -1116,6 +1136,25 @@ pub(crate) mod tests {
             health.findings[4].text,
             "replication.election_timeout is 1s on nodes 1, 2, 4 and 2s on node 3"
         );
+    }
+
+    #[test]
+    fn possible_loss_is_one_warning_that_does_not_block_rolling_restart() {
+        let mut reports = cluster();
+        for (report, offset) in reports.iter_mut().zip([9, 7]) {
+            let loss = PossibleLoss { first_offset: Offset(offset), recovery_epoch: RecoveryEpoch(1) };
+            report.status.partitions.iter_mut().for_each(|replica| replica.possible_loss = Some(loss));
+            raise_alarm(report, AlarmKind::PossibleLoss, None);
+        }
+        assert_eq!(findings(&reports), ["possible_loss nodes 1, 2"]);
+        let health = Health::from_reports(&reports);
+        assert_eq!(
+            health.findings[0].text,
+            "the consistent core may have given up its newest metadata changes, and its leases have ended; partition 0 \
+             of log orders may have given up records from offset 7 on"
+        );
+        assert!(!health.healthy && health.is_serving());
+        assert_eq!(reason_not_to_stop(&reports, &[NodeId(1)]), None);
     }
 
     #[test]

@@ -20,6 +20,7 @@ mod logging;
 mod node_survey;
 mod output;
 mod owner;
+mod possible_loss;
 mod preflight;
 mod progress;
 mod signals;

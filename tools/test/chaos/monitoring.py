@@ -378,6 +378,18 @@ async def leaderless(drill, node):
 
 
 @fault
+async def possible_loss(drill, node):
+    """An adopted directory begins a recovery epoch, as a truncation does. Every node has a replica of the core."""
+    await node.end(signal.SIGTERM)
+    # Tidelog recognises a copy by its identity file, so the large WAL need not be copied.
+    await run_checked('cp', '-a', identity := f'{node.data}/identity', f'{identity}.copy')
+    os.replace(f'{identity}.copy', identity)
+    await run_checked(tidelog.BIN, 'node', 'adopt', node.data)
+    node.start()
+    yield Expected('possible_loss', drill.rig.nodes.values())
+
+
+@fault
 async def backup_old(drill, node):
     """This fault runs last, because it recurs by itself."""
     await run_checked(*drill.rig.commands.line('backup', 'create', to=f'{drill.rig.root}/backups'))

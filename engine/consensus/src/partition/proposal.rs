@@ -12,7 +12,8 @@ use crate::raft::Unavailable;
 use tidelog_types::limits::CURSORS_MAX;
 use tidelog_types::{
     Authority, BatchHead, Compaction, Control, CursorName, EntryMeta, Fence, Index, LogSettings, NodeId,
-    Offset, OffsetAndEpoch, Position, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
+    Offset, OffsetAndEpoch, Position, RecoveryEpoch, Sequence, SessionId, SessionKey, SessionRef,
+    SessionTerms,
 };
 
 /// A request to append an entry.
@@ -77,6 +78,11 @@ pub enum Proposal {
     Seal {
         /// The caller's fencing token, or a request to force the operation.
         authority: Authority,
+    },
+    /// Clears the alarm about a [possible loss](tidelog_types::PossibleLoss).
+    ClearAlarm {
+        /// The newest recovery epoch that the operator has seen.
+        seen: RecoveryEpoch,
     },
     /// Deletes the partition.
     Delete,

@@ -16,7 +16,8 @@ use crate::partition::log::sessions::FenceRejection;
 use crate::partition::log::state::Lineage;
 use crate::partition::proposal::Rejection;
 use tidelog_types::{
-    Authority, Control, CursorName, Fence, Index, Offset, OffsetAndEpoch, ReplicatedMs, ResourceId,
+    Authority, Control, CursorName, Fence, Index, Offset, OffsetAndEpoch, RecoveryEpoch, ReplicatedMs,
+    ResourceId,
 };
 
 /// The number of bits below the recovery epoch in a writer token that the leader generates.
@@ -200,6 +201,16 @@ impl AdmissionRules<'_> {
     pub(super) fn check_seal(self, authority: Authority) -> Result<Option<Control>, Rejection> {
         self.check_writer_authority(authority)?;
         Ok(self.0.newest_state().sealed().is_none().then_some(Control::Seal))
+    }
+
+    /// Returns the control entry that clears the alarm, unless the alarm covers a recovery epoch after `seen`. The
+    /// entry is written even if this replica has no alarm, because another replica may have one: the checkpoints and
+    /// snapshots of version 0.3 record recovery epochs without their alarms.
+    pub(super) fn check_clear_alarm(self, seen: RecoveryEpoch) -> Result<Control, Rejection> {
+        match self.0.newest_state().possible_loss() {
+            Some(loss) if loss.recovery_epoch > seen => Err(Rejection::Diverged { end: loss.first_offset }),
+            _ => Ok(Control::ClearAlarm),
+        }
     }
 
     /// Returns the control entry that sets or deletes a cursor, or `None` if it would change nothing.

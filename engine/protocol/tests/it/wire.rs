@@ -174,6 +174,7 @@ fn operation() -> impl Strategy<Value = Operation> {
             .prop_map(|(name, authority)| Operation::DeleteCursor { name, by: authority }),
         Just(Operation::Describe),
         any::<u64>().prop_map(|recovery_epoch| Operation::BeginRecoveryEpoch(RecoveryEpoch(recovery_epoch))),
+        any::<u64>().prop_map(|seen| Operation::ClearAlarm { seen: RecoveryEpoch(seen) }),
     ]
 }
 

@@ -13,6 +13,7 @@ use crate::harness::{
     open_log, single_log, start_cluster,
 };
 use tidelog_backup::RestoreOptions;
+use tidelog_client::admin::Admin;
 use tidelog_client::logs::LogChange;
 use tidelog_client::positions::{OffsetAndEpoch, RecoveryEpoch};
 use tidelog_client::writes::{AppendOptions, ResourceId};
@@ -140,6 +141,21 @@ fn positions_and_versions_issued_after_backup_are_invalid_after_restore() {
         assert!(target.run(target.client().consistent_core().put("key", "new")).ok() > last_lost_version);
         source = target;
     }
+}
+
+#[test]
+fn restore_raises_no_alarm() {
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 1, 10);
+    destination.back_up(&mut source);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    destination.restore(&mut target, RestoreOptions::default()).unwrap();
+    let statuses = target.run(Admin::new(target.client().clone()).statuses([1])).unwrap();
+    let replicas = &statuses[0].partitions;
+    let restored =
+        Vec::from_iter(replicas.iter().filter(|it| it.generation.recovery_epoch() > RecoveryEpoch(0)));
+    assert!(restored.len() >= 2 && restored.iter().all(|it| it.possible_loss.is_none()), "{restored:?}");
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod append_window;
 pub(crate) mod backup;
 pub(crate) mod bench;
 mod certificates;
+pub(crate) mod clear_alarm;
 pub(crate) mod cluster;
 pub(crate) mod config;
 mod confirmation;

@@ -82,8 +82,8 @@ after the node had stopped, and that the original will never be used again. The 
 Do not adopt an older copy: it is missing records that the node has acknowledged since, and these may be lost.
 
 At the node's next start, its partitions begin a new recovery epoch: all leases end, and watchers must read their \
-keys again. Take a new backup afterwards. After --lift-exclusion, retention is suspended until you run \
-`tidelog log alter NAME --resume-retention`.
+keys again. They also raise the alarm possible_loss, which `tidelog recover clear-alarm` clears. Take a new backup \
+afterwards. After --lift-exclusion, retention is suspended until you run `tidelog log alter NAME --resume-retention`.
 
 Exits with code 1 if the directory is not a node's data directory, or is in use.";
 

@@ -278,6 +278,9 @@ fn describe_lag(follower: &FollowerStatus) -> String {
 /// Returns the notes for the operator that are printed below a partition's row.
 fn notes(replica: &PartitionStatus) -> Vec<String> {
     let mut notes = Vec::new();
+    notes.extend(
+        replica.possible_loss.map(|loss| loss.describe(replica.partition, &replica.log, replica.number)),
+    );
     if replica.role == ReplicaRole::Leader {
         let nodes = |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let mut members =

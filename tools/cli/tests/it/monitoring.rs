@@ -3,7 +3,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
-use crate::command::TIDELOG_BIN;
+use crate::command::{TIDELOG_BIN, tidelog};
 use crate::node::{self, ProcessExt};
 use serde_json::Value;
 use std::io::{Read, Write};
@@ -78,6 +78,42 @@ fn admin_port_and_monitoring_commands_report_node_state() {
     }
     assert_eq!(bundle.matches("symptom=\"cursor_behind\"").count(), 1, "the alarm must be logged once");
     assert!(!bundle.contains(&"r".repeat(100)), "the bundle must contain no record");
+    cluster.stop();
+}
+
+/// The adoption of a moved data directory begins a recovery epoch in every partition.
+#[test]
+fn possible_loss_is_reported_until_operator_clears_it() {
+    let mut cluster =
+        Cluster::prepare(&ClusterSpec { nodes: 1, extra_config: ADMIN_CONFIG, ..ClusterSpec::default() });
+    cluster.start_node(1);
+    cluster.run_ok(&["log", "create", "orders", "--partitions", "1"]);
+    cluster.append_acked("a\nb\n", &["--log", "orders"]);
+    cluster.stop();
+    let data_dir = cluster.paths(1).data.clone();
+    let copy = data_dir.with_extension("copy");
+    assert!(Command::new("cp").arg("-a").args([&data_dir, &copy]).status().unwrap().success());
+    tidelog(&["node", "adopt", copy.to_str().unwrap()]).assert_success();
+    cluster.set_data_dir(1, copy);
+    let ready_line = cluster.start_node(1);
+    let wait_for_alarm = |value: &str| {
+        let has_value = |line: &str| line.contains("kind=\"possible_loss\"") && line.ends_with(value);
+        wait_for("the metric", || http_get(&ready_line, "/metrics").lines().any(has_value).then_some(()));
+    };
+    let affected = || cluster.run_ok(&["recover", "clear-alarm", "--dry-run"]).len();
+    wait_for("the alarm of both logs and the core", || (affected() == 3).then_some(()));
+    wait_for_alarm(" 1.0");
+    wait_for("readiness", || http_get(&ready_line, "/readyz").starts_with("HTTP/1.1 200").then_some(()));
+    let health = cluster.command(&["health", "--wait", "0s"]);
+    let text = "partition 0 of log orders may have given up records from offset 2 on";
+    assert!(health.code == 1 && health.stdout.contains(text), "{health:?}");
+
+    let lines = cluster.run_ok(&["recover", "clear-alarm", "orders/0"]);
+    assert!(lines.len() == 1 && lines[0]["first_offset"] == 2 && lines[0]["cleared"] == true, "{lines:?}");
+    assert_eq!(affected(), 2);
+    assert_eq!([(); 2].map(|()| cluster.run_ok(&["recover", "clear-alarm"]).len()), [2, 0]);
+    wait_for_alarm(" 0.0");
+    cluster.run_ok(&["health", "--wait", "60s"]);
     cluster.stop();
 }
 

@@ -224,6 +224,7 @@ impl StateHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::partition::fixtures;
     use proptest::prelude::*;
     use tidelog_types::{Control, Offset, SessionKey};
 
@@ -244,7 +245,7 @@ mod tests {
                 token: number,
             },
         };
-        EntryMeta { control, ..crate::partition::fixtures::entry(index, 1, 1) }
+        fixtures::with_control(control, fixtures::entry(index, 1, 1))
     }
 
     fn state_of(log: &[EntryMeta]) -> PartitionState {

@@ -7,6 +7,10 @@
 //! A new *recovery epoch* begins when a recovery may have lost committed records, so that their offsets may be reused.
 //! A client *acquires the writer* to get exclusive write access, which fences all earlier writers. A *seal* closes the
 //! log to further records. Times are *replicated time*: the timestamps that leaders assign to entries.
+//!
+//! A recovery epoch that begins with an ordinary election raises an alarm ([`PossibleLoss`]), which stays until an
+//! entry clears it. The alarm follows from the log rather than from a truncation, because the replica that truncated
+//! may crash before it has told anybody.
 
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use tidelog_types::limits::{CURSORS_MAX, HOLDS_MAX};
@@ -14,7 +18,7 @@ use tidelog_types::memory::ConstDefault;
 use tidelog_types::record::Extension;
 use tidelog_types::{
     CarriedSet, Control, CursorName, EntryMeta, Import, Index, LogSettings, Offset, OffsetAndEpoch,
-    PackedName, RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId,
+    PackedName, PossibleLoss, RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId,
 };
 
 /// The maximum number of recovery epochs whose first offsets are retained. A position from an older epoch counts as
@@ -74,12 +78,19 @@ pub(crate) struct StateChange {
     recovery_epoch: RecoveryEpoch,
     timestamp: ReplicatedMs,
     offset: Offset,
+    kind: RecordKind,
     control: Control,
 }
 
 impl StateChange {
     pub(crate) fn is_trim(&self) -> bool {
         matches!(self.control, Control::LogStart { .. })
+    }
+
+    /// Whether a recovery epoch that begins with this entry raises the alarm. An operator's recovery begins with a
+    /// configuration entry instead of an election's no-op, and nothing can be lost before a partition's first entry.
+    fn raises_alarm(&self) -> bool {
+        self.kind != RecordKind::Configuration && self.index > Index(1)
     }
 
     /// Returns the state change of an entry, if it has one. The first entry of a recovery epoch has one, and so do all
@@ -99,12 +110,13 @@ impl StateChange {
             recovery_epoch,
             timestamp: entry.timestamp,
             offset: entry.offset,
+            kind: entry.kind,
             control: entry.control,
         })
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let kind = self.control.kind().unwrap_or(RecordKind::Noop).code();
+        let kind = self.kind.code();
         let header_words =
             [self.index.0, self.recovery_epoch.0, self.timestamp.0, self.offset.0, kind.into()];
         header_words
@@ -116,16 +128,17 @@ impl StateChange {
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<StateChange, DecodeError> {
         let [index, recovery_epoch, timestamp, offset, kind] = input.numbers()?;
         let extension = Extension(input.numbers()?);
-        let control = match u8::try_from(kind).ok().and_then(RecordKind::from_code).ok_or(INVALID)? {
-            RecordKind::Noop => Control::None,
-            kind => Control::decode(kind, &extension).ok_or(INVALID)?,
-        };
+        let kind = u8::try_from(kind).ok().and_then(RecordKind::from_code).ok_or(INVALID)?;
+        let has_no_control = matches!(kind, RecordKind::Noop | RecordKind::Data | RecordKind::Configuration);
+        let control =
+            Control::decode(kind, &extension).or(has_no_control.then_some(Control::None)).ok_or(INVALID)?;
         let (timestamp, offset) = (ReplicatedMs(timestamp), Offset(offset));
         Ok(StateChange {
             index: Index(index),
             recovery_epoch: RecoveryEpoch(recovery_epoch),
             timestamp,
             offset,
+            kind,
             control,
         })
     }
@@ -146,6 +159,7 @@ pub struct PartitionState {
     cursors: Vec<Cursor>,
     /// The recovery epochs after epoch 0 in which the log has entries, each with its first offset, in ascending order.
     recovery_epochs: Vec<(RecoveryEpoch, Offset)>,
+    possible_loss: Option<Box<PossibleLoss>>,
     imported: Option<Box<ImportedState>>,
     carried: Option<Box<CarriedSet>>,
 }
@@ -161,6 +175,7 @@ impl ConstDefault for PartitionState {
         settings: LogSettings::UNTIL_TRIMMED,
         cursors: Vec::new(),
         recovery_epochs: Vec::new(),
+        possible_loss: None,
         imported: None,
         carried: None,
     };
@@ -239,6 +254,11 @@ impl PartitionState {
         self.recovery_epochs.last().map_or(RecoveryEpoch(0), |(recovery_epoch, _)| *recovery_epoch)
     }
 
+    /// The records that the partition may have given up since an operator last cleared this alarm.
+    pub fn possible_loss(&self) -> Option<PossibleLoss> {
+        self.possible_loss.as_deref().copied()
+    }
+
     /// Returns the cursors that have not expired at `now`, in ascending order of name.
     pub fn cursors(&self, now: ReplicatedMs) -> impl Iterator<Item = &Cursor> {
         self.cursors.iter().filter(move |cursor| cursor.is_live(now))
@@ -288,6 +308,11 @@ impl PartitionState {
                 self.recovery_epochs.remove(0);
             }
             self.recovery_epochs.push((change.recovery_epoch, change.offset));
+            if change.raises_alarm() {
+                let loss =
+                    PossibleLoss { first_offset: change.offset, recovery_epoch: change.recovery_epoch };
+                self.possible_loss = Some(Box::new(self.possible_loss().unwrap_or(loss).merge(loss)));
+            }
         }
         self.cursors.retain(|cursor| cursor.is_live(change.timestamp));
         match change.control {
@@ -309,6 +334,7 @@ impl PartitionState {
             }
             Control::Seal => self.sealed = self.sealed.or(Some(change.offset)),
             Control::Delete => self.deleted = true,
+            Control::ClearAlarm => self.possible_loss = None,
             Control::Import(import) => self.import(import),
             Control::Settings { version, settings } => {
                 if Some(version) > self.settings_version {
@@ -325,6 +351,10 @@ impl PartitionState {
                     self.cursors.insert(slot, Cursor { name, offset, expires, token });
                 }
             }
+        }
+        // A restore begins its recovery epochs on purpose, and nobody could clear the alarm of a deleted partition.
+        if self.is_restoring() || self.deleted {
+            self.possible_loss = None;
         }
     }
 
@@ -354,11 +384,13 @@ impl PartitionState {
         let flags = u64::from(self.deleted)
             | u64::from(self.imported.is_some()) << 1
             | u64::from(self.awaits_new_writer) << 2
-            | u64::from(self.carried.is_some()) << 3;
+            | u64::from(self.carried.is_some()) << 3
+            | u64::from(self.possible_loss.is_some()) << 4;
         [self.start.0, self.writer, flags]
             .into_iter()
             .chain(self.imported.iter().flat_map(|state| [state.end.0, state.chunks, state.received]))
             .chain(self.carried.iter().flat_map(|set| set.to_words()))
+            .chain(self.possible_loss.iter().flat_map(|loss| [loss.first_offset.0, loss.recovery_epoch.0]))
             .chain([self.sealed.is_some().into()])
             .chain(self.sealed.map(Offset::get))
             .chain([self.settings_version.is_some().into()])
@@ -383,9 +415,9 @@ impl PartitionState {
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<PartitionState, DecodeError> {
-        // Bit 0 of the flags means deleted, bit 1 that an imported state follows, bit 2 `awaits_new_writer`, and bit 3
-        // that a carried set follows.
-        let [start, writer, flags @ 0..16] = input.numbers()? else { return Err(INVALID) };
+        // Bit 0 of the flags means deleted, bit 1 that an imported state follows, bit 2 `awaits_new_writer`, bit 3 that
+        // a carried set follows, and bit 4 that a possible loss follows.
+        let [start, writer, flags @ 0..32] = input.numbers()? else { return Err(INVALID) };
         let (start, deleted) = (Offset(start), flags & 1 == 1);
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
         state.awaits_new_writer = flags & 4 != 0;
@@ -396,6 +428,10 @@ impl PartitionState {
         if flags & 8 != 0 {
             let set = CarriedSet::from_words(input.numbers()?).filter(|set| start < set.end);
             state.carried = Some(Box::new(set.ok_or(INVALID)?));
+        }
+        if flags & 16 != 0 {
+            let (first_offset, recovery_epoch) = (Offset(input.number()?), RecoveryEpoch(input.number()?));
+            state.possible_loss = Some(Box::new(PossibleLoss { first_offset, recovery_epoch }));
         }
         if input.flag("flags")? {
             state.sealed = Some(Offset(input.number()?));
@@ -426,14 +462,15 @@ impl PartitionState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::SessionKey;
+    use tidelog_types::{SessionKey, Suspended};
 
     fn change(recovery_epoch: u64, ms: u64, offset: u64, control: Control) -> StateChange {
         StateChange {
-            index: Index(1),
+            index: Index(2),
             recovery_epoch: RecoveryEpoch(recovery_epoch),
             timestamp: ReplicatedMs(ms),
             offset: Offset(offset),
+            kind: control.kind().unwrap_or(RecordKind::Noop),
             control,
         }
     }
@@ -489,6 +526,45 @@ mod tests {
     }
 
     #[test]
+    fn alarm_names_lowest_offset_since_it_was_cleared() {
+        let loss = |offset, epoch| {
+            Some(PossibleLoss { first_offset: Offset(offset), recovery_epoch: RecoveryEpoch(epoch) })
+        };
+        let (mut state, last_epoch) = (PartitionState::default(), RECOVERY_EPOCHS_MAX as u64 + 1);
+        (1..=last_epoch).for_each(|epoch| state.apply(&change(epoch, 0, 10 * epoch, Control::None)));
+        let trim = Control::LogStart { index: Index(1), offset: Offset(5000), carried: None };
+        state.apply(&change(last_epoch, 0, 5000, trim));
+        assert_eq!(state.possible_loss(), loss(10, last_epoch), "although epoch 1 is forgotten and trimmed");
+        state.apply(&change(last_epoch, 0, 5000, Control::ClearAlarm));
+        assert_eq!(state.possible_loss(), None);
+        state.apply(&change(300, 0, 6000, Control::None));
+        state.apply(&StateChange { kind: RecordKind::Configuration, ..change(303, 0, 7000, Control::None) });
+        assert_eq!(state.possible_loss(), loss(6000, 300), "an operator's recovery does not clear the alarm");
+        state.apply(&change(303, 0, 7000, Control::Delete));
+        assert_eq!(state.possible_loss(), None);
+    }
+
+    #[test]
+    fn first_entry_recovery_and_restore_raise_no_alarm() {
+        let election = change(1, 0, 0, Control::None);
+        let settings = LogSettings { suspended: Suspended::Everything, ..LogSettings::default() };
+        let restore = |epoch| change(epoch, 0, 0, Control::Settings { version: 1, settings });
+        let has_alarm = |changes: &[StateChange]| {
+            let (mut state, mut bytes) = (PartitionState::default(), Vec::new());
+            // A checkpoint stores the changes that are not committed yet.
+            changes.iter().for_each(|change| change.encode(&mut bytes));
+            let mut input = NumberReader::new(&bytes);
+            changes.iter().for_each(|_| state.apply(&StateChange::decode(&mut input).unwrap()));
+            state.possible_loss().is_some()
+        };
+        assert!(has_alarm(&[election]));
+        assert!(!has_alarm(&[StateChange { index: Index(1), ..election }]));
+        assert!(!has_alarm(&[StateChange { kind: RecordKind::Configuration, ..election }]));
+        assert!(!has_alarm(&[restore(0), election]));
+        assert!(!has_alarm(&[election, restore(1)]), "the election has discarded the first settings entry");
+    }
+
+    #[test]
     fn cursors_move_expire_and_are_bounded() {
         let mut state = PartitionState::default();
         for control in [cursor("b", Some(9), 0), cursor("a", Some(7), 0), cursor("a", Some(3), 50)] {
@@ -516,6 +592,7 @@ mod tests {
             cursor("a", Some(5), 6),
             Control::Import(Import::Token(tidelog_types::Fence::writer(4))),
             Control::Seal,
+            Control::ClearAlarm,
             Control::Delete,
         ] {
             let (change, state_before, mut bytes) = (change(1, 7, 8, control), state.clone(), Vec::new());

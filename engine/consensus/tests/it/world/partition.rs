@@ -82,7 +82,11 @@ impl ModelHistory {
                 next_state.cursors.extend(offset.map(|offset| (name, (offset, expires_at_ms))));
                 offset.is_none_or(|offset| (next_state.start..=next_state.end).contains(&offset))
             }
-            Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Delete => true,
+            Control::None
+            | Control::Session { .. }
+            | Control::SessionClose(_)
+            | Control::ClearAlarm
+            | Control::Delete => true,
             Control::Import(_) | Control::Carried(_) => false,
         };
         assert!(

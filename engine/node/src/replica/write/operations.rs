@@ -99,6 +99,7 @@ impl OperationHandler<'_> {
                 )
             }
             Operation::Seal { by } => (Proposal::Seal { authority: by }, None),
+            Operation::ClearAlarm { seen } => (Proposal::ClearAlarm { seen }, None),
             Operation::AcquireWriter { key, token, window } => {
                 (Proposal::AcquireWriter { key, token, window }, None)
             }
@@ -186,7 +187,7 @@ impl OperationHandler<'_> {
 
     /// Returns the error for an operation that must be rejected for a reason outside the protocol.
     fn operation_rejection(&self, operation: &Operation) -> Option<RequestError> {
-        if self.id == PartitionId::CORE {
+        if self.id == PartitionId::CORE && !matches!(operation, Operation::ClearAlarm { .. }) {
             let reason = "the consistent core manages its own log: trimming, sealing, acquiring the writer and cursors are not \
                  allowed";
             return Some(RequestError::invalid(InvalidReason::NotPermitted, reason));
@@ -237,6 +238,7 @@ impl OperationHandler<'_> {
             }
             Operation::AcquireWriter { .. }
             | Operation::CloseSession { .. }
+            | Operation::ClearAlarm { .. }
             | Operation::SetCursor { .. } => true,
             Operation::Seal { .. }
             | Operation::DeleteCursor { .. }

@@ -204,7 +204,10 @@ pub(super) fn check_core_request(
     request: &Request,
 ) -> Option<RequestError> {
     let reason = match request {
-        Request::Write(Write::Operate { operation: Operation::BeginRecoveryEpoch(_), .. }) => {
+        Request::Write(Write::Operate {
+            operation: Operation::BeginRecoveryEpoch(_) | Operation::ClearAlarm { .. },
+            ..
+        }) => {
             return None;
         }
         Request::Write(

@@ -95,6 +95,7 @@ impl<'a> StatusView<'a> {
                         bytes: local.bytes(),
                         role: role(replica),
                         restoring: replica.state().is_restoring(),
+                        possible_loss: replica.state().possible_loss(),
                         leader: replica.leader(),
                         generation: replica.generation(),
                         high_water: watermarks.high_water,

@@ -199,6 +199,7 @@ impl Monitor {
             ),
             (AlarmKind::QuotaReached, self.check_quota(inputs)),
             (AlarmKind::BackupOld, self.check_backup_age(&report, inputs)),
+            (AlarmKind::PossibleLoss, self.check_possible_loss(inputs)),
         ];
         let local_alarms =
             local_alarms.into_iter().filter_map(|(kind, text)| Some(filled!(Alarm { kind, text: text? })));
@@ -385,6 +386,15 @@ impl Monitor {
             "partition {number} of log {log} has reached its quota of {}, so appends are rejected",
             format_rounded_size(quota)
         ))
+    }
+
+    /// Every replica raises this alarm, so that it is also reported while the partition has no leader.
+    fn check_possible_loss(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
+        let (id, loss) = self.scan.last.possible_loss?;
+        // The consistent core has no origin.
+        let origin = inputs.open?.replicas.origins.get(&id);
+        let (log, number) = origin.map_or(("", 0), |origin| (origin.log.as_str(), origin.number));
+        Some(loss.describe(id, log, number))
     }
 
     /// Checks the age of the last backup. Only the leader of the consistent core raises this alarm, because it concerns

@@ -11,7 +11,7 @@ use crate::shard::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::{DiskHealth, Peer, Replica};
 use tidelog_metadata::{ITEMS_MAX, PartitionMap, should_report_size};
-use tidelog_types::{Clock, CursorName, Monotonic, NodeId, PartitionId, ReplicatedMs, filled};
+use tidelog_types::{Clock, CursorName, Monotonic, NodeId, PartitionId, PossibleLoss, ReplicatedMs, filled};
 
 /// The scan covers one replica for each such interval of elapsed time.
 const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
@@ -32,6 +32,8 @@ pub(in crate::shard) struct ScanResult {
     pub(in crate::shard) stuck: Option<(PartitionId, &'static str)>,
     /// The first partition that this shard leads and that has reached its quota, with that quota.
     pub(in crate::shard) at_quota: Option<(PartitionId, u64)>,
+    /// The first partition that may have given up records.
+    pub(in crate::shard) possible_loss: Option<(PartitionId, PossibleLoss)>,
     /// Whether a replica has not caught up since startup, although it has a leader or may soon learn of one.
     pub(in crate::shard) is_catching_up: bool,
     /// Whether the WAL was open and the partition map was known, so that the scan saw all of the shard's replicas, even
@@ -101,6 +103,7 @@ impl ScanResult {
         let (log, members, local_node) = (replica.log(), replica.configuration(), replica.member().node);
         self.replicas.all += 1;
         self.replicas.corrupt_entries += log.corrupt_entries();
+        self.possible_loss = self.possible_loss.or(replica.state().possible_loss().map(|loss| (id, loss)));
         if replica.status().is_long_leaderless(now) {
             self.replicas.leaderless += 1;
         } else {

@@ -138,6 +138,7 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
                 R::append(CORE, put("def", 0).encode()),
                 operate(CORE, Operation::Describe),
                 operate(PARTITION, Operation::BeginRecoveryEpoch(RecoveryEpoch(1))),
+                operate(PARTITION, Operation::ClearAlarm { seen: RecoveryEpoch(1) }),
                 // The prefix `de` covers more keys than the granted `def`.
                 query(Query::List { prefix: b"de".into(), after: None }),
                 query(Query::Accounts(PrincipalId::NONE)),

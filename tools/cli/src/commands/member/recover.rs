@@ -100,6 +100,9 @@ pub(crate) enum Command {
     /// Skip a metadata entry that no node can apply
     #[command(after_help = crate::commands::skip_entry::EXAMPLES)]
     SkipEntry(crate::commands::skip_entry::Args),
+    /// Clear the alarm that a partition may have given up records
+    #[command(after_help = crate::commands::clear_alarm::EXAMPLES)]
+    ClearAlarm(crate::commands::clear_alarm::Args),
 }
 
 #[derive(clap::Args, Debug)]
@@ -180,6 +183,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Apply(args) => apply(&args),
         Command::Name(args) => name_orphans(args),
         Command::SkipEntry(args) => crate::commands::skip_entry::run(&args),
+        Command::ClearAlarm(args) => crate::commands::clear_alarm::run(&args),
     }
 }
 

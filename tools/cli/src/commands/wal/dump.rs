@@ -246,6 +246,9 @@ enum StateChange {
     SessionEnd {
         ended_session: u64,
     },
+    ClearAlarm {
+        cleared_alarm: &'static str,
+    },
     #[serde(rename = "TakeOver")]
     AcquireWriter {
         writer_token: u64,
@@ -286,6 +289,9 @@ impl StateChange {
                 expiry_ms,
                 cursor_token: token,
             },
+            Content::ClearAlarm => {
+                StateChange::ClearAlarm { cleared_alarm: tidelog::status::AlarmKind::PossibleLoss.name() }
+            }
             Content::Import(import) => StateChange::Import { import: format!("{import:?}") },
             Content::None
             | Content::Session { .. }
@@ -301,6 +307,7 @@ impl std::fmt::Display for StateChange {
         match self {
             StateChange::Import { import } => f.write_str(import),
             StateChange::SessionEnd { ended_session } => write!(f, "ends session {ended_session}"),
+            StateChange::ClearAlarm { cleared_alarm } => write!(f, "clears the alarm {cleared_alarm}"),
             StateChange::AcquireWriter { writer_token } => {
                 write!(f, "acquires the writer with fencing token {writer_token}")
             }

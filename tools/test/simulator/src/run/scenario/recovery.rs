@@ -11,9 +11,10 @@ use tidelog_net::client::admin::{
     Admin, Consent, Nodes, PartitionPlan, Recovery, RecoveryError, RecoveryOutlook, RecoveryPlan,
 };
 use tidelog_net::client::logs::LogChange;
-use tidelog_net::client::positions::Generation;
+use tidelog_net::client::positions::{Generation, RecoveryEpoch};
 use tidelog_net::client::reads::{Start, TailError, TailEvent};
-use tidelog_net::client::status::PartitionStatus;
+use tidelog_net::client::status::{AlarmKind, PartitionStatus, PossibleLoss};
+use tidelog_net::client::wire::{Operation, Request};
 use tidelog_net::client::writes::{Sequence, SessionKey, SessionRef};
 use tidelog_types::Suspended;
 
@@ -283,6 +284,115 @@ fn single_voter_truncates_torn_write_automatically() {
             assert!(s.generation(P0) > generation_before + Generation::PER_RECOVERY_EPOCH);
         });
     }
+}
+
+/// Returns the text of a node's alarm about a possible loss.
+fn loss_alarm(s: &Scenario, node: u64) -> Option<String> {
+    s.status(node)
+        .alarms
+        .into_iter()
+        .find(|alarm| alarm.kind == AlarmKind::PossibleLoss)
+        .map(|alarm| alarm.text)
+}
+
+/// Returns the possible loss of a partition, on which the running nodes must agree.
+#[track_caller]
+fn possible_loss(s: &Scenario, partition: PartitionId) -> Option<PossibleLoss> {
+    s.leader(partition);
+    s.run_for(secs(3));
+    let replicas = running_nodes(s).into_iter().map(|node| replica_status(s, node, partition).unwrap());
+    let losses = Vec::from_iter(replicas.map(|replica| replica.possible_loss));
+    assert!(losses.iter().all(|loss| *loss == losses[0]), "{losses:?}");
+    losses[0]
+}
+
+fn clear_alarm(s: &Scenario, partition: PartitionId, seen: RecoveryEpoch) -> Result<(), Error> {
+    let request = ClientRequest::new(Request::operate(partition, Operation::ClearAlarm { seen }));
+    s.wait(s.client_of(&running_nodes(s)).handle.request(request)).map(drop)
+}
+
+/// The process that leads has not truncated anything itself.
+#[test]
+fn truncation_raises_alarm_despite_crash_before_first_entry() {
+    scenario_with(single_node, |s| {
+        s.leader(P0);
+        allow_data_loss(s);
+        let torn_index = tear_write(s, 1);
+        s.start(1);
+        s.wait_until(WAIT_TIMEOUT, "the new recovery epoch is durable", || {
+            s.replica(1, P0).is_some_and(|replica| replica.status().durable_generation.recovery_epoch().0 > 0)
+        });
+        assert!(s.replica(1, P0).unwrap().watermarks().high_water.0 < torn_index);
+        s.crash(1);
+        s.start(1);
+        assert_eq!(possible_loss(s, P0).map(|loss| loss.first_offset), Some(Offset(1)));
+        assert_eq!(
+            loss_alarm(s, 1).unwrap(),
+            "partition 0 of log default may have given up records from offset 1 on"
+        );
+        assert_eq!(append_record(s).offsets.start, Offset(1));
+    });
+}
+
+#[test]
+fn alarm_survives_trim_and_restarts_until_its_newest_epoch_is_cleared() {
+    scenario_with(Profile::limit_follower_lag, |s| {
+        let begin_recovery_epoch = || {
+            s.stop(1);
+            s.world.restore_image_as_copy(1, &s.world.disk_image(1));
+            adopt(s, 1, false);
+            s.start(1);
+            s.run_for(secs(3));
+        };
+        append_record(s);
+        s.wait_for_convergence();
+        assert_eq!((possible_loss(s, P0), possible_loss(s, CORE)), (None, None));
+        allow_data_loss(s);
+        s.kill(3);
+        begin_recovery_epoch();
+        let seen = possible_loss(s, P0).unwrap().recovery_epoch;
+        append_record(s);
+        begin_recovery_epoch();
+        assert_eq!(
+            clear_alarm(s, P0, seen),
+            Err(Error::Rejected(RequestError::Diverged { from: Offset(1) }))
+        );
+
+        // Node 3 learns of both recovery epochs only from a snapshot point.
+        let partition = s.client_of(&[1, 2]).partition(P0);
+        let last = (0..20).map(|_| s.wait(partition.append(vec![7; 5000])).unwrap()).last().unwrap();
+        s.wait(partition.trim(last.offsets.end)).unwrap();
+        s.wait_until(WAIT_TIMEOUT, "the first entries of both epochs are removed", || {
+            [1, 2].iter().all(|node| replica_status(s, *node, P0).unwrap().low_water.0 > last.index.0 - 20)
+        });
+        s.start(3);
+        let loss = PossibleLoss { first_offset: Offset(1), recovery_epoch: RecoveryEpoch(2) };
+        assert_eq!(possible_loss(s, P0), Some(loss));
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+        s.start_all();
+        assert_eq!(possible_loss(s, P0), Some(loss));
+
+        for partition in s.partitions().into_iter().filter(|partition| *partition != CORE) {
+            (0..2).for_each(|_| clear_alarm(s, partition, loss.recovery_epoch).unwrap());
+        }
+        assert_eq!(possible_loss(s, P0), None);
+        assert!(loss_alarm(s, 3).unwrap().starts_with("the consistent core may have given up"));
+        clear_alarm(s, CORE, loss.recovery_epoch).unwrap();
+        s.nodes().into_iter().for_each(|node| s.stop(node));
+        s.start_all();
+        assert_eq!((possible_loss(s, P0), possible_loss(s, CORE)), (None, None));
+        assert!(s.nodes().into_iter().all(|node| loss_alarm(s, node).is_none()));
+    });
+}
+
+#[test]
+fn recovery_by_operator_raises_no_alarm() {
+    scenario(|s| {
+        make_node_1_lag(s);
+        recover_from_node_1(s);
+        assert!(s.generation(P0) > Generation::PER_RECOVERY_EPOCH);
+        assert_eq!((possible_loss(s, P0), possible_loss(s, CORE), loss_alarm(s, 1)), (None, None, None));
+    });
 }
 
 /// The consistent core has lost two of its three voters. A voter and a learner remain.
