@@ -27,6 +27,9 @@
 //!   retention. Its [`Replica`] wraps a [`raft::Raft`], and decides which requests become entries. Its [`PartitionLog`]
 //!   is the state that follows from the entries, which Raft keeps in step with its log.
 //!
+//! Two helpers decide what a replica fetches from its peers: the [`RepairPlanner`] requests corrupt entries, and
+//! [`StateTransfer`] decides about a snapshot for the state machine.
+//!
 //! **A proposal**
 //! 1. `partition/admission.rs` checks the proposal against the sessions at the end of the log
 //!    (`partition/log/sessions/`), and `partition/rules.rs` checks it against the partition's state there
@@ -128,6 +131,8 @@
 mod codec;
 mod partition;
 pub mod raft;
+mod repair_planner;
+mod state_transfer;
 
 pub use codec::{DecodeError, LoadError};
 pub use partition::{
@@ -143,3 +148,5 @@ pub use raft::{
     RECOVERY_GENERATION_GAP, ReadOutcome, Reconfiguration, RecoveryRejected, RepairMessage, Role, RoundKind,
     SharedValues, Status, TransferError, Unavailable, Watermarks,
 };
+pub use repair_planner::{FetchBudget, RepairPlanner, RepairStep};
+pub use state_transfer::{Installation, MachineProgress, StateTransfer};

@@ -1,7 +1,7 @@
 //! Fixtures for the partition's unit tests.
 
 pub(crate) use crate::raft::fixtures::{clock, position};
-use crate::{Config, Configuration, RestoredState};
+use crate::{Config, Configuration, Replica, RestoredState};
 use core::time::Duration;
 use tidelog_types::{
     BatchHead, Control, EntryMeta, Generation, Index, NodeId, Offset, PartitionId, Position, RecordKind,
@@ -70,4 +70,14 @@ pub(crate) fn two_entries() -> RestoredState {
     restored.entry(&entry(2, 1, 1));
     assert_eq!(restored.check(), Ok(()));
     restored
+}
+
+/// Returns node 1 of three voters, whose log has ten committed entries of generation 1 before `extend_log` changes it.
+pub(crate) fn follower(extend_log: impl FnOnce(&mut RestoredState)) -> Replica {
+    let mut log = two_entries();
+    (3..=10).for_each(|index| log.entry(&entry(index, 1, 1)));
+    log.high_water(Index(10));
+    extend_log(&mut log);
+    let configuration = Configuration::new((1..=3).map(NodeId).collect());
+    Replica::new(Config { configuration, ..config() }, log, clock(0))
 }

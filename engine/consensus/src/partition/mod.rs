@@ -14,7 +14,7 @@ mod checkpoint;
 mod compaction;
 mod config;
 #[cfg(test)]
-mod fixtures;
+pub(crate) mod fixtures;
 mod import;
 mod limits;
 mod log;
@@ -44,7 +44,7 @@ use checkpoint::Checkpoint;
 use core::ops::{Deref, DerefMut};
 use core::time::Duration;
 use log::LogOptions;
-use tidelog_types::{Clock, Offset};
+use tidelog_types::{Clock, Index, Offset};
 
 const _: () = assert!(FENCES_MAX <= u16::MAX as usize, "`LogOptions` stores the limit in 16 bits");
 
@@ -110,6 +110,20 @@ impl Replica {
     /// See [`Self::set_expects_settings`].
     pub fn expects_settings(&self) -> bool {
         self.options().expects_settings
+    }
+
+    /// Returns the index below which entries could be removed if the log start were `log_start`. `last_in_snapshot` is
+    /// the last entry that this node's usable snapshot covers.
+    #[inline]
+    pub fn removable_below(&self, log_start: Index, last_in_snapshot: Index) -> Index {
+        let after_snapshot = last_in_snapshot.next();
+        if !self.expects_settings() && !self.raft.log().newest_state().retains_entries() {
+            after_snapshot.max(if self.raft.environment().has_state_machine { Index::ZERO } else { log_start })
+        } else if self.raft.environment().has_state_machine {
+            log_start.min(after_snapshot) // after a restart, the state machine needs the entries after the snapshot
+        } else {
+            log_start
+        }
     }
 
     /// Whether the log's settings must precede its records, and have not been appended yet.

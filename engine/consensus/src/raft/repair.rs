@@ -28,7 +28,7 @@ use super::{DerivedState, Raft, RoleState};
 use crate::raft::effects::{Effects, LogOpKind};
 use crate::raft::log::corruption::CorruptRange;
 use crate::raft::membership::Member;
-use crate::raft::message::Entries;
+use crate::raft::message::{Entries, RepairMessage};
 use tidelog_types::{Clock, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
 /// The denials that an elected candidate with corrupt entries has collected.
@@ -239,6 +239,18 @@ impl<S: DerivedState> Raft<S> {
             from = end.next();
         }
         self.suppliable_up_to(from, last, generation).map(|last| (from, last))
+    }
+
+    /// Returns the response to a request for `entry`, which this replica [cannot supply](Self::intact_range).
+    pub fn report_missing(&self, entry: Position) -> RepairMessage {
+        RepairMessage::Missing {
+            generation: entry.generation,
+            first: entry.index,
+            // The peer may conclude from a denial that the entry was never committed. So unless this log certainly
+            // does not contain the entry, report it as corrupt.
+            corrupt: !self.log.denies(entry),
+            durable_generation: self.tickets.durable_generation(),
+        }
     }
 
     /// Returns the last index that this replica may count as locally durable. It stops before the first corrupt entry

@@ -76,13 +76,13 @@ use publisher::Publisher;
 use read::{ReadHandler, ReadQueue, committed_bounds};
 use repair::Repairer;
 use replication::Replicator;
-use retention::{IDLE_CHECK_INTERVAL, Installation, Retainer, RetentionView, Snapshotter};
+use retention::{IDLE_CHECK_INTERVAL, Retainer, RetentionView, Snapshotter};
 use schedule::ScheduleState;
 use std::mem::take;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{CorruptRange, Input, LogOpKind, Observation, Replica, SharedValues, SnapshotMeta};
+use tidelog_consensus::{CorruptRange, Input, Installation, LogOpKind, Observation, Replica, SharedValues, SnapshotMeta};
 use tidelog_metadata::Core;
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Ticket};
@@ -287,7 +287,7 @@ impl PartitionReplica {
         }
         while self.with_reader(cx, |reader| reader.expire_next()) {}
         self.poll_repair(cx);
-        if self.repairer.is_snapshot_point_fetch_due(&self.replica, cx.clock.now) {
+        if self.repairer.planner.is_snapshot_point_fetch_due(&self.replica, cx.clock.now) {
             self.repair_handler(cx).fetch_snapshot_point();
         }
         // Apply entries that were already committed and durable when the WAL was opened, and retry rejected WAL reads.
@@ -307,7 +307,7 @@ impl PartitionReplica {
             }
         };
         if self.replica.needed_snapshot_point().is_some() || self.is_corrupt() {
-            consider(self.repairer.deadline(&self.replica));
+            consider(self.repairer.planner.deadline(&self.replica));
         }
         if needs_retention {
             consider(self.retainer.deadline(self.retention_view()));
@@ -564,9 +564,9 @@ impl PartitionReplica {
     }
 
     /// See [`Repairer::start`].
-    pub(crate) fn on_corruption_at_open(&mut self, clock: Clock, location: &str) {
+    pub(crate) fn on_corruption_at_open(&mut self, location: &str) {
         if self.is_corrupt() {
-            self.repairer.start(&self.replica, clock.now, location);
+            self.repairer.start(&self.replica, location);
         }
     }
 

@@ -15,7 +15,7 @@ use super::wal_load::{CatchUpThrottle, WalLoad};
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::QueueLevel;
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_consensus::Member;
+use tidelog_consensus::{FetchBudget, Member};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Index, Lsn, Monotonic, NodeId, PartitionId};
 use tidelog_wal::{ReadId, ReadLocality};
@@ -35,9 +35,6 @@ const QUEUED_READS_MAX: usize = 16 << 10;
 
 /// The maximum number of disk reads for peers whose log is corrupt.
 const REPAIR_READS_MAX: usize = 2;
-/// The maximum number of outstanding requests with which this shard fetches replacements for corrupt entries from
-/// peers.
-const REPAIR_FETCHES_MAX: usize = 4;
 
 /// The purpose of a disk read.
 #[derive(Debug)]
@@ -101,7 +98,7 @@ pub(crate) struct ReadScheduler {
     /// The number of disk reads in flight for peers whose log is corrupt.
     repair_reads: usize,
     /// The number of outstanding requests to peers for replacements of this shard's corrupt entries.
-    repair_fetches: usize,
+    pub(crate) repair_fetches: FetchBudget,
     in_flight: BTreeMap<ReadId, ReadPurpose>,
     /// The number of client reads that this tick has handled, and their bytes.
     tick_reads: usize,
@@ -287,18 +284,6 @@ impl ReadScheduler {
         self.client_queues
             .iter_mut()
             .for_each(|queue| queue.retain_mut(|(_, request)| request.remove_readers(&should_remove)));
-    }
-
-    /// Counts a new request to a peer for replacements of corrupt entries. Returns `false` if too many are outstanding.
-    pub(crate) fn begin_fetch(&mut self) -> bool {
-        let has_room = self.repair_fetches < REPAIR_FETCHES_MAX;
-        self.repair_fetches += usize::from(has_room);
-        has_room
-    }
-
-    /// Records that a request for replacements of corrupt entries has completed or was abandoned.
-    pub(crate) fn end_fetch(&mut self) {
-        self.repair_fetches -= 1;
     }
 
     /// The lowest index that any in-flight client read of this partition may need.

@@ -32,7 +32,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_consensus::{Member, SnapshotMeta};
+use tidelog_consensus::{Member, SnapshotMeta, StateTransfer};
 use tidelog_io::{IoError, IoErrorKind, Op, Output};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
@@ -297,7 +297,7 @@ impl SnapshotReceiver {
                 // partitions in that case.
                 ReceiveStage::Install
                     if job.source.is_some_and(|(_, covered)| {
-                        replica.retention_view().awaits_entries(covered.index)
+                        StateTransfer::awaits_entries(replica.replica(), covered)
                     }) && (replica.replica().leader().is_some() || self.pending.is_empty()) =>
                 {
                     self.resume_at = now.after(POLL_DELAY);
@@ -385,7 +385,7 @@ impl FetchJob {
     /// Requests the next chunk from the peer that sent the current file, or else from the next peer in round-robin
     /// order.
     fn request_chunk(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) {
-        let sources = replica.retention_view().snapshot_sources();
+        let sources = StateTransfer::sources(replica.replica());
         let is_current_source = |member: &&Member| self.source.is_some_and(|(node, _)| node == member.node);
         let current_peer =
             sources.iter().find(is_current_source).filter(|_| self.attempts < PEER_ATTEMPTS_MAX);

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
-use tidelog_consensus::Replica;
+use tidelog_consensus::{MachineProgress, Replica};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{Index, Monotonic, Offset, PartitionId, Position, record};
 use tidelog_wal::RecordRange;
@@ -145,6 +145,19 @@ impl Applier {
     /// The last entry that the state machine has applied, or that it will get from a snapshot.
     pub(crate) fn applied_or_floor(&self) -> Index {
         self.machine().map_or(self.log_floor, |machine| machine.applied().max(self.log_floor))
+    }
+
+    /// How far the state machine has come, if there is one.
+    #[inline]
+    pub(crate) fn progress(&self, replica: &Replica) -> Option<MachineProgress> {
+        let machine = self.machine()?;
+        let is_restoring_locally = self.is_restoring() && !replica.environment().missing_state;
+        Some(MachineProgress {
+            applied: self.applied_or_floor(),
+            is_on_disk: machine.is_on_disk(),
+            is_loading: is_restoring_locally || machine.is_opening() || machine.has_unmarked_snapshot(),
+            failed_at: machine.stall().map(CoreStall::index),
+        })
     }
 
     /// The applied index as readers see it. It is capped at the high-water mark, because the state machine itself may

@@ -54,7 +54,7 @@ impl<'a> MachineView<'a> {
     /// restore it.
     ///
     /// The replica cannot rebuild the state in the meantime, so the commit of a new append must not depend on it (see
-    /// `truncate_to_committed` in `replication`). It also does not stand for election.
+    /// [`tidelog_consensus::StateTransfer::accepted_count`]). It also does not stand for election.
     pub(crate) fn is_missing_state(self) -> bool {
         self.replica.environment().missing_state
     }

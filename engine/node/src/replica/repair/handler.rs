@@ -6,13 +6,13 @@
 //! If no replica has the entries any more, the peer requests a *snapshot point* instead: the last entry before the
 //! retained log, with the log's state at that entry.
 
-use super::repairer::{RepairStep, Repairer};
+use super::repairer::Repairer;
 use crate::model::transport::PeerBody;
 use crate::replica::ports::{LogReader, Peers};
 use crate::replica::records::snapshot_point_record;
 use crate::services::ReadPurpose;
 use tidelog_consensus::{
-    CorruptRange, Effects, Entries, Input, Member, RepairMessage, Replica, SnapshotPoint,
+    CorruptRange, Effects, Entries, Member, RepairMessage, RepairPlanner, RepairStep, Replica, SnapshotPoint,
 };
 use tidelog_io::BufferList;
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -45,11 +45,11 @@ pub(crate) enum RepairOutcome {
 }
 
 impl RepairHandler<'_> {
-    fn step(&mut self) -> (&mut Repairer, RepairStep<'_>) {
-        let (id, clock) = (self.id, self.clock);
+    fn step(&mut self) -> (&mut RepairPlanner, RepairStep<'_>) {
+        let budget = &mut self.log.scheduler.repair_fetches;
         (
-            self.repairer,
-            RepairStep { id, replica: self.replica, clock, effects: self.effects, reads: self.log.scheduler },
+            &mut self.repairer.planner,
+            RepairStep { replica: self.replica, clock: self.clock, effects: self.effects, budget },
         )
     }
 
@@ -59,39 +59,48 @@ impl RepairHandler<'_> {
 
     /// Marks a range of entries as corrupt. The caller executes the protocol's effects.
     pub(crate) fn mark_corrupt(&mut self, range: CorruptRange) {
-        let (repairer, step) = self.step();
-        repairer.mark_corrupt(step, range);
+        let (planner, step) = self.step();
+        if planner.mark_corrupt(step, range) {
+            tracing::error!(
+                partition = %self.id, first = %range.first, last = %range.last, generation = %range.generation,
+                corrupt = self.replica.log().corrupt_entries(),
+                "corruption found; the corrupt entries are not served{}",
+                if self.replica.is_sole_member() { ", and there is no other replica to fetch them from" } else { ", and will be fetched from the other replicas" }
+            );
+        }
     }
 
-    /// See [`Repairer::truncate_torn_write`]. If it returns `true`, the caller executes the protocol's effects.
+    /// See [`RepairPlanner::truncate_torn_write`]. If it returns `true`, the caller executes the protocol's effects.
     pub(crate) fn truncate_torn_write(&mut self) -> bool {
-        let (repairer, step) = self.step();
-        repairer.truncate_torn_write(step)
+        let (planner, step) = self.step();
+        let is_truncated = planner.truncate_torn_write(step);
+        if is_truncated {
+            let first = self.replica.log().last().index.next();
+            tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is truncated before it");
+        }
+        is_truncated
     }
 
     /// Requests the current corrupt range, unless a request is outstanding.
     pub(crate) fn fetch_entries(&mut self) {
-        let now = self.clock.now;
-        let Some((range, sources)) = self.repairer.next_fetch(self.id, self.replica, now, self.log.scheduler)
-        else {
-            return;
-        };
-        let CorruptRange { first, last, generation } = range;
+        self.repairer.observe(self.replica);
+        let (planner, step) = self.step();
+        let Some((request, sources)) = planner.next_fetch(step) else { return };
         let mut any_request_sent = false;
         for source in sources {
-            any_request_sent |= self.send(source, RepairMessage::Fetch { generation, first, last });
+            any_request_sent |= self.send(source, request.clone());
         }
         if !any_request_sent {
-            let made_progress = false;
-            self.repairer.end_fetch(self.log.scheduler, now, made_progress);
+            let (planner, step) = self.step();
+            planner.on_send_failed(step);
         }
     }
 
     /// Requests a snapshot point from the next peer.
     pub(crate) fn fetch_snapshot_point(&mut self) {
-        if let Some(source) = self.repairer.next_snapshot_point_source(self.replica, self.clock.now) {
-            let removed = self.replica.needed_snapshot_point().unwrap_or(Index::ZERO);
-            self.send(source, RepairMessage::FetchSnapshotPoint { removed });
+        let planner = &mut self.repairer.planner;
+        if let Some((request, source)) = planner.next_snapshot_point_fetch(self.replica, self.clock.now) {
+            self.send(source, request);
         }
     }
 
@@ -119,14 +128,19 @@ impl RepairHandler<'_> {
                 RepairOutcome::Stepped
             }
             RepairMessage::Missing { generation, first, corrupt, durable_generation } => {
-                let (repairer, step) = self.step();
+                let (planner, step) = self.step();
                 let denied_in_generation = (!corrupt).then_some(durable_generation);
-                repairer.on_missing(step, from, Position::new(first, generation), denied_in_generation);
-                if corrupt { RepairOutcome::Done } else { RepairOutcome::Stepped }
+                if planner.on_missing(step, from, Position::new(first, generation), denied_in_generation) {
+                    tracing::warn!(
+                        partition = %self.id, %first, %generation,
+                        "no quorum can ever have had this corrupt entry, so it was never committed: the log is truncated before it"
+                    );
+                }
+                RepairOutcome::Stepped
             }
             RepairMessage::Fetched { generation, first, count } => {
                 let first = Position::new(first, generation);
-                if !self.repairer.accepts(self.replica, first, count, entries.metas) {
+                if !self.repairer.planner.accepts(self.replica, first, count, entries.metas) {
                     return RepairOutcome::Done;
                 }
                 // Entries that do not fit are requested again.
@@ -137,17 +151,19 @@ impl RepairHandler<'_> {
                         RepairOutcome::NoRoom
                     };
                 }
-                let (repairer, step) = self.step();
-                repairer.on_fetched(step, from, first, Entries { metas: fitting_metas, ..entries });
+                let (planner, step) = self.step();
+                if planner.on_fetched(step, from, first, Entries { metas: fitting_metas, ..entries }) {
+                    tracing::info!(partition = %self.id, %from, first = %first.index, entries = fitting_metas.len(), "received intact copies of corrupt entries");
+                }
                 RepairOutcome::Repaired
             }
         }
     }
 
     fn on_snapshot_point(&mut self, from: Member, snapshot_point: &SnapshotPoint) {
-        self.repairer.record_peer_log_start(snapshot_point.committed_log_start());
         let corrupt = self.replica.log().corrupt_entries();
-        if self.replica.handle(self.clock, Input::SnapshotPoint(snapshot_point), self.effects) {
+        let (planner, step) = self.step();
+        if planner.on_snapshot_point(step, snapshot_point) {
             tracing::warn!(
                 partition = %self.id, from = %from.node, first = %snapshot_point.start().index.next(), corrupt,
                 "the log now begins at a later entry: no replica retains the corrupt entries before it, and readers do not see them"
@@ -165,11 +181,7 @@ impl RepairHandler<'_> {
             self.clock.now,
         );
         let Some((first_intact, last)) = intact_range else {
-            // The peer may conclude from a denial that the entry was never committed. So unless this log certainly
-            // does not contain the entry, report it as corrupt.
-            let corrupt = !self.replica.log().denies(Position::new(first, generation));
-            let durable_generation = self.replica.status().durable_generation;
-            self.send(to, RepairMessage::Missing { generation, first, corrupt, durable_generation });
+            self.send(to, self.replica.report_missing(Position::new(first, generation)));
             return;
         };
         // If there is no room now, the peer asks again, here or elsewhere.

@@ -2,13 +2,14 @@
 //!
 //! | File | Subject |
 //! |---|---|
-//! | `repairer` | the [`Repairer`], which decides without I/O which peer is asked for which entries, and when |
+//! | `repairer` | the [`Repairer`], which holds the repair state and reports corruption |
 //! | `peer_requests` | what peers have recently requested from this replica |
 //! | `handler` | the [`RepairHandler`], which sends the requests and handles the messages of peers |
 //!
 //! - **Guarantees.** No corrupt entry is sent to anyone. Only the verified records of a peer's response are used.
 //! - **Out of scope.** Repair works without a leader, so nothing here depends on leadership. The repaired entries are
-//!   not written here, because the consensus protocol requests that write through its effects.
+//!   not written here, because the consensus protocol requests that write through its effects. Its
+//!   [`tidelog_consensus::RepairPlanner`] decides which peer is asked for which entries, and when.
 
 mod handler;
 mod peer_requests;

@@ -11,7 +11,7 @@ use crate::replica::apply::MachineView;
 use crate::replica::retention::{Retainer, RetentionView};
 use crate::replica::write::count_up_to_deletion;
 use bytes::Bytes;
-use tidelog_consensus::{Append, Entries, ImmediateMessage, Message, Reconfiguration, SnapshotPoint};
+use tidelog_consensus::{Append, Entries, ImmediateMessage, Message, Reconfiguration, Replica, SnapshotPoint, StateTransfer};
 use tidelog_types::{EntryMeta, Index, NodeId, PartitionId, RecordKind, record};
 
 /// The maximum number of entries with reserved space that are accepted from one message.
@@ -45,10 +45,7 @@ impl Headers {
             return None;
         }
         if machine.is_missing_state() {
-            // A snapshot mark is the WAL record that names the last entry of a local snapshot. If it covers the removed
-            // entries, this replica once had the state.
-            let state_was_lost = replica.log().snapshot().index >= replica.log().snapshot_point().index;
-            truncate_to_committed(body, records, &mut self.metas, state_was_lost);
+            truncate_to_accepted(replica, body, records, &mut self.metas);
         } else if self.snapshot_point.is_some()
             && machine.applier.machine().is_some()
             && (machine.is_restoring() || replica.status().snapshot_mark_pending)
@@ -111,25 +108,18 @@ impl Headers {
     }
 }
 
-/// Truncates an append after its last committed entry. The leader resends the others.
-///
-/// If `state_was_lost` is set, the replica also accepts the entries up to the leader's first entry of its generation.
-/// Until that entry is committed, the leader may know of too few commits to provide a snapshot.
-fn truncate_to_committed(
+/// Truncates an append to the entries that a replica [accepts](StateTransfer::accepted_count) while it is missing its
+/// state. The leader resends the others.
+fn truncate_to_accepted(
+    replica: &Replica,
     message: &mut PeerBody,
     records: &mut Bytes,
     metas: &mut Vec<EntryMeta>,
-    state_was_lost: bool,
 ) {
     if let PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(append))) = message
         && append.count == metas.len() as u64
     {
-        let is_up_to_leaders_first_entry =
-            |meta: &EntryMeta| state_was_lost && meta.prev_generation < append.generation;
-        let is_accepted = |meta: &&EntryMeta| {
-            meta.position.index <= append.high_water || is_up_to_leaders_first_entry(meta)
-        };
-        metas.truncate(metas.iter().take_while(is_accepted).count());
+        metas.truncate(StateTransfer::accepted_count(replica, append, metas));
         records.truncate(metas.iter().map(|meta| meta.record_bytes as usize).sum());
         append.count = metas.len() as u64;
     }
@@ -174,7 +164,7 @@ pub(crate) fn count_for_full_disk(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{entry_range, header};
+    use crate::replica::testing::{entry_range, follower, header};
     use tidelog_types::Generation;
 
     #[test]
@@ -188,8 +178,8 @@ mod tests {
         let (mut message, mut records) = (append(4), entry_range(5, 8).buffers.remove(0));
         let mut metas = (5..=8).map(|index| header(index).meta()).collect();
         // The message carries the entries 5 to 8, of which 5 and 6 are committed.
-        let state_was_lost = false;
-        truncate_to_committed(&mut message, &mut records, &mut metas, state_was_lost);
+        let replica = follower(|log| log.snapshot_point(header(20).position(), false, None));
+        truncate_to_accepted(&replica, &mut message, &mut records, &mut metas);
         assert_eq!((message, records, metas.len()), (append(2), entry_range(5, 6).buffers.remove(0), 2));
     }
 

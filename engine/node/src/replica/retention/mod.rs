@@ -15,5 +15,5 @@ mod snapshotter;
 mod view;
 
 pub(crate) use retainer::{IDLE_CHECK_INTERVAL, Retainer};
-pub(crate) use snapshotter::{Installation, SnapshotInput, SnapshotOffer, SnapshotStart, Snapshotter};
+pub(crate) use snapshotter::{SnapshotInput, SnapshotOffer, SnapshotStart, Snapshotter};
 pub(crate) use view::RetentionView;

@@ -744,7 +744,7 @@ mod tests {
             let (first, last, mut repairer) = (Index(first), Index(last), Repairer::default());
             let range = CorruptRange { first, last, generation: Generation(1) };
             replica.handle(CLOCK, Input::Corrupt(range), &mut Default::default());
-            (2..=3).for_each(|peer| repairer.record_missing_on(&replica, NodeId(peer), first));
+            (2..=3).for_each(|peer| repairer.planner.record_missing_on(&replica, NodeId(peer), first));
             removable_below(&replica, &repairer)
         };
         assert_eq!([released_for(3, 4), released_for(8, 9), released_for(9, 9)], [1, 1, 1].map(Index));

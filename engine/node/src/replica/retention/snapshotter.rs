@@ -1,13 +1,9 @@
-//! A replica's decisions about snapshots: whether a snapshot can begin, which snapshot a peer is offered, and whether a
-//! snapshot fetched from a peer can be installed.
+//! A replica's decisions about its own snapshots: whether a snapshot can begin, and which snapshot a peer is offered.
+//! [`StateTransfer`] decides whether the replica needs a peer's snapshot.
 //!
 //! A snapshot file only takes effect once its *snapshot mark*, a WAL record that names the last covered entry, is
 //! durable. The mark follows the covered entries in the WAL, so it never covers more than the durable log, and it never
 //! moves back.
-//!
-//! A replica is *missing its state* if its state machine needs entries that the log has removed, so that only a peer's
-//! snapshot can restore it. A *snapshot point* is the last entry before the retained log, with the log's own state at
-//! that entry. Unlike a snapshot, it contains nothing of the state machine.
 //!
 //! Snapshot files and their transfer between nodes are handled by the shard (`crate::snapshot`).
 
@@ -17,7 +13,7 @@ use crate::replica::apply::{Applier, CapturedState, Machine, SnapshotPurpose};
 use crate::replica::members::StateCopies;
 use crate::replica::repair::Repairer;
 use crate::services::{CallHandle, Lane};
-use tidelog_consensus::{Effects, Input, Member, Replica, SnapshotMeta};
+use tidelog_consensus::{Effects, Installation, Replica, SnapshotMeta, StateTransfer};
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, Position};
 
@@ -111,9 +107,8 @@ impl Snapshotter<'_> {
         self.retainer.record_fetcher(now, peer, covered_index);
     }
 
-    /// Installs a snapshot that was fetched from the peer `from` and is complete on disk. The log then begins after the
-    /// snapshot, unless it was already reset to a snapshot point. The state machine is restored once this change is
-    /// durable.
+    /// Installs a snapshot that was fetched from the peer `from` and is complete on disk, and tells the state machine.
+    /// See [`StateTransfer::install`].
     pub(crate) fn install(
         &mut self,
         clock: Clock,
@@ -121,34 +116,17 @@ impl Snapshotter<'_> {
         from: NodeId,
         effects: &mut Effects,
     ) -> Installation {
-        let view = self.view();
-        let (covered, snapshot_mark) = (meta.position(), self.replica.log().snapshot());
-        if view.required_snapshot_index().is_none() || view.awaits_entries(covered.index) {
-            return Installation::Obsolete;
-        }
-        if view.is_missing_state() && !self.replica.status().needs_snapshot {
-            if view.required_snapshot_index().is_some_and(|min_index| covered.index < min_index)
-                || !self.replica.accepts_snapshot(covered)
-            {
-                return Installation::Obsolete;
-            } else if covered <= snapshot_mark {
-                self.applier
-                    .machine_mut()
-                    .into_iter()
-                    .for_each(|machine| machine.on_snapshot_fetched(covered, snapshot_mark));
-                return Installation::StateOnly;
+        let transfer =
+            StateTransfer { machine: self.applier.progress(self.replica), repairs: &self.repairer.planner };
+        let installation = transfer.install(self.replica, clock, meta, from, effects);
+        match (installation, self.applier.machine_mut()) {
+            (Installation::StateOnly, Some(machine)) => {
+                machine.on_snapshot_fetched(meta.position(), self.replica.log().snapshot())
             }
-            self.replica.handle(clock, Input::SnapshotTaken(covered), effects);
-        } else if view.awaits_snapshot_point(meta)
-            || !self.replica.handle(clock, Input::Snapshot(from, meta), effects)
-        {
-            return Installation::Obsolete;
+            (Installation::MarkPending, _) => self.applier.skip_to(meta.position().index),
+            _ => {}
         }
-        // Later entries are written to the WAL after the snapshot mark, so none of them is acknowledged before the mark
-        // is durable.
-        self.replica.environment_mut().missing_state = false;
-        self.applier.skip_to(covered.index);
-        Installation::MarkPending
+        installation
     }
 
     fn view(&self) -> RetentionView<'_> {
@@ -165,74 +143,8 @@ impl RetentionView<'_> {
     /// If this replica needs a peer's snapshot to catch up, returns the lowest index that the snapshot must cover.
     #[inline]
     pub(crate) fn required_snapshot_index(&self) -> Option<Index> {
-        let may_need_snapshot = self.applier.machine().is_some()
-            || self.is_missing_state()
-            || self.replica.status().needs_snapshot;
-        if may_need_snapshot { self.compute_required_snapshot_index() } else { None }
-    }
-
-    fn compute_required_snapshot_index(self) -> Option<Index> {
-        if self.replica.is_sole_member()
-            || self.replica.is_leader()
-            || self.applier.is_restoring() && !self.is_missing_state()
-        {
-            return None;
-        }
-        if self
-            .applier
-            .machine()
-            .is_some_and(|machine| machine.is_opening() || machine.has_unmarked_snapshot())
-        {
-            return None;
-        }
-        if self.replica.status().needs_snapshot {
-            return Some(self.replica.watermarks().high_water.next());
-        }
-        if self.is_missing_state() {
-            // An in-memory state survives a restart only through a snapshot with a snapshot mark, and that mark never
-            // moves back.
-            let is_on_disk = self.applier.machine().is_some_and(Machine::is_on_disk);
-            let snapshot_mark = if is_on_disk { Index::ZERO } else { self.replica.log().snapshot().index };
-            return Some(self.applier.applied_or_floor().max(snapshot_mark).max(Index(1)));
-        }
-        // The consistent core's state machine has failed at an entry, so only a snapshot that covers it can help.
-        if let Some(stall) = self.applier.stall() {
-            return Some(stall.index());
-        }
-        // The entries that the state machine needs next are corrupt, and no replica can supply them.
-        let machine = self.applier.machine().filter(|_| self.is_corrupt())?;
-        self.unrepairable()
-            .filter(|lost_range| machine.applied() < lost_range.last)
-            .map(|lost_range| lost_range.last)
-    }
-
-    /// Whether a fetched snapshot must wait because the entries that it covers are still being replicated to this log.
-    pub(crate) fn awaits_entries(&self, covered_index: Index) -> bool {
-        let watermarks = self.replica.watermarks();
-        self.is_missing_state()
-            && !self.replica.status().needs_snapshot
-            && covered_index > watermarks.high_water.min(watermarks.durable)
-    }
-
-    /// Whether a snapshot point will drop the corrupt entries anyway, or a leader may still truncate them. The snapshot
-    /// is then not installed, because that would also drop records that the log must retain.
-    fn awaits_snapshot_point(&self, meta: &SnapshotMeta) -> bool {
-        let lost_range = self.unrepairable().filter(|_| !self.replica.status().needs_snapshot);
-        let Some(lost_range) = lost_range.filter(|_| meta.state().retains_entries()) else { return false };
-        let is_committed = lost_range.first <= self.replica.watermarks().high_water
-            || self.replica.accepts_snapshot(meta.position());
-        // The log start may have advanced since the snapshot was taken, without this replica's knowledge.
-        !is_committed
-            || lost_range.last < self.replica.log_start().max(meta.log_start())
-            || self.repairer.may_precede_log_start(self.replica, lost_range)
-    }
-
-    /// Returns the replicas from which to request a snapshot, with the leader first.
-    pub(crate) fn snapshot_sources(&self) -> Vec<Member> {
-        let mut sources = self.replica.repair_sources();
-        let leader = self.replica.leader();
-        sources.sort_by_key(|member| Some(member.node) != leader);
-        sources
+        let machine = Some(self.applier.progress(self.replica)?);
+        StateTransfer { machine, repairs: &self.repairer.planner }.required_index(self.replica)
     }
 
     /// Whether the snapshot mark may be written for a local snapshot whose file is durable and verified. If not, the
@@ -242,21 +154,6 @@ impl RetentionView<'_> {
             covered <= self.replica.log().snapshot() || self.replica.status().snapshot_mark_pending;
         !is_superseded && self.replica.accepts_snapshot(covered)
     }
-
-    fn is_missing_state(&self) -> bool {
-        self.replica.environment().missing_state
-    }
-}
-
-/// The result of installing a peer's snapshot.
-#[derive(PartialEq, Debug)]
-pub(crate) enum Installation {
-    /// The snapshot was not installed, because the replica does not need it or cannot use it now.
-    Obsolete,
-    /// The snapshot mark is unchanged, so the state machine can load the snapshot immediately.
-    StateOnly,
-    /// The effects contain the log operation that writes the snapshot mark.
-    MarkPending,
 }
 
 /// A partition's response to a request to begin a snapshot.
@@ -293,47 +190,4 @@ pub(crate) enum SnapshotOffer {
     Stream,
     /// No snapshot is available until this node has taken a new one.
     Unavailable,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::replica::testing::{CLOCK, follower, header, retention};
-
-    /// Installs a snapshot up to `covered` on a follower that has 12 entries and its snapshot mark at 11. Also returns
-    /// the number of log operations that this emits.
-    fn install(is_missing_state: bool, covered: u64) -> (Installation, usize) {
-        let commit_up_to = |last, log: &mut tidelog_consensus::RestoredState| {
-            (11..=last).for_each(|index| log.entry(&header(index).meta()));
-            log.high_water(Index(last));
-        };
-        let peer = follower(|log| commit_up_to(covered, log));
-        let (meta, mut effects) = (peer.snapshot_meta_at(Index(covered)).unwrap(), Effects::default());
-        let mut snapshotter = Snapshotter {
-            replica: &mut follower(|log| {
-                commit_up_to(12, log);
-                log.snapshot_mark(header(11).position());
-            }),
-            applier: &mut Applier::new(None, Index::ZERO),
-            retainer: &mut Retainer::new(retention(0), CLOCK.now),
-            repairer: &Repairer::default(),
-            copies: &LazyBox::NONE,
-        };
-        snapshotter.replica.environment_mut().missing_state = is_missing_state;
-        let installation = snapshotter.install(CLOCK, &meta, NodeId(2), &mut effects);
-        assert_eq!(
-            snapshotter.view().may_write_snapshot_mark(header(12).position()),
-            effects.is_empty(),
-            "only one snapshot mark may be pending"
-        );
-        (installation, effects.log_ops.len())
-    }
-
-    #[test]
-    fn missing_state_accepts_snapshot_between_mark_and_log_end() {
-        use Installation::{MarkPending, Obsolete, StateOnly};
-        let installed = [10, 11, 12, 13].map(|covered_index| install(true, covered_index));
-        assert_eq!(installed, [(Obsolete, 0), (StateOnly, 0), (MarkPending, 1), (Obsolete, 0)]);
-        assert_eq!(install(false, 12), (Obsolete, 0));
-    }
 }

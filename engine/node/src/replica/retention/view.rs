@@ -32,9 +32,9 @@ impl RetentionView<'_> {
         self.replica.log().is_corrupt()
     }
 
-    /// A range of corrupt entries that no peer can supply. See [`Repairer::unrepairable`].
+    /// A range of corrupt entries that no peer can supply. See [`tidelog_consensus::RepairPlanner::unrepairable`].
     pub(crate) fn unrepairable(&self) -> Option<CorruptRange> {
-        self.repairer.unrepairable(self.replica)
+        self.repairer.planner.unrepairable(self.replica)
     }
 
     /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
@@ -46,16 +46,7 @@ impl RetentionView<'_> {
     /// Returns the index below which entries could be removed if the log start were `log_start`.
     #[inline]
     pub(super) fn removable_below_with(&self, log_start: Index) -> Index {
-        let after_snapshot = self.snapshot_index().next();
-        // After a restart, the state machine needs the entries after the snapshot.
-        let start = self.machine().map_or(log_start, |_| log_start.min(after_snapshot));
-        if after_snapshot <= start || self.keeps_entries() { start } else { after_snapshot }
-    }
-
-    /// Whether only trims and retention may remove entries, so that a snapshot releases none. This holds for every log
-    /// that has settings or is going to get them.
-    fn keeps_entries(&self) -> bool {
-        self.replica.expects_settings() || self.replica.log().newest_state().retains_entries()
+        self.replica.removable_below(log_start, self.snapshot_index())
     }
 
     /// Returns the first entry that a cursor (a named offset from which records are retained) may need. A cursor counts

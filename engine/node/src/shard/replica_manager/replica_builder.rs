@@ -75,7 +75,6 @@ impl ReplicaBuilder<'_> {
         other_completions.extend(foreground.finish());
         let mut partition = self.assemble((id, origin), replica, machine);
         partition.on_corruption_at_open(
-            self.clock,
             &self.recovery_report.map_or(String::new(), |report| describe_corruption(report, id)),
         );
         Ok(partition)

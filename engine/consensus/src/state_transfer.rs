@@ -1,0 +1,145 @@
+//! Decides when a replica's state machine needs a peer's snapshot, and what the installation of that snapshot changes.
+//!
+//! A state machine needs a peer's snapshot if it cannot get its next entries from the local log, because they were
+//! removed or are corrupt on every replica. A replica is *missing its state* while neither its log nor its own snapshot
+//! can restore the state machine ([`crate::Environment::missing_state`]).
+//!
+//! This module performs no I/O, and knows of the state machine only its [`MachineProgress`]. The shard transfers the
+//! snapshot's file, and restores the state machine from it.
+
+use crate::{Append, Effects, Input, Member, RepairPlanner, Replica, SnapshotMeta};
+use tidelog_types::{Clock, EntryMeta, Index, NodeId, Position};
+
+/// How far a replica's state machine has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MachineProgress {
+    /// The last entry that the state machine has applied, or that it will get from a snapshot.
+    pub applied: Index,
+    /// Whether the state machine stores its state on disk by itself, so that it needs no snapshot after a restart.
+    pub is_on_disk: bool,
+    /// Whether the state is being opened, or restored from a snapshot that the node already has.
+    pub is_loading: bool,
+    /// The entry that the state machine has failed to apply, if a snapshot that covers the entry would get it past.
+    pub failed_at: Option<Index>,
+}
+
+/// The result of installing a peer's snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Installation {
+    /// The snapshot was not installed, because the replica does not need it or cannot use it now.
+    Obsolete,
+    /// The snapshot mark is unchanged, so the state machine can load the snapshot immediately.
+    StateOnly,
+    /// The effects contain the log operation that writes the snapshot mark. The state machine loads the snapshot once
+    /// that operation is durable.
+    MarkPending,
+}
+
+/// The facts, besides the replica itself, on which the transfer of a state depends.
+#[derive(Clone, Copy, Debug)]
+pub struct StateTransfer<'a> {
+    /// The replica's state machine, if it has one on this node.
+    pub machine: Option<MachineProgress>,
+    /// The replica's repairs.
+    pub repairs: &'a RepairPlanner,
+}
+
+impl StateTransfer<'_> {
+    /// If the replica needs a peer's snapshot, returns the lowest index that the snapshot must cover.
+    pub fn required_index(self, replica: &Replica) -> Option<Index> {
+        let machine = self.machine.unwrap_or_default();
+        if replica.is_sole_member() || replica.is_leader() || machine.is_loading {
+            return None;
+        }
+        if replica.status().needs_snapshot {
+            return Some(replica.watermarks().high_water.next());
+        }
+        if replica.environment().missing_state {
+            // An in-memory state survives a restart only through a snapshot with a snapshot mark, and that mark never
+            // moves back.
+            let snapshot_mark = if machine.is_on_disk { Index::ZERO } else { replica.log().snapshot().index };
+            return Some(machine.applied.max(snapshot_mark).max(Index(1)));
+        }
+        // The entries that the state machine needs next may be corrupt on every replica.
+        let last_lost = || Some(self.repairs.unrepairable(replica)?.last).filter(|last| machine.applied < *last);
+        self.machine.filter(|_| machine.failed_at.is_some() || replica.log().is_corrupt())?;
+        machine.failed_at.or_else(last_lost)
+    }
+
+    /// Whether a fetched snapshot must wait because the entries that it covers are still being replicated to this log.
+    pub fn awaits_entries(replica: &Replica, covered: Position) -> bool {
+        let watermarks = replica.watermarks();
+        replica.environment().missing_state
+            && !replica.status().needs_snapshot
+            && covered.index > watermarks.high_water.min(watermarks.durable)
+    }
+
+    /// Installs a snapshot that was fetched from the peer `from` and is complete on disk.
+    pub fn install(
+        self,
+        replica: &mut Replica,
+        clock: Clock,
+        meta: &SnapshotMeta,
+        from: NodeId,
+        effects: &mut Effects,
+    ) -> Installation {
+        let covered = meta.position();
+        let Some(required_index) = self.required_index(replica) else { return Installation::Obsolete };
+        if StateTransfer::awaits_entries(replica, covered) {
+            return Installation::Obsolete;
+        }
+        if replica.environment().missing_state && !replica.status().needs_snapshot {
+            if covered.index < required_index || !replica.accepts_snapshot(covered) {
+                return Installation::Obsolete;
+            } else if covered <= replica.log().snapshot() {
+                return Installation::StateOnly;
+            }
+            replica.handle(clock, Input::SnapshotTaken(covered), effects);
+        } else if self.awaits_snapshot_point(replica, meta)
+            || !replica.handle(clock, Input::Snapshot(from, meta), effects)
+        {
+            return Installation::Obsolete;
+        }
+        // Later entries are written to the WAL after the snapshot mark, so none of them is acknowledged before the mark
+        // is durable.
+        replica.environment_mut().missing_state = false;
+        Installation::MarkPending
+    }
+
+    /// Whether a snapshot point will drop the corrupt entries anyway, or a leader may still truncate them. The snapshot
+    /// is then not installed, because that would also drop records that the log must retain.
+    fn awaits_snapshot_point(self, replica: &Replica, meta: &SnapshotMeta) -> bool {
+        let lost_range = self.repairs.unrepairable(replica).filter(|_| !replica.status().needs_snapshot);
+        let Some(lost_range) = lost_range.filter(|_| meta.state().retains_entries()) else { return false };
+        let is_committed =
+            lost_range.first <= replica.watermarks().high_water || replica.accepts_snapshot(meta.position());
+        // The log start may have advanced since the snapshot was taken, without this replica's knowledge.
+        !is_committed
+            || lost_range.last < replica.log_start().max(meta.log_start())
+            || self.repairs.may_precede_log_start(replica, lost_range)
+    }
+
+    /// Returns the replicas from which to request a snapshot, with the leader first.
+    pub fn sources(replica: &Replica) -> Vec<Member> {
+        let mut sources = replica.repair_sources();
+        sources.sort_by_key(|member| Some(member.node) != replica.leader());
+        sources
+    }
+
+    /// Returns how many leading entries of an append a replica accepts while it is missing its state. No commit may
+    /// depend on such a replica, so it accepts only committed entries, and the leader resends the others.
+    ///
+    /// A replica that once had the state also accepts the entries up to the leader's first entry of its generation.
+    /// Until that entry is committed, the leader may know of too few commits to provide a snapshot.
+    pub fn accepted_count(replica: &Replica, append: &Append, entries: &[EntryMeta]) -> usize {
+        let once_had_state = replica.log().snapshot().index >= replica.log().snapshot_point().index;
+        let is_accepted = |entry: &&EntryMeta| {
+            entry.position.index <= append.high_water
+                || (once_had_state && entry.prev_generation < append.generation)
+        };
+        entries.iter().take_while(is_accepted).count()
+    }
+}
+
+#[cfg(test)]
+mod tests;
