@@ -2,6 +2,7 @@
 //! separately.
 
 mod fixtures;
+mod fuzzer;
 mod golden;
 mod hostile;
 mod model;

@@ -5,7 +5,7 @@
 
 use crate::world::disk::{StoredEntry, show_configuration};
 use crate::world::last_applicable;
-use crate::world::{ELECTION_TIMEOUT, Outcome, World, show};
+use crate::world::{ELECTION_TIMEOUT, Outcome, PartitionKind, World, show};
 use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog_consensus::{ChangeRejected, DiskHealth, DiskState, Proposal, ReadOutcome, Rejection, Role};
@@ -17,8 +17,9 @@ use tidelog_types::{
 /// The seed of the replicas' election jitter.
 const SEED: u64 = 1;
 
-struct Interpreter {
-    world: World,
+/// Plays the lines of a transcript.
+pub(crate) struct Interpreter {
+    pub(crate) world: World,
     /// Maps the name of each read request to its id.
     reads: BTreeMap<String, u64>,
     /// The reads that were rejected at once, by name.
@@ -64,6 +65,12 @@ fn link(word: &str) -> Result<(u64, u64), String> {
     Ok((number(from)?, number(to)?))
 }
 
+/// Parses a pattern such as `x.x`, and repeats it to 64 bits. The first character is the lowest bit, and `x` is a 1.
+fn bit_pattern(word: &str) -> Result<u64, String> {
+    ensure(!word.is_empty() && word.chars().all(|c| "x.".contains(c)), "a pattern consists of `x` and `.`")?;
+    Ok((0..64).zip(word.chars().cycle()).map(|(bit, c)| u64::from(c == 'x') << bit).sum())
+}
+
 fn duration(word: &str) -> Result<Duration, String> {
     let ms = word.strip_suffix("ms").ok_or_else(|| format!("{word:?} is not a time in ms"))?;
     Ok(Duration::from_millis(number(ms)?))
@@ -99,12 +106,37 @@ fn format_rejection(rejection: &Rejection) -> String {
 }
 
 impl Interpreter {
+    pub(crate) fn new() -> Interpreter {
+        Interpreter {
+            world: World::new(3, SEED),
+            reads: BTreeMap::new(),
+            rejected_reads: BTreeMap::new(),
+            last_change: None,
+        }
+    }
+
+    /// Plays one line, which has no comment. A violated invariant causes a panic instead of an error.
+    pub(crate) fn play(&mut self, line: &str) -> LineResult {
+        self.run_line(&Vec::from_iter(line.split_ascii_whitespace()))
+    }
+
     fn run_line(&mut self, words: &[&str]) -> LineResult {
         match words {
             ["nodes", voters] => self.world = World::new(number(voters)?, SEED),
             ["nodes", voters, "spare", spares] => {
-                self.world = World::with_spares(number(voters)?, number(spares)?, SEED);
+                self.world = World::of_kind(PartitionKind::Bare, number(voters)?, number(spares)?, SEED);
             }
+            ["nodes", voters, "spare", spares, "kind", kind, "seed", seed] => {
+                let (kind, _) = PartitionKind::ALL.into_iter().find(|(_, name)| name == kind).ok_or("unknown kind")?;
+                self.world = World::of_kind(kind, number(voters)?, number(spares)?, number(seed)?);
+            }
+            ["recover", "among", nodes @ ..] => _ = self.world.recover(&numbers(nodes)?),
+            ["restore", node, "begin"] => self.world.set_restoring(number(node)?, true),
+            ["restore", node, "record"] => self.world.import_record(number(node)?),
+            ["restore", node, "epoch"] => self.world.begin_recovery_epoch(number(node)?),
+            ["restore", node, "end"] | ["settings", node] => self.world.set_restoring(number(node)?, false),
+            ["carry", node] => self.world.carry(number(node)?),
+            ["compact", node] => self.world.compact(number(node)?),
             ["change", node, "voters", voters, "learners", learners] => {
                 let (voters, learners) = (list(voters)?, list(learners)?);
                 self.last_change = self.world.change_membership(number(node)?, None, &voters, &learners);
@@ -155,6 +187,7 @@ impl Interpreter {
             ["run", duration_word, "among", nodes @ ..] => {
                 self.world.run(&numbers(nodes)?, duration(duration_word)?)
             }
+            ["exchange", nodes @ ..] => _ = self.world.exchange(&numbers(nodes)?),
             ["settle", nodes @ ..] => self.world.settle(&numbers(nodes)?),
             ["elect", node, "among", nodes @ ..] => {
                 // No node hears from a leader for two election timeouts, and then this node campaigns first.
@@ -187,6 +220,19 @@ impl Interpreter {
             ["durable", node, "all"] => _ = self.world.make_durable(number(node)?, usize::MAX),
             ["durable", node, steps] => _ = self.world.make_durable(number(node)?, number(steps)?),
             ["crash", node] => self.world.crash(number(node)?, 0),
+            ["crash", node, "after", steps] => {
+                let node = number(node)?;
+                self.world.crash(node, number::<usize>(steps)?.min(self.world.node(node).disk.pending_count()));
+            }
+            ["power-loss", damage @ ("torn" | "rotten"), victims @ ..] => {
+                self.world.checker.on_power_loss();
+                for victim in victims {
+                    let (node, pattern) = victim.split_once(':').ok_or("a victim is NODE:PATTERN")?;
+                    self.world.crash_torn(number(node)?, usize::MAX, bit_pattern(pattern)?, *damage == "rotten");
+                }
+            }
+            ["lose-state", node] => self.world.lose_state(number(node)?),
+            ["checkpoint", node] => self.world.checkpoint(number(node)?),
             ["start", node] => self.world.start(number(node)?),
             ["restart", node] => {
                 self.world.crash(number(node)?, 0);
@@ -205,6 +251,12 @@ impl Interpreter {
                 !self.world.snapshot(number(node)?, Index(number(covered_index)?)),
                 "the snapshot was accepted",
             )?,
+            ["snapshot", node] => ensure(self.world.snapshot_applied(number(node)?), "no snapshot is due")?,
+            ["fetch-snapshot", node, peer] => {
+                ensure(self.world.fetch_snapshot(number(node)?, number(peer)?), "no snapshot is needed")?
+            }
+            ["install", node] => ensure(self.world.install_download(number(node)?), "no snapshot is ready")?,
+            ["release", node] => ensure(self.world.release_entries(number(node)?), "no entry can be removed")?,
             ["install", node, peer] => {
                 ensure(self.world.install(number(node)?, number(peer)?), "the snapshot is not installed")?
             }
@@ -230,7 +282,11 @@ impl Interpreter {
                     Proposal::Seal { authority: Authority::Force },
                 )
             }
-            ["crash", node, "suspect"] => self.world.crash_suspect(number(node)?),
+            ["crash", node, "suspect"] => {
+                self.world.checker.on_power_loss();
+                self.world.crash_torn(number(node)?, 1, u64::MAX, false);
+            }
+            ["repair", node] => self.world.poll_repairs(number(node)?),
             ["rot", node, index] => ensure(
                 self.world.corrupt_entry(number(node)?, number(index)?),
                 "there is no entry to corrupt",
@@ -270,6 +326,7 @@ impl Interpreter {
             ["over", node, peer, generation] => {
                 self.world.report_role_ended(number(node)?, number(peer)?, number(generation)?);
             }
+            ["beats-end"] => self.world.end_all_shard_heartbeats(),
             ["down", node, peer] => self.world.set_channel(number(node)?, number(peer)?, false),
             ["up", node, peer] => self.world.set_channel(number(node)?, number(peer)?, true),
             ["skew", node, duration_word] => {
@@ -278,6 +335,9 @@ impl Interpreter {
             }
             ["hints", "none"] => {
                 self.world.nodes.values_mut().for_each(|node| node.disk.omits_hints = true);
+            }
+            ["hints", node, hints @ ("none" | "all")] => {
+                self.world.node_mut(number(node)?).disk.omits_hints = *hints == "none";
             }
             ["fit", n] => self.world.append_entries_max = number(n)?,
             ["propose", node, payload] => _ = self.world.propose(number(node)?, payload, None, None),
@@ -331,6 +391,7 @@ impl Interpreter {
                     self.rejected_reads.insert((*name).into(), rejected);
                 }
             }
+            ["expect", "progress", "among", nodes @ ..] => self.world.check_progress(&numbers(nodes)?)?,
             ["expect", rest @ ..] => return self.expect(rest),
             _ => return Err("unknown command".into()),
         }
@@ -509,12 +570,7 @@ impl Interpreter {
 fn run_transcript(name: &str) {
     let path = format!("{}/tests/testdata/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
-    let mut interpreter = Interpreter {
-        world: World::new(3, SEED),
-        reads: BTreeMap::new(),
-        rejected_reads: BTreeMap::new(),
-        last_change: None,
-    };
+    let mut interpreter = Interpreter::new();
     let mut expectations = 0;
     for (line_index, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();

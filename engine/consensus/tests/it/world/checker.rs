@@ -16,7 +16,7 @@ use tidelog_consensus::{
     AssertingMessage, Configuration, ImmediateMessage, Member, Message, Rejection, RepairMessage, Replica,
 };
 use tidelog_types::{
-    Control, Generation, Index, NodeId, Position, RecordKind, Sequence, SessionId, SessionRef,
+    Control, Generation, Index, NodeId, Position, RecordKind, RecoveryEpoch, Sequence, SessionId, SessionRef,
 };
 
 /// What the checker last saw of one node.
@@ -64,11 +64,17 @@ pub struct Checker {
     unchecked_changes: Vec<StoredEntry>,
     /// Whether a disk was rolled back. Before that, no replica can have lost confirmed entries.
     had_rollback: bool,
+    /// Whether only a log start may remove entries. Otherwise a snapshot may remove them too.
+    retains_records: bool,
+    /// The highest committed log start.
+    log_start: Index,
+    /// The highest recovery epoch that the faults and the operations so far can explain.
+    recovery_epoch_max: RecoveryEpoch,
 }
 
 impl Checker {
     /// Creates the checker for `voters` initial voters, and `spares` further nodes that have no replica yet.
-    pub fn new(voters: u64, spares: u64) -> Checker {
+    pub fn new(voters: u64, spares: u64, retains_records: bool) -> Checker {
         Checker {
             initial: Configuration::new((1..=voters).map(NodeId).collect()),
             leaders: BTreeMap::new(),
@@ -85,6 +91,9 @@ impl Checker {
             observed: (1..=voters + spares).map(|id| (id, ObservedNode::default())).collect(),
             unchecked_changes: Vec::new(),
             had_rollback: false,
+            retains_records,
+            log_start: Index::ZERO,
+            recovery_epoch_max: RecoveryEpoch(0),
         }
     }
 
@@ -103,6 +112,45 @@ impl Checker {
 
     pub fn committed_index(&self) -> Index {
         self.committed.keys().next_back().copied().unwrap_or(Index::ZERO)
+    }
+
+    pub fn committed_entry(&self, index: Index) -> Option<&StoredEntry> {
+        self.committed.get(&index).map(|(entry, _)| entry)
+    }
+
+    pub fn committed_configuration(&self) -> Configuration {
+        let newest = self.committed.values().rev().find_map(|(entry, _)| entry.reconfiguration());
+        newest.map_or_else(|| self.initial.clone(), |change| change.configuration)
+    }
+
+    /// The highest committed log start.
+    pub fn log_start(&self) -> Index {
+        self.log_start
+    }
+
+    /// Records that an operator has asked for a recovery epoch.
+    pub fn allow_recovery_epoch(&mut self, epoch: RecoveryEpoch) {
+        self.recovery_epoch_max = self.recovery_epoch_max.max(epoch);
+    }
+
+    /// Records a power loss of one or more nodes, which may cost one recovery epoch.
+    pub fn on_power_loss(&mut self) {
+        self.recovery_epoch_max.0 += 1;
+    }
+
+    /// Forgets the committed entries that are not among `retained`, because the guarantees allow their loss. Returns the
+    /// last committed entry that is left.
+    pub fn give_up_all_but(&mut self, retained: &[StoredEntry]) -> Index {
+        let is_retained = |(entry, (committed, _)): &(&StoredEntry, &(StoredEntry, Generation))| *entry == committed;
+        let last = Index(retained.iter().zip(self.committed.values()).take_while(is_retained).count() as u64);
+        self.committed.retain(|index, _| *index <= last);
+        self.acked.retain(|index, _| *index <= last);
+        self.sessions.retain(|_, index| *index <= last);
+        self.fences.retain(|(_, index), _| *index <= last);
+        self.expired_sessions.retain(|_, index| *index <= last);
+        self.models.truncate(last);
+        self.log_start = self.committed.values().map(|(entry, _)| log_start_of(entry)).max().unwrap_or_default();
+        last
     }
 
     pub fn acked_index(&self) -> Index {
@@ -201,12 +249,10 @@ impl Checker {
                 "invariant 1: node {id} voted for {vote} and {candidate} in {generation}"
             );
         }
-        // Invariant 10: removed entries are covered by the durable snapshot, or by a committed log start (a trim).
-        let log_starts = self.committed.values().filter_map(|(entry, _)| match entry.meta.control {
-            Control::LogStart { index, .. } => Some(index),
-            _ => None,
-        });
-        let low_water_max = log_starts.fold(disk.snapshot.index.next(), Index::max);
+        // Invariant 10: removed entries are covered by a committed log start (a trim), or else by the durable snapshot
+        // of a log that retains no records.
+        let after_snapshot = if self.retains_records { Index(1) } else { disk.snapshot.index.next() };
+        let low_water_max = self.log_start.max(after_snapshot);
         let low_water = disk.low_water;
         assert!(
             low_water <= low_water_max,
@@ -341,6 +387,10 @@ impl Checker {
             generation >= observed.durable_hard_state.0,
             "invariant 2, {event}: node {id} is at generation {generation}, below its durable hard state"
         );
+        assert!(
+            generation.recovery_epoch() <= self.recovery_epoch_max,
+            "{event}: node {id} is at generation {generation}, in a recovery epoch that nothing explains"
+        );
         observed.generation = generation;
         assert!(
             marks.high_water >= observed.high_water,
@@ -363,9 +413,8 @@ impl Checker {
             disk.log().len() as u64,
             "{event}: node {id} disagrees with its disk about the last index"
         );
-        let common_prefix = disk.log().iter().zip(&disk.durable).take_while(|(a, b)| a == b).count() as u64;
         assert!(
-            marks.durable.0 <= common_prefix,
+            marks.durable <= disk.last_durable_appended(),
             "{event}: node {id} wrongly considers index {} durable",
             marks.durable
         );
@@ -398,6 +447,7 @@ impl Checker {
                 "invariant 5, {event}: node {id} commits {entry:?}, not {recorded_entry:?}"
             );
             *known_in_generation = generation.min(*known_in_generation);
+            self.log_start = self.log_start.max(log_start_of(entry));
             self.models.commit(&entry.meta, event);
             if let Some(request) = entry.meta.session {
                 let first_index = *self.sessions.entry(request).or_insert(index);
@@ -643,8 +693,13 @@ impl Checker {
     }
 }
 
+/// Returns the log start that an entry sets, or 0.
+fn log_start_of(entry: &StoredEntry) -> Index {
+    if let Control::LogStart { index, .. } = entry.meta.control { index } else { Index::ZERO }
+}
+
 /// Implements the definition of a majority: more than half of the voters, and of the outgoing voters if there are any.
-fn is_majority(configuration: &Configuration, is_counted: impl Fn(&NodeId) -> bool) -> bool {
+pub fn is_majority(configuration: &Configuration, is_counted: impl Fn(&NodeId) -> bool) -> bool {
     let more_than_half =
         |voters: &[NodeId]| 2 * voters.iter().filter(|node| is_counted(node)).count() > voters.len();
     more_than_half(configuration.voters())

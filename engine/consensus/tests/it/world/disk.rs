@@ -5,8 +5,8 @@
 //! The disk retains all entries from index 1, even below the low-water mark, so that the checker can compare whole
 //! logs.
 
-use std::collections::{BTreeSet, VecDeque};
-use tidelog_consensus::{Configuration, CorruptRange, Reconfiguration, RestoredState, SnapshotMeta};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tidelog_consensus::{Configuration, CorruptRange, Reconfiguration, Replica, RestoredState, SnapshotMeta, SnapshotPoint};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
 /// An entry with its payload.
@@ -56,8 +56,8 @@ pub enum DiskOp {
     Repair(Vec<StoredEntry>),
     /// A *hint*: a high-water mark from which a restart can begin. It may be lower than the true mark.
     HighWater(Index),
-    /// Records that a snapshot covers the log up to this entry. Carries the encoded snapshot metadata.
-    SnapshotMark(Position, Vec<u8>),
+    /// Records that a snapshot covers the log up to this entry.
+    SnapshotMark(Position),
     LowWater(Index),
     /// A snapshot point: the log begins after the entry `start`. The step carries the encoded snapshot point, and the
     /// committed entries that it replaces.
@@ -72,6 +72,10 @@ pub enum DiskOp {
     Begin(Position),
     /// Removes the replica.
     Remove,
+    /// The replica's saved state, from which a restart begins.
+    Checkpoint(Vec<u8>),
+    /// The WAL's evidence that a crash has torn this entry. It follows all entries that reached the disk in that crash.
+    Torn(Position),
 }
 
 /// Formats a configuration: the voters, then `<` and the outgoing voters, then `+` and the learners.
@@ -98,6 +102,16 @@ pub struct Disk {
     suspect_locations: BTreeSet<(usize, usize)>,
     /// The indexes of the durable log whose newest copy is corrupt.
     corrupt: BTreeSet<u64>,
+    /// The corrupt indexes that a crash has torn, if no entry was appended and no repair was written since.
+    torn: BTreeSet<u64>,
+    /// The first step in `journal` that no later write has proven to be durable.
+    unproven_from: usize,
+    /// Whether the log's beginning is a snapshot point whose bytes are corrupt.
+    has_corrupt_snapshot_point: bool,
+    /// The metadata of the snapshot files, by the last entry that they cover.
+    snapshots: BTreeMap<Position, Vec<u8>>,
+    /// The last entry that a snapshot point on this disk has reported as committed.
+    pub covered_to: Index,
     /// The entries that were repaired since the last check.
     pub repaired: Vec<Position>,
     /// The steps that are not durable yet.
@@ -147,10 +161,23 @@ fn apply(log: &mut Vec<StoredEntry>, op: &DiskOp) {
         | DiskOp::Repair(_)
         | DiskOp::SnapshotMark(..)
         | DiskOp::LowWater(_)
+        | DiskOp::Checkpoint(_)
+        | DiskOp::Torn(_)
         | DiskOp::SnapshotPoint { retains_entries: true, .. } => {}
         DiskOp::SnapshotPoint { prefix, .. } => prefix.clone_into(log),
         DiskOp::Begin(_) | DiskOp::Remove => log.clear(),
     }
+}
+
+/// Returns the number of leading entries that two logs share. Equal positions imply equal prefixes (invariant 3, which
+/// the checker verifies separately), so the search begins at the end.
+pub fn common_prefix(a: &[StoredEntry], b: &[StoredEntry]) -> usize {
+    a.iter().zip(b).rposition(|(a, b)| a.meta.position == b.meta.position).map_or(0, |slot| slot + 1)
+}
+
+/// Returns the range that consists of one entry.
+pub fn entry_range(Position { index, generation }: Position) -> CorruptRange {
+    CorruptRange { first: index, last: index, generation }
 }
 
 /// Returns the position of this node's *recovery entry*, if the step appends it. That is the configuration with which
@@ -184,10 +211,12 @@ impl Disk {
     pub fn reset(&mut self, added_at: Option<Position>) {
         let op = added_at.map_or(DiskOp::Remove, DiskOp::Begin);
         self.journal.push(op);
+        let unproven_from = self.journal.len();
         *self = Disk {
             journal: core::mem::take(&mut self.journal),
             corrupt_locations: core::mem::take(&mut self.corrupt_locations),
             suspect_locations: core::mem::take(&mut self.suspect_locations),
+            unproven_from,
             hard_state: self.hard_state,
             omits_hints: self.omits_hints,
             added_at: added_at.unwrap_or(self.added_at),
@@ -224,13 +253,17 @@ impl Disk {
         }
         match &op {
             DiskOp::HardState(generation, vote) => self.hard_state = (*generation, *vote),
-            DiskOp::SnapshotMark(last_covered, _) => self.snapshot = *last_covered,
+            DiskOp::Append(_) => self.torn.clear(),
+            DiskOp::SnapshotMark(last_covered) => self.snapshot = *last_covered,
             DiskOp::LowWater(first) => {
                 assert!(*first >= self.low_water, "invariant 2: low-water {first} after {}", self.low_water);
                 self.low_water = *first;
             }
             DiskOp::Truncate(last_kept) => self.corrupt.retain(|i| *i <= last_kept.index.0),
-            DiskOp::SnapshotPoint { start, retains_entries, is_snapshot, .. } => {
+            DiskOp::SnapshotPoint { start, retains_entries, is_snapshot, encoded, .. } => {
+                let point = SnapshotPoint::decode(encoded).expect("the snapshot point is valid");
+                self.covered_to = self.covered_to.max(point.covered_to().index);
+                self.has_corrupt_snapshot_point = false;
                 self.corrupt.retain(|i| *retains_entries && *i > start.index.0);
                 self.low_water = self.low_water.max(start.index.next());
                 if *is_snapshot {
@@ -250,13 +283,45 @@ impl Disk {
         }
         self.journal.push(op);
         // A hint refers to the log that precedes it, so it must not cover entries that are about to be truncated.
-        let common_prefix = self.appended.iter().zip(&self.durable).take_while(|(a, b)| a == b).count();
-        let hint = self.high_water.min(Index(common_prefix as u64));
         if !self.omits_hints {
-            self.journal.push(DiskOp::HighWater(hint));
+            self.journal.push(DiskOp::HighWater(self.high_water.min(self.last_durable_appended())));
         }
+        self.torn.retain(|index| self.corrupt.contains(index));
         self.durable_ticket = ticket;
         true
+    }
+
+    /// The last durable entry that no pending step replaces.
+    pub fn last_durable_appended(&self) -> Index {
+        Index(common_prefix(&self.appended, &self.durable) as u64)
+    }
+
+    /// Begins a write, which proves that the earlier steps are durable.
+    pub fn begin_write(&mut self) {
+        self.unproven_from = self.journal.len();
+    }
+
+    /// Writes a checkpoint of `replica`. No step may be pending.
+    pub fn checkpoint(&mut self, replica: &Replica) {
+        assert!(self.pending.is_empty(), "a checkpoint follows all steps that the replica has emitted");
+        let mut state = Vec::new();
+        replica.save(&mut state);
+        self.journal.push(DiskOp::Checkpoint(state));
+        self.begin_write();
+    }
+
+    /// Writes a snapshot file, which takes effect only through its mark.
+    pub fn store_snapshot(&mut self, meta: &SnapshotMeta) {
+        self.snapshots.insert(meta.position(), meta.encode());
+    }
+
+    /// Whether a durable entry is corrupt, and the disk has the evidence that a crash has torn it.
+    pub fn is_torn(&self, index: Index) -> bool {
+        self.torn.contains(&index.0)
+    }
+
+    pub fn has_corrupt_snapshot_point(&self) -> bool {
+        self.has_corrupt_snapshot_point
     }
 
     /// Whether the newest copy of a durable entry is corrupt.
@@ -267,7 +332,7 @@ impl Disk {
     /// Returns the indexes of the corrupt entries, except those that a pending step is about to truncate.
     pub fn corrupt_indexes(&self) -> impl Iterator<Item = Index> {
         let slot = |i: u64| usize::try_from(i).unwrap() - 1;
-        let is_replacement_pending = self
+        let is_replacement_pending = !self.corrupt.is_empty() && self
             .pending
             .iter()
             .any(|(_, op)| matches!(op, DiskOp::SnapshotPoint { retains_entries: false, .. }));
@@ -287,44 +352,67 @@ impl Disk {
         if self.is_corrupt(index) || index < self.low_water {
             return false;
         }
-        let location = self.journal.iter().enumerate().rev().find_map(|(step, op)| match op {
+        self.corrupt_locations.insert(self.newest_copy(entry).expect("a durable entry was written"));
+        self.corrupt.insert(index.0);
+        true
+    }
+
+    /// Returns the location of the newest copy of an entry.
+    fn newest_copy(&self, entry: &StoredEntry) -> Option<(usize, usize)> {
+        self.journal.iter().enumerate().rev().find_map(|(step, op)| match op {
             DiskOp::Append(entries) | DiskOp::Repair(entries) => {
                 entries.iter().position(|e| e == entry).map(|slot| (step, slot))
             }
             _ => None,
-        });
-        self.corrupt_locations.insert(location.expect("a durable entry was written"));
-        self.corrupt.insert(index.0);
-        true
+        })
     }
 
     /// Corrupts the bytes of the newest snapshot point. Returns false if there is none.
     pub fn corrupt_snapshot_point(&mut self) -> bool {
         // Skip snapshot points that came with a snapshot, because the snapshot file has the same contents.
         let is_snapshot_point = |op: &DiskOp| matches!(op, DiskOp::SnapshotPoint { is_snapshot: false, .. });
-        self.journal
-            .iter()
-            .rposition(is_snapshot_point)
-            .is_some_and(|step| self.corrupt_locations.insert((step, 0)))
+        let step = self.journal.iter().rposition(is_snapshot_point);
+        self.has_corrupt_snapshot_point |= step.is_some();
+        step.is_some_and(|step| self.corrupt_locations.insert((step, 0)))
     }
 
-    /// Crashes in the middle of writing the next step. The positions of its entries survive, but their bytes do not.
-    pub fn crash_suspect(&mut self, on_durable: &mut dyn FnMut(&Disk)) {
-        if let Some((_, op)) = self.pending.front().cloned() {
-            let step = self.journal.len();
-            if let DiskOp::Append(entries) = &op {
-                for (slot, entry) in entries.iter().enumerate() {
-                    self.corrupt_locations.insert((step, slot));
-                    self.suspect_locations.insert((step, slot));
-                    self.corrupt.insert(entry.meta.position.index.0);
+    /// Loses power while the next `steps` steps are being written. The positions of their entries survive, but the bytes
+    /// of the nth entry or snapshot point are torn if bit n of `pattern` is set. If `includes_unproven` is set, the
+    /// pattern begins with the last completed write, as if that had become corrupt afterwards.
+    pub fn tear(&mut self, steps: usize, mut pattern: u64, includes_unproven: bool) {
+        let first_step = if includes_unproven { self.unproven_from } else { self.journal.len() };
+        for _ in 0..steps {
+            self.make_durable();
+        }
+        let mut is_next_torn = || {
+            pattern = pattern.rotate_right(1);
+            pattern >> 63 == 1
+        };
+        let mut torn_entries = Vec::new();
+        for (step, op) in self.journal.iter().enumerate().skip(first_step) {
+            match op {
+                DiskOp::Append(entries) | DiskOp::Repair(entries) => {
+                    for (slot, entry) in entries.iter().enumerate().filter(|_| is_next_torn()) {
+                        self.corrupt_locations.insert((step, slot));
+                        self.suspect_locations.insert((step, slot));
+                        let Position { index, .. } = entry.meta.position;
+                        let is_in_log = self.durable.get(index.0 as usize - 1) == Some(entry);
+                        if is_in_log && index >= self.low_water && self.newest_copy(entry) == Some((step, slot)) {
+                            self.corrupt.insert(index.0);
+                            torn_entries.extend(matches!(op, DiskOp::Append(_)).then_some(entry.meta.position));
+                        }
+                    }
                 }
-            }
-            if !matches!(op, DiskOp::Repair(_)) {
-                self.make_durable();
-                on_durable(self);
+                DiskOp::SnapshotPoint { is_snapshot: false, .. } if is_next_torn() => {
+                    self.corrupt_locations.insert((step, 0));
+                    self.has_corrupt_snapshot_point = true;
+                }
+                _ => {}
             }
         }
-        self.crash(0, on_durable);
+        self.repaired.retain(|position| !self.corrupt.contains(&position.index.0));
+        self.torn.extend(torn_entries.iter().map(|position| position.index.0));
+        self.journal.extend(torn_entries.into_iter().map(DiskOp::Torn));
     }
 
     /// Crashes the node. The first `surviving_steps` pending steps reach the disk without being reported.
@@ -335,17 +423,17 @@ impl Disk {
         }
         self.pending.clear();
         self.added_at = self.durable_added_at.take().unwrap_or(self.added_at);
-        self.appended = self.durable.clone();
+        self.appended.clone_from(&self.durable);
         self.durable_ticket = Ticket(0);
         self.high_water = Index::ZERO;
+        self.begin_write(); // the next start rewrites the unproven steps
     }
 
     fn replay(&self, restored: &mut RestoredState, step: usize, op: &DiskOp) {
         match op {
             DiskOp::Append(entries) => {
                 for (slot, entry) in entries.iter().enumerate() {
-                    let Position { index, generation } = entry.meta.position;
-                    let range = CorruptRange { first: index, last: index, generation };
+                    let range = entry_range(entry.meta.position);
                     let is_configuration = entry.meta.kind == RecordKind::Configuration;
                     match (
                         self.corrupt_locations.contains(&(step, slot)),
@@ -359,21 +447,28 @@ impl Disk {
                         (true, true) => restored.suspect_range(range),
                     }
                     if is_configuration {
-                        restored.mark_unknown_configuration(index);
+                        restored.mark_unknown_configuration(range.first);
                     }
                 }
             }
             DiskOp::Repair(entries) => {
-                let intact_entries = entries
-                    .iter()
-                    .enumerate()
-                    .filter(|(slot, _)| !self.corrupt_locations.contains(&(step, *slot)));
-                intact_entries.for_each(|(_, entry)| restored.rewritten_entry(&entry.meta, &entry.change));
+                for (slot, entry) in entries.iter().enumerate() {
+                    if self.corrupt_locations.contains(&(step, slot)) {
+                        restored.corrupt_range(entry_range(entry.meta.position));
+                    } else {
+                        restored.rewritten_entry(&entry.meta, &entry.change);
+                    }
+                }
+            }
+            DiskOp::Torn(entry) => restored.mark_torn_write(|index| index == entry.index),
+            DiskOp::Checkpoint(state) => {
+                *restored = RestoredState::load(state).expect("the checkpoint is valid");
+                restored.retry_corrupt();
             }
             DiskOp::HardState(generation, vote) => restored.hard_state(*generation, *vote),
             DiskOp::Truncate(last_kept) => restored.truncate(*last_kept),
             DiskOp::HighWater(mark) => restored.high_water(*mark),
-            DiskOp::SnapshotMark(last_covered, _) => restored.snapshot_mark(*last_covered),
+            DiskOp::SnapshotMark(last_covered) => restored.snapshot_mark(*last_covered),
             DiskOp::LowWater(first) => restored.low_water(*first),
             DiskOp::SnapshotPoint { start, retains_entries, is_snapshot, encoded, .. } => {
                 let is_corrupt = self.corrupt_locations.contains(&(step, 0));
@@ -391,16 +486,13 @@ impl Disk {
         }
     }
 
-    /// Returns the metadata of the newest snapshot that this node took itself.
-    pub fn own_snapshot_meta(&self) -> Option<SnapshotMeta> {
-        let newest = self.journal.iter().rev().find_map(|op| match op {
-            DiskOp::SnapshotMark(last_covered, encoded) if *last_covered == self.snapshot => Some(encoded),
-            _ => None,
-        });
-        newest.map(|encoded| SnapshotMeta::decode(encoded).expect("the snapshot metadata is valid"))
+    /// Returns the metadata of the snapshot that the durable snapshot mark names.
+    pub fn snapshot_meta(&self) -> Option<SnapshotMeta> {
+        let encoded = self.snapshots.get(&self.snapshot)?;
+        Some(SnapshotMeta::decode(encoded).expect("the snapshot metadata is valid"))
     }
 
-    /// Returns the state that a restart finds. It replays the whole journal or, if `from_snapshot` is set and nothing
+    /// Returns the state that a restart finds. It replays the journal from its last checkpoint or, if `from_snapshot` is set and nothing
     /// is corrupt, starts from the newest snapshot's metadata and replays the later steps.
     pub fn restored(&self, from_snapshot: bool) -> RestoredState {
         let last_snapshot_mark = self.journal.iter().rposition(|op| matches!(op, DiskOp::SnapshotMark(..)));
@@ -411,15 +503,14 @@ impl Disk {
             from_snapshot && self.corrupt_locations.is_empty() && Some(*mark_step) > last_reset
         }) else {
             let mut restored = RestoredState::new();
-            self.journal.iter().enumerate().for_each(|(step, op)| self.replay(&mut restored, step, op));
+            let checkpoint = self.journal.iter().rposition(|op| matches!(op, DiskOp::Checkpoint(_)));
+            let steps = self.journal.iter().enumerate().skip(checkpoint.unwrap_or(0));
+            steps.for_each(|(step, op)| self.replay(&mut restored, step, op));
             return restored;
         };
         let (earlier_ops, ops_from_mark) = self.journal.split_at(mark_step);
-        let DiskOp::SnapshotMark(last_covered, meta) = &ops_from_mark[0] else {
-            panic!("the step is a snapshot mark")
-        };
-        let meta = SnapshotMeta::decode(meta).expect("the snapshot metadata is valid");
-        assert_eq!(meta.position(), *last_covered);
+        let meta = self.snapshot_meta().expect("a marked snapshot has a file");
+        let last_covered = meta.position();
         let (mut log, mut hard_state, mut low_water) = (Vec::new(), None, Index::ZERO);
         for op in earlier_ops {
             apply(&mut log, op);

@@ -14,13 +14,18 @@ pub mod checker;
 pub mod disk;
 mod driver;
 mod fingerprint;
+mod machine;
 mod operations;
 mod partition;
+mod progress;
+mod recovery;
 mod repair;
 mod request;
 mod shard_heartbeats;
 mod show;
 
+use machine::Machine;
+pub use machine::PartitionKind;
 use request::Waiter;
 pub use request::{Body, Outcome, Packet, PendingRejection};
 #[allow(unused_imports)] // each test uses only a part of this module
@@ -30,10 +35,10 @@ use checker::Checker;
 use core::time::Duration;
 use disk::{Disk, DiskOp, StoredEntry};
 use show::show_transfer_error;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{
-    AssertingMessage, Config, Configuration, Effects, Entries, ImmediateMessage, Input, LogOp, LogOpKind,
-    Member, Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Rejection, Replica,
+    AssertingMessage, Config, Configuration, Effects, Entries, FetchBudget, ImmediateMessage, Input, LogOp, LogOpKind,
+    Member, Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Rejection, RepairPlanner, Replica, StateTransfer,
 };
 use tidelog_types::{
     Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, OffsetAndEpoch, PartitionId,
@@ -48,6 +53,12 @@ pub const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 pub struct Node {
     pub replica: Option<Replica>,
     pub disk: Disk,
+    /// The state machine, if the partition has one.
+    pub machine: Option<Machine>,
+    repairs: RepairPlanner,
+    fetch_budget: FetchBudget,
+    /// Whether an operator has given up the node, which then never runs again.
+    pub is_destroyed: bool,
     /// Messages that wait until their ticket is durable. As in a shard, only these are checked again before they are
     /// sent. A message that is sent in the step that created it must be correct without that check.
     deferred_messages: Vec<(Ticket, Outgoing<AssertingMessage>)>,
@@ -91,6 +102,7 @@ pub(crate) fn reconfigurations(entries: &[StoredEntry]) -> Vec<(Index, Reconfigu
 /// The nodes, the network, the clients and the checker.
 #[derive(Clone, Debug)]
 pub struct World {
+    pub kind: PartitionKind,
     pub nodes: BTreeMap<u64, Node>,
     /// The packets in flight.
     pub wire: Vec<Packet>,
@@ -121,6 +133,8 @@ pub struct World {
     pub event: String,
     /// Whether the responses to shard heartbeats carry lease promises.
     pub lease_promises: bool,
+    /// The pairs of nodes that have exchanged shard heartbeats.
+    heartbeat_links: BTreeSet<(u64, u64)>,
 }
 
 fn packet(
@@ -140,22 +154,19 @@ fn packet(
     }
 }
 
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap()
-}
-
 impl World {
     pub fn new(voters: u64, seed: u64) -> World {
-        World::with_spares(voters, 0, seed)
+        World::of_kind(PartitionKind::Bare, voters, 0, seed)
     }
 
     /// Creates a world with `spares` nodes that have no replica of the partition yet.
-    pub fn with_spares(voters: u64, spares: u64, seed: u64) -> World {
+    pub fn of_kind(kind: PartitionKind, voters: u64, spares: u64, seed: u64) -> World {
         let mut world = World {
+            kind,
             nodes: BTreeMap::new(),
             wire: Vec::new(),
             now: Monotonic(1_000_000_000),
-            checker: Checker::new(voters, spares),
+            checker: Checker::new(voters, spares, kind.retains_records()),
             outcomes: BTreeMap::new(),
             reads: BTreeMap::new(),
             pending_rejections: BTreeMap::new(),
@@ -169,11 +180,16 @@ impl World {
             seed,
             event: String::new(),
             lease_promises: false,
+            heartbeat_links: BTreeSet::new(),
         };
         for id in 1..=voters + spares {
             let node = Node {
                 replica: None,
                 disk: Disk::new(id),
+                machine: None,
+                repairs: RepairPlanner::default(),
+                fetch_budget: FetchBudget::default(),
+                is_destroyed: false,
                 deferred_messages: Vec::new(),
                 saved_disk: None,
                 waiters: Vec::new(),
@@ -197,6 +213,10 @@ impl World {
 
     pub fn node_mut(&mut self, id: u64) -> &mut Node {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no node {id}"))
+    }
+
+    pub fn node_ids(&self) -> Vec<u64> {
+        self.nodes.keys().copied().collect()
     }
 
     pub fn is_up(&self, id: u64) -> bool {
@@ -266,13 +286,13 @@ impl World {
         let initial = self.initial_configuration.clone();
         let has_spares = self.nodes.len() > initial.voters().len();
         let node = self.nodes.get_mut(&id).unwrap();
-        node.is_running = true;
-        if !node.has_replica() {
+        node.is_running = !node.is_destroyed;
+        if !node.is_running || !node.has_replica() {
             return;
         }
         // Every second start restores from the snapshot, to test both ways of restoring. Worlds with spare nodes never
         // do so, because a log that starts at a snapshot lacks the earlier entries that a new member needs.
-        let from_snapshot = node.start_count % 2 == 1 && !has_spares;
+        let from_snapshot = node.start_count % 2 == 1 && !has_spares && self.kind == PartitionKind::Bare;
         let restored = node.disk.restored(from_snapshot);
         restored.check().expect("the written steps form a consistent log");
         node.start_count += 1;
@@ -295,7 +315,18 @@ impl World {
         if self.lease_promises {
             replica.observe(clock.now, Observation::EarlierLeasePromises);
         }
-        self.checker.check_node(id, self.nodes[&id].replica(), &self.nodes[&id].disk, &self.event);
+        replica.set_expects_settings(self.kind.retains_records());
+        (node.repairs, node.fetch_budget) = Default::default();
+        node.machine = Machine::start(self.kind, node.machine.as_ref());
+        if let Some(meta) = node.disk.snapshot_meta().filter(|_| node.machine.is_some()) {
+            assert!(replica.resolve_from_snapshot(&meta), "{}: the snapshot fits the log", self.event);
+        }
+        // The scrubber finds the corruption before a checkpoint, which the replay does not read.
+        let mut effects = Effects::default();
+        for entry in node.disk.corrupt_indexes().filter_map(|index| node.disk.entry(index)) {
+            replica.handle(clock, Input::Corrupt(disk::entry_range(entry.meta.position)), &mut effects);
+        }
+        self.apply_effects(id, &[], effects);
     }
 
     /// Passes an input to a node's replica, and applies the resulting effects. `entries` has the payloads of the
@@ -306,21 +337,38 @@ impl World {
         entries: &[StoredEntry],
         handle_input: impl FnOnce(&mut Replica, Clock, &mut Effects) -> T,
     ) -> Option<T> {
+        self.node_input(id, entries, |node, clock, effects| {
+            handle_input(node.replica.as_mut().expect("the node is up"), clock, effects)
+        })
+    }
+
+    /// Like `input`, for an input that needs more of the node than its replica.
+    fn node_input<T>(
+        &mut self,
+        id: u64,
+        entries: &[StoredEntry],
+        handle_input: impl FnOnce(&mut Node, Clock, &mut Effects) -> T,
+    ) -> Option<T> {
         let clock = self.clock(id);
         let mut effects = Effects::default();
-        let result = {
-            let node = self.nodes.get_mut(&id)?;
-            let replica = node.replica.as_mut()?;
-            replica.environment_mut().disk = node.health;
-            handle_input(replica, clock, &mut effects)
-        };
+        let node = self.nodes.get_mut(&id)?;
+        node.replica.as_mut()?.environment_mut().disk = node.health;
+        let result = handle_input(node, clock, &mut effects);
         self.apply_effects(id, entries, effects);
         self.check_leases(id);
         Some(result)
     }
 
     fn apply_effects(&mut self, id: u64, entries: &[StoredEntry], effects: Effects) {
+        for op in &effects.log_ops {
+            if let LogOpKind::Truncate { keep } = op.kind {
+                self.excuse_torn_tail(id, keep);
+            }
+        }
         let node = self.nodes.get_mut(&id).unwrap();
+        if let (Some(machine), Some(replica)) = (&mut node.machine, &mut node.replica) {
+            machine.advance(replica);
+        }
         let leader_generation = node.replica().is_leader().then(|| node.replica().generation());
         if let Some((generation, _)) = self.blocked_by_transfer.get(&id)
             && (effects.transfer_aborted.is_some() || leader_generation != Some(*generation))
@@ -364,13 +412,7 @@ impl World {
                     let name = disk::show_configuration(&content.configuration);
                     DiskOp::Append(vec![StoredEntry { meta: entry, payload: name, change: payload }])
                 }
-                LogOpKind::SnapshotMark { covered } => {
-                    let encoded = node
-                        .replica()
-                        .snapshot_meta_at(covered.index)
-                        .expect("the metadata was available when the snapshot was taken");
-                    DiskOp::SnapshotMark(covered, encoded.encode())
-                }
+                LogOpKind::SnapshotMark { covered } => DiskOp::SnapshotMark(covered),
                 LogOpKind::LowWater { first } => DiskOp::LowWater(first),
                 LogOpKind::SnapshotPoint { start, retains_suffix, has_snapshot, encoded } => {
                     let prefix = self.checker.prefix(start);
@@ -492,6 +534,7 @@ impl World {
         for (_, rejection) in self.pending_rejections.extract_if((id, 0)..=(id, u64::MAX), |_, _| true) {
             self.outcomes.insert(rejection.name, Outcome::Unknown);
         }
+        node.machine = None;
         node.disk.reset(added_at);
         self.checker.on_replica_reset(id, &node.disk);
         if added_at.is_some() {
@@ -570,7 +613,7 @@ impl World {
     }
 
     pub fn deliver(&mut self, packet: Packet) {
-        let metas: Vec<EntryMeta> = packet.entries.iter().map(|e| e.meta).collect();
+        let mut metas: Vec<EntryMeta> = packet.entries.iter().map(|e| e.meta).collect();
         let Packet { from, to, added_at, message, entries, snapshot_point } = packet;
         let node = self.node(to);
         let is_from_leader = matches!(
@@ -592,15 +635,24 @@ impl World {
             }
             return;
         }
-        let message = match message {
+        let from = Member { node: NodeId(from), added_at: added_at.0 };
+        let mut message = match message {
             Body::Raft(message) => message,
             Body::Repair(repair) => {
-                return self.deliver_repair(from, to, added_at, repair, (&entries, snapshot_point.as_ref()));
+                return self.deliver_repair(from, to, repair, &entries, snapshot_point.as_ref());
             }
         };
+        let Some(replica) = &node.replica else { return };
+        if replica.environment().missing_state {
+            if let Message::Immediate(ImmediateMessage::Append(append)) = &mut message {
+                metas.truncate(StateTransfer::accepted_count(replica, append, &metas));
+                append.count = metas.len() as u64;
+            }
+        } else if snapshot_point.is_some() && node.machine.is_some() && replica.status().snapshot_mark_pending {
+            return; // as in a shard, a snapshot point does not overtake a snapshot mark
+        }
         let changes = reconfigurations(&entries);
         let received = Entries { metas: &metas, changes: &changes, snapshot_point: snapshot_point.as_ref() };
-        let from = Member { node: NodeId(from), added_at: added_at.0 };
         self.input(to, &entries, |replica, clock, effects| {
             // In this simulation, a shard heartbeat's number is the time at which it is sent.
             replica.environment_mut().next_shard_heartbeat = clock.now.0 + 1;
@@ -608,12 +660,42 @@ impl World {
         });
     }
 
-    /// Crashes a node in the middle of a write. See [`Disk::crash_suspect`]. Suspect data is unreadable, and may be
-    /// either a torn write or durable data that was corrupted later.
-    pub fn crash_suspect(&mut self, id: u64) {
+    /// Cuts a node's power in the middle of a write. See [`Disk::tear`].
+    pub fn crash_torn(&mut self, id: u64, steps: usize, pattern: u64, includes_unproven: bool) {
         let node = self.nodes.get_mut(&id).unwrap();
-        node.disk.crash_suspect(&mut |disk| self.checker.on_durable(id, disk));
+        node.disk.tear(steps.min(node.disk.pending_count()), pattern, includes_unproven);
+        self.checker.on_durable(id, &node.disk);
+        node.disk.repaired.clear();
         self.crash(id, 0);
+    }
+
+    /// Gives up the committed entries after `keep`, which node `id` is about to truncate, if the guarantees allow that:
+    /// the first of them is torn on every member that has it, and the node has begun a new recovery epoch.
+    fn excuse_torn_tail(&mut self, id: u64, keep: Position) {
+        let (disk, replica) = (&self.node(id).disk, self.replica(id));
+        let index = keep.index.next();
+        let Some(entry) = self.checker.committed_entry(index).filter(|entry| disk.entry(index) == Some(entry)) else {
+            return;
+        };
+        let members = self.checker.committed_configuration();
+        let is_member = |(id, node): &(&u64, &Node)| {
+            !node.is_destroyed && members.contains(Member { node: NodeId(**id), added_at: node.disk.added_at })
+        };
+        let mut holders = self.nodes.iter().filter(is_member).map(|(_, node)| &node.disk);
+        let newest = self.checker.committed_entry(self.checker.committed_index()).unwrap_or(entry);
+        if holders.all(|disk| disk.entry(index) != Some(entry) || disk.is_torn(index))
+            && replica.generation().recovery_epoch() > newest.meta.position.generation.recovery_epoch()
+        {
+            let retained = disk.log()[..usize::try_from(keep.index.0).unwrap()].to_vec();
+            self.give_up_all_but(&retained);
+        }
+    }
+
+    /// Writes a checkpoint on node `id`, once its pending steps are durable.
+    pub fn checkpoint(&mut self, id: u64) {
+        while self.is_up(id) && self.make_durable(id, usize::MAX) {}
+        let node = self.node_mut(id);
+        node.replica.iter().for_each(|replica| node.disk.checkpoint(replica));
     }
 
     pub fn tick(&mut self, id: u64) {
@@ -640,20 +722,20 @@ impl World {
     /// none was pending.
     pub fn make_durable(&mut self, id: u64, steps: usize) -> bool {
         let node = self.nodes.get_mut(&id).unwrap();
-        let mut made_progress = false;
+        if node.disk.pending_count() == 0 {
+            return false;
+        }
+        node.disk.begin_write();
         for _ in 0..steps {
             if !node.disk.make_durable() {
                 break;
             }
-            made_progress = true;
             self.checker.on_durable(id, &node.disk);
             node.disk.repaired.clear();
         }
         let durable_ticket = node.disk.durable_ticket;
-        if made_progress {
-            self.input(id, &[], |replica, clock, effects| replica.on_durable(clock, durable_ticket, effects));
-        }
-        made_progress
+        self.input(id, &[], |replica, clock, effects| replica.on_durable(clock, durable_ticket, effects));
+        true
     }
 }
 

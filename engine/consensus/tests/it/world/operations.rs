@@ -63,6 +63,7 @@ impl World {
         recovering_node: u64,
     ) -> Option<Result<bool, RecoveryRejected>> {
         let (generation, recovering_node) = (tidelog_types::Generation(generation), NodeId(recovering_node));
+        self.checker.allow_recovery_epoch(generation.plus_recovery_epochs(1).recovery_epoch());
         self.input(id, &[], |replica, clock, effects| {
             replica.prepare_recovery(clock, generation, recovering_node, effects)
         })
@@ -199,6 +200,7 @@ impl World {
         if !replica.accepts_snapshot(meta.position()) {
             return false;
         }
+        self.node_mut(id).disk.store_snapshot(&meta);
         self.input(id, &[], |replica, clock, effects| {
             replica.handle(clock, Input::SnapshotTaken(meta.position()), effects)
         });

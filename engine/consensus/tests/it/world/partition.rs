@@ -48,6 +48,11 @@ impl ModelHistory {
         &self.0[usize::try_from(index.0).unwrap()..]
     }
 
+    /// Forgets the entries after `last`.
+    pub fn truncate(&mut self, last: Index) {
+        self.0.truncate(usize::try_from(last.0).unwrap() + 1);
+    }
+
     /// Checks a committed entry against the entries before it and records the new state, unless the entry was already
     /// checked.
     pub fn commit(&mut self, entry: &EntryMeta, event: &str) {
@@ -63,10 +68,13 @@ impl ModelHistory {
                     && next_state.writer.is_none_or(|token| entry.fence == Some(Fence::writer(token)))
             }
             Control::AcquireWriter { token, .. } => next_state.writer.replace(token) < Some(token),
-            Control::LogStart { index, offset, .. } => {
+            Control::LogStart { index, offset, carried } => {
                 let respects_cursors =
                     next_state.cursors.values().all(|(cursor_offset, _)| offset <= *cursor_offset);
-                let retains_records = self.states_from(index.prev())[0].end <= offset;
+                let retains_records = match carried {
+ Some(set) => index <= set.first && self.states_from(index.prev())[0].end <= set.end,
+ None => self.states_from(index.prev())[0].end <= offset,
+ };
                 let previous = std::mem::replace(&mut next_state.start, offset);
                 respects_cursors && retains_records && (previous..=next_state.end).contains(&offset)
             }
@@ -82,12 +90,9 @@ impl ModelHistory {
                 next_state.cursors.extend(offset.map(|offset| (name, (offset, expires_at_ms))));
                 offset.is_none_or(|offset| (next_state.start..=next_state.end).contains(&offset))
             }
-            Control::None
-            | Control::Session { .. }
-            | Control::SessionClose(_)
-            | Control::ClearAlarm
-            | Control::Delete => true,
-            Control::Import(_) | Control::Carried(_) => false,
+            Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Delete => true,
+            Control::Carried(carried) => carried.offsets.end <= next_state.end,
+            Control::Import(_) => false,
         };
         assert!(
             is_allowed && entry.offset == next_state.end,

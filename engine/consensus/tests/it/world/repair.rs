@@ -1,109 +1,104 @@
-//! Simulates the shard's part in repairing corrupt entries from peers.
+//! Simulates the shard's part in repairing corrupt entries from peers. The replica's own [`RepairPlanner`] decides what
+//! is requested, unless a transcript sends a request itself.
 //!
 //! A peer responds with the requested entries, or reports them as missing. Unless the entries are merely corrupt there,
 //! that report is a *denial*: it says that they are not in the peer's log. A replica can also request a *snapshot
 //! point*, the metadata that replaces the removed start of a log.
 
-use super::disk::StoredEntry;
-use super::{Body, Packet, World, reconfigurations};
-use tidelog_consensus::{CorruptRange, Entries, Input, Member, RepairMessage, SnapshotPoint};
-use tidelog_types::{EntryMeta, Index, NodeId, Position};
+use super::disk::{StoredEntry, entry_range};
+use super::{Body, World, packet, reconfigurations};
+use tidelog_consensus::{
+    CorruptRange, Entries, Input, Member, RepairMessage, RepairPlanner, RepairStep, SnapshotPoint,
+};
+use tidelog_types::{EntryMeta, Index, Monotonic, NodeId, Position};
 
 impl World {
+    /// Calls the repair planner of node `id`, and applies the resulting effects.
+    fn plan_repairs<T>(
+        &mut self,
+        id: u64,
+        entries: &[StoredEntry],
+        call: impl FnOnce(&mut RepairPlanner, RepairStep<'_>) -> T,
+    ) -> Option<T> {
+        self.node_input(id, entries, |node, clock, effects| {
+            let replica = node.replica.as_mut().expect("the node is up");
+            call(&mut node.repairs, RepairStep { replica, clock, effects, budget: &mut node.fetch_budget })
+        })
+    }
+
+    fn send_repair(&mut self, from: u64, to: Member, message: RepairMessage, entries: Vec<StoredEntry>) {
+        let disk = &self.nodes[&from].disk;
+        let packet = packet(from, disk.added_at, to, Body::Repair(message), entries);
+        self.checker.check_packet(&packet, disk, &self.event);
+        self.wire.push(packet);
+    }
+
+    /// The time at which node `id` sends its next repair request.
+    pub(super) fn repair_deadline(&self, id: u64) -> Option<Monotonic> {
+        self.node(id).repairs.deadline(self.node(id).replica.as_ref()?)
+    }
+
+    /// Lets node `id` send the repair requests that are due.
+    pub fn poll_repairs(&mut self, id: u64) {
+        if self.node(id).replica.as_ref().is_none_or(|replica| replica.needed_snapshot_point().is_none()) {
+            return;
+        }
+        self.plan_repairs(id, &[], |planner, step| planner.truncate_torn_write(step));
+        if let Some((request, sources)) = self.plan_repairs(id, &[], RepairPlanner::next_fetch).flatten() {
+            sources.into_iter().for_each(|source| self.send_repair(id, source, request.clone(), Vec::new()));
+        }
+        let (now, node) = (self.now, self.node_mut(id));
+        if let Some(replica) = &node.replica
+            && node.repairs.is_snapshot_point_fetch_due(replica, now)
+            && let Some((request, source)) = node.repairs.next_snapshot_point_fetch(replica, now)
+        {
+            self.send_repair(id, source, request, Vec::new());
+        }
+    }
+
     /// Delivers a repair request or its response.
     pub(super) fn deliver_repair(
         &mut self,
-        from: u64,
+        from: Member,
         to: u64,
-        added_at: (Position, Position),
         repair: RepairMessage,
-        (entries, snapshot_point): (&[StoredEntry], Option<&SnapshotPoint>),
+        entries: &[StoredEntry],
+        snapshot_point: Option<&SnapshotPoint>,
     ) {
-        let reply_added_at = (added_at.1, added_at.0);
+        let node = self.node(to);
+        let Some(replica) = &node.replica else { return };
         match repair {
-            RepairMessage::FetchSnapshotPoint { removed: last_removed } => {
-                let snapshot_point =
-                    self.node(to).replica.as_ref().and_then(|replica| replica.snapshot_point(last_removed));
-                let message = Body::Repair(RepairMessage::SnapshotPoint);
-                if snapshot_point.is_some() {
-                    let packet = Packet {
-                        from: to,
-                        to: from,
-                        added_at: reply_added_at,
-                        message,
-                        entries: Vec::new(),
-                        snapshot_point,
-                    };
-                    self.wire.push(packet);
-                }
+            RepairMessage::FetchSnapshotPoint { removed } => {
+                let Some(snapshot_point) = replica.snapshot_point(removed) else { return };
+                self.send_repair(to, from, RepairMessage::SnapshotPoint, Vec::new());
+                self.wire.last_mut().expect("a packet was just sent").snapshot_point = Some(snapshot_point);
             }
             RepairMessage::SnapshotPoint => {
                 let snapshot_point = snapshot_point.expect("the packet carries the snapshot point");
-                self.input(to, &[], |replica, clock, effects| {
-                    replica.handle(clock, Input::SnapshotPoint(snapshot_point), effects)
-                });
+                self.plan_repairs(to, &[], |planner, step| planner.on_snapshot_point(step, snapshot_point));
             }
             RepairMessage::Fetch { generation, first, last } => {
-                let Some(replica) = &self.node(to).replica else { return };
-                let mut first_sent = first;
-                let message = match replica.intact_range(first, last, generation) {
-                    Some((first, last)) => {
-                        first_sent = first;
-                        RepairMessage::Fetched { generation, first, count: last.0 - first.0 + 1 }
-                    }
-                    None => {
-                        let is_corrupt = !replica.log().denies(Position::new(first, generation));
-                        RepairMessage::Missing {
-                            generation,
-                            first,
-                            corrupt: is_corrupt,
-                            durable_generation: self.node(to).disk.hard_state.0,
-                        }
-                    }
+                let Some((first, last)) = replica.intact_range(first, last, generation) else {
+                    let response = replica.report_missing(Position::new(first, generation));
+                    return self.send_repair(to, from, response, Vec::new());
                 };
-                let count = if let RepairMessage::Fetched { count, .. } = message { count } else { 0 };
-                let disk = &self.node(to).disk;
-                let entries = (first_sent.0..first_sent.0 + count)
-                    .map(|i| disk.entry(Index(i)).unwrap().clone())
-                    .collect();
-                let message = Body::Repair(message);
-                let packet = Packet {
-                    from: to,
-                    to: from,
-                    added_at: reply_added_at,
-                    message,
-                    entries,
-                    snapshot_point: None,
-                };
-                self.checker.check_packet(&packet, &self.nodes[&to].disk, &self.event);
-                self.wire.push(packet);
+                let entries = Vec::from_iter((first.0..=last.0).map(|i| node.disk.entry(Index(i)).unwrap().clone()));
+                let response = RepairMessage::Fetched { generation, first, count: entries.len() as u64 };
+                self.send_repair(to, from, response, entries);
             }
-            RepairMessage::Fetched { .. } => {
+            RepairMessage::Fetched { generation, first, count } => {
+                let first = Position::new(first, generation);
                 let metas: Vec<EntryMeta> = entries.iter().map(|e| e.meta).collect();
-                let changes = reconfigurations(entries);
-                self.input(to, entries, |replica, clock, effects| {
-                    replica.handle(
-                        clock,
-                        Input::Repair(Entries { metas: &metas, changes: &changes, snapshot_point: None }),
-                        effects,
-                    )
-                });
+                if node.repairs.accepts(replica, first, count, &metas) {
+                    let changes = reconfigurations(entries);
+                    let fetched = Entries { metas: &metas, changes: &changes, snapshot_point: None };
+                    self.plan_repairs(to, entries, |planner, step| planner.on_fetched(step, from, first, fetched));
+                }
             }
-            RepairMessage::Missing { generation, first, corrupt: is_corrupt, durable_generation } => {
-                self.input(to, &[], |replica, clock, effects| {
-                    if !is_corrupt {
-                        let entry = Position::new(first, generation);
-                        replica.handle(
-                            clock,
-                            Input::Denied(
-                                Member { node: NodeId(from), added_at: added_at.0 },
-                                entry,
-                                durable_generation,
-                            ),
-                            effects,
-                        );
-                    }
-                });
+            RepairMessage::Missing { generation, first, corrupt, durable_generation } => {
+                let entry = Position::new(first, generation);
+                let denied_in_generation = (!corrupt).then_some(durable_generation);
+                self.plan_repairs(to, &[], |planner, step| planner.on_missing(step, from, entry, denied_in_generation));
             }
         }
     }
@@ -115,12 +110,8 @@ impl World {
         let Some(entry) = disk.entry(index).cloned() else { return false };
         let is_durable = disk.durable.get(usize::try_from(index.0).unwrap() - 1) == Some(&entry);
         let was_corrupted = is_durable && disk.corrupt_entry(index);
-        if was_corrupted && self.is_up(id) {
-            let range =
-                CorruptRange { first: index, last: index, generation: entry.meta.position.generation };
-            self.input(id, &[], |replica, clock, effects| {
-                replica.handle(clock, Input::Corrupt(range), effects)
-            });
+        if was_corrupted {
+            self.plan_repairs(id, &[], |planner, step| planner.mark_corrupt(step, entry_range(entry.meta.position)));
         }
         was_corrupted
     }
@@ -137,16 +128,8 @@ impl World {
             .and_then(|replica| replica.repair_sources().into_iter().find(|source| source.node.0 == peer));
         let range = replica.and_then(|replica| replica.next_range_to_repair(from));
         let Some(CorruptRange { first, last, generation }) = range else { return false };
-        let message = Body::Repair(RepairMessage::Fetch { generation, first, last });
-        let added_at = (self.node(id).disk.added_at, source.map_or(Position::ZERO, |source| source.added_at));
-        self.wire.push(Packet {
-            from: id,
-            to: peer,
-            added_at,
-            message,
-            entries: Vec::new(),
-            snapshot_point: None,
-        });
+        let source = source.unwrap_or(Member { node: NodeId(peer), added_at: Position::ZERO });
+        self.send_repair(id, source, RepairMessage::Fetch { generation, first, last }, Vec::new());
         true
     }
 
@@ -160,22 +143,14 @@ impl World {
         else {
             return false;
         };
-        let message = Body::Repair(RepairMessage::FetchSnapshotPoint { removed: last_removed });
-        let added_at = (self.node(id).disk.added_at, source.added_at);
-        self.wire.push(Packet {
-            from: id,
-            to: peer,
-            added_at,
-            message,
-            entries: Vec::new(),
-            snapshot_point: None,
-        });
+        self.send_repair(id, source, RepairMessage::FetchSnapshotPoint { removed: last_removed }, Vec::new());
         true
     }
 
     /// Installs on node `id` the last snapshot that `peer` took. Returns false if there is none, or if it is rejected.
     pub fn install(&mut self, id: u64, peer: u64) -> bool {
-        let Some(meta) = self.node(peer).disk.own_snapshot_meta() else { return false };
+        let Some(meta) = self.node(peer).disk.snapshot_meta() else { return false };
+        self.node_mut(id).disk.store_snapshot(&meta);
         let installed = self.input(id, &[], |replica, clock, effects| {
             replica.handle(clock, Input::Snapshot(NodeId(peer), &meta), effects)
         });

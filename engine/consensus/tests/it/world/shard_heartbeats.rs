@@ -14,6 +14,7 @@ impl World {
 
     /// Like `shard_heartbeat`, but the response promises that `peer` votes for no other leader for `duration`.
     pub fn promise_lease(&mut self, id: u64, peer: u64, duration: Duration) {
+        self.heartbeat_links.insert((id, peer));
         self.lease_promises |= !duration.is_zero();
         self.input(peer, &[], |replica, clock, _| {
             if replica.leader() == Some(NodeId(id)) {
@@ -86,6 +87,17 @@ impl World {
                 replica.observe(clock.now, Observation::HeartbeatsStopped(NodeId(peer), clock.now));
                 replica.observe(clock.now, Observation::HeartbeatAcksStopped(NodeId(peer)));
             });
+        }
+    }
+
+    pub fn has_shard_heartbeats(&self) -> bool {
+        !self.heartbeat_links.is_empty()
+    }
+
+    /// Stops the shard heartbeats between all nodes.
+    pub fn end_all_shard_heartbeats(&mut self) {
+        for (id, peer) in core::mem::take(&mut self.heartbeat_links) {
+            self.end_shard_heartbeats(id, peer);
         }
     }
 

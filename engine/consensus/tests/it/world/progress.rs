@@ -1,0 +1,199 @@
+//! Checks that the partition recovers once the faults have ended: a connected majority commits, all members catch up,
+//! and every retained entry can be read. The only excuses are those of `docs/reference/guarantees.md`, and they are
+//! judged from the disks.
+
+use super::disk::{Disk, StoredEntry};
+use super::{ELECTION_TIMEOUT, HEARTBEAT_INTERVAL, Outcome, World};
+use core::time::Duration;
+use tidelog_consensus::{Configuration, DiskState};
+use tidelog_types::{Index, NodeId, RecordKind};
+
+/// How long the nodes get to recover. Requests for corrupt entries may be two seconds apart.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the nodes try even if they have an excuse, so that the invariants are checked meanwhile.
+const EXCUSED_TIMEOUT: Duration = ELECTION_TIMEOUT.saturating_mul(6);
+
+impl World {
+    /// Ends the faults, and checks the recovery: first with only `nodes` running, and then with all nodes. If the
+    /// partition must wait for an operator, a recovery follows.
+    pub fn check_progress(&mut self, nodes: &[u64]) -> Result<(), String> {
+        self.end_all_shard_heartbeats();
+        self.nodes.values_mut().for_each(|node| node.health = DiskState::default());
+        let all_nodes = Vec::from_iter(self.node_ids().into_iter().filter(|id| !self.node(*id).is_destroyed));
+        let nodes = Vec::from_iter(nodes.iter().copied().filter(|id| all_nodes.contains(id)));
+        if nodes != all_nodes && self.is_quorum(&nodes) {
+            self.commit_among(&nodes)?;
+        }
+        if self.commit_among(&all_nodes)? || (self.recover(&all_nodes) && self.commit_among(&all_nodes)?) {
+            self.run_until(&all_nodes, "a member does not catch up", |world| world.has_converged(&all_nodes))?;
+            self.check_readable(&all_nodes)?;
+        }
+        Ok(())
+    }
+
+    /// Runs only `nodes` until they commit a new record. Returns false if they have an excuse.
+    fn commit_among(&mut self, nodes: &[u64]) -> Result<bool, String> {
+        for id in self.node_ids() {
+            match (nodes.contains(&id), self.node(id).is_running()) {
+                (true, false) => self.start(id),
+                (false, true) => self.crash(id, 0),
+                _ => {}
+            }
+        }
+        self.run_until(nodes, "a connected majority does not commit", |world| {
+            let Some(leader) = world.leader() else { return false };
+            if world.replica(leader).awaits_settings() || world.replica(leader).log().newest_state().is_restoring() {
+                world.set_restoring(leader, false);
+            }
+            // An older request with this name may still be waiting, but then it is committed first.
+            world.propose(leader, "probe", None, None);
+            world.settle(nodes);
+            matches!(world.outcomes.get("probe"), Some(Outcome::Acked(_)))
+        })
+    }
+
+    /// Runs `nodes` until `is_done` holds. Returns false if they have an excuse instead.
+    fn run_until(
+        &mut self,
+        nodes: &[u64],
+        failure: &str,
+        mut is_done: impl FnMut(&mut World) -> bool,
+    ) -> Result<bool, String> {
+        let began_at = self.now;
+        while !is_done(self) {
+            let elapsed = self.now.since(began_at);
+            if elapsed >= EXCUSED_TIMEOUT && self.has_excuse(nodes) {
+                return Ok(false);
+            } else if elapsed >= RECOVERY_TIMEOUT {
+                return Err(format!("{failure}\n{}", self.show_nodes()));
+            }
+            self.run(nodes, HEARTBEAT_INTERVAL.max(elapsed / 8));
+        }
+        Ok(true)
+    }
+
+    /// Whether every running member has committed what the leader has, and has its state.
+    fn has_converged(&self, nodes: &[u64]) -> bool {
+        let Some(leader) = self.leader().map(|id| self.replica(id)) else { return false };
+        nodes.iter().filter(|id| leader.configuration().member(NodeId(**id)).is_some()).all(|id| {
+            let node = self.node(*id);
+            node.replica.as_ref().is_some_and(|replica| {
+                let high_water = replica.watermarks().high_water;
+                high_water == leader.watermarks().high_water
+                    && node.machine.as_ref().is_none_or(|machine| machine.applied == high_water)
+            })
+        })
+    }
+
+    /// Checks that some replica can supply each committed entry from the log start on, unless a fault has hit it.
+    fn check_readable(&self, nodes: &[u64]) -> Result<(), String> {
+        let first = self.checker.log_start().0.max(1);
+        for index in (first..=self.checker.committed_index().0).map(Index).filter(|_| self.kind.retains_records()) {
+            let entry = self.checker.committed_entry(index).expect("committed entries have no gaps");
+            let generation = entry.meta.position.generation;
+            let mut replicas = nodes.iter().filter_map(|id| self.node(*id).replica.as_ref());
+            let is_corrupt = |disk: &Disk| disk.is_corrupt(index);
+            if !replicas.any(|replica| replica.intact_range(index, index, generation).is_some())
+                && !self.disks(nodes).any(is_corrupt)
+            {
+                return Err(format!("no replica has the retained entry {index}\n{}", self.show_nodes()));
+            }
+        }
+        Ok(())
+    }
+
+    fn disks<'a>(&'a self, nodes: &'a [u64]) -> impl Iterator<Item = &'a Disk> {
+        nodes.iter().map(|id| self.node(*id)).filter(|node| node.has_replica()).map(|node| &node.disk)
+    }
+
+    /// Returns the configurations that may be in force on `nodes`: the newest committed one, and the uncommitted ones.
+    fn possible_configurations(&self, nodes: &[u64]) -> Vec<Configuration> {
+        let is_uncommitted =
+            |entry: &&StoredEntry| self.checker.committed_entry(entry.meta.position.index) != Some(*entry);
+        let changes = self
+            .disks(nodes)
+            .flat_map(|disk| disk.log().iter().rev().take_while(is_uncommitted))
+            .filter_map(StoredEntry::reconfiguration);
+        changes.map(|change| change.configuration).chain([self.checker.committed_configuration()]).collect()
+    }
+
+    /// Whether the replicas on `nodes` are a majority, whichever configuration is in force.
+    fn is_quorum(&self, nodes: &[u64]) -> bool {
+        self.possible_configurations(nodes).iter().all(|configuration| {
+            super::checker::is_majority(configuration, |node| self.has_member(nodes, configuration, *node))
+        })
+    }
+
+    /// Whether `node` is among `nodes`, and has the replica that `configuration` names.
+    fn has_member(&self, nodes: &[u64], configuration: &Configuration, node: NodeId) -> bool {
+        let added_at = configuration.member(node).map(|member| member.added_at);
+        nodes.contains(&node.0) && self.node(node.0).has_replica() && added_at == Some(self.node(node.0).disk.added_at)
+    }
+
+    /// Whether the guarantees allow the partition to wait while only `nodes` run.
+    fn has_excuse(&self, nodes: &[u64]) -> bool {
+        let is_recovery_unfinished = || self.disks(nodes).any(|disk| disk.hard_state.1 == Some(NodeId::NOBODY));
+        let members = self.checker.committed_configuration();
+        let voters = Vec::from_iter(
+            members.voters().iter().filter(|node| self.has_member(nodes, &members, **node)).map(|node| node.0),
+        );
+        let has_lost_state = self.kind.has_state_machine() && !voters.iter().any(|id| self.has_state(*id));
+        let has_lost_entry = || {
+            self.disks(nodes).any(|disk| {
+                disk.corrupt_indexes().any(|index| self.is_undecidable(nodes, disk.entry(index).expect("it exists")))
+            })
+        };
+        !self.is_quorum(nodes)
+            || is_recovery_unfinished()
+            || has_lost_state
+            || self.disks(&voters).all(Disk::has_corrupt_snapshot_point)
+            || has_lost_entry()
+    }
+
+    /// Whether `nodes` can neither repair a corrupt entry, nor do without it.
+    fn is_undecidable(&self, nodes: &[u64], entry: &StoredEntry) -> bool {
+        let index = entry.meta.position.index;
+        let configurations = self.possible_configurations(nodes);
+        let is_member = |id: &u64| configurations.iter().any(|members| self.has_member(nodes, members, NodeId(*id)));
+        let members = Vec::from_iter(nodes.iter().copied().filter(is_member));
+        let holders = || self.disks(&members).filter(|disk| disk.entry(index) == Some(entry));
+        // A replica that has removed the entry supplies a snapshot point or a snapshot instead.
+        if holders().any(|disk| !disk.is_corrupt(index) && !disk.has_corrupt_snapshot_point()) {
+            return false;
+        }
+        if self.checker.committed_entry(index) == Some(entry) || entry.meta.kind == RecordKind::Configuration {
+            return true;
+        }
+        let denies = |id: &NodeId| members.contains(&id.0) && self.node(id.0).disk.entry(index) != Some(entry);
+        let is_denied = |members: &Configuration| {
+            2 * members.voters().iter().filter(|voter| !denies(voter)).count() <= members.voters().len()
+        };
+        !configurations.iter().all(is_denied)
+    }
+
+    /// Describes the nodes, for a failure message.
+    fn show_nodes(&self) -> String {
+        let show = |(id, node): (&u64, &super::Node)| {
+            let Some(replica) = &node.replica else { return format!("  node {id} has no running replica") };
+            let log = Vec::from_iter(node.disk.log().iter().map(|entry| {
+                let is_corrupt = node.disk.is_corrupt(entry.meta.position.index);
+                format!("{}{}", entry.show(), if is_corrupt { "(corrupt)" } else { "" })
+            }));
+            let marks = replica.watermarks();
+            format!(
+                "  node {id}: {} in {}, members {}, low water {}, high water {}, log start {}, snapshot {}, applied {:?}, blocked at {:?}\n    {}",
+                replica.status().role,
+                replica.generation(),
+                super::disk::show_configuration(replica.configuration()),
+                marks.low_water,
+                marks.high_water,
+                replica.log_start(),
+                replica.log().snapshot().index,
+                node.machine.as_ref().map(|machine| machine.applied.0),
+                replica.first_blocking_entry().map(|index| index.0),
+                log[..log.len().min(40)].join(" "),
+            )
+        };
+        Vec::from_iter(self.nodes.iter().map(show)).join("\n")
+    }
+}
