@@ -12,7 +12,7 @@
 //! The planner performs no I/O. Its caller sends the requests, verifies the records of the responses, and executes the
 //! replica's [`Effects`].
 
-use crate::{CorruptRange, Effects, Entries, Input, Member, RepairMessage, Replica, SnapshotPoint};
+use crate::{CorruptRange, Effects, Entries, Input, Member, RepairMessage, Replica};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position};
@@ -73,15 +73,13 @@ struct RangeResponses {
     first: Index,
     /// The peers that cannot supply that entry.
     missing_on: BTreeSet<NodeId>,
-    /// The number of requests for a snapshot point since then.
-    snapshot_point_requests: usize,
-    /// The highest committed log start in the responses to these requests.
-    log_start: Index,
+    /// The number of requests for the range since the first of these responses.
+    requests: usize,
 }
 
 impl RangeResponses {
     const fn new(first: Index) -> RangeResponses {
-        RangeResponses { first, missing_on: BTreeSet::new(), snapshot_point_requests: 0, log_start: Index::ZERO }
+        RangeResponses { first, missing_on: BTreeSet::new(), requests: 0 }
     }
 }
 
@@ -194,6 +192,7 @@ impl RepairPlanner {
             sources.truncate(1);
         }
         self.next_peer = self.next_peer.wrapping_add(1);
+        self.responses.requests += usize::from(range.first == self.responses.first);
         self.attempts += 1; // counts as failed until a response supplies the entries
         let CorruptRange { first, last, generation } = range;
         Some((RepairMessage::Fetch { generation, first, last }, sources))
@@ -337,26 +336,21 @@ impl RepairPlanner {
             .then_some(lost_range)
     }
 
-    /// Handles a peer's snapshot point. Returns whether the log now begins after it.
-    pub fn on_snapshot_point(&mut self, step: RepairStep<'_>, point: &SnapshotPoint) -> bool {
-        self.responses.log_start = self.responses.log_start.max(point.committed_log_start());
-        step.replica.handle(step.clock, Input::SnapshotPoint(point), step.effects)
-    }
-
-    /// Whether the peers may have removed an [unrepairable](Self::unrepairable) range on purpose, because the log
-    /// starts after it. This is assumed until every source has been asked for a snapshot point and has had time to
-    /// respond.
-    pub(crate) fn may_precede_log_start(&self, replica: &Replica, lost_range: CorruptRange) -> bool {
-        lost_range.last < self.responses.log_start
-            || self.responses.snapshot_point_requests <= replica.repair_sources().len()
+    /// The most urgent corrupt range, if it is [unrepairable](Self::unrepairable), or if the peers that might still have
+    /// it do not respond. The replica then looks for another way past it, so that it depends on no single peer.
+    pub(crate) fn unavailable(&self, replica: &Replica) -> Option<CorruptRange> {
+        let has_asked_all = |range: &CorruptRange| {
+            range.first == self.responses.first && self.responses.requests > replica.repair_sources().len()
+        };
+        self.unrepairable(replica).or_else(|| replica.most_urgent_repair().filter(has_asked_all))
     }
 
     /// Whether only a snapshot point can repair this replica, because it no longer knows the effect of removed entries,
-    /// or because no replica has intact copies of its corrupt entries.
+    /// or because no replica supplies its corrupt entries.
     #[inline]
     fn needs_snapshot_point(&self, replica: &Replica) -> bool {
         let would_help = replica.needed_snapshot_point().is_some() && !replica.is_sole_member();
-        would_help && (!replica.log().is_corrupt() || self.unrepairable(replica).is_some())
+        would_help && (replica.log().has_removed_unknown_entries() || self.unavailable(replica).is_some())
     }
 
     /// Whether it is time to request a snapshot point.
@@ -378,7 +372,6 @@ impl RepairPlanner {
         self.next_snapshot_point_fetch_at =
             now.after(if ends_round { ROUND_RETRY_DELAY } else { SNAPSHOT_POINT_FETCH_INTERVAL });
         self.next_snapshot_point_peer = self.next_snapshot_point_peer.wrapping_add(1);
-        self.responses.snapshot_point_requests += 1;
         let removed = replica.needed_snapshot_point()?;
         Some((RepairMessage::FetchSnapshotPoint { removed }, *sources.get(slot)?))
     }

@@ -47,34 +47,39 @@ pub struct StateTransfer<'a> {
 impl StateTransfer<'_> {
     /// If the replica needs a peer's snapshot, returns the lowest index that the snapshot must cover.
     pub fn required_index(self, replica: &Replica) -> Option<Index> {
-        let machine = self.machine.unwrap_or_default();
-        if replica.is_sole_member() || replica.is_leader() || machine.is_loading {
+        let machine = self.machine.filter(|machine| !machine.is_loading)?;
+        if replica.is_sole_member() || replica.is_leader() {
             return None;
         }
-        if replica.status().needs_snapshot {
-            return Some(replica.watermarks().high_water.next());
-        }
-        if replica.environment().missing_state {
-            // An in-memory state survives a restart only through a snapshot with a snapshot mark, and that mark never
-            // moves back.
-            let snapshot_mark = if machine.is_on_disk { Index::ZERO } else { replica.log().snapshot().index };
-            return Some(machine.applied.max(snapshot_mark).max(Index(1)));
-        }
-        // The entries that the state machine needs next may be corrupt on every replica.
-        let last_lost = || Some(self.repairs.unrepairable(replica)?.last).filter(|last| machine.applied < *last);
-        self.machine.filter(|_| machine.failed_at.is_some() || replica.log().is_corrupt())?;
-        machine.failed_at.or_else(last_lost)
+        let first_unreachable = if replica.status().needs_snapshot {
+            replica.watermarks().high_water.next()
+        } else if replica.environment().missing_state {
+            machine.applied.max(Index(1))
+        } else {
+            machine.failed_at.or_else(|| self.last_lost_entry(replica, machine))?
+        };
+        // An in-memory state survives a restart only through a snapshot with a snapshot mark, and that mark never moves
+        // back.
+        let snapshot_mark = if machine.is_on_disk { Index::ZERO } else { replica.log().snapshot().index };
+        Some(first_unreachable.max(snapshot_mark))
+    }
+
+    /// If the state machine needs corrupt entries that no peer has supplied, returns the last of them.
+    #[inline]
+    fn last_lost_entry(self, replica: &Replica, machine: MachineProgress) -> Option<Index> {
+        let lost_range = replica.log().is_corrupt().then(|| self.repairs.unavailable(replica))??;
+        (machine.applied < lost_range.last).then_some(lost_range.last)
     }
 
     /// Whether a fetched snapshot must wait because the entries that it covers are still being replicated to this log.
     pub fn awaits_entries(replica: &Replica, covered: Position) -> bool {
-        let watermarks = replica.watermarks();
-        replica.environment().missing_state
-            && !replica.status().needs_snapshot
-            && covered.index > watermarks.high_water.min(watermarks.durable)
+        replica.expects_settings()
+            && covered.index > replica.watermarks().high_water
+            && !replica.accepts_snapshot(covered)
     }
 
-    /// Installs a snapshot that was fetched from the peer `from` and is complete on disk.
+    /// Installs a snapshot that was fetched from the peer `from` and is complete on disk. Only the consistent core
+    /// restarts its log after the snapshot. Every other log stays as it is, because its readers need the entries.
     pub fn install(
         self,
         replica: &mut Replica,
@@ -84,39 +89,22 @@ impl StateTransfer<'_> {
         effects: &mut Effects,
     ) -> Installation {
         let covered = meta.position();
-        let Some(required_index) = self.required_index(replica) else { return Installation::Obsolete };
-        if StateTransfer::awaits_entries(replica, covered) {
+        if self.required_index(replica).is_none_or(|required_index| covered.index < required_index) {
             return Installation::Obsolete;
         }
-        if replica.environment().missing_state && !replica.status().needs_snapshot {
-            if covered.index < required_index || !replica.accepts_snapshot(covered) {
-                return Installation::Obsolete;
-            } else if covered <= replica.log().snapshot() {
-                return Installation::StateOnly;
-            }
-            replica.handle(clock, Input::SnapshotTaken(covered), effects);
-        } else if self.awaits_snapshot_point(replica, meta)
-            || !replica.handle(clock, Input::Snapshot(from, meta), effects)
-        {
+        let snapshot_mark = replica.log().snapshot();
+        if covered.index <= snapshot_mark.index {
+            let is_useful = covered == snapshot_mark || replica.environment().missing_state;
+            let is_usable = is_useful && replica.accepts_snapshot(covered);
+            return if is_usable { Installation::StateOnly } else { Installation::Obsolete };
+        }
+        if !replica.handle(clock, Input::Snapshot(from, meta), effects) {
             return Installation::Obsolete;
         }
         // Later entries are written to the WAL after the snapshot mark, so none of them is acknowledged before the mark
         // is durable.
         replica.environment_mut().missing_state = false;
         Installation::MarkPending
-    }
-
-    /// Whether a snapshot point will drop the corrupt entries anyway, or a leader may still truncate them. The snapshot
-    /// is then not installed, because that would also drop records that the log must retain.
-    fn awaits_snapshot_point(self, replica: &Replica, meta: &SnapshotMeta) -> bool {
-        let lost_range = self.repairs.unrepairable(replica).filter(|_| !replica.status().needs_snapshot);
-        let Some(lost_range) = lost_range.filter(|_| meta.state().retains_entries()) else { return false };
-        let is_committed =
-            lost_range.first <= replica.watermarks().high_water || replica.accepts_snapshot(meta.position());
-        // The log start may have advanced since the snapshot was taken, without this replica's knowledge.
-        !is_committed
-            || lost_range.last < replica.log_start().max(meta.log_start())
-            || self.repairs.may_precede_log_start(replica, lost_range)
     }
 
     /// Returns the replicas from which to request a snapshot, with the leader first.

@@ -102,7 +102,8 @@ impl Replica {
     }
 
     /// Sets whether the log's settings precede its records. That holds for every partition except the consistent core,
-    /// which stores the cluster's metadata and has no settings.
+    /// which stores the cluster's metadata and has no settings. Only a log start removes entries from a log with
+    /// settings, so call this before the first input.
     pub fn set_expects_settings(&mut self, expects_settings: bool) {
         self.options_mut().expects_settings = expects_settings;
     }
@@ -117,7 +118,7 @@ impl Replica {
     #[inline]
     pub fn removable_below(&self, log_start: Index, last_in_snapshot: Index) -> Index {
         let after_snapshot = last_in_snapshot.next();
-        if !self.expects_settings() && !self.raft.log().newest_state().retains_entries() {
+        if !self.expects_settings() {
             after_snapshot.max(if self.raft.environment().has_state_machine { Index::ZERO } else { log_start })
         } else if self.raft.environment().has_state_machine {
             log_start.min(after_snapshot) // after a restart, the state machine needs the entries after the snapshot

@@ -13,6 +13,7 @@
 use crate::partition::log::Log;
 use crate::partition::log::sessions::SessionFault;
 use crate::partition::log::snapshot::{SnapshotMeta, SnapshotPoint};
+use crate::raft::DerivedState;
 use crate::raft::log::corruption::CorruptRange;
 use crate::raft::membership::{Configuration, Reconfiguration};
 use tidelog_types::{Control, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
@@ -262,6 +263,7 @@ impl RestoredState {
 
     fn replay_entry(&mut self, entry: &EntryMeta, reconfiguration: Option<Reconfiguration>) {
         let (last, found) = (self.log.last(), entry.position);
+        let awaited_entry = self.log.derived().awaited_entry();
         let is_next = last.index.0.checked_add(1) == Some(found.index.0)
             && found.generation >= last.generation
             && found.generation > Generation::ZERO
@@ -291,7 +293,7 @@ impl RestoredState {
                 if let Some(reconfiguration) = reconfiguration {
                     self.log.configure(found, reconfiguration.configuration);
                 }
-                self.apply_high_water_hint();
+                self.high_water(self.log.arrived(awaited_entry));
             }
             Err(fault) => self.fault = Some(fault),
         }
@@ -358,8 +360,9 @@ impl RestoredState {
         } else if generation > self.generation {
             self.fault = Some(RestoreFault::AboveHardState { hard_state_generation: self.generation, found });
         } else {
+            let awaited_entry = self.log.derived().awaited_entry();
             self.log.append_unknown(found, end);
-            self.log.commit(self.high_water_hint.min(end));
+            self.high_water(self.log.arrived(awaited_entry));
         }
         self.fault.is_none()
     }
@@ -433,11 +436,6 @@ impl RestoredState {
             return;
         }
         self.high_water_hint = self.high_water_hint.max(mark);
-        self.apply_high_water_hint();
-    }
-
-    /// Raises the high-water mark to the hint, but not past the end of the log.
-    fn apply_high_water_hint(&mut self) {
         self.log.commit(self.high_water_hint.min(self.log.last().index));
     }
 

@@ -15,21 +15,20 @@
 //! one from a non-leader only if its own log contains the snapshot point's entry, in which case only the start of its
 //! log changes.
 //!
-//! **After a snapshot.** A snapshot point carries no state machine data, so a state machine would miss the entries
-//! before it. A leader with a state machine therefore only reports that the peer is too far behind. The peer's shard
-//! then fetches a snapshot from any replica that has one. The log restarts after the snapshot
-//! ([`crate::raft::Input::Snapshot`]), in the same durable operation that commits the snapshot.
+//! **Snapshots.** A snapshot point carries no state machine data, so a state machine also needs a snapshot, which its
+//! shard fetches from any replica ([`crate::raft::Input::Snapshot`]). What that snapshot does to the log depends only on
+//! whether the log [retains its entries](DerivedState::retains_entries) for readers:
 //!
-//! **With both a snapshot point and a snapshot.** A log may have readers that need its entries from the log start on,
-//! regardless of what a snapshot covers ([`DerivedState::retains_entries`]). Its peer therefore gets a snapshot point
-//! even if it has a state machine, including when it repairs corruption. The shard commits a fetched snapshot once the
-//! log has reached it.
+//! - If it does, **only a committed log start removes entries** (invariant 10). The snapshot restores the state and
+//!   leaves the log alone, and a leader that cannot supply a snapshot point yet waits until it can.
+//! - If it does not, as in the consistent core, the leader only reports that the peer is too far behind. The peer's log
+//!   restarts after the snapshot, in the same durable operation that commits the snapshot.
 //!
 //! Everything up to a snapshot point is committed. An entry at or below the local high-water mark is never replaced, so
 //! a snapshot point that contradicts such an entry is rejected.
 
 use super::pending_marks::ReplacedLog;
-use super::{DerivedState, Raft, RoleState, SnapshotData, Watermarks};
+use super::{DerivedState, Raft, RoleState, Watermarks};
 use crate::raft::effects::{Effects, LogOpKind};
 use crate::raft::log::snapshot_meta::SnapshotMeta;
 use crate::raft::log::snapshot_point::SnapshotPoint;
@@ -41,18 +40,18 @@ impl<S: DerivedState> Raft<S> {
     /// Whether this replica can supply a snapshot point in place of the entries that it has removed.
     pub(super) fn can_supply_snapshot_point(&self) -> bool {
         let point_index = self.snapshot_point_index();
-        !self.restarts_at_snapshot(self.log.derived().retains_entries())
+        !self.restarts_at_snapshot()
             && point_index > Index::ZERO
             && point_index >= self.log.snapshot_point().index
     }
 
     /// Returns the index of the entry before the log start. A restart may have lost the knowledge that the log start
-    /// was committed, and committing it again may need the very peer that is catching up. But removed entries that no
-    /// snapshot covers prove that the log start is after them (invariant 10).
+    /// was committed, and committing it again may need the very peer that is catching up. But removed entries prove that
+    /// the log start is after them, unless a snapshot may have released them (invariant 10).
     fn snapshot_point_index(&self) -> Index {
         let (before_log_start, last_removed) =
             (self.log.log_starts().committed().prev(), self.log.snapshot_point().index);
-        if last_removed > self.log.snapshot().index {
+        if self.log.derived().retains_entries() || last_removed > self.log.snapshot().index {
             before_log_start.max(last_removed)
         } else {
             before_log_start
@@ -60,8 +59,8 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Whether a log catches up from a snapshot alone, without the entries that the snapshot covers.
-    fn restarts_at_snapshot(&self, retains_entries: bool) -> bool {
-        self.environment.has_state_machine && !retains_entries
+    fn restarts_at_snapshot(&self) -> bool {
+        self.environment.has_state_machine && !self.log.derived().retains_entries()
     }
 
     /// Returns this log's snapshot point, or `None` if none is available now. The snapshot point is at the entry before
@@ -78,7 +77,7 @@ impl<S: DerivedState> Raft<S> {
         let start = start.max(requester_last_removed);
         // The requester knows that its removed entries were committed. This replica may not know that yet.
         let state_index = self.log.high_water().max(requester_last_removed).min(self.counted_index());
-        if self.restarts_at_snapshot(self.log.derived().retains_entries())
+        if self.restarts_at_snapshot()
             || start == Index::ZERO
             || start > state_index
             || self.pending_marks.has_snapshot_point()
@@ -125,10 +124,10 @@ impl<S: DerivedState> Raft<S> {
             return None;
         }
         let point = self.snapshot_point(Index::ZERO);
-        // A message without a snapshot point would make the peer fetch a snapshot, and so drop records that it must
-        // retain. Wait instead, because a snapshot point will be available once the local disk has caught up.
-        if point.is_none() && self.can_supply_snapshot_point() && self.counted_index() < self.log.high_water()
-        {
+        // A message without a snapshot point tells the peer to restart its log after a snapshot. Wait instead if a
+        // snapshot point is only delayed. That wait does not depend on the peer: it ends once the local disk has caught
+        // up, because a leader has committed the entry whose state its own snapshot point carried.
+        if point.is_none() && self.can_supply_snapshot_point() {
             return None;
         }
         let RoleState::Leader(leader) = &mut self.state else { return None };
@@ -155,7 +154,7 @@ impl<S: DerivedState> Raft<S> {
         let start = point.start;
         let has_entry = start.index <= self.log.snapshot_point().index || self.log.contains(start);
         if !has_entry && generation >= self.generation && !self.excluded {
-            if self.restarts_at_snapshot(point.snapshot_meta.data.retains_entries()) {
+            if self.restarts_at_snapshot() {
                 return self.on_snapshot_needed(clock, from, generation, effects);
             }
             if let Some(index) = self.log.contradicted_by_snapshot_point(point) {
@@ -182,6 +181,9 @@ impl<S: DerivedState> Raft<S> {
         generation: Generation,
         effects: &mut Effects,
     ) {
+        if self.log.derived().retains_entries() {
+            return self.incidents.record_malformed("a request to drop retained entries");
+        }
         if !self.excluded
             && generation >= self.generation
             && self.accept_leader(clock, from.node, generation, effects)
@@ -212,8 +214,8 @@ impl<S: DerivedState> Raft<S> {
         }
     }
 
-    /// Restarts the log after a snapshot from `from`, which must be complete and durable on this node's disk. A
-    /// snapshot that this replica cannot use is ignored.
+    /// Commits a snapshot from `from`, which must be complete and durable on this node's disk. A snapshot that this
+    /// replica cannot use is ignored.
     pub(super) fn install_snapshot(
         &mut self,
         clock: Clock,
@@ -221,16 +223,40 @@ impl<S: DerivedState> Raft<S> {
         from: NodeId,
         effects: &mut Effects,
     ) {
-        let last_covered = meta.position();
-        let is_newer = last_covered.index > self.log.snapshot().index.max(self.log.snapshot_point().index);
-        if !is_newer
-            || self.is_leader()
-            || self.excluded
-            || self.status().low_water_pending
-            || self.status().snapshot_mark_pending
-        {
+        let status = self.status();
+        let is_busy = self.is_leader() || self.excluded || status.low_water_pending || status.snapshot_mark_pending;
+        if is_busy || meta.position().index <= self.log.snapshot().index {
             return;
         }
+        if self.log.derived().retains_entries() {
+            self.mark_fetched_snapshot(clock, meta, effects);
+        } else if meta.position().index > self.log.snapshot_point().index {
+            self.restart_after_snapshot(clock, meta, from, effects);
+        }
+    }
+
+    /// Emits the mark for a peer's snapshot if the log has its last entry. No entry is removed, but the snapshot supplies
+    /// the effects of the unknown entries that it covers.
+    fn mark_fetched_snapshot(&mut self, clock: Clock, meta: &SnapshotMeta<S::Snapshot>, effects: &mut Effects) {
+        if !self.accepts_snapshot(meta.position()) {
+            return;
+        }
+        self.commit(meta.position().index, effects);
+        if self.log.resolve_from_snapshot(meta) {
+            self.refresh_configuration(clock.now);
+            self.on_snapshot_taken(meta.position(), effects);
+        }
+    }
+
+    /// Removes the entries that a peer's snapshot covers, and the later ones unless they follow its last entry.
+    fn restart_after_snapshot(
+        &mut self,
+        clock: Clock,
+        meta: &SnapshotMeta<S::Snapshot>,
+        from: NodeId,
+        effects: &mut Effects,
+    ) {
+        let last_covered = meta.position();
         let point = SnapshotPoint::from_snapshot(meta);
         if self.log.contradicted_by_snapshot_point(&point).is_some() {
             return;
@@ -294,13 +320,12 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Returns the last removed index if a snapshot point would restore lost state or allow corrupt entries to be
-    /// dropped, and `None` otherwise. A corrupt log requests a snapshot point even if it has a state machine, because
-    /// the corrupt entry may be the one that makes the log [retain its entries](DerivedState::retains_entries).
+    /// dropped, and `None` otherwise.
     #[inline]
     pub fn needed_snapshot_point(&self) -> Option<Index> {
         let last_removed = self.log.snapshot_point().index;
-        let is_needed = self.log.has_removed_unknown_entries() && !self.environment.has_state_machine
-            || self.log.is_corrupt();
+        let is_needed =
+            (self.log.has_removed_unknown_entries() || self.log.is_corrupt()) && !self.restarts_at_snapshot();
         (is_needed && !self.excluded).then_some(last_removed)
     }
 
@@ -315,8 +340,7 @@ impl<S: DerivedState> Raft<S> {
         let (start, last_removed) = (point.start, self.log.snapshot_point().index);
         let has_entry = self.log.contains(start);
         // Never drop an entry that is visible to readers.
-        let is_allowed = (start.index <= last_removed || start.index < point.snapshot_meta.log_start)
-            && !self.restarts_at_snapshot(point.snapshot_meta.data.retains_entries());
+        let is_allowed = start.index <= last_removed || start.index < point.snapshot_meta.log_start;
         let is_useful = self.log.has_removed_unknown_entries()
             || self.log.corrupt_from(Index(1)).is_some_and(|first_corrupt| first_corrupt <= start.index);
         let is_needed =

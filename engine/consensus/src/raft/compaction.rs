@@ -18,7 +18,7 @@ use tidelog_types::{Index, Monotonic, Position};
 
 impl<S: DerivedState> Raft<S> {
     /// The first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark may be
-    /// higher (a snapshot covers the rest) or lower (something still needs the bytes).
+    /// higher (in a log that retains no entries, or if a restart has forgotten the commit) or lower (something still needs the bytes).
     #[inline]
     pub fn log_start(&self) -> Index {
         let start =
@@ -41,7 +41,7 @@ impl<S: DerivedState> Raft<S> {
     /// snapshot, which covers them. Call this before the first input. Returns false, and changes nothing, if the
     /// snapshot belongs to another log.
     pub fn resolve_from_snapshot(&mut self, meta: &SnapshotMeta<S::Snapshot>) -> bool {
-        let is_same_log = self.log.resolve_from_snapshot(meta);
+        let is_same_log = meta.position() == self.log.snapshot() && self.log.resolve_from_snapshot(meta);
         if is_same_log {
             self.refresh_configuration(Monotonic(0)); // only a leader needs the time
         }
@@ -84,7 +84,8 @@ impl<S: DerivedState> Raft<S> {
         assert!(self.pending_marks.low_water().is_none(), "only one low-water mark may be pending");
         let watermarks = self.watermarks();
         assert!(first > watermarks.low_water, "the low-water mark must increase (invariant 2)");
-        let first_uncovered = self.log.snapshot().index.next().max(self.log.log_starts().committed());
+        let released = if self.log.derived().retains_entries() { Index::ZERO } else { self.log.snapshot().index };
+        let first_uncovered = released.next().max(self.log.log_starts().committed());
         assert!(
             first <= first_uncovered,
             "cannot remove the entries below {first}: no snapshot or log start covers entry {first_uncovered} (invariant 10)"

@@ -37,10 +37,6 @@ impl SnapshotData for EntryList {
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend(self.values().into_iter().flat_map(u32::to_le_bytes));
     }
-
-    fn retains_entries(&self) -> bool {
-        false
-    }
 }
 
 impl DerivedState for EntryList {
@@ -110,6 +106,10 @@ impl DerivedState for EntryList {
 
     fn covered_to(&self) -> Index {
         self.covered_to
+    }
+
+    fn awaited_entry(&self) -> Option<Position> {
+        None
     }
 
     fn retains_entries(&self) -> bool {

@@ -80,6 +80,7 @@ impl<S: DerivedState> Raft<S> {
             };
             return self.send_after_ticket(from, Ticket(0), message, effects);
         }
+        let awaited_entry = self.log.derived().awaited_entry();
         if !self.append_entries(clock, Entries { metas: entries, ..received }, effects) {
             self.incidents.record_malformed("an append that contradicts this leader's earlier appends");
             return;
@@ -88,7 +89,7 @@ impl<S: DerivedState> Raft<S> {
         self.clear_needs_snapshot();
         self.verified = self.verified.max(end);
         self.has_caught_up |= append.high_water <= self.verified;
-        self.commit(append.high_water.min(self.verified), effects);
+        self.commit(append.high_water.min(self.verified).max(self.log.arrived(awaited_entry)), effects);
         self.notify_former_members(effects);
         // Acknowledge only up to the end of this append, so that the reply does not wait for later writes.
         let (matched, ticket) = self.confirmable(end);

@@ -43,8 +43,8 @@ pub enum Input<'a, D> {
     /// No peer has the first corrupt entry. A sole voter then truncates a torn last write and begins a new recovery
     /// epoch: it skips a range of generations, because the truncated entries may have been committed.
     Unrepairable,
-    /// A snapshot from the given peer is complete and durable here. If the replica can use it, the log restarts after
-    /// it. The snapshot is valid once that log operation is durable.
+    /// A snapshot from the given peer is complete and durable here. If the replica can use it, it emits the snapshot's
+    /// mark, and a log that retains no entries restarts after the snapshot. The snapshot is valid once that log operation is durable.
     Snapshot(NodeId, &'a SnapshotMeta<D>),
     /// A snapshot up to this committed entry is durable and has been read back. It must cover more than the previous
     /// snapshot, and must [fit the log](Raft::accepts_snapshot). No other snapshot mark may be pending.

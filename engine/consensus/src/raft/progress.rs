@@ -366,6 +366,10 @@ impl Progress {
             // growing backoff.
             if was_probing && !matches!(self.mode, ProgressMode::NeedsSnapshotPoint { .. }) {
                 self.resends = 0;
+            } else if !was_probing && match_hint == self.matched {
+                // The peer has accepted none of the entries. If it keeps declining them, as it does while it is missing
+                // its state, then a second message would be rejected again, and would restart this cycle at once.
+                self.resends = self.resends.max(1);
             }
         }
     }

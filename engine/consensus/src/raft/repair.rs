@@ -167,13 +167,12 @@ impl<S: DerivedState> Raft<S> {
         Some(CorruptRange { first, last, generation })
     }
 
-    /// Returns the corrupt range that is most urgent to resolve: the first one, unless only uncommitted entries block
-    /// this replica. Old corruption that no peer can repair must not hide a torn log tail, on which an election
+    /// Returns the corrupt range that is most urgent to resolve: the first one that blocks this replica, or else the
+    /// first one. Old corruption that no peer can repair must not hide a range on which an election or the state machine
     /// depends.
     pub fn most_urgent_repair(&self) -> Option<CorruptRange> {
-        let first_uncommitted_blocking =
-            self.first_blocking_entry().filter(|first| *first > self.log.high_water());
-        self.next_range_to_repair(first_uncommitted_blocking.unwrap_or(Index(1)))
+        let blocking_range = self.first_blocking_entry().and_then(|first| self.next_range_to_repair(first));
+        blocking_range.or_else(|| self.next_range_to_repair(Index(1)))
     }
 
     /// Returns the replicas from which to request the [most urgent](Self::most_urgent_repair) entry: the current

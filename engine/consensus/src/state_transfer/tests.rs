@@ -14,6 +14,7 @@ fn install(is_missing_state: bool, covered: u64) -> (Installation, usize) {
         commit_up_to(12, log);
         log.snapshot_mark(position(11, 1));
     });
+    replica.set_expects_settings(true);
     replica.environment_mut().missing_state = is_missing_state;
     let transfer = StateTransfer { machine: Some(MachineProgress::default()), repairs: &RepairPlanner::NEW };
     let mut effects = Effects::default();

@@ -183,6 +183,12 @@ impl EndOffsets {
         self.expected = Some(Box::new((entry, end)));
     }
 
+    /// The entry of [`Self::set_expected`], until the log has it.
+    #[inline]
+    pub(crate) fn expected_entry(&self) -> Option<Position> {
+        self.expected.as_ref().map(|expected| expected.0)
+    }
+
     /// Accounts for the unknown entries from `first` to `last`, which all have the same generation.
     pub(crate) fn append_unknown(&mut self, first: Position, last: Index) {
         let is_in_range = |position: Position| {

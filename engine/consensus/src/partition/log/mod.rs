@@ -299,8 +299,14 @@ impl DerivedState for PartitionLog {
         self.sessions.covered_to()
     }
 
+    #[inline]
+    fn awaited_entry(&self) -> Option<Position> {
+        self.end_offsets.expected_entry()
+    }
+
+    #[inline]
     fn retains_entries(&self) -> bool {
-        self.history.committed().retains_entries()
+        self.options.expects_settings
     }
 
     fn restarted_after(

@@ -40,10 +40,6 @@ impl SnapshotData for PartitionSnapshot {
         self.state.encode(out);
     }
 
-    fn retains_entries(&self) -> bool {
-        self.state.retains_entries()
-    }
-
     fn replaces_entries(&self) -> bool {
         self.state.carried().is_some()
     }

@@ -242,13 +242,6 @@ impl PartitionState {
         self.settings_version
     }
 
-    /// Whether entries are removed only by trims and retention, which holds for every log that has settings. Otherwise
-    /// a snapshot also releases the entries that it covers. Deletion counts too, because a log may be deleted before it
-    /// has received its settings.
-    pub fn retains_entries(&self) -> bool {
-        self.settings_version().is_some() || self.is_deleted()
-    }
-
     /// The recovery epoch that this state has reached.
     pub fn recovery_epoch(&self) -> RecoveryEpoch {
         self.recovery_epochs.last().map_or(RecoveryEpoch(0), |(recovery_epoch, _)| *recovery_epoch)

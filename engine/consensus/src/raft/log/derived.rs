@@ -83,7 +83,11 @@ pub trait DerivedState: Clone + Debug + Default {
     /// The last entry whose effects were taken from a snapshot. It is committed, but the log may not have it yet.
     fn covered_to(&self) -> Index;
 
-    /// Whether readers need the entries from the log start on, even those that a state machine's snapshot covers.
+    /// The entry at [`Self::covered_to`], until the log has it.
+    fn awaited_entry(&self) -> Option<Position>;
+
+    /// Whether readers need the entries from the log start on, even those that a state machine's snapshot covers. The
+    /// result never changes, and is the same on all replicas of a partition.
     fn retains_entries(&self) -> bool;
 
     /// Returns the state of a log that drops all its entries and restarts after `start`. `snapshot` is the state as of
@@ -111,9 +115,6 @@ pub trait SnapshotData: Clone + Debug + Eq {
 
     /// Appends the encoded state to `out`.
     fn encode(&self, out: &mut Vec<u8>);
-
-    /// See [`DerivedState::retains_entries`].
-    fn retains_entries(&self) -> bool;
 
     /// Whether later entries have replaced the entries before the snapshot point, as in a compacted log. A log that
     /// removes those entries can then be read only with this state.

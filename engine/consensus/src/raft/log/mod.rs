@@ -227,6 +227,13 @@ impl<S: DerivedState> RaftLog<S> {
             .map_or(Index::ZERO, |position| position.index)
     }
 
+    /// Returns the index of `awaited`, the [awaited entry](DerivedState::awaited_entry) from before an append, if the log
+    /// has it now. That entry is committed, although no leader may know so after a restart.
+    #[inline]
+    pub(crate) fn arrived(&self, awaited: Option<Position>) -> Index {
+        awaited.filter(|entry| self.contains(*entry)).map_or(Index::ZERO, |entry| entry.index)
+    }
+
     /// Returns the snapshot metadata up to `covered`, or `None` if the state at that entry is no longer known.
     pub(crate) fn snapshot_meta_at(
         &self,
@@ -536,13 +543,11 @@ impl<S: DerivedState> RaftLog<S> {
         self.corruption.allocated_mut()?.first_seen_at(self.high_water.next(), now)
     }
 
-    /// Restores the effects of unknown entries from this node's durable snapshot. Returns false, and changes nothing,
+    /// Restores the effects of unknown entries from a snapshot whose last entry is committed here. Returns false, and changes nothing,
     /// if the snapshot belongs to another log.
     pub(crate) fn resolve_from_snapshot(&mut self, meta: &SnapshotMeta<S::Snapshot>) -> bool {
         let last_covered = meta.position();
-        if last_covered != self.snapshot
-            || !self.derived.resolve_prefix(last_covered.index, &meta.data, self.high_water)
-        {
+        if !self.derived.resolve_prefix(last_covered.index, &meta.data, self.high_water) {
             return false;
         }
         self.generations.restore_earlier(&meta.generation_starts);

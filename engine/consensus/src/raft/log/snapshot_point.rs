@@ -75,11 +75,6 @@ impl<D: SnapshotData> SnapshotPoint<D> {
         self.start
     }
 
-    /// The log start that was committed at [`Self::covered_to`]. It may be later than the entry after [`Self::start`].
-    pub fn committed_log_start(&self) -> Index {
-        self.snapshot_meta.log_start
-    }
-
     /// The membership as of the entry after which the log begins.
     pub fn configuration(&self) -> &Configuration {
         &self.configuration.1

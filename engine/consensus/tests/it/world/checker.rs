@@ -182,7 +182,14 @@ impl Checker {
     /// committed.
     fn effective_configuration(&self, disk: &Disk, committed: Index) -> Configuration {
         let mut configurations = self.configurations(disk);
-        while configurations.len() > 1 && configurations[configurations.len() - 2].0 > committed {
+        // An operator's recovery takes effect whether or not its predecessor is committed.
+        let is_forced = |index: Index| {
+            disk.entry(index).and_then(StoredEntry::reconfiguration).is_some_and(|change| change.is_forced_recovery)
+        };
+        while let [.., (previous_index, _), (newest_index, _)] = configurations[..]
+            && previous_index > committed
+            && !is_forced(newest_index)
+        {
             configurations.pop();
         }
         configurations.pop().expect("the list starts with the initial configuration").1

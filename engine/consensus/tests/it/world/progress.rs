@@ -67,6 +67,10 @@ impl World {
             } else if elapsed >= RECOVERY_TIMEOUT {
                 return Err(format!("{failure}\n{}", self.show_nodes()));
             }
+            if elapsed >= EXCUSED_TIMEOUT {
+                // A shard takes a snapshot and removes old entries when that is the way past a corrupt entry.
+                nodes.iter().for_each(|id| _ = (self.snapshot_applied(*id), self.release_entries(*id)));
+            }
             self.run(nodes, HEARTBEAT_INTERVAL.max(elapsed / 8));
         }
         Ok(true)

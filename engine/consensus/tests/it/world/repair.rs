@@ -40,7 +40,7 @@ impl World {
 
     /// Lets node `id` send the repair requests that are due.
     pub fn poll_repairs(&mut self, id: u64) {
-        if self.node(id).replica.as_ref().is_none_or(|replica| replica.needed_snapshot_point().is_none()) {
+        if self.node(id).replica.as_ref().is_none_or(|replica| !replica.log().is_corrupt() && replica.needed_snapshot_point().is_none()) {
             return;
         }
         self.plan_repairs(id, &[], |planner, step| planner.truncate_torn_write(step));
@@ -75,7 +75,7 @@ impl World {
             }
             RepairMessage::SnapshotPoint => {
                 let snapshot_point = snapshot_point.expect("the packet carries the snapshot point");
-                self.plan_repairs(to, &[], |planner, step| planner.on_snapshot_point(step, snapshot_point));
+                self.input(to, &[], |replica, clock, effects| replica.handle(clock, Input::SnapshotPoint(snapshot_point), effects));
             }
             RepairMessage::Fetch { generation, first, last } => {
                 let Some((first, last)) = replica.intact_range(first, last, generation) else {

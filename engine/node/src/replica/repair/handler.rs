@@ -12,7 +12,7 @@ use crate::replica::ports::{LogReader, Peers};
 use crate::replica::records::snapshot_point_record;
 use crate::services::ReadPurpose;
 use tidelog_consensus::{
-    CorruptRange, Effects, Entries, Member, RepairMessage, RepairPlanner, RepairStep, Replica, SnapshotPoint,
+    CorruptRange, Effects, Entries, Input, Member, RepairMessage, RepairPlanner, RepairStep, Replica, SnapshotPoint,
 };
 use tidelog_io::BufferList;
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -162,8 +162,7 @@ impl RepairHandler<'_> {
 
     fn on_snapshot_point(&mut self, from: Member, snapshot_point: &SnapshotPoint) {
         let corrupt = self.replica.log().corrupt_entries();
-        let (planner, step) = self.step();
-        if planner.on_snapshot_point(step, snapshot_point) {
+        if self.replica.handle(self.clock, Input::SnapshotPoint(snapshot_point), self.effects) {
             tracing::warn!(
                 partition = %self.id, from = %from.node, first = %snapshot_point.start().index.next(), corrupt,
                 "the log now begins at a later entry: no replica retains the corrupt entries before it, and readers do not see them"

@@ -690,7 +690,7 @@ mod tests {
     /// The index below which a snapshot up to `covered_index` makes entries removable, in a log with `controls` after
     /// its ten records.
     fn released_by(covered_index: u64, controls: &[Control]) -> Index {
-        let replica = follower(|log| {
+        let mut replica = follower(|log| {
             for (index, control) in (11..).zip(controls) {
                 let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
                 log.entry(&EntryMeta {
@@ -704,6 +704,7 @@ mod tests {
             }
             log.snapshot_mark(Position::new(Index(covered_index), Generation(1)));
         });
+        replica.set_expects_settings(!controls.is_empty());
         removable_below(&replica, &Repairer::default())
     }
 
@@ -741,6 +742,7 @@ mod tests {
                 log.entry(&EntryMeta { kind, batch, control, ..header(11).meta() });
                 log.snapshot_mark(Position::new(Index(8), Generation(1)));
             });
+            replica.set_expects_settings(true);
             let (first, last, mut repairer) = (Index(first), Index(last), Repairer::default());
             let range = CorruptRange { first, last, generation: Generation(1) };
             replica.handle(CLOCK, Input::Corrupt(range), &mut Default::default());
