@@ -72,12 +72,15 @@
 //!    ([`raft::RaftLog::denies`]).
 //! 3. `raft/repair.rs` collects the denials. Once no majority can have the entry, the entry is truncated and the
 //!    candidate becomes leader.
+//! 4. If the denials do not suffice because a power loss has torn the entry on a majority, `raft/torn_tail.rs` gives it
+//!    up in a new recovery epoch.
 //!
 //! # Terminology
 //! | Term | Meaning |
 //! |---|---|
 //! | *corrupt* | the local bytes of an entry in this log are lost |
 //! | *suspect* | corrupt, and it is impossible to tell whether the entry was ever durable here (it may be a torn write) |
+//! | *torn* | suspect, with the WAL's evidence that this is what an interrupted write leaves behind (`raft/torn_tail.rs`) |
 //! | *unknown* | corrupted before this replica had read the entry, so its offsets and effects are not known |
 //! | *missing* | a peer's response that it cannot supply an entry. If the entry is not in its log, the response is a *denial* |
 //! | *lost* (of a peer) | it is missing entries that it had acknowledged, so it counts for no quorum (`raft/leader.rs`) |
@@ -144,9 +147,9 @@ pub use partition::{
 pub use raft::{
     AckedHeartbeat, Anomaly, Append, AssertingMessage, ChangeRejected, Configuration, CorruptRange,
     DiskHealth, DiskState, Effects, Environment, ImmediateMessage, JoinedNode, LEASE_PROMISE_MAX, Lease,
-    LogOp, LogOpKind, Member, MembershipChange, Message, Observation, Outgoing, Peer, READS_MAX,
-    RECOVERY_GENERATION_GAP, ReadOutcome, Reconfiguration, RecoveryRejected, RepairMessage, Role, RoundKind,
-    SharedValues, Status, TransferError, Unavailable, Watermarks,
+    LogOp, LogOpKind, Member, MembershipChange, Message, MissingReason, MissingReport, Observation, Outgoing,
+    Peer, READS_MAX, RECOVERY_GENERATION_GAP, ReadOutcome, Reconfiguration, RecoveryRejected, RepairMessage,
+    Role, RoundKind, SharedValues, Status, TransferError, Unavailable, Watermarks,
 };
 pub use repair_planner::{FetchBudget, RepairPlanner, RepairStep};
 pub use state_transfer::{Installation, MachineProgress, StateTransfer};

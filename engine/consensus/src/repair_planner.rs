@@ -12,7 +12,10 @@
 //! The planner performs no I/O. Its caller sends the requests, verifies the records of the responses, and executes the
 //! replica's [`Effects`].
 
-use crate::{CorruptRange, Effects, Entries, Input, Member, RepairMessage, Replica};
+use crate::{
+    CorruptRange, Effects, Entries, Input, MachineProgress, Member, MissingReason, MissingReport,
+    RepairMessage, Replica,
+};
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{Clock, EntryMeta, Generation, Index, Monotonic, NodeId, PartitionId, Position};
@@ -58,6 +61,8 @@ impl FetchBudget {
 pub struct RepairStep<'a> {
     /// The replica that is being repaired.
     pub replica: &'a mut Replica,
+    /// The replica's state machine, if it has one on this node.
+    pub machine: Option<MachineProgress>,
     /// The current time.
     pub clock: Clock,
     /// Receives the replica's effects.
@@ -146,11 +151,15 @@ impl RepairPlanner {
         Some(snapshot_point_at.map_or(entries_at, |snapshot_point_at| snapshot_point_at.min(entries_at)))
     }
 
-    /// Truncates the torn last write of the only voter, if no other replica has it. Returns whether it did.
-    pub fn truncate_torn_write(&self, RepairStep { replica, clock, effects, .. }: RepairStep<'_>) -> bool {
-        replica.log().is_corrupt()
-            && (replica.peers().is_empty() || self.unrepairable(replica).is_some())
-            && replica.handle(clock, Input::Unrepairable, effects)
+    /// Takes the next step towards giving up a tail that a crash has torn, if no member has an intact copy: it begins a
+    /// new recovery epoch, or truncates the log. Returns whether it did. Call this before [`Self::next_fetch`].
+    pub fn give_up_torn_tail(&mut self, step: RepairStep<'_>) -> bool {
+        let applied = MachineProgress::applied_at_most(step.machine);
+        let has_changed = step.replica.handle(step.clock, Input::GiveUpTornTail(applied), step.effects);
+        if has_changed {
+            self.end_fetch(step, has_changed);
+        }
+        has_changed
     }
 
     /// Returns the request for corrupt entries that is due now, and the replicas to send it to. Call this after every
@@ -228,33 +237,21 @@ impl RepairPlanner {
         self.end_fetch(step, made_progress);
     }
 
-    /// Handles the response that `from` cannot supply `entry`. If the peer's log does not have the entry at all,
-    /// the response is a *denial*, and `denied_in_generation` is the peer's durable generation. If the peer's copy is
-    /// corrupt too, `denied_in_generation` is `None`. Returns whether the log was truncated before the entry.
-    pub fn on_missing(
-        &mut self,
-        step: RepairStep<'_>,
-        from: Member,
-        entry: Position,
-        denied_in_generation: Option<Generation>,
-    ) -> bool {
-        let RepairStep { replica, clock, effects, budget } = step;
-        self.record_missing_on(replica, from.node, entry.index);
-        let corrupt_before = replica.log().corrupt_entries();
-        if let Some(durable_generation) = denied_in_generation {
-            if replica.status().resolving_corruption && durable_generation < replica.generation() {
-                // The denial counts only once the peer has made this replica's generation durable. That write is still
-                // in progress, so ask again soon.
-                self.outstanding_fetch = self
-                    .outstanding_fetch
-                    .map(|(requested, deadline)| (requested, deadline.min(clock.now.after(RETRY_DELAY))));
-            }
-            replica.handle(clock, Input::Denied(from, entry, durable_generation), effects);
+    /// Handles the report that `from` cannot supply an entry. Returns whether the log was truncated before the entry.
+    pub fn on_missing(&mut self, step: RepairStep<'_>, from: Member, report: MissingReport) -> bool {
+        self.record_missing_on(step.replica, from.node, report.entry.index);
+        let is_resolving = step.replica.status().resolving_corruption;
+        let is_early =
+            report.durable_generation < step.replica.generation() && report.reason != MissingReason::Unusable;
+        if let Some((_, deadline)) = self.outstanding_fetch.as_mut().filter(|_| is_resolving && is_early) {
+            // The report counts only once the peer has made this replica's generation durable, so ask again soon.
+            *deadline = step.clock.now.after(RETRY_DELAY).min(*deadline);
         }
-        let is_truncated = replica.log().corrupt_entries() < corrupt_before;
-        let is_requested = self.outstanding_fetch.is_some_and(|(requested, _)| requested.first == entry.index);
-        if is_truncated || (is_requested && !replica.status().resolving_corruption) {
-            self.end_fetch(RepairStep { replica, clock, effects, budget }, is_truncated);
+        let is_truncated = step.replica.handle(step.clock, Input::Missing(from, report), step.effects);
+        let is_requested =
+            self.outstanding_fetch.is_some_and(|(requested, _)| requested.first == report.entry.index);
+        if is_truncated || (is_requested && !is_resolving) {
+            self.end_fetch(step, is_truncated);
         }
         is_truncated
     }
@@ -300,7 +297,11 @@ impl RepairPlanner {
     /// after a delay.
     fn end_fetch(&mut self, RepairStep { replica, clock, budget, .. }: RepairStep<'_>, made_progress: bool) {
         let delay = if self.ends_round { ROUND_RETRY_DELAY } else { RETRY_DELAY };
-        self.clear_outstanding(replica, budget, if made_progress { clock.now } else { clock.now.after(delay) });
+        self.clear_outstanding(
+            replica,
+            budget,
+            if made_progress { clock.now } else { clock.now.after(delay) },
+        );
     }
 
     fn clear_outstanding(&mut self, replica: &Replica, budget: &mut FetchBudget, next_fetch_at: Monotonic) {

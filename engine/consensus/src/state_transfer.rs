@@ -23,6 +23,15 @@ pub struct MachineProgress {
     pub failed_at: Option<Index>,
 }
 
+impl MachineProgress {
+    /// Returns an upper bound on the entries that a replica's state machine has applied. A state that is still being
+    /// loaded may turn out to include any entry.
+    pub fn applied_at_most(machine: Option<MachineProgress>) -> Index {
+        machine
+            .map_or(Index::ZERO, |machine| if machine.is_loading { Index(u64::MAX) } else { machine.applied })
+    }
+}
+
 /// The result of installing a peer's snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Installation {

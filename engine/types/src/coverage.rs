@@ -63,6 +63,7 @@ branches! {
     LogTruncated: "log: uncommitted entries are truncated",
     CandidateDecides: "corruption: an elected candidate must decide whether to keep a corrupt entry",
     TruncatedByDenials: "corruption: a log is truncated because voters deny having the entry",
+    TornTailGivenUp: "corruption: a candidate gives up a tail that no member has intact",
     EntriesRepaired: "corruption: entries are repaired from a peer",
     AppendAfterCorruption: "corruption: an append after a corrupt entry is rejected",
     LeaderLogCorrupt: "corruption: a leader finds a corrupt entry in its log",

@@ -146,6 +146,10 @@ pub enum RecordKind {
     /// A replica starts that is one of the first replicas of a newly created partition. The payload describes how the
     /// partition was created, and is opaque to the WAL.
     Created = 84,
+    /// A crash has torn these lost entries: their batch was not proven durable, and was read without an error but failed
+    /// its checksum. The fields are those of [`RecordKind::Lost`]. The record follows all entries that reached the disk
+    /// in that crash.
+    Torn = 85,
 }
 
 impl RecordKind {
@@ -187,6 +191,7 @@ impl RecordKind {
             82 => K::Forget,
             83 => K::CatalogMark,
             84 => K::Created,
+            85 => K::Torn,
             _ => return None,
         })
     }
@@ -203,6 +208,13 @@ impl RecordKind {
                 self,
                 RecordKind::Data | RecordKind::SessionOpen | RecordKind::Import | RecordKind::Carried
             )
+    }
+    /// Whether a record of this kind reports lost entries. Its `timestamp` field then holds their number.
+    pub const fn reports_lost_entries(self) -> bool {
+        matches!(
+            self,
+            RecordKind::Lost | RecordKind::LostCopies | RecordKind::LostConfiguration | RecordKind::Torn
+        )
     }
     /// Whether this is a log entry, which has an index in the partition's log and is replicated.
     pub const fn is_entry(self) -> bool {

@@ -10,7 +10,7 @@ use crate::partition::log::Log;
 use crate::partition::restored::RestoredState;
 use tidelog_types::{Generation, Index, NodeId, Position};
 
-const VERSION: u64 = 4;
+const VERSION: u64 = 5;
 
 /// A borrowed view of a replica's persistent state, for encoding.
 pub(crate) struct Checkpoint<'a> {

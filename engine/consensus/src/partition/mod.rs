@@ -119,7 +119,11 @@ impl Replica {
     pub fn removable_below(&self, log_start: Index, last_in_snapshot: Index) -> Index {
         let after_snapshot = last_in_snapshot.next();
         if !self.expects_settings() {
-            after_snapshot.max(if self.raft.environment().has_state_machine { Index::ZERO } else { log_start })
+            after_snapshot.max(if self.raft.environment().has_state_machine {
+                Index::ZERO
+            } else {
+                log_start
+            })
         } else if self.raft.environment().has_state_machine {
             log_start.min(after_snapshot) // after a restart, the state machine needs the entries after the snapshot
         } else {

@@ -321,10 +321,12 @@ impl RestoredState {
         self.log.clear_known_corruption();
     }
 
-    /// Marks the entries of the write that this WAL recovery found torn. Other suspect entries come from earlier
-    /// recoveries, and later writes may depend on them.
-    pub fn mark_torn_write(&mut self, was_written: impl Fn(Index) -> bool) {
-        self.log.mark_torn(was_written);
+    /// Replays the WAL's evidence that a crash has torn these suspect entries. It follows all entries that reached the
+    /// disk in that crash, and holds until another entry is appended.
+    pub fn torn_range(&mut self, range: CorruptRange) {
+        if self.fault.is_none() {
+            self.log.mark_torn(range);
+        }
     }
 
     /// Records that the corrupt entry at `index` is a configuration with unknown content.
@@ -349,6 +351,7 @@ impl RestoredState {
         let (last, found) = (self.log.last(), Position::new(first, generation));
         let is_in_log = |index| self.log.generation_at(index) == Some(generation);
         if Index::ZERO < first && first <= end && is_in_log(first) && is_in_log(end) {
+            self.log.unmark_torn(first, end); // a later copy is corrupt, and may have been acknowledged
             return true;
         }
         let is_next = last.index.0.checked_add(1) == Some(first.0)

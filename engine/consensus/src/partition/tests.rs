@@ -95,37 +95,67 @@ fn log_restored_from_snapshot_rejects_truncation_below_it() {
     assert!(matches!(from_snapshot.check(), Err(RestoreFault::Truncate { .. })));
 }
 
-/// Returns a single voter with entries up to `last`, whose entry 2 was found suspect by an earlier process.
-/// `is_configuration` says whether entry 2 is a membership change.
-fn replica_with_suspect_entry(last: u64, is_configuration: bool) -> Replica {
+/// Returns the log of a single voter after a crash, whose entry 2 is suspect and whose entry 3 is intact.
+fn log_with_suspect_entry() -> (RestoredState, CorruptRange) {
     let mut restored = RestoredState::new();
+    let suspect = CorruptRange { first: Index(2), last: Index(2), generation: Generation(1) };
     restored.hard_state(Generation(1), Some(NodeId(1)));
     restored.entry(&entry(1, 1, 0));
-    restored.suspect_range(CorruptRange { first: Index(2), last: Index(2), generation: Generation(1) });
-    if is_configuration {
-        restored.mark_unknown_configuration(Index(2));
+    restored.suspect_range(suspect);
+    restored.entry(&entry(3, 1, 1));
+    (restored, suspect)
+}
+
+/// Starts a single voter from a checkpoint of `restored`. Returns it if it gives up its tail.
+fn give_up_tail(restored: &RestoredState, effects: &mut Effects) -> Option<Replica> {
+    let mut checkpoint = Vec::new();
+    restored.save(&mut checkpoint);
+    let mut replica =
+        Replica::new(fixtures::config(), RestoredState::load(&checkpoint).unwrap(), Clock::default());
+    replica.handle(Clock::default(), Input::GiveUpTornTail(Index::ZERO), effects).then_some(replica)
+}
+
+/// Regression: after a second crash, the intact entry after the torn one made the voter wait for an operator.
+#[test]
+fn single_voter_truncates_torn_write_after_second_crash() {
+    let (clock, mut effects) = (Clock::default(), Effects::default());
+    let (mut restored, suspect) = log_with_suspect_entry();
+    restored.torn_range(suspect);
+    let mut replica = give_up_tail(&restored, &mut effects).expect("the tail is torn");
+    assert_eq!(replica.log().last().index, Index(1));
+    replica.tick(clock, &mut effects);
+    while let Some(op) = core::mem::take(&mut effects.log_ops).pop() {
+        replica.on_durable(clock, op.ticket, &mut effects);
     }
-    (3..=last).for_each(|index| restored.entry(&entry(index, 1, 1)));
-    Replica::new(fixtures::config(), restored, Clock::default())
+    assert_eq!(
+        (replica.is_leader(), replica.end_offset(), replica.state().recovery_epoch()),
+        (true, Offset(1), RecoveryEpoch(1))
+    );
 }
 
 #[test]
-fn single_voter_truncates_suspect_tail_after_second_crash() {
-    let (clock, mut effects) = (Clock::default(), Effects::default());
-    let has_truncated = replica_with_suspect_entry(3, false).handle(clock, Input::Unrepairable, &mut effects);
-    assert!(!has_truncated, "an intact entry follows the suspect one");
-    for is_configuration in [false, true] {
-        let mut replica = replica_with_suspect_entry(2, is_configuration);
-        assert_eq!(replica.log().next_offset(), None);
-        assert!(replica.handle(clock, Input::Unrepairable, &mut effects));
-        assert_eq!(replica.log().last().index, Index(1));
-        replica.tick(clock, &mut effects);
-        while let Some(op) = core::mem::take(&mut effects.log_ops).pop() {
-            replica.on_durable(clock, op.ticket, &mut effects);
-        }
-        assert_eq!(
-            (replica.is_leader(), replica.end_offset(), replica.state().recovery_epoch()),
-            (true, Offset(1), RecoveryEpoch(1))
-        );
-    }
+fn suspect_entry_is_kept_without_valid_evidence_of_a_torn_write() {
+    let is_kept = |replay: &dyn Fn(&mut RestoredState, CorruptRange)| {
+        let (mut restored, suspect) = log_with_suspect_entry();
+        replay(&mut restored, suspect);
+        give_up_tail(&restored, &mut Effects::default()).is_none()
+    };
+    let is_kept_after = |replay: &dyn Fn(&mut RestoredState, CorruptRange)| {
+        is_kept(&|restored, suspect| {
+            restored.torn_range(suspect);
+            replay(restored, suspect)
+        })
+    };
+    assert!(is_kept(&|_, _| {}), "the WAL has no evidence, for example because a read failed");
+    assert!(!is_kept_after(&|_, _| {}));
+    assert!(is_kept_after(&|restored, _| restored.entry(&entry(4, 1, 1))), "the log has grown");
+    assert!(
+        is_kept_after(&|restored, suspect| restored.corrupt_range(suspect)),
+        "a repaired copy is corrupt"
+    );
+    assert!(is_kept_after(&|restored, _| restored.high_water(Index(2))), "the entry is committed");
+    assert!(
+        is_kept_after(&|restored, _| restored.mark_unknown_configuration(Index(2))),
+        "it is a configuration"
+    );
 }

@@ -224,7 +224,8 @@ impl<S: DerivedState> Raft<S> {
         effects: &mut Effects,
     ) {
         let status = self.status();
-        let is_busy = self.is_leader() || self.excluded || status.low_water_pending || status.snapshot_mark_pending;
+        let is_busy =
+            self.is_leader() || self.excluded || status.low_water_pending || status.snapshot_mark_pending;
         if is_busy || meta.position().index <= self.log.snapshot().index {
             return;
         }
@@ -237,7 +238,12 @@ impl<S: DerivedState> Raft<S> {
 
     /// Emits the mark for a peer's snapshot if the log has its last entry. No entry is removed, but the snapshot supplies
     /// the effects of the unknown entries that it covers.
-    fn mark_fetched_snapshot(&mut self, clock: Clock, meta: &SnapshotMeta<S::Snapshot>, effects: &mut Effects) {
+    fn mark_fetched_snapshot(
+        &mut self,
+        clock: Clock,
+        meta: &SnapshotMeta<S::Snapshot>,
+        effects: &mut Effects,
+    ) {
         if !self.accepts_snapshot(meta.position()) {
             return;
         }

@@ -84,7 +84,8 @@ impl<S: DerivedState> Raft<S> {
         assert!(self.pending_marks.low_water().is_none(), "only one low-water mark may be pending");
         let watermarks = self.watermarks();
         assert!(first > watermarks.low_water, "the low-water mark must increase (invariant 2)");
-        let released = if self.log.derived().retains_entries() { Index::ZERO } else { self.log.snapshot().index };
+        let released =
+            if self.log.derived().retains_entries() { Index::ZERO } else { self.log.snapshot().index };
         let first_uncovered = released.next().max(self.log.log_starts().committed());
         assert!(
             first <= first_uncovered,

@@ -17,6 +17,7 @@
 //! A *generation* is Raft's term. A *ticket* is the sequence number of a WAL write, by which the WAL reports the write
 //! as durable. An *excluded* replica has lost entries that it had acknowledged, so it neither votes nor campaigns.
 
+use super::missing_reports::MissingReports;
 use super::replicated_time::ClockReport;
 use super::{DerivedState, Raft, RoleState};
 use crate::codec::NUMBER_MAX;
@@ -150,7 +151,7 @@ impl<S: DerivedState> Raft<S> {
             return; // not a candidate; the pre-vote only finds out whether this replica was removed
         }
         // A candidate remains one, because votes that are still being written may yet win its generation.
-        if !matches!(self.state, RoleState::Candidate { denials: None, .. }) {
+        if !matches!(self.state, RoleState::Candidate { reports: None, .. }) {
             self.state = RoleState::PreCandidate(Votes::default());
         }
         let (RoleState::PreCandidate(votes) | RoleState::Candidate { votes, .. }) = &mut self.state else {
@@ -187,7 +188,7 @@ impl<S: DerivedState> Raft<S> {
         self.save_hard_state(clock, self.generation.next(), Some(self.settings.node), effects);
         let ticket = self.hard_state_ticket;
         self.contact.set_successor(by_transfer.then_some(self.settings.node));
-        self.state = RoleState::Candidate { votes: Votes::default(), ticket, denials: None };
+        self.state = RoleState::Candidate { votes: Votes::default(), ticket, reports: None };
         effects.role_changed = true;
         if self.is_sole_member() {
             self.timer.expire_at(clock.now.after(self.settings.election_timeout));
@@ -246,7 +247,7 @@ impl<S: DerivedState> Raft<S> {
         granted: bool,
         effects: &mut Effects,
     ) {
-        let (RoleState::PreCandidate(votes) | RoleState::Candidate { votes, denials: None, .. }) =
+        let (RoleState::PreCandidate(votes) | RoleState::Candidate { votes, reports: None, .. }) =
             &mut self.state
         else {
             return;
@@ -355,7 +356,7 @@ impl<S: DerivedState> Raft<S> {
     /// committed ([`super::repair`]).
     pub(super) fn on_elected(&mut self, clock: Clock, effects: &mut Effects) {
         let can_lead = self.first_blocking_entry().is_none();
-        let RoleState::Candidate { votes, denials, .. } = &mut self.state else { return };
+        let RoleState::Candidate { votes, reports, .. } = &mut self.state else { return };
         // A truncation may have restored an earlier configuration, whose majority is needed too.
         if !self.membership.configuration().has_majority(|node| votes.contains(node)) {
             return;
@@ -363,8 +364,8 @@ impl<S: DerivedState> Raft<S> {
         if can_lead {
             let votes = core::mem::take(votes);
             self.become_leader(clock, &votes, effects);
-        } else if denials.is_none() {
-            *denials = Some(Box::default());
+        } else if reports.is_none() {
+            *reports = Some(Box::new(MissingReports::new(clock.now)));
             tidelog_types::Branch::CandidateDecides.mark();
         }
     }

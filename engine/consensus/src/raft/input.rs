@@ -8,7 +8,7 @@ use crate::raft::log::corruption::CorruptRange;
 use crate::raft::log::snapshot_meta::SnapshotMeta;
 use crate::raft::log::snapshot_point::SnapshotPoint;
 use crate::raft::membership::Member;
-use crate::raft::message::Entries;
+use crate::raft::message::{Entries, MissingReport};
 use crate::raft::unavailable::Unavailable;
 use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 
@@ -32,17 +32,17 @@ pub enum Input<'a, D> {
     HeartbeatsAcked,
     /// The local bytes of these entries are corrupt.
     Corrupt(CorruptRange),
-    /// The member [denies](crate::raft::RaftLog::denies) having this entry, and has this durable generation.
-    Denied(Member, Position, Generation),
+    /// The member cannot supply a corrupt entry.
+    Missing(Member, MissingReport),
     /// A peer has sent these verified entries. Those that are corrupt locally become [`crate::raft::LogOpKind::Repair`]
     /// operations, for which the caller has the bytes.
     Repair(Entries<'a, D>),
     /// A peer has sent the [requested](Raft::needed_snapshot_point) snapshot point. A snapshot point is the last entry
     /// before the retained log, together with the log's state at that entry.
     SnapshotPoint(&'a SnapshotPoint<D>),
-    /// No peer has the first corrupt entry. A sole voter then truncates a torn last write and begins a new recovery
-    /// epoch: it skips a range of generations, because the truncated entries may have been committed.
-    Unrepairable,
+    /// Give up the log's torn tail if no member has an intact copy, which begins a new recovery epoch. The index is an
+    /// upper bound on the entries that the local state machine has applied.
+    GiveUpTornTail(Index),
     /// A snapshot from the given peer is complete and durable here. If the replica can use it, it emits the snapshot's
     /// mark, and a log that retains no entries restarts after the snapshot. The snapshot is valid once that log operation is durable.
     Snapshot(NodeId, &'a SnapshotMeta<D>),
@@ -110,12 +110,10 @@ impl<S: DerivedState> Raft<S> {
             Input::RoleEnded(node, generation) => self.on_role_ended(clock, node, generation, effects),
             Input::HeartbeatsAcked => self.serve_reads(clock, effects),
             Input::Corrupt(range) => self.on_corruption(clock, range, effects),
-            Input::Denied(from, entry, durable_generation) => {
-                self.on_denial(clock, from, entry, durable_generation, effects)
-            }
+            Input::Missing(from, report) => self.on_missing(clock, from, report, effects),
             Input::Repair(entries) => self.repair(clock, entries, effects),
             Input::SnapshotPoint(point) => self.on_fetched_snapshot_point(clock, point, effects),
-            Input::Unrepairable => _ = self.truncate_torn_write(clock, effects),
+            Input::GiveUpTornTail(applied) => self.give_up_torn_tail(clock, applied, effects),
             Input::Snapshot(from, meta) => self.install_snapshot(clock, meta, from, effects),
             Input::SnapshotTaken(covered) => self.on_snapshot_taken(covered, effects),
             Input::RaiseLowWater(first) => self.raise_low_water(first, effects),

@@ -202,18 +202,35 @@ pub enum RepairMessage {
     /// The response to a request for a snapshot point, which is attached ([`Entries::snapshot_point`]).
     SnapshotPoint,
     /// The responder can supply none of the requested entries.
-    Missing {
-        /// The requested generation.
-        generation: Generation,
-        /// The first requested index.
-        first: Index,
-        /// True if the responder has or had the entry, but its bytes are corrupt or no longer retained. False is a
-        /// denial: the entry is not in the responder's log ([`crate::raft::RaftLog::denies`]).
-        corrupt: bool,
-        /// The generation in the responder's durable hard state. The responder does not help a leader of this or a
-        /// lower generation to commit an entry that it has denied.
-        durable_generation: Generation,
-    },
+    Missing(MissingReport),
+}
+
+/// A replica's report that it cannot supply an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub struct MissingReport {
+    /// The first requested entry.
+    pub entry: Position,
+    /// Why the responder cannot supply it.
+    pub reason: MissingReason,
+    /// An upper bound on the entries that the responder knows to be committed, which includes those that its state
+    /// machine has applied.
+    pub committed: Index,
+    /// The generation in the responder's durable hard state. The responder does not help a leader of this or a lower
+    /// generation to commit an entry that it has reported as absent or torn.
+    pub durable_generation: Generation,
+}
+
+/// The reason why a replica cannot supply an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub enum MissingReason {
+    /// The entry is not in the responder's log ([`crate::raft::RaftLog::denies`]). Such a report is a *denial*.
+    Absent,
+    /// A crash has torn the responder's copy. Its log has not grown since then, and has no configuration entry from
+    /// that entry on.
+    Torn,
+    /// The responder has or had the entry, but its bytes are corrupt, not durable yet or no longer retained. Nothing
+    /// follows from such a report.
+    Unusable,
 }
 
 /// A Raft message, as passed to the replica.

@@ -32,7 +32,8 @@
 //! | `transfer` | leadership transfers |
 //! | `reconfigure` | membership changes |
 //! | `compaction`, `catch_up` | removing old entries; a replica that needs removed entries |
-//! | `repair`, `lost_quorum` | corrupt entries; recovery after the majority is lost |
+//! | `repair`, `torn_tail` | corrupt entries; a write that a power loss has torn on a majority |
+//! | `lost_quorum` | recovery after the majority is lost |
 //!
 //! `log/` holds the log, and `membership/` computes majorities with the arithmetic in `quorum.rs`. Each remaining file
 //! holds one self-contained part of the state, such as the `ElectionTimer` or a peer's `Progress`.
@@ -57,6 +58,7 @@ pub(crate) mod log;
 mod lost_quorum;
 pub(crate) mod membership;
 pub(crate) mod message;
+mod missing_reports;
 mod observation;
 mod pending_marks;
 mod progress;
@@ -74,6 +76,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod tickets;
+mod torn_tail;
 mod transfer;
 mod transfer_error;
 mod unavailable;
@@ -91,7 +94,9 @@ pub use log::snapshot_meta::SnapshotMeta;
 pub use log::snapshot_point::SnapshotPoint;
 pub use lost_quorum::{RECOVERY_GENERATION_GAP, RecoveryRejected};
 pub use membership::{ChangeRejected, Configuration, JoinedNode, Member, MembershipChange, Reconfiguration};
-pub use message::{Append, AssertingMessage, Entries, ImmediateMessage, Message, RepairMessage};
+pub use message::{
+    Append, AssertingMessage, Entries, ImmediateMessage, Message, MissingReason, MissingReport, RepairMessage,
+};
 pub use observation::Observation;
 pub use read_index::READS_MAX;
 pub(crate) use settings::Settings;
@@ -112,11 +117,11 @@ use incidents::Incidents;
 use leader::Leader;
 use leader_contact::LeaderContact;
 use membership::{Membership, PerNode};
+use missing_reports::MissingReports;
 use pending_marks::PendingMarks;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use removal_notices::RemovalNotices;
-use repair::DenialTally;
 use std::sync::Arc;
 use tickets::Tickets;
 use tidelog_types::memory::LazyBox;
@@ -154,13 +159,13 @@ enum RoleState {
     Follower,
     /// Requesting pre-votes. The hard state has not changed yet.
     PreCandidate(Votes),
-    /// Campaigning in its own generation. Its own vote counts once `ticket` is durable. `denials` is set if it has
-    /// already won the election but must resolve corrupt entries before it can lead. It counts the voters that deny
-    /// having such an entry. After an election timeout, a candidate also collects pre-votes for the next generation.
+    /// Campaigning in its own generation. Its own vote counts once `ticket` is durable. `reports` is set if it has
+    /// already won the election but must resolve corrupt entries before it can lead. It holds the peers' responses
+    /// about such an entry. After an election timeout, a candidate also collects pre-votes for the next generation.
     Candidate {
         votes: Votes,
         ticket: Ticket,
-        denials: Option<Box<DenialTally>>,
+        reports: Option<Box<MissingReports>>,
     },
     /// Recovering from a lost quorum. The replica becomes leader and sole voter once the ticket of its hard state is
     /// durable. The listed nodes stay as learners.

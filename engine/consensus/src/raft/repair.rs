@@ -17,7 +17,7 @@
 //! not get this replica's vote. So a replica with corrupt entries campaigns too, one election timeout later than the
 //! others. Once elected, it leads only when no entry blocks it. Either the bytes are repaired, or so many voters *deny*
 //! the entry (report that it is not in their log) that no majority can ever have held it, and it is truncated
-//! ([`Raft::on_denial`]). If neither happens, the replica waits and campaigns again.
+//! ([`Raft::on_missing`]), or it is [given up as torn](super::torn_tail). Otherwise the replica waits and campaigns again.
 //!
 //! No entry that was or can be committed is truncated. A denial counts only from a voter whose durable hard state has
 //! the candidate's generation, because that voter accepts no more entries from earlier leaders. The shard queries the
@@ -28,17 +28,14 @@ use super::{DerivedState, Raft, RoleState};
 use crate::raft::effects::{Effects, LogOpKind};
 use crate::raft::log::corruption::CorruptRange;
 use crate::raft::membership::Member;
-use crate::raft::message::{Entries, RepairMessage};
-use tidelog_types::{Clock, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
+use crate::raft::message::{AssertingMessage, Entries, MissingReason, MissingReport};
+use tidelog_types::{Clock, EntryMeta, Generation, Index, Position, RecordKind, Ticket};
 
-/// The denials that an elected candidate with corrupt entries has collected.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct DenialTally {
-    /// The corrupt entry that was denied.
-    index: Index,
-    /// The voters that denied it.
-    voters: Vec<NodeId>,
-}
+/// The number of election timeouts for which an elected candidate waits for its generation to become durable on the
+/// slowest member.
+const SLOW_MEMBER_TIMEOUTS: u32 = 10;
+/// The number of election timeouts after which a leader steps down if its state machine waits for a corrupt entry.
+const UNAPPLIED_CORRUPTION_TIMEOUTS: u32 = 10;
 
 impl<S: DerivedState> Raft<S> {
     /// Returns the first entry that prevents this replica from leading: either the protocol
@@ -179,8 +176,10 @@ impl<S: DerivedState> Raft<S> {
     /// members, then the voters as of that entry, whose denials count. Some of them may no longer exist and never
     /// respond.
     pub fn repair_sources(&self) -> Vec<Member> {
-        let mut sources: Vec<Member> = self.membership.peer_members().collect();
-        sources.sort_unstable();
+        // Only an elected candidate needs a response from the voters that an uncommitted change has removed.
+        let is_resolving = self.status().resolving_corruption;
+        let mut sources =
+            self.possible_holders(if is_resolving { self.known_committed() } else { self.log.last().index });
         let configuration = self.most_urgent_repair().and_then(|range| self.configuration_at(range.first));
         for voter in configuration.iter().flat_map(|(_, configuration)| {
             configuration.voters().iter().filter_map(|node| configuration.member(*node))
@@ -240,16 +239,25 @@ impl<S: DerivedState> Raft<S> {
         self.suppliable_up_to(from, last, generation).map(|last| (from, last))
     }
 
-    /// Returns the response to a request for `entry`, which this replica [cannot supply](Self::intact_range).
-    pub fn report_missing(&self, entry: Position) -> RepairMessage {
-        RepairMessage::Missing {
-            generation: entry.generation,
-            first: entry.index,
-            // The peer may conclude from a denial that the entry was never committed. So unless this log certainly
-            // does not contain the entry, report it as corrupt.
-            corrupt: !self.log.denies(entry),
-            durable_generation: self.tickets.durable_generation(),
-        }
+    /// Returns the response to a request for `entry`, which this replica [cannot supply](Self::intact_range). `applied`
+    /// is an upper bound on the entries that the local state machine has applied.
+    pub fn report_missing(&self, entry: Position, applied: Index) -> MissingReport {
+        let reason = if self.excluded {
+            MissingReason::Unusable // the entry may be one of those that this replica has lost
+        } else if self.log.denies(entry) {
+            MissingReason::Absent
+        } else if self.has_torn_copy(entry) {
+            MissingReason::Torn
+        } else {
+            MissingReason::Unusable
+        };
+        let committed = self.known_committed().max(applied);
+        MissingReport { entry, reason, committed, durable_generation: self.tickets.durable_generation() }
+    }
+
+    /// The highest index that the log knows to be committed. After a snapshot point, it may be past the end of the log.
+    pub(super) fn known_committed(&self) -> Index {
+        self.log.high_water().max(self.log.derived().covered_to())
     }
 
     /// Returns the last index that this replica may count as locally durable. It stops before the first corrupt entry
@@ -278,80 +286,69 @@ impl<S: DerivedState> Raft<S> {
         (end, self.tickets.covering(end).max(self.log.corruption().repair_ticket(first_uncommitted, end)))
     }
 
-    /// Whether a leader has had unrepaired corruption above its high-water mark for an election timeout. Nothing after
-    /// the corruption can be sent or committed, so another replica should lead, with or without these entries.
+    /// Whether a leader has been blocked by corruption for so long that another replica should lead. Nothing after a
+    /// corrupt entry above the high-water mark can be sent or committed. A committed entry holds up only the state
+    /// machine, so its repair gets more time. If the peers have removed that entry, the state machine needs a snapshot,
+    /// which only a follower can install.
     pub(super) fn is_blocked_by_corruption(&mut self, clock: Clock) -> bool {
-        let blocked_since = self.log.blocked_since(clock.now);
-        blocked_since.is_some_and(|since| clock.now.since(since) >= self.settings.election_timeout)
+        let is_blocked = self.log.is_corrupt() && self.first_blocking_entry().is_some();
+        let blocks_commits = self.log.corrupt_from(self.log.high_water().next()).is_some();
+        let limit =
+            self.settings.election_timeout * if blocks_commits { 1 } else { UNAPPLIED_CORRUPTION_TIMEOUTS };
+        self.log.blocked_since(is_blocked, clock.now).is_some_and(|since| clock.now.since(since) >= limit)
     }
 
-    /// Handles a denial of `entry` ([`crate::raft::RaftLog::denies`]) by `from`, whose hard state has
-    /// `durable_generation`.
-    pub(super) fn on_denial(
+    /// Handles the report that `from` cannot supply an entry. An elected candidate truncates its log at that entry if
+    /// enough voters have denied it.
+    pub(super) fn on_missing(
         &mut self,
         clock: Clock,
         from: Member,
-        entry: Position,
-        durable_generation: Generation,
+        report: MissingReport,
         effects: &mut Effects,
     ) {
+        let entry = report.entry;
         let is_unresolved = entry.index > self.log.high_water()
             && self.log.corruption().needs_repair(entry.index)
             && self.log.contains(entry);
         if !is_unresolved
-            || durable_generation != self.generation
             || self.log.configurations().is_newest_unknown()
+            || !self.repair_sources().contains(&from)
         {
             return;
         }
-        // Only the members as of that entry count, not those that were added later.
+        if report.durable_generation < self.generation && report.reason != MissingReason::Unusable {
+            return self.await_slow_member(clock, effects);
+        }
+        // Only the voters as of that entry can deny it, not those that were added later.
         let Some((_, configuration)) = self.configuration_at(entry.index) else { return };
-        if !configuration.contains(from) {
+        let RoleState::Candidate { reports: Some(reports), .. } = &mut self.state else { return };
+        if report.durable_generation != self.generation {
             return;
         }
-        let RoleState::Candidate { denials: Some(tally), .. } = &mut self.state else { return };
-        if tally.index != entry.index {
-            **tally = DenialTally { index: entry.index, voters: Vec::new() };
-        }
-        if !tally.voters.contains(&from.node) {
-            tally.voters.push(from.node);
-        }
-        if configuration.is_denied(|node| tally.voters.contains(&node)) {
+        reports.record(from, report);
+        let denies = |node| configuration.member(node).is_some_and(|voter| reports.has_denied(voter, entry));
+        if configuration.is_denied(denies) {
             self.truncate(clock, entry.index.prev(), effects);
             self.on_elected(clock, effects);
             tidelog_types::Branch::TruncatedByDenials.mark();
         }
     }
 
-    /// Truncates a write that was torn when the previous process ended, if this replica is the only voter. No other
-    /// voter can have the entries, and the caller knows that no learner has them. Returns the first truncated index.
-    ///
-    /// The write may have been complete and become corrupt later, in which case committed records are lost. So a new
-    /// *recovery epoch* begins: the generation jumps far ahead, which keeps the new entries distinguishable from the
-    /// lost entries whose indexes they reuse.
-    pub(super) fn truncate_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
-        let (corruption, first_uncommitted) = (self.log.corruption(), self.log.high_water().next());
-        // An earlier process may have found the write torn, and exited before its truncation was durable.
-        let first_torn = corruption
-            .torn_write_start
-            .or_else(|| corruption.suspect_tail(first_uncommitted, self.log.last().index));
-        let first_torn = first_torn
-            .filter(|first_torn| *first_torn >= first_uncommitted && corruption.needs_repair(*first_torn))?;
-        let configuration = self.configuration();
-        let is_only_voter =
-            self.membership.is_voting() && configuration.voters().len() == 1 && !configuration.is_joint();
-        // A configuration within the torn write has had no effect, because it needs a learner that has the entries.
-        let configuration_index = self.log.configured_at().index;
-        let first_unknown = self.log.configurations().unknown_from(configuration_index.next());
-        if !is_only_voter
-            || first_unknown.is_some_and(|first_unknown| first_unknown < first_torn)
-            || configuration_index >= first_torn
-        {
-            return None;
+    /// Lets an elected candidate wait for a member whose report does not count yet, because the candidate's generation
+    /// is not durable there. Repeating the vote request announces that generation to a learner or to a voter that has
+    /// missed it, and keeps the other voters from campaigning. Otherwise the faster members could begin one generation
+    /// after another, and the slowest would never report in the current one.
+    fn await_slow_member(&mut self, clock: Clock, effects: &mut Effects) {
+        let RoleState::Candidate { reports: Some(reports), .. } = &self.state else { return };
+        if clock.now.since(reports.elected_at) >= self.settings.election_timeout * SLOW_MEMBER_TIMEOUTS {
+            return;
         }
-        self.save_hard_state(clock, self.generation.plus_recovery_epochs(1), None, effects);
-        self.truncate(clock, first_torn.prev(), effects);
-        self.timer.expire_at(clock.now);
-        Some(first_torn)
+        self.reset_election_timer(clock);
+        let request =
+            AssertingMessage::Vote { generation: self.generation, last: self.log.last(), by_transfer: false };
+        for to in self.repair_sources() {
+            self.send_after_ticket(to, Ticket(0), request.clone(), effects);
+        }
     }
 }

@@ -125,7 +125,7 @@ impl<S: DerivedState> Raft<S> {
             needs_snapshot: self.incidents.needs_snapshot.is_some(),
             election_timeout: self.settings.election_timeout,
             durable_generation: self.tickets.durable_generation(),
-            resolving_corruption: matches!(self.state, RoleState::Candidate { denials: Some(_), .. }),
+            resolving_corruption: matches!(self.state, RoleState::Candidate { reports: Some(_), .. }),
             awaits_leadership_confirmation: self.awaits_leadership_confirmation(),
             transferring_to: leader.and_then(|leader| leader.transfers.target()),
             stall_transfer_target: leader.and_then(|leader| leader.stall_transfer.target()),

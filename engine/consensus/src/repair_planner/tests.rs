@@ -28,7 +28,7 @@ impl Follower {
 
     fn step<T>(&mut self, call: impl FnOnce(&mut RepairPlanner, RepairStep<'_>) -> T) -> T {
         let Follower { replica, planner, budget, effects, clock } = self;
-        call(planner, RepairStep { replica, clock: *clock, effects, budget })
+        call(planner, RepairStep { replica, machine: None, clock: *clock, effects, budget })
     }
 
     /// Returns the first index and the source of the request that is due, if any.
@@ -42,7 +42,13 @@ impl Follower {
     /// Lets `from` respond that its copy of an entry is corrupt too, and returns the delay until the next request.
     fn miss(&mut self, from: Member, index: u64) -> Duration {
         let entry = Position::new(Index(index), Generation(1));
-        self.step(|planner, step| planner.on_missing(step, from, entry, None));
+        let report = MissingReport {
+            entry,
+            reason: MissingReason::Unusable,
+            committed: Index(10),
+            durable_generation: Generation(1),
+        };
+        self.step(|planner, step| planner.on_missing(step, from, report));
         self.planner.next_fetch_at.since(self.clock.now)
     }
 
@@ -62,8 +68,16 @@ fn next_fetch_is_delayed_after_miss_but_not_after_repair() {
     let (_, source) = follower.fetch().unwrap();
     let metas = [entry(3, 1, 1)];
     let first = metas[0].position;
-    assert_eq!([1, 2].map(|count| follower.planner.accepts(&follower.replica, first, count, &metas)), [true, false]);
-    assert!(follower.step(|planner, step| planner.on_fetched(step, source, first, Entries::from_metas(&metas))));
+    assert_eq!(
+        [1, 2].map(|count| follower.planner.accepts(&follower.replica, first, count, &metas)),
+        [true, false]
+    );
+    assert!(follower.step(|planner, step| planner.on_fetched(
+        step,
+        source,
+        first,
+        Entries::from_metas(&metas)
+    )));
     assert_eq!(follower.effects.log_ops[0].kind, LogOpKind::Repair { first: Index(3), last: Index(3) });
     assert_eq!(follower.fetch().unwrap().0, 7);
 }

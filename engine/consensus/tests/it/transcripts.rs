@@ -127,7 +127,8 @@ impl Interpreter {
                 self.world = World::of_kind(PartitionKind::Bare, number(voters)?, number(spares)?, SEED);
             }
             ["nodes", voters, "spare", spares, "kind", kind, "seed", seed] => {
-                let (kind, _) = PartitionKind::ALL.into_iter().find(|(_, name)| name == kind).ok_or("unknown kind")?;
+                let (kind, _) =
+                    PartitionKind::ALL.into_iter().find(|(_, name)| name == kind).ok_or("unknown kind")?;
                 self.world = World::of_kind(kind, number(voters)?, number(spares)?, number(seed)?);
             }
             ["recover", "among", nodes @ ..] => _ = self.world.recover(&numbers(nodes)?),
@@ -222,13 +223,19 @@ impl Interpreter {
             ["crash", node] => self.world.crash(number(node)?, 0),
             ["crash", node, "after", steps] => {
                 let node = number(node)?;
-                self.world.crash(node, number::<usize>(steps)?.min(self.world.node(node).disk.pending_count()));
+                self.world
+                    .crash(node, number::<usize>(steps)?.min(self.world.node(node).disk.pending_count()));
             }
             ["power-loss", damage @ ("torn" | "rotten"), victims @ ..] => {
                 self.world.checker.on_power_loss();
                 for victim in victims {
                     let (node, pattern) = victim.split_once(':').ok_or("a victim is NODE:PATTERN")?;
-                    self.world.crash_torn(number(node)?, usize::MAX, bit_pattern(pattern)?, *damage == "rotten");
+                    self.world.crash_torn(
+                        number(node)?,
+                        usize::MAX,
+                        bit_pattern(pattern)?,
+                        *damage == "rotten",
+                    );
                 }
             }
             ["lose-state", node] => self.world.lose_state(number(node)?),
@@ -256,7 +263,9 @@ impl Interpreter {
                 ensure(self.world.fetch_snapshot(number(node)?, number(peer)?), "no snapshot is needed")?
             }
             ["install", node] => ensure(self.world.install_download(number(node)?), "no snapshot is ready")?,
-            ["release", node] => ensure(self.world.release_entries(number(node)?), "no entry can be removed")?,
+            ["release", node] => {
+                ensure(self.world.release_entries(number(node)?), "no entry can be removed")?
+            }
             ["install", node, peer] => {
                 ensure(self.world.install(number(node)?, number(peer)?), "the snapshot is not installed")?
             }

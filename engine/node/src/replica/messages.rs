@@ -235,6 +235,7 @@ impl PartitionReplica {
         RepairHandler {
             id: self.id,
             repairer: &mut self.repairer,
+            machine: self.applier.progress(&self.replica),
             replica: &mut self.replica,
             log: cx.storage.reader(),
             peers: cx.network.peers(),
@@ -248,7 +249,7 @@ impl PartitionReplica {
     #[inline]
     pub(crate) fn poll_repair(&mut self, cx: &mut Context<'_>) {
         if self.repairer.allocated().map_or(self.is_corrupt(), |repairer| !repairer.is_idle(&self.replica)) {
-            if self.repair_handler(cx).truncate_torn_write() {
+            if self.repair_handler(cx).give_up_torn_tail() {
                 self.process_effects(cx, AppendSource::None);
             }
             self.repair_handler(cx).fetch_entries();

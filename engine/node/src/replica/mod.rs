@@ -82,7 +82,9 @@ use std::mem::take;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{CorruptRange, Input, Installation, LogOpKind, Observation, Replica, SharedValues, SnapshotMeta};
+use tidelog_consensus::{
+    CorruptRange, Input, Installation, LogOpKind, Observation, Replica, SharedValues, SnapshotMeta,
+};
 use tidelog_metadata::Core;
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Ticket};

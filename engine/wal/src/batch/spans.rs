@@ -28,11 +28,10 @@ pub(crate) struct EntrySpan {
 /// Returns the `count` of a control record's span. A record that reports lost entries stores their number in its
 /// timestamp field.
 fn control_span_count(header: &RecordHeader) -> u32 {
-    match header.kind {
-        RecordKind::Lost | RecordKind::LostCopies | RecordKind::LostConfiguration => {
-            u32::try_from(header.timestamp.0).unwrap_or(u32::MAX).max(1)
-        }
-        _ => 1,
+    if header.kind.reports_lost_entries() {
+        u32::try_from(header.timestamp.0).unwrap_or(u32::MAX).max(1)
+    } else {
+        1
     }
 }
 

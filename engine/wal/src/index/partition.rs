@@ -162,6 +162,11 @@ impl PartitionLog {
         (self.last, self.last_time) = (last, None);
     }
 
+    /// Whether the index knows no intact copy of the entry.
+    pub(crate) fn is_corrupt(&self, index: Index) -> bool {
+        matches!(self.find(index), Some(EntryLocation::Span(slot)) if self.span(slot).is_some_and(|span| span.is_corrupt()))
+    }
+
     /// Marks the newest copy of an entry as corrupt.
     pub(crate) fn mark_corrupt(
         &mut self,

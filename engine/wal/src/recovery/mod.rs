@@ -7,3 +7,4 @@ pub(crate) mod new_epoch;
 pub(crate) mod old_files;
 pub(crate) mod open;
 pub(crate) mod quarantine;
+mod torn_writes;

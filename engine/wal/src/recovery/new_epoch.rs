@@ -344,6 +344,9 @@ impl WalOpener<'_, '_> {
                 "rewriting the tail must move entries without adding or removing any"
             );
         }
+        for record in std::mem::take(&mut scan_result.torn_records) {
+            self.rewrite_control(disk, wal, &record)?;
+        }
         // A log that may have lost acknowledged entries starts a new recovery epoch by skipping generations, so that
         // fencing tokens and session IDs never repeat. This becomes durable together with the new WAL epoch.
         let recovery_epochs = self.options.skip_recovery_epochs;

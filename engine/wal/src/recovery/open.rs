@@ -40,6 +40,7 @@ use crate::format::BatchHeader;
 use crate::options::{Options, SHORT_EPOCH_BYTES_MAX};
 use crate::recovery::find_checkpoint::{self, CheckpointSearch, LoadedCheckpoint};
 use crate::recovery::quarantine;
+use crate::recovery::torn_writes::TornWrites;
 use crate::scan::classify::classify;
 use crate::scan::directory::{
     SegmentPath, WalDirectory, build_epoch_chain, build_finding, foreign_file_error, list_directory,
@@ -61,7 +62,7 @@ use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Foreground, Io, IoError, IoErrorKind, Op, Output};
-use tidelog_types::{Lsn, PartitionId};
+use tidelog_types::{Lsn, PartitionId, RecordHeader};
 
 /// What recovery found and did when the WAL was opened.
 #[derive(Clone, Debug, Default)]
@@ -119,6 +120,8 @@ pub(crate) struct ScanResult {
     pub(crate) tail: Vec<UnconfirmedBatch>,
     /// Partitions whose hard state or marks are known only from the footer spans of an invalid batch.
     pub(crate) salvaged_partitions: BTreeSet<PartitionId>,
+    /// The `Torn` records that the new epoch writes after the tail.
+    pub(crate) torn_records: Vec<RecordHeader>,
     /// Trailing segments to which nothing was ever written.
     pub(crate) unwritten_segments: Vec<PathBuf>,
     /// Whether the disk was full in the previous run. If so, even the first epoch is rewritten in full if it is small.
@@ -405,6 +408,7 @@ impl WalOpener<'_, '_> {
         let (mut link, mut link_before_superseded) = (Some(scan_result.link), None);
         // The batches before a checkpoint are known to have been durable.
         let checkpoint_lsn = scan_result.end;
+        let mut torn_writes = TornWrites::default();
         // Each part is one epoch. Only the newest epoch has no recorded end (`part.end` is `None`).
         for part in &chain.parts {
             let link_before_epoch = link.unwrap_or(scan_result.link);
@@ -517,6 +521,10 @@ impl WalOpener<'_, '_> {
                                 &finding.spans,
                                 Some(self.options.cluster_tag),
                             );
+                            if suspect {
+                                let has_read_error = scanner.has_read_error_from(disk, &invalid_batch)?;
+                                torn_writes.add(&items, has_read_error || evidence.may_hide_batch);
+                            }
                             let (file, offset) = (&finding.file, finding.offset);
                             let batch =
                                 InvalidBatch { file, offset, lsn: invalid_batch.lsn, bytes: &bytes, suspect };
@@ -612,6 +620,11 @@ impl WalOpener<'_, '_> {
             } else {
                 scan_result.link = link.unwrap_or(last_durable_link.unwrap_or(link_before_epoch));
             }
+        }
+        scan_result.torn_records = torn_writes.into_records(&scan_result.state.partitions);
+        for record in &scan_result.torn_records {
+            let (_, last) = salvage::lost_entries_range(record).expect("the record was built from a range");
+            self.replay.torn(record.partition, record.position(), last);
         }
         Ok(())
     }

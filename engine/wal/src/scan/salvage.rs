@@ -91,7 +91,7 @@ pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) 
             let rebuilt_header = RecordHeader {
                 index: span.index,
                 generation: span.generation,
-                timestamp: ReplicatedMs(if reports_lost_entries(span.kind) {
+                timestamp: ReplicatedMs(if span.kind.reports_lost_entries() {
                     u64::from(span.count)
                 } else {
                     0
@@ -162,11 +162,6 @@ pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) 
         }
     }
     items
-}
-
-/// Whether a record of this kind reports lost entries. Its timestamp field holds the number of entries.
-const fn reports_lost_entries(kind: RecordKind) -> bool {
-    matches!(kind, RecordKind::Lost | RecordKind::LostCopies | RecordKind::LostConfiguration)
 }
 
 /// Finds the valid headers of the entries that the spans describe, with their offsets in the batch. The key is (index

@@ -461,6 +461,19 @@ impl<'a> Scanner<'a> {
         Ok(self.reader(disk, segment_index)?.view(disk, source.offset(invalid.lsn), len as usize)?)
     }
 
+    /// Whether a read has failed at or after an invalid batch, in its segment. Call this after [`Self::invalid_bytes`].
+    pub(crate) fn has_read_error_from(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        invalid: &RejectedBatch,
+    ) -> Result<bool, OpenError> {
+        let segment_index = self.segment_index;
+        let Some(offset) = self.source(segment_index).map(|source| source.offset(invalid.lsn)) else {
+            return Ok(true);
+        };
+        Ok(self.reader(disk, segment_index)?.has_unreadable_page(offset, u64::MAX))
+    }
+
     /// Continues after an invalid batch whose end is known. `next` is the next valid header, if there is one.
     pub(crate) fn step_over(&mut self, end: Lsn, link: BatchLink, next: Option<(usize, BatchHeader)>) {
         (self.link, self.link_before_superseded) = (Some(link), None);

@@ -293,6 +293,11 @@ impl ReplayedState {
                 };
                 replay.corrupt(partition, LostEntries { first, last, generation, suspect: true, kind });
             }
+            RecordKind::Torn => {
+                let (_, last) =
+                    lost_entries_range(record).ok_or("a record of torn entries has an invalid range")?;
+                replay.torn(record.partition, record.position(), last);
+            }
             RecordKind::LostCopies => {
                 let (partition, generation) = (record.partition, record.generation);
                 let Some((first, last)) = lost_entries_range(record) else {
@@ -437,6 +442,12 @@ impl ReplayedState {
                         if older_copy_base.is_none_or(|base| self.missing_files.contains(&base)) {
                             log.mark_corrupt(Position::new(index, generation), batch_lsn, &mut self.files);
                             let lost = LostEntries { first: index, last: index, generation, suspect, kind };
+                            replay.corrupt(partition, lost);
+                        } else if log.is_corrupt(index) {
+                            // The lost copy was a repair, which the replica may have acknowledged.
+                            let kind = RecordKind::Data;
+                            let lost =
+                                LostEntries { first: index, last: index, generation, suspect: false, kind };
                             replay.corrupt(partition, lost);
                         }
                     }

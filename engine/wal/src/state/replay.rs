@@ -17,6 +17,13 @@ pub trait Replay {
     /// A range of corrupt entries. Either they follow the partition's last entry, or they are already in the log and
     /// only their newest copies are corrupt.
     fn corrupt(&mut self, partition: PartitionId, lost: LostEntries);
+    /// The evidence that a crash has torn the entries from `first` to `last`, which [`Self::corrupt`] has reported as
+    /// suspect: their batch was not proven durable, and was read without an error but failed its checksum. This follows
+    /// all entries that reached the disk in that crash, so every entry after it was appended later. Some of the entries
+    /// may have been truncated or repaired in between.
+    fn torn(&mut self, partition: PartitionId, first: Position, last: Index) {
+        let _ = (partition, first, last);
+    }
     /// The intact header of a durable entry that follows the partition's last entry, and whose payload is corrupt.
     /// This is never called for a configuration entry, whose effect depends on its payload; for all other entries the
     /// header is enough to rebuild the replica's state. [`Self::corrupt`] reports the entry next.

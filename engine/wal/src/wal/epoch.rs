@@ -175,10 +175,7 @@ impl Wal {
 
     /// Whether the newest copy of an entry is corrupt, and no older copy is left.
     pub(crate) fn is_corrupt(&self, partition: PartitionId, index: Index) -> bool {
-        self.core.partitions.get(partition).is_some_and(|log| match log.find(index) {
-            Some(EntryLocation::Span(span_index)) => log.span(span_index).is_some_and(LookupSpan::is_corrupt),
-            _ => false,
-        })
+        self.core.partitions.get(partition).is_some_and(|log| log.is_corrupt(index))
     }
 
     /// Replaces a partition's hard state in memory. The caller writes it ([`Self::state_records`]).

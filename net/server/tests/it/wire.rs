@@ -15,7 +15,8 @@ use tidelog::internal::transport::{
     LeaderWatermarks, PeerBody, ReplicaPair, ShardHeartbeat, SnapshotMessage, StateCopy,
 };
 use tidelog_consensus::{
-    Append, AssertingMessage, DiskHealth, DiskState, ImmediateMessage, Message, RepairMessage,
+    Append, AssertingMessage, DiskHealth, DiskState, ImmediateMessage, Message, MissingReason, MissingReport,
+    RepairMessage,
 };
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, PeerHello, WireError};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, PartitionId, Position, WallMs};
@@ -90,13 +91,13 @@ fn rare_messages_match_documented_encoding() {
         (repair(RepairMessage::FetchSnapshotPoint { removed: first }), &[1, 2, 21]),
         (repair(RepairMessage::SnapshotPoint), &[1, 3]),
         (
-            repair(RepairMessage::Missing {
-                generation,
-                first,
-                corrupt: true,
+            repair(RepairMessage::Missing(MissingReport {
+                entry: Position::new(first, generation),
+                reason: MissingReason::Torn,
+                committed: Index(19),
                 durable_generation: other_generation,
-            }),
-            &[1, 4, 20, 21, 1, 22],
+            })),
+            &[1, 4, 21, 20, 1, 19, 22],
         ),
         (
             PeerBody::Snapshot(SnapshotMessage::Chunk { covered: last, offset: 23, file_bytes: 24 }),
@@ -224,12 +225,12 @@ fn all_messages(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bo
         asserting(A::HeartbeatReply { generation, round, matched: index, wall, disk }),
         PeerBody::Repair(R::Fetch { generation, first: index, last: Index(b) }),
         PeerBody::Repair(R::Fetched { generation, first: index, count: b }),
-        PeerBody::Repair(R::Missing {
-            generation,
-            first: index,
-            corrupt: flag,
+        PeerBody::Repair(R::Missing(MissingReport {
+            entry: Position::new(index, generation),
+            reason: if flag { MissingReason::Unusable } else { MissingReason::Absent },
+            committed: Index(b),
             durable_generation: last.generation,
-        }),
+        })),
         PeerBody::Repair(R::FetchSnapshotPoint { removed: index }),
         PeerBody::Repair(R::SnapshotPoint),
         PeerBody::Snapshot(S::Fetch { covered: last, offset: a, min_index: index, committed }),

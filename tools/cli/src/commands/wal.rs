@@ -356,6 +356,7 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::Pad => "pad",
         RecordKind::Lost => "lost",
         RecordKind::LostCopies => "lost_copies",
+        RecordKind::Torn => "torn",
         RecordKind::LostConfiguration => "lost_configuration",
         RecordKind::Joined => "joined",
         RecordKind::Removed => "removed",

@@ -63,6 +63,8 @@ pub(crate) mod kind {
     pub(crate) const LOST_COPIES: u8 = 75;
     /// Like `LOST`, for a single entry that was a membership change.
     pub(crate) const LOST_MEMBERS: u8 = 76;
+    /// A crash has torn the `count` lost entries from `index` on.
+    pub(crate) const TORN: u8 = 85;
     /// A new replica begins (`JOINED`) or a replica has left (`LEFT`). Of earlier records, only the hard state counts.
     pub(crate) const JOINED: u8 = 77;
     pub(crate) const LEFT: u8 = 78;
@@ -84,9 +86,9 @@ pub(crate) mod kind {
     }
 
     /// Whether the record only repeats other records or leaves their meaning unchanged: a move marker, a checkpoint,
-    /// or a note of lost copies.
+    /// or a note of lost copies or of torn entries.
     pub(crate) const fn is_derived(kind: u8) -> bool {
-        matches!(kind, CHECKPOINT_CHUNK | CHECKPOINT_END | MOVED | LOST_COPIES)
+        matches!(kind, CHECKPOINT_CHUNK | CHECKPOINT_END | MOVED | LOST_COPIES | TORN)
     }
 }
 

@@ -43,15 +43,15 @@ pub(crate) struct Corruption {
     corrupt: IndexSet,
     /// The suspect entries among `corrupt`.
     suspect: IndexSet,
+    /// The entries among `suspect` that a crash has torn, according to the WAL's evidence. The evidence ends when the log
+    /// grows, because the later entries may depend on the torn ones, and when another copy of the entry is written.
+    torn: IndexSet,
     /// The entries among `corrupt` that are known to be *trims*: entries that remove records from the start of the log.
     trims: IndexSet,
     /// The repairs that are not durable yet, in ticket order.
     repairs: VecDeque<PendingRepair>,
-    /// The time since which a leader has had corruption above its high-water mark, which blocks replication.
-    blocked_since: Option<Monotonic>,
-    /// The first suspect entry of the write that was torn when the previous process ended. Nothing after it was ever
-    /// known to be durable.
-    pub(crate) torn_write_start: Option<Index>,
+    /// The time since which a leader has been blocked by corruption.
+    pub(super) blocked_since: Option<Monotonic>,
     /// A lower bound on the last entry that the state machine has applied. Only a log with corrupt entries needs it.
     pub(crate) applied: Index,
 }
@@ -60,10 +60,10 @@ impl ConstDefault for Corruption {
     const DEFAULT: &Corruption = &Corruption {
         corrupt: IndexSet::EMPTY,
         suspect: IndexSet::EMPTY,
+        torn: IndexSet::EMPTY,
         trims: IndexSet::EMPTY,
         repairs: VecDeque::new(),
         blocked_since: None,
-        torn_write_start: None,
         applied: Index::ZERO,
     };
 }
@@ -91,7 +91,32 @@ impl Corruption {
     pub(crate) fn remove(&mut self, first: Index, last: Index) {
         self.corrupt.remove(first, last);
         self.suspect.remove(first, last);
+        self.torn.remove(first, last);
         self.trims.remove(first, last);
+    }
+
+    /// Records that a crash has torn the suspect entries from `first` to `last`.
+    pub(crate) fn mark_torn(&mut self, first: Index, last: Index) {
+        let mut from = first;
+        while let Some((start, end)) = self.suspect.first_from(from).filter(|(start, _)| *start <= last) {
+            self.torn.insert(start, end.min(last));
+            from = end.next();
+        }
+    }
+
+    pub(crate) fn is_torn(&self, index: Index) -> bool {
+        self.torn.contains(index)
+    }
+
+    /// Discards the evidence that the entries from `first` to `last` are torn.
+    pub(crate) fn unmark_torn(&mut self, first: Index, last: Index) {
+        self.torn.remove(first, last);
+    }
+
+    /// Records that the log has grown, which ends the evidence about all torn entries.
+    #[inline]
+    pub(crate) fn on_append(&mut self) {
+        self.torn = IndexSet::EMPTY;
     }
 
     /// Records that a corrupt entry removes records.
@@ -106,8 +131,8 @@ impl Corruption {
         self.trims.first_from(from).map(|(first, _)| first).into_iter().chain(suspect).min()
     }
 
-    /// Appends the encoding of the state after all pending repairs: the corrupt entries, the suspect entries and the
-    /// trims.
+    /// Appends the encoding of the state after all pending repairs: the corrupt entries, the suspect entries, the
+    /// trims and the torn entries.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut repaired = self.clone();
         for repair in &self.repairs {
@@ -116,6 +141,7 @@ impl Corruption {
         repaired.corrupt.encode(out);
         repaired.suspect.encode(out);
         repaired.trims.encode(out);
+        repaired.torn.encode(out);
     }
 
     /// Decodes the corrupt entries of a log that ends at `last`.
@@ -126,7 +152,8 @@ impl Corruption {
         let corrupt = IndexSet::decode(input, last)?;
         let suspect = IndexSet::decode(input, last)?;
         let trims = IndexSet::decode(input, last)?;
-        Ok(Corruption { corrupt, suspect, trims, ..Corruption::default() })
+        let torn = IndexSet::decode(input, last)?;
+        Ok(Corruption { corrupt, suspect, torn, trims, ..Corruption::default() })
     }
 
     /// Drops the corrupt entries and the pending repairs above `keep`.
@@ -134,7 +161,7 @@ impl Corruption {
         self.corrupt.truncate(keep);
         self.suspect.truncate(keep);
         self.trims.truncate(keep);
-        self.torn_write_start = self.torn_write_start.filter(|torn_start| *torn_start <= keep);
+        self.torn.truncate(keep);
         self.repairs.retain(|repair| repair.first <= keep);
         for repair in &mut self.repairs {
             repair.last = repair.last.min(keep);
@@ -159,11 +186,6 @@ impl Corruption {
         self.suspect.first_from(from).map(|(first, _)| first)
     }
 
-    /// Returns the first suspect index at or after `from`, if every entry from there to `last` is suspect.
-    pub(crate) fn suspect_tail(&self, from: Index, last: Index) -> Option<Index> {
-        self.suspect.first_from(from).filter(|(_, end)| *end == last).map(|(first, _)| first)
-    }
-
     /// The number of corrupt entries.
     pub(crate) fn count(&self) -> u64 {
         self.corrupt.count()
@@ -182,18 +204,6 @@ impl Corruption {
     /// Records that the log operation with `ticket` rewrites these entries.
     pub(crate) fn begin_repair(&mut self, ticket: Ticket, first: Index, last: Index) {
         self.repairs.push_back(PendingRepair { ticket, first, last });
-    }
-
-    /// Returns the time at which a call to this method first saw the current corruption at or after `from`, or `None`
-    /// if there is no such corruption.
-    pub(crate) fn first_seen_at(&mut self, from: Index, now: Monotonic) -> Option<Monotonic> {
-        match self.first_from(from) {
-            Some(_) => Some(*self.blocked_since.get_or_insert(now)),
-            None => {
-                self.blocked_since = None;
-                None
-            }
-        }
     }
 
     fn pending_repair_of(&self, index: Index) -> Option<&PendingRepair> {

@@ -35,7 +35,7 @@ pub(crate) mod snapshot_point;
 use crate::codec::{DecodeError, LoadError, NumberReader, put_u64};
 use crate::raft::membership::{Configuration, Reconfiguration};
 use configurations::Configurations;
-use corruption::Corruption;
+use corruption::{CorruptRange, Corruption};
 use derived::{DerivedState, SnapshotData};
 use generations::{GenerationStart, Generations};
 use log_start::LogStarts;
@@ -383,6 +383,7 @@ impl<S: DerivedState> RaftLog<S> {
     fn push(&mut self, entry: &EntryMeta) {
         self.generations.push(entry.position);
         self.log_starts.push(entry);
+        self.corruption.allocated_mut().into_iter().for_each(Corruption::on_append);
         self.timestamp = self.timestamp.max(entry.timestamp);
     }
 
@@ -394,6 +395,7 @@ impl<S: DerivedState> RaftLog<S> {
     /// Appends the entries from `first` to `last`, all of one generation, whose effects are unknown.
     pub(crate) fn append_unknown(&mut self, first: Position, last: Index) {
         self.generations.push_run(first, last);
+        self.corruption.allocated_mut().into_iter().for_each(Corruption::on_append);
         self.derived.append_unknown(first, last);
     }
 
@@ -446,13 +448,24 @@ impl<S: DerivedState> RaftLog<S> {
         self.corruption.insert_suspect(first, last);
     }
 
-    /// Marks the first uncommitted suspect entry as the start of a torn write, if `is_in_torn_write` holds for it.
-    /// Otherwise the entry was found suspect at an earlier restart, and later writes may depend on it.
-    pub(crate) fn mark_torn(&mut self, is_in_torn_write: impl Fn(Index) -> bool) {
-        if let Some(corruption) = self.corruption.allocated_mut() {
-            corruption.torn_write_start =
-                corruption.suspect_from(self.high_water.next()).filter(|first| is_in_torn_write(*first));
+    /// Records that a crash has torn the entries of `range`, as far as they are still in the log and suspect.
+    pub(crate) fn mark_torn(&mut self, CorruptRange { first, last, generation }: CorruptRange) {
+        let first = first.max(self.snapshot_point().index.next());
+        let last = self.generations.last_within(Position::new(last, generation));
+        if let Some(last) = last.filter(|_| self.contains(Position::new(first, generation))) {
+            self.corruption
+                .allocated_mut()
+                .into_iter()
+                .for_each(|corruption| corruption.mark_torn(first, last.index));
         }
+    }
+
+    /// Records that a later copy of the entries from `first` to `last` was written, so that they do not count as torn.
+    pub(crate) fn unmark_torn(&mut self, first: Index, last: Index) {
+        self.corruption
+            .allocated_mut()
+            .into_iter()
+            .for_each(|corruption| corruption.unmark_torn(first, last));
     }
 
     /// Records that the corrupt entry at `index` is a configuration with unknown content.
@@ -537,10 +550,11 @@ impl<S: DerivedState> RaftLog<S> {
         }
     }
 
-    /// Returns the time at which a call to this method first saw the current corruption above the high-water mark, if
-    /// there is any.
-    pub(crate) fn blocked_since(&mut self, now: Monotonic) -> Option<Monotonic> {
-        self.corruption.allocated_mut()?.first_seen_at(self.high_water.next(), now)
+    /// Records whether corruption blocks the replica now, and returns the time since which it has done so.
+    pub(crate) fn blocked_since(&mut self, is_blocked: bool, now: Monotonic) -> Option<Monotonic> {
+        let since = &mut self.corruption.allocated_mut()?.blocked_since;
+        *since = is_blocked.then(|| since.unwrap_or(now));
+        *since
     }
 
     /// Restores the effects of unknown entries from a snapshot whose last entry is committed here. Returns false, and changes nothing,

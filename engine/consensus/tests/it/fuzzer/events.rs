@@ -195,7 +195,9 @@ impl Scenario {
                 vec![format!("run {ms}ms among {}", among())]
             }
             // A campaign against a connected leader would usually be ignored.
-            Kind::Elect if world.leader().is_some_and(|leader| group.contains(&leader)) && dice.percent(75) => {
+            Kind::Elect
+                if world.leader().is_some_and(|leader| group.contains(&leader)) && dice.percent(75) =>
+            {
                 Vec::new()
             }
             Kind::Elect => {
@@ -218,7 +220,8 @@ impl Scenario {
             Kind::Deliver | Kind::Drop | Kind::Duplicate if !world.wire.is_empty() => {
                 let slot = dice.below(world.wire.len() as u64) as usize;
                 let (from, to) = (world.wire[slot].from, world.wire[slot].to);
-                let nth = world.wire[..=slot].iter().filter(|other| (other.from, other.to) == (from, to)).count();
+                let nth =
+                    world.wire[..=slot].iter().filter(|other| (other.from, other.to) == (from, to)).count();
                 vec![match kind {
                     Kind::Deliver => format!("deliver {from}->{to} {nth}"),
                     Kind::Drop => format!("drop {from}->{to}"),
@@ -270,14 +273,24 @@ impl Scenario {
             Kind::CorruptAnywhere => {
                 let index = (world.node(node).disk.durable.len() as u64).saturating_sub(dice.below(5)).max(1);
                 let chance = dice.pick(&[30, 100]);
-                dice.subset(&self.nodes, chance).iter().map(|victim| format!("rot {victim} {index}")).collect()
+                dice.subset(&self.nodes, chance)
+                    .iter()
+                    .map(|victim| format!("rot {victim} {index}"))
+                    .collect()
             }
             Kind::LoseState if world.kind.has_state_machine() && self.nodes.len() > 1 => {
-                vec![format!("lose-state {}", self.unreliable_node), format!("start {}", self.unreliable_node)]
+                vec![
+                    format!("lose-state {}", self.unreliable_node),
+                    format!("start {}", self.unreliable_node),
+                ]
             }
             Kind::Repair => for_group("repair"),
             Kind::Snapshot if world.kind.has_state_machine() => {
-                if dice.percent(50) { for_group("snapshot") } else { vec![format!("snapshot {node}")] }
+                if dice.percent(50) {
+                    for_group("snapshot")
+                } else {
+                    vec![format!("snapshot {node}")]
+                }
             }
             Kind::Release => for_group("release"),
             Kind::FetchSnapshot if dice.percent(50) => for_group("install"),
@@ -302,7 +315,8 @@ impl Scenario {
 
     /// Returns the lines of a power loss, which usually finds the nodes in the middle of writing new entries.
     fn power_loss(&mut self, world: &World, dice: &mut Dice, leader: u64) -> Vec<String> {
-        let mut lines = Vec::from_iter((0..dice.below(4)).map(|_| format!("propose {leader} {}", self.next_name())));
+        let mut lines =
+            Vec::from_iter((0..dice.below(4)).map(|_| format!("propose {leader} {}", self.next_name())));
         // A rotten write was complete, and may have been acknowledged.
         let is_rotten = dice.percent(25);
         let receivers = join(&dice.subset(&self.connected, 85), " ");
@@ -310,7 +324,8 @@ impl Scenario {
         let chance = dice.pick(&[30, 100, 100]);
         let mut victims = dice.subset(&self.nodes, chance);
         victims.retain(|victim| world.node(*victim).is_running());
-        let patterns = victims.iter().map(|victim| format!("{victim}:{}", dice.pick(&["x", "x", "x.", ".x", "."])));
+        let patterns =
+            victims.iter().map(|victim| format!("{victim}:{}", dice.pick(&["x", "x", "x.", ".x", "."])));
         let patterns = Vec::from_iter(patterns).join(" ");
         lines.push(format!("power-loss {} {patterns}", if is_rotten { "rotten" } else { "torn" }));
         lines.push("drop-all".to_owned());
@@ -326,17 +341,21 @@ impl Scenario {
             Kind::Append if replica.awaits_settings() => format!("settings {leader}"),
             Kind::Append => format!("propose {leader} {}", self.next_name()),
             Kind::Session => {
-                let is_session = |index: &u64| matches!(log[*index as usize - 1].meta.control, Control::Session { .. });
+                let is_session =
+                    |index: &u64| matches!(log[*index as usize - 1].meta.control, Control::Session { .. });
                 let sessions = Vec::from_iter((1..=log.len() as u64).filter(is_session));
                 if sessions.is_empty() || dice.percent(10) {
                     return vec![format!("open {leader} {} key {}", self.next_name(), 1 + dice.below(4))];
                 }
                 // Retry the last request, send the next one, or leave a gap.
                 let session = dice.pick(&sessions);
-                let used = log.iter().filter(|entry| entry.meta.session.is_some_and(|s| s.session.0 == session));
+                let used =
+                    log.iter().filter(|entry| entry.meta.session.is_some_and(|s| s.session.0 == session));
                 let sequence = (used.count() as u64 + dice.pick(&[0, 1, 1, 1, 2])).max(1);
                 let name = self.next_name();
-                format!("propose {leader} {name} session {session} sequence {sequence} again s{session}.{sequence}")
+                format!(
+                    "propose {leader} {name} session {session} sequence {sequence} again s{session}.{sequence}"
+                )
             }
             Kind::Fence => {
                 let token = 1 + self.request_count / 3 + dice.below(3);

@@ -100,8 +100,11 @@ fn shrunk_transcript(seed: u64, failure: &str) -> String {
     let (scenario, events) = events::draw(seed);
     let events = shrink(events, |events| is_same(play_events(&scenario, events).1));
     let (lines, _) = play_events(&scenario, &events);
-    let [setup, middle @ .., expectation] = &lines[..] else { unreachable!("the first and last lines always exist") };
-    let complete = |middle: &[String]| [std::slice::from_ref(setup), middle, std::slice::from_ref(expectation)].concat();
+    let [setup, middle @ .., expectation] = &lines[..] else {
+        unreachable!("the first and last lines always exist")
+    };
+    let complete =
+        |middle: &[String]| [std::slice::from_ref(setup), middle, std::slice::from_ref(expectation)].concat();
     let lines = complete(&shrink(middle.to_vec(), |middle| is_same(play_lines(&complete(middle)))));
     let failure = play_lines(&lines).expect("a transcript fails like the events that it came from");
     format!("# Fuzzer seed {seed}: {}\n{}\n", failure.replace('\n', "\n# "), lines.join("\n"))
@@ -110,7 +113,8 @@ fn shrunk_transcript(seed: u64, failure: &str) -> String {
 /// Runs the seeds, unless the environment selects others. Panics with one transcript for each kind of failure.
 fn fuzz(default_seeds: Range<u64>) {
     let seeds = std::env::var("TIDELOG_FUZZ_SEEDS").map_or(default_seeds, |range| {
-        let bounds = range.split_once("..").and_then(|(first, end)| Some(first.parse().ok()?..end.parse().ok()?));
+        let bounds =
+            range.split_once("..").and_then(|(first, end)| Some(first.parse().ok()?..end.parse().ok()?));
         bounds.expect("TIDELOG_FUZZ_SEEDS is a range such as 0..1000")
     });
     let failures = seeds.clone().filter_map(|seed| {

@@ -123,6 +123,17 @@ impl Checker {
         newest.map_or_else(|| self.initial.clone(), |change| change.configuration)
     }
 
+    /// Returns the index of the last committed configuration entry, or 0, and the configuration before it.
+    pub fn last_committed_change(&self) -> (Index, Configuration) {
+        let mut changes = self
+            .committed
+            .iter()
+            .rev()
+            .filter_map(|(index, (entry, _))| Some((*index, entry.reconfiguration()?)));
+        let changed_at = changes.next().map_or(Index::ZERO, |(index, _)| index);
+        (changed_at, changes.next().map_or_else(|| self.initial.clone(), |(_, change)| change.configuration))
+    }
+
     /// The highest committed log start.
     pub fn log_start(&self) -> Index {
         self.log_start
@@ -141,7 +152,8 @@ impl Checker {
     /// Forgets the committed entries that are not among `retained`, because the guarantees allow their loss. Returns the
     /// last committed entry that is left.
     pub fn give_up_all_but(&mut self, retained: &[StoredEntry]) -> Index {
-        let is_retained = |(entry, (committed, _)): &(&StoredEntry, &(StoredEntry, Generation))| *entry == committed;
+        let is_retained =
+            |(entry, (committed, _)): &(&StoredEntry, &(StoredEntry, Generation))| *entry == committed;
         let last = Index(retained.iter().zip(self.committed.values()).take_while(is_retained).count() as u64);
         self.committed.retain(|index, _| *index <= last);
         self.acked.retain(|index, _| *index <= last);
@@ -149,7 +161,8 @@ impl Checker {
         self.fences.retain(|(_, index), _| *index <= last);
         self.expired_sessions.retain(|_, index| *index <= last);
         self.models.truncate(last);
-        self.log_start = self.committed.values().map(|(entry, _)| log_start_of(entry)).max().unwrap_or_default();
+        self.log_start =
+            self.committed.values().map(|(entry, _)| log_start_of(entry)).max().unwrap_or_default();
         last
     }
 
@@ -184,7 +197,9 @@ impl Checker {
         let mut configurations = self.configurations(disk);
         // An operator's recovery takes effect whether or not its predecessor is committed.
         let is_forced = |index: Index| {
-            disk.entry(index).and_then(StoredEntry::reconfiguration).is_some_and(|change| change.is_forced_recovery)
+            disk.entry(index)
+                .and_then(StoredEntry::reconfiguration)
+                .is_some_and(|change| change.is_forced_recovery)
         };
         while let [.., (previous_index, _), (newest_index, _)] = configurations[..]
             && previous_index > committed

@@ -6,7 +6,9 @@
 //! logs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tidelog_consensus::{Configuration, CorruptRange, Reconfiguration, Replica, RestoredState, SnapshotMeta, SnapshotPoint};
+use tidelog_consensus::{
+    Configuration, CorruptRange, Reconfiguration, Replica, RestoredState, SnapshotMeta, SnapshotPoint,
+};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
 /// An entry with its payload.
@@ -332,10 +334,11 @@ impl Disk {
     /// Returns the indexes of the corrupt entries, except those that a pending step is about to truncate.
     pub fn corrupt_indexes(&self) -> impl Iterator<Item = Index> {
         let slot = |i: u64| usize::try_from(i).unwrap() - 1;
-        let is_replacement_pending = !self.corrupt.is_empty() && self
-            .pending
-            .iter()
-            .any(|(_, op)| matches!(op, DiskOp::SnapshotPoint { retains_entries: false, .. }));
+        let is_replacement_pending = !self.corrupt.is_empty()
+            && self
+                .pending
+                .iter()
+                .any(|(_, op)| matches!(op, DiskOp::SnapshotPoint { retains_entries: false, .. }));
         let survives = move |i: &u64| {
             !is_replacement_pending && self.appended.get(slot(*i)) == self.durable.get(slot(*i))
         };
@@ -397,9 +400,13 @@ impl Disk {
                         self.suspect_locations.insert((step, slot));
                         let Position { index, .. } = entry.meta.position;
                         let is_in_log = self.durable.get(index.0 as usize - 1) == Some(entry);
-                        if is_in_log && index >= self.low_water && self.newest_copy(entry) == Some((step, slot)) {
+                        if is_in_log
+                            && index >= self.low_water
+                            && self.newest_copy(entry) == Some((step, slot))
+                        {
                             self.corrupt.insert(index.0);
-                            torn_entries.extend(matches!(op, DiskOp::Append(_)).then_some(entry.meta.position));
+                            torn_entries
+                                .extend(matches!(op, DiskOp::Append(_)).then_some(entry.meta.position));
                         }
                     }
                 }
@@ -460,7 +467,7 @@ impl Disk {
                     }
                 }
             }
-            DiskOp::Torn(entry) => restored.mark_torn_write(|index| index == entry.index),
+            DiskOp::Torn(entry) => restored.torn_range(entry_range(*entry)),
             DiskOp::Checkpoint(state) => {
                 *restored = RestoredState::load(state).expect("the checkpoint is valid");
                 restored.retry_corrupt();

@@ -52,7 +52,12 @@ impl World {
         while self.now < end {
             self.advance_time(step);
             for id in nodes {
-                if self.node(*id).replica.as_ref().is_some_and(|replica| replica.deadline_before(end) <= self.now) {
+                if self
+                    .node(*id)
+                    .replica
+                    .as_ref()
+                    .is_some_and(|replica| replica.deadline_before(end) <= self.now)
+                {
                     self.tick(*id);
                 }
                 self.poll_state_transfer(*id, nodes);
@@ -69,7 +74,11 @@ impl World {
     /// The next time at which node `id` has something to do, or `bound` if that is earlier.
     fn next_deadline(&self, id: u64, bound: Monotonic) -> Monotonic {
         let Some(replica) = &self.node(id).replica else { return bound };
-        let next_transfer_step = self.required_snapshot_index(id).map(|_| self.now.after(TRANSFER_STEP_INTERVAL));
-        self.repair_deadline(id).into_iter().chain(next_transfer_step).fold(replica.deadline_before(bound), Monotonic::min)
+        let next_transfer_step =
+            self.required_snapshot_index(id).map(|_| self.now.after(TRANSFER_STEP_INTERVAL));
+        self.repair_deadline(id)
+            .into_iter()
+            .chain(next_transfer_step)
+            .fold(replica.deadline_before(bound), Monotonic::min)
     }
 }

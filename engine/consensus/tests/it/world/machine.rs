@@ -104,7 +104,8 @@ impl Machine {
 impl World {
     /// The last entry that the usable snapshot of node `id` covers.
     fn usable_snapshot(&self, id: u64) -> Index {
-        let lost_snapshot = self.node(id).machine.as_ref().map_or(Index::ZERO, |machine| machine.lost_snapshot);
+        let lost_snapshot =
+            self.node(id).machine.as_ref().map_or(Index::ZERO, |machine| machine.lost_snapshot);
         Some(self.replica(id).log().snapshot().index).filter(|mark| *mark > lost_snapshot).unwrap_or_default()
     }
 
@@ -177,7 +178,8 @@ impl World {
             return true;
         }
         let high_water = replica.watermarks().high_water;
-        let committed = Position::new(high_water, replica.log().generation_at(high_water).unwrap_or_default());
+        let committed =
+            Position::new(high_water, replica.log().generation_at(high_water).unwrap_or_default());
         let requester = replica.member();
         self.input(peer, &[], |replica, clock, effects| {
             replica.handle(clock, Input::Committed(requester, committed), effects)
@@ -202,7 +204,9 @@ impl World {
                 || status.snapshot_mark_pending
                 || StateTransfer::awaits_entries(replica, meta.position()) && replica.leader().is_some()
         };
-        let Some(download) = machine.download.take_if(|download| !must_wait(&download.1)) else { return false };
+        let Some(download) = machine.download.take_if(|download| !must_wait(&download.1)) else {
+            return false;
+        };
         let (from, meta) = *download;
         node.disk.store_snapshot(&meta);
         self.node_input(id, &[], |node, clock, effects| {
@@ -211,7 +215,9 @@ impl World {
             let covered = meta.position().index;
             match transfer.install(replica, clock, &meta, from, effects) {
                 Installation::Obsolete => {}
-                Installation::StateOnly => (machine.applied, machine.lost_snapshot) = (covered, covered.prev()),
+                Installation::StateOnly => {
+                    (machine.applied, machine.lost_snapshot) = (covered, covered.prev())
+                }
                 Installation::MarkPending => (machine.installing, machine.log_floor) = (covered, covered),
             }
         });

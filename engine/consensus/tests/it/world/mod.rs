@@ -37,8 +37,9 @@ use disk::{Disk, DiskOp, StoredEntry};
 use show::show_transfer_error;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{
-    AssertingMessage, Config, Configuration, Effects, Entries, FetchBudget, ImmediateMessage, Input, LogOp, LogOpKind,
-    Member, Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Rejection, RepairPlanner, Replica, StateTransfer,
+    AssertingMessage, Config, Configuration, Effects, Entries, FetchBudget, ImmediateMessage, Input, LogOp,
+    LogOpKind, Member, Message, Observation, Outgoing, ReadOutcome, Reconfiguration, Rejection,
+    RepairPlanner, Replica, StateTransfer,
 };
 use tidelog_types::{
     Clock, Control, EntryMeta, Fence, Generation, Index, Monotonic, NodeId, OffsetAndEpoch, PartitionId,
@@ -648,7 +649,8 @@ impl World {
                 metas.truncate(StateTransfer::accepted_count(replica, append, &metas));
                 append.count = metas.len() as u64;
             }
-        } else if snapshot_point.is_some() && node.machine.is_some() && replica.status().snapshot_mark_pending {
+        } else if snapshot_point.is_some() && node.machine.is_some() && replica.status().snapshot_mark_pending
+        {
             return; // as in a shard, a snapshot point does not overtake a snapshot mark
         }
         let changes = reconfigurations(&entries);
@@ -674,12 +676,15 @@ impl World {
     fn excuse_torn_tail(&mut self, id: u64, keep: Position) {
         let (disk, replica) = (&self.node(id).disk, self.replica(id));
         let index = keep.index.next();
-        let Some(entry) = self.checker.committed_entry(index).filter(|entry| disk.entry(index) == Some(entry)) else {
+        let Some(entry) =
+            self.checker.committed_entry(index).filter(|entry| disk.entry(index) == Some(entry))
+        else {
             return;
         };
         let members = self.checker.committed_configuration();
         let is_member = |(id, node): &(&u64, &Node)| {
-            !node.is_destroyed && members.contains(Member { node: NodeId(**id), added_at: node.disk.added_at })
+            !node.is_destroyed
+                && members.contains(Member { node: NodeId(**id), added_at: node.disk.added_at })
         };
         let mut holders = self.nodes.iter().filter(is_member).map(|(_, node)| &node.disk);
         let newest = self.checker.committed_entry(self.checker.committed_index()).unwrap_or(entry);

@@ -72,9 +72,9 @@ impl ModelHistory {
                 let respects_cursors =
                     next_state.cursors.values().all(|(cursor_offset, _)| offset <= *cursor_offset);
                 let retains_records = match carried {
- Some(set) => index <= set.first && self.states_from(index.prev())[0].end <= set.end,
- None => self.states_from(index.prev())[0].end <= offset,
- };
+                    Some(set) => index <= set.first && self.states_from(index.prev())[0].end <= set.end,
+                    None => self.states_from(index.prev())[0].end <= offset,
+                };
                 let previous = std::mem::replace(&mut next_state.start, offset);
                 respects_cursors && retains_records && (previous..=next_state.end).contains(&offset)
             }
@@ -90,7 +90,11 @@ impl ModelHistory {
                 next_state.cursors.extend(offset.map(|offset| (name, (offset, expires_at_ms))));
                 offset.is_none_or(|offset| (next_state.start..=next_state.end).contains(&offset))
             }
-            Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Delete => true,
+            Control::None
+            | Control::Session { .. }
+            | Control::SessionClose(_)
+            | Control::ClearAlarm
+            | Control::Delete => true,
             Control::Carried(carried) => carried.offsets.end <= next_state.end,
             Control::Import(_) => false,
         };

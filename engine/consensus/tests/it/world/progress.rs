@@ -25,7 +25,9 @@ impl World {
             self.commit_among(&nodes)?;
         }
         if self.commit_among(&all_nodes)? || (self.recover(&all_nodes) && self.commit_among(&all_nodes)?) {
-            self.run_until(&all_nodes, "a member does not catch up", |world| world.has_converged(&all_nodes))?;
+            self.run_until(&all_nodes, "a member does not catch up", |world| {
+                world.has_converged(&all_nodes)
+            })?;
             self.check_readable(&all_nodes)?;
         }
         Ok(())
@@ -42,7 +44,9 @@ impl World {
         }
         self.run_until(nodes, "a connected majority does not commit", |world| {
             let Some(leader) = world.leader() else { return false };
-            if world.replica(leader).awaits_settings() || world.replica(leader).log().newest_state().is_restoring() {
+            if world.replica(leader).awaits_settings()
+                || world.replica(leader).log().newest_state().is_restoring()
+            {
                 world.set_restoring(leader, false);
             }
             // An older request with this name may still be waiting, but then it is committed first.
@@ -92,7 +96,9 @@ impl World {
     /// Checks that some replica can supply each committed entry from the log start on, unless a fault has hit it.
     fn check_readable(&self, nodes: &[u64]) -> Result<(), String> {
         let first = self.checker.log_start().0.max(1);
-        for index in (first..=self.checker.committed_index().0).map(Index).filter(|_| self.kind.retains_records()) {
+        for index in
+            (first..=self.checker.committed_index().0).map(Index).filter(|_| self.kind.retains_records())
+        {
             let entry = self.checker.committed_entry(index).expect("committed entries have no gaps");
             let generation = entry.meta.position.generation;
             let mut replicas = nodes.iter().filter_map(|id| self.node(*id).replica.as_ref());
@@ -131,20 +137,28 @@ impl World {
     /// Whether `node` is among `nodes`, and has the replica that `configuration` names.
     fn has_member(&self, nodes: &[u64], configuration: &Configuration, node: NodeId) -> bool {
         let added_at = configuration.member(node).map(|member| member.added_at);
-        nodes.contains(&node.0) && self.node(node.0).has_replica() && added_at == Some(self.node(node.0).disk.added_at)
+        nodes.contains(&node.0)
+            && self.node(node.0).has_replica()
+            && added_at == Some(self.node(node.0).disk.added_at)
     }
 
     /// Whether the guarantees allow the partition to wait while only `nodes` run.
     fn has_excuse(&self, nodes: &[u64]) -> bool {
-        let is_recovery_unfinished = || self.disks(nodes).any(|disk| disk.hard_state.1 == Some(NodeId::NOBODY));
+        let is_recovery_unfinished =
+            || self.disks(nodes).any(|disk| disk.hard_state.1 == Some(NodeId::NOBODY));
         let members = self.checker.committed_configuration();
         let voters = Vec::from_iter(
-            members.voters().iter().filter(|node| self.has_member(nodes, &members, **node)).map(|node| node.0),
+            members
+                .voters()
+                .iter()
+                .filter(|node| self.has_member(nodes, &members, **node))
+                .map(|node| node.0),
         );
         let has_lost_state = self.kind.has_state_machine() && !voters.iter().any(|id| self.has_state(*id));
         let has_lost_entry = || {
             self.disks(nodes).any(|disk| {
-                disk.corrupt_indexes().any(|index| self.is_undecidable(nodes, disk.entry(index).expect("it exists")))
+                disk.corrupt_indexes()
+                    .any(|index| self.is_undecidable(nodes, disk.entry(index).expect("it exists")))
             })
         };
         !self.is_quorum(nodes)
@@ -158,21 +172,46 @@ impl World {
     fn is_undecidable(&self, nodes: &[u64], entry: &StoredEntry) -> bool {
         let index = entry.meta.position.index;
         let configurations = self.possible_configurations(nodes);
-        let is_member = |id: &u64| configurations.iter().any(|members| self.has_member(nodes, members, NodeId(*id)));
+        let is_member =
+            |id: &u64| configurations.iter().any(|members| self.has_member(nodes, members, NodeId(*id)));
         let members = Vec::from_iter(nodes.iter().copied().filter(is_member));
         let holders = || self.disks(&members).filter(|disk| disk.entry(index) == Some(entry));
         // A replica that has removed the entry supplies a snapshot point or a snapshot instead.
         if holders().any(|disk| !disk.is_corrupt(index) && !disk.has_corrupt_snapshot_point()) {
             return false;
         }
-        if self.checker.committed_entry(index) == Some(entry) || entry.meta.kind == RecordKind::Configuration {
+        if self.checker.committed_entry(index) == Some(entry) || entry.meta.kind == RecordKind::Configuration
+        {
             return true;
         }
-        let denies = |id: &NodeId| members.contains(&id.0) && self.node(id.0).disk.entry(index) != Some(entry);
+        let denies =
+            |id: &NodeId| members.contains(&id.0) && self.node(id.0).disk.entry(index) != Some(entry);
         let is_denied = |members: &Configuration| {
             2 * members.voters().iter().filter(|voter| !denies(voter)).count() <= members.voters().len()
         };
-        !configurations.iter().all(is_denied)
+        // A torn tail is given up if every replica that may have it responds, and no membership change follows it.
+        let is_torn_tail = |disk: &Disk| {
+            let is_configuration = |later: &StoredEntry| later.meta.kind == RecordKind::Configuration;
+            disk.is_torn(index) && !disk.log()[index.0 as usize..].iter().any(is_configuration)
+        };
+        let is_given_up =
+            || holders().all(is_torn_tail) && self.has_all_possible_holders(nodes, &configurations);
+        !configurations.iter().all(is_denied) && !is_given_up()
+    }
+
+    /// Whether `nodes` include all members of `configurations`, and the voters before the last committed change unless
+    /// its commit is known.
+    fn has_all_possible_holders(&self, nodes: &[u64], configurations: &[Configuration]) -> bool {
+        let (changed_at, previous) = self.checker.last_committed_change();
+        let knows_commit =
+            |id: &u64| self.is_up(*id) && self.replica(*id).watermarks().high_water >= changed_at;
+        let has_all = |members: &Configuration| {
+            members.members().iter().all(|node| self.has_member(nodes, members, *node))
+        };
+        let current = self.checker.committed_configuration();
+        let is_member = |id: &&u64| self.has_member(nodes, &current, NodeId(**id));
+        configurations.iter().all(has_all)
+            && (nodes.iter().filter(is_member).any(knows_commit) || has_all(&previous))
     }
 
     /// Describes the nodes, for a failure message.

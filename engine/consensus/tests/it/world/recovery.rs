@@ -59,7 +59,8 @@ impl World {
             let end = self.replica(*id).recoverable_end().filter(|end| end.index >= known_committed)?;
             let has_state = !self.kind.has_state_machine() || self.has_state(*id);
             let is_member = self.replica(*id).configuration().contains(self.replica(*id).member());
-            (has_state && is_member && self.node(*id).disk.entry(known_committed) == committed).then_some((end, *id))
+            (has_state && is_member && self.node(*id).disk.entry(known_committed) == committed)
+                .then_some((end, *id))
         };
         survivors.iter().filter_map(candidate).max()
     }
@@ -93,7 +94,9 @@ impl World {
         if replica.is_leader() {
             self.checker.allow_recovery_epoch(next_epoch);
         }
-        self.input(id, &[], |replica, clock, effects| replica.begin_recovery_epoch(clock, next_epoch, effects));
+        self.input(id, &[], |replica, clock, effects| {
+            replica.begin_recovery_epoch(clock, next_epoch, effects)
+        });
     }
 
     /// Imports the next record of a backup on node `id`.

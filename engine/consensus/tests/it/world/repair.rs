@@ -6,9 +6,11 @@
 //! point*, the metadata that replaces the removed start of a log.
 
 use super::disk::{StoredEntry, entry_range};
+use super::machine::Machine;
 use super::{Body, World, packet, reconfigurations};
 use tidelog_consensus::{
-    CorruptRange, Entries, Input, Member, RepairMessage, RepairPlanner, RepairStep, SnapshotPoint,
+    CorruptRange, Entries, Input, MachineProgress, Member, RepairMessage, RepairPlanner, RepairStep,
+    SnapshotPoint,
 };
 use tidelog_types::{EntryMeta, Index, Monotonic, NodeId, Position};
 
@@ -22,7 +24,11 @@ impl World {
     ) -> Option<T> {
         self.node_input(id, entries, |node, clock, effects| {
             let replica = node.replica.as_mut().expect("the node is up");
-            call(&mut node.repairs, RepairStep { replica, clock, effects, budget: &mut node.fetch_budget })
+            let machine = node.machine.as_ref().map(Machine::progress);
+            call(
+                &mut node.repairs,
+                RepairStep { replica, machine, clock, effects, budget: &mut node.fetch_budget },
+            )
         })
     }
 
@@ -40,10 +46,15 @@ impl World {
 
     /// Lets node `id` send the repair requests that are due.
     pub fn poll_repairs(&mut self, id: u64) {
-        if self.node(id).replica.as_ref().is_none_or(|replica| !replica.log().is_corrupt() && replica.needed_snapshot_point().is_none()) {
+        if self
+            .node(id)
+            .replica
+            .as_ref()
+            .is_none_or(|replica| !replica.log().is_corrupt() && replica.needed_snapshot_point().is_none())
+        {
             return;
         }
-        self.plan_repairs(id, &[], |planner, step| planner.truncate_torn_write(step));
+        self.plan_repairs(id, &[], RepairPlanner::give_up_torn_tail);
         if let Some((request, sources)) = self.plan_repairs(id, &[], RepairPlanner::next_fetch).flatten() {
             sources.into_iter().for_each(|source| self.send_repair(id, source, request.clone(), Vec::new()));
         }
@@ -75,14 +86,21 @@ impl World {
             }
             RepairMessage::SnapshotPoint => {
                 let snapshot_point = snapshot_point.expect("the packet carries the snapshot point");
-                self.input(to, &[], |replica, clock, effects| replica.handle(clock, Input::SnapshotPoint(snapshot_point), effects));
+                self.input(to, &[], |replica, clock, effects| {
+                    replica.handle(clock, Input::SnapshotPoint(snapshot_point), effects)
+                });
             }
             RepairMessage::Fetch { generation, first, last } => {
                 let Some((first, last)) = replica.intact_range(first, last, generation) else {
-                    let response = replica.report_missing(Position::new(first, generation));
+                    let applied =
+                        MachineProgress::applied_at_most(node.machine.as_ref().map(Machine::progress));
+                    let response = RepairMessage::Missing(
+                        replica.report_missing(Position::new(first, generation), applied),
+                    );
                     return self.send_repair(to, from, response, Vec::new());
                 };
-                let entries = Vec::from_iter((first.0..=last.0).map(|i| node.disk.entry(Index(i)).unwrap().clone()));
+                let entries =
+                    Vec::from_iter((first.0..=last.0).map(|i| node.disk.entry(Index(i)).unwrap().clone()));
                 let response = RepairMessage::Fetched { generation, first, count: entries.len() as u64 };
                 self.send_repair(to, from, response, entries);
             }
@@ -92,13 +110,14 @@ impl World {
                 if node.repairs.accepts(replica, first, count, &metas) {
                     let changes = reconfigurations(entries);
                     let fetched = Entries { metas: &metas, changes: &changes, snapshot_point: None };
-                    self.plan_repairs(to, entries, |planner, step| planner.on_fetched(step, from, first, fetched));
+                    self.plan_repairs(to, entries, |planner, step| {
+                        planner.on_fetched(step, from, first, fetched)
+                    });
                 }
             }
-            RepairMessage::Missing { generation, first, corrupt, durable_generation } => {
-                let entry = Position::new(first, generation);
-                let denied_in_generation = (!corrupt).then_some(durable_generation);
-                self.plan_repairs(to, &[], |planner, step| planner.on_missing(step, from, entry, denied_in_generation));
+            RepairMessage::Missing(report) => {
+                self.plan_repairs(to, &[], |planner, step| planner.on_missing(step, from, report));
+                self.plan_repairs(to, &[], RepairPlanner::give_up_torn_tail);
             }
         }
     }
@@ -111,7 +130,9 @@ impl World {
         let is_durable = disk.durable.get(usize::try_from(index.0).unwrap() - 1) == Some(&entry);
         let was_corrupted = is_durable && disk.corrupt_entry(index);
         if was_corrupted {
-            self.plan_repairs(id, &[], |planner, step| planner.mark_corrupt(step, entry_range(entry.meta.position)));
+            self.plan_repairs(id, &[], |planner, step| {
+                planner.mark_corrupt(step, entry_range(entry.meta.position))
+            });
         }
         was_corrupted
     }

@@ -6,7 +6,8 @@
 use super::disk::{StoredEntry, show_configuration};
 use super::{Body, Packet};
 use tidelog_consensus::{
-    Append, AssertingMessage, DiskHealth, ImmediateMessage, Message, RepairMessage, TransferError,
+    Append, AssertingMessage, DiskHealth, ImmediateMessage, Message, MissingReason, MissingReport,
+    RepairMessage, TransferError,
 };
 use tidelog_types::Index;
 
@@ -102,9 +103,13 @@ pub fn show(packet: &Packet) -> String {
                     packet.entries.iter().map(StoredEntry::show).collect::<Vec<_>>().join(" ")
                 )
             }
-            RepairMessage::Missing { generation, first, corrupt, durable_generation } => {
-                let suffix = if *corrupt { " damaged" } else { "" };
-                format!("missing {first}@{generation}{suffix} g{durable_generation}")
+            RepairMessage::Missing(MissingReport { entry, reason, durable_generation, .. }) => {
+                let suffix = match reason {
+                    MissingReason::Absent => "",
+                    MissingReason::Torn => " torn",
+                    MissingReason::Unusable => " damaged",
+                };
+                format!("missing {}{suffix} g{durable_generation}", position(*entry))
             }
         },
         Body::Raft(Message::Asserting(message)) => match message {

@@ -12,7 +12,8 @@ use crate::replica::ports::{LogReader, Peers};
 use crate::replica::records::snapshot_point_record;
 use crate::services::ReadPurpose;
 use tidelog_consensus::{
-    CorruptRange, Effects, Entries, Input, Member, RepairMessage, RepairPlanner, RepairStep, Replica, SnapshotPoint,
+    CorruptRange, Effects, Entries, Input, MachineProgress, Member, RepairMessage, RepairPlanner, RepairStep,
+    Replica, SnapshotPoint,
 };
 use tidelog_io::BufferList;
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -24,6 +25,7 @@ pub(crate) struct RepairHandler<'a> {
     pub(crate) id: PartitionId,
     pub(crate) repairer: &'a mut Repairer,
     pub(crate) replica: &'a mut Replica,
+    pub(crate) machine: Option<MachineProgress>,
     pub(crate) log: LogReader<'a>,
     pub(crate) peers: Peers<'a>,
     pub(crate) effects: &'a mut Effects,
@@ -49,7 +51,13 @@ impl RepairHandler<'_> {
         let budget = &mut self.log.scheduler.repair_fetches;
         (
             &mut self.repairer.planner,
-            RepairStep { replica: self.replica, clock: self.clock, effects: self.effects, budget },
+            RepairStep {
+                replica: self.replica,
+                machine: self.machine,
+                clock: self.clock,
+                effects: self.effects,
+                budget,
+            },
         )
     }
 
@@ -70,15 +78,20 @@ impl RepairHandler<'_> {
         }
     }
 
-    /// See [`RepairPlanner::truncate_torn_write`]. If it returns `true`, the caller executes the protocol's effects.
-    pub(crate) fn truncate_torn_write(&mut self) -> bool {
+    /// See [`RepairPlanner::give_up_torn_tail`]. If it returns `true`, the caller executes the protocol's effects.
+    pub(crate) fn give_up_torn_tail(&mut self) -> bool {
+        let first_blocking = self.replica.first_blocking_entry();
         let (planner, step) = self.step();
-        let is_truncated = planner.truncate_torn_write(step);
-        if is_truncated {
-            let first = self.replica.log().last().index.next();
-            tracing::warn!(partition = %self.id, %first, "the last write of the only voter was interrupted, and no other replica has it: the log is truncated before it");
+        let has_changed = planner.give_up_torn_tail(step);
+        if let Some(first) = first_blocking.filter(|_| has_changed) {
+            let is_truncated = self.replica.first_blocking_entry() != first_blocking;
+            tracing::warn!(
+                partition = %self.id, %first, recovery_epoch = self.replica.generation().recovery_epoch().0,
+                "a crash has torn the last write, and no replica has an intact copy: {}",
+                if is_truncated { "the log is truncated before it" } else { "beginning a new recovery epoch" }
+            );
         }
-        is_truncated
+        has_changed
     }
 
     /// Requests the current corrupt range, unless a request is outstanding.
@@ -127,12 +140,11 @@ impl RepairHandler<'_> {
                 self.on_snapshot_point(from, snapshot_point);
                 RepairOutcome::Stepped
             }
-            RepairMessage::Missing { generation, first, corrupt, durable_generation } => {
+            RepairMessage::Missing(report) => {
                 let (planner, step) = self.step();
-                let denied_in_generation = (!corrupt).then_some(durable_generation);
-                if planner.on_missing(step, from, Position::new(first, generation), denied_in_generation) {
+                if planner.on_missing(step, from, report) {
                     tracing::warn!(
-                        partition = %self.id, %first, %generation,
+                        partition = %self.id, first = %report.entry.index, generation = %report.entry.generation,
                         "no quorum can ever have had this corrupt entry, so it was never committed: the log is truncated before it"
                     );
                 }
@@ -180,7 +192,9 @@ impl RepairHandler<'_> {
             self.clock.now,
         );
         let Some((first_intact, last)) = intact_range else {
-            self.send(to, self.replica.report_missing(Position::new(first, generation)));
+            let applied = MachineProgress::applied_at_most(self.machine);
+            let report = self.replica.report_missing(Position::new(first, generation), applied);
+            self.send(to, RepairMessage::Missing(report));
             return;
         };
         // If there is no room now, the peer asks again, here or elsewhere.
@@ -235,6 +249,7 @@ pub(crate) fn send_repair_range(peers: &mut Peers<'_>, replica: &Replica, to: Me
 mod tests {
     use super::*;
     use crate::replica::testing::{CLOCK, ID, TestPeers, TestWal, follower};
+    use tidelog_consensus::MissingReason;
     use tidelog_types::{Generation, NodeId};
 
     #[test]
@@ -245,6 +260,7 @@ mod tests {
             id: ID,
             repairer: &mut Repairer::default(),
             replica: &mut replica,
+            machine: None,
             log: wal.reader(),
             peers: peers.port(),
             effects: &mut Effects::default(),
@@ -260,6 +276,9 @@ mod tests {
             panic!("{:?}", peers.sent)
         };
         assert_eq!(*request, fetch);
-        assert!(matches!(response, RepairMessage::Missing { corrupt: true, .. }), "{response:?}");
+        assert!(
+            matches!(response, RepairMessage::Missing(report) if report.reason == MissingReason::Unusable),
+            "{response:?}"
+        );
     }
 }

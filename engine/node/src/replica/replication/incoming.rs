@@ -11,7 +11,9 @@ use crate::replica::apply::MachineView;
 use crate::replica::retention::{Retainer, RetentionView};
 use crate::replica::write::count_up_to_deletion;
 use bytes::Bytes;
-use tidelog_consensus::{Append, Entries, ImmediateMessage, Message, Reconfiguration, Replica, SnapshotPoint, StateTransfer};
+use tidelog_consensus::{
+    Append, Entries, ImmediateMessage, Message, Reconfiguration, Replica, SnapshotPoint, StateTransfer,
+};
 use tidelog_types::{EntryMeta, Index, NodeId, PartitionId, RecordKind, record};
 
 /// The maximum number of entries with reserved space that are accepted from one message.

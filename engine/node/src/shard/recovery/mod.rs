@@ -159,6 +159,10 @@ impl Replay for ReplayCollector {
             _ => {}
         }
     }
+    fn torn(&mut self, partition: PartitionId, first: Position, last: Index) {
+        let range = CorruptRange { first: first.index, last, generation: first.generation };
+        self.state_unless_removed(partition).into_iter().for_each(|restored| restored.torn_range(range));
+    }
     fn header_of_corrupt_entry(&mut self, partition: PartitionId, meta: &EntryMeta) {
         self.state_unless_removed(partition).into_iter().for_each(|restored| restored.entry(meta));
     }
@@ -281,17 +285,6 @@ pub(crate) fn replica_config(
         retained_fences_max: options.fences_retained,
         seed,
     }
-}
-
-/// Whether an entry belongs to a write that WAL recovery found to be interrupted (possibly torn).
-pub(crate) fn is_suspect(report: &RecoveryReport, partition: PartitionId, index: Index) -> bool {
-    let suspect_findings = report
-        .findings
-        .iter()
-        .filter(|finding| finding.classification == tidelog_wal::Classification::Suspect);
-    let mut spans =
-        suspect_findings.flat_map(|finding| &finding.spans).filter(|span| span.describes_entries());
-    spans.any(|span| span.partition == partition && (span.index..=span.last()).contains(&index))
 }
 
 /// Describes the first three places where WAL recovery found corruption in a partition.

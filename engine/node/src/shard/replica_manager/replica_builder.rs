@@ -8,7 +8,7 @@ use crate::model::options::Options;
 use crate::model::snapshot_format::SnapshotHeader;
 use crate::replica::{Machine, PartitionReplica, snapshot_files as files};
 use crate::shard::recovery::origins::PartitionOrigin;
-use crate::shard::recovery::{describe_corruption, is_suspect, replica_config};
+use crate::shard::recovery::{describe_corruption, replica_config};
 use std::path::Path;
 use tidelog_consensus::{Observation, Replica, RestoredState, SnapshotMeta};
 use tidelog_io::{Completion, Foreground, Io};
@@ -51,12 +51,9 @@ impl ReplicaBuilder<'_> {
         &mut self,
         io: &mut dyn Io,
         (id, origin): (PartitionId, &PartitionOrigin),
-        mut restored: RestoredState,
+        restored: RestoredState,
         other_completions: &mut Vec<Completion>,
     ) -> Result<PartitionReplica, Error> {
-        if let Some(report) = self.recovery_report {
-            restored.mark_torn_write(|index| is_suspect(report, id, index));
-        }
         let config = replica_config(self.options, id, origin.configuration(), io.random());
         let header =
             SnapshotHeader { partition: id, covered: restored.snapshot(), cluster: self.cluster_tag };

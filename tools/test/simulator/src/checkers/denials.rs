@@ -3,7 +3,8 @@
 //!
 //! A truncation must be justified by denials that were actually sent (invariant 8). They must come from so many voters
 //! that no majority can have the entry, and each voter's hard state must have the generation in which the truncation
-//! happens.
+//! happens. Otherwise the candidate must be in a new recovery epoch, and every other member must have reported in its
+//! generation that the entry is absent or torn there, and not known to be committed.
 //!
 //! A *WAL epoch* lasts from one open of the WAL to the next.
 
@@ -13,7 +14,7 @@ use super::violation::{CheckResult, ensure};
 use crate::members::{Member, replica_number};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::transport::{PeerBody, PeerMessage};
-use tidelog_consensus::{RepairMessage, Replica};
+use tidelog_consensus::{MissingReason, RepairMessage, Replica};
 use tidelog_types::{Generation, Index, Position};
 
 /// The first corrupt entry of an elected candidate when it was last observed. Only valid within one WAL epoch.
@@ -36,6 +37,8 @@ pub(crate) struct DenialChecker {
     resolving: BTreeMap<(u64, u64), ObservedCorruption>,
     /// The senders of each denial.
     denials: BTreeMap<DenialKey, BTreeSet<Member>>,
+    /// The senders of each report that an entry is absent or torn, and not known to be committed.
+    without_copy: BTreeMap<DenialKey, BTreeSet<Member>>,
     /// The number of candidates that truncated their log in the generation that they were elected for. No other node
     /// leads that generation.
     pub(crate) truncated: u64,
@@ -44,19 +47,17 @@ pub(crate) struct DenialChecker {
 }
 
 impl DenialChecker {
-    /// Records `message`, sent by `node` to `to`, if it denies having an entry.
+    /// Records `message`, sent by `node` to `to`, if it reports that an entry is absent or torn.
     pub(crate) fn on_sent(&mut self, node: u64, to: u64, message: &PeerMessage) {
-        let PeerBody::Repair(RepairMessage::Missing {
-            generation,
-            first,
-            corrupt: false,
-            durable_generation,
-        }) = message.message
-        else {
-            return;
-        };
-        let key = (to, message.partition.0, durable_generation, Position::new(first, generation));
-        self.denials.entry(key).or_default().insert((node, replica_number(message.replicas.from)));
+        let PeerBody::Repair(RepairMessage::Missing(report)) = message.message else { return };
+        let key = (to, message.partition.0, report.durable_generation, report.entry);
+        let sender = (node, replica_number(message.replicas.from));
+        if report.reason == MissingReason::Absent {
+            self.denials.entry(key).or_default().insert(sender);
+        }
+        if report.reason != MissingReason::Unusable && report.committed < report.entry.index {
+            self.without_copy.entry(key).or_default().insert(sender);
+        }
     }
 
     /// Checks a replica's state after a tick.
@@ -92,12 +93,27 @@ impl DenialChecker {
                     contents.is_denied(partition, members.as_deref(), deniers)
                 })
             };
+            let is_given_up = |first_truncated: Index| {
+                let key = |entry_generation| {
+                    (node, partition, generation, Position::new(first_truncated, entry_generation))
+                };
+                let members = replica.configuration();
+                let peers = replica.peers().iter().filter_map(|peer| members.member(*peer));
+                let peers =
+                    BTreeSet::from_iter(peers.map(|peer| (peer.node.0, replica_number(peer.added_at))));
+                self.without_copy.range(key(Generation(0))..=key(Generation(u64::MAX))).any(
+                    |((.., entry), senders)| {
+                        generation.recovery_epoch() > entry.generation.recovery_epoch()
+                            && peers.is_subset(senders)
+                    },
+                )
+            };
             let first_uncommitted = replica.watermarks().high_water.0 + 1;
             ensure(
                 8,
                 still_has_entry
                     || (first_uncommitted.min(observed.entry.index.0)..=observed.entry.index.0)
-                        .any(|i| is_denied(Index(i))),
+                        .any(|i| is_denied(Index(i)) || is_given_up(Index(i))),
                 || {
                     format!(
                         "node {node} partition {partition}: the candidate of generation {generation} truncated {:?}, although too few voters with that generation in their hard state denied having it",
@@ -106,8 +122,7 @@ impl DenialChecker {
                 },
             )?;
         }
-        let first_corrupt =
-            replica.status().resolving_corruption.then(|| replica.log().corrupt_from(Index(1))).flatten();
+        let first_corrupt = replica.first_blocking_entry().filter(|_| replica.status().resolving_corruption);
         if let Some((index, entry_generation)) =
             first_corrupt.and_then(|index| Some((index, replica.log().generation_at(index)?)))
         {

@@ -334,8 +334,8 @@ impl ElectionChecker {
         };
         let message = match &message.message {
             PeerBody::Raft(message) => message,
-            PeerBody::Repair(RepairMessage::Missing { durable_generation, .. }) => {
-                return check_generation_durable(*durable_generation, "a missing-entry response");
+            PeerBody::Repair(RepairMessage::Missing(report)) => {
+                return check_generation_durable(report.durable_generation, "a missing-entry response");
             }
             PeerBody::Repair(_)
             | PeerBody::Snapshot(_)

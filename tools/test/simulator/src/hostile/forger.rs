@@ -8,7 +8,8 @@
 use bytes::Bytes;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
 use tidelog_consensus::{
-    Append, AssertingMessage, DiskHealth, DiskState, ImmediateMessage, Message, RepairMessage, Replica,
+    Append, AssertingMessage, DiskHealth, DiskState, ImmediateMessage, Message, MissingReason, MissingReport,
+    RepairMessage, Replica,
 };
 use tidelog_net::internal::wire::{
     FrameHeader, FrameKind, PeerHello, SLOT_BYTES, decode_appends, decode_messages, encode_message, set_share,
@@ -526,15 +527,13 @@ impl FrameForger<'_> {
                 return PeerBody::Repair(RepairMessage::Fetch { generation, first, last });
             }
             FETCHED | MISSING => {
-                let (target, corrupt) = (self.position(), self.random.coin());
-                let durable_generation = self.generation();
-                let (generation, first) = (target.generation, target.index);
-                return PeerBody::Repair(RepairMessage::Missing {
-                    generation,
-                    first,
-                    corrupt,
-                    durable_generation,
-                });
+                let reasons = [MissingReason::Absent, MissingReason::Torn, MissingReason::Unusable];
+                return PeerBody::Repair(RepairMessage::Missing(MissingReport {
+                    entry: self.position(),
+                    reason: self.random.pick(&reasons).copied().unwrap_or(MissingReason::Absent),
+                    committed: self.position().index,
+                    durable_generation: self.generation(),
+                }));
             }
             13 => Message::Immediate(ImmediateMessage::TransferLeadership {
                 generation,

@@ -11,7 +11,7 @@ use crate::wal_reader::{self, Item, kind};
 use std::num::NonZeroU64;
 use tidelog::internal::feature_level::SUPPORTED;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
-use tidelog_consensus::RepairMessage;
+use tidelog_consensus::{MissingReason, MissingReport, RepairMessage};
 use tidelog_metadata::{Command, LogSpec};
 use tidelog_types::{Generation, Index, LogSettings, PartitionId};
 
@@ -292,7 +292,7 @@ fn lost_tail_is_truncated_when_no_follower_has_it() {
     // A denial counts only if the follower's durable generation is later than that of the lost entry.
     let is_denial_by_first = |sent: &&SentRepair| {
         sent.from == first_follower
-            && matches!(sent.repair, RepairMessage::Missing { corrupt: false, durable_generation: durable, .. } if durable > old_generation)
+            && matches!(sent.repair, RepairMessage::Missing(MissingReport { reason: MissingReason::Absent, durable_generation: durable, .. }) if durable > old_generation)
     };
     assert!(script.repairs.iter().any(|sent| is_denial_by_first(&sent)), "{:?}", script.repairs);
     assert!(
@@ -330,7 +330,7 @@ fn lost_tail_is_truncated_when_no_follower_has_it() {
     assert_eq!(recipients, [first_follower, second_follower], "{fetches:?}");
     let denies = |follower: u64| {
         script.repairs.iter().any(|sent| {
-            sent.from == follower && matches!(sent.repair, RepairMessage::Missing { corrupt: false, durable_generation: durable, .. } if durable == generation)
+            sent.from == follower && matches!(sent.repair, RepairMessage::Missing(MissingReport { reason: MissingReason::Absent, durable_generation: durable, .. }) if durable == generation)
         })
     };
     assert!(denies(first_follower) && denies(second_follower), "{:?}", script.repairs);
@@ -382,7 +382,10 @@ fn lost_committed_tail_waits_for_replica_that_has_it() {
     );
     script.run_for(20 * election_timeout_ms);
     assert!(script.repairs.iter().any(|sent| sent.from == follower_without_tail
-        && matches!(sent.repair, RepairMessage::Missing { corrupt: false, .. })));
+        && matches!(
+            sent.repair,
+            RepairMessage::Missing(MissingReport { reason: MissingReason::Absent, .. })
+        )));
     assert_eq!(
         (script.replica(old_leader).log().last(), script.replica(old_leader).is_leader()),
         (lost_entry, false)
