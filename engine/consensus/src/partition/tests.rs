@@ -159,3 +159,29 @@ fn suspect_entry_is_kept_without_valid_evidence_of_a_torn_write() {
         "it is a configuration"
     );
 }
+
+#[test]
+fn replica_whose_log_begins_after_the_log_start_campaigns_last() {
+    let replica = |log_start: Option<u64>| {
+        let mut replica = fixtures::follower(|log| {
+            let trim =
+                log_start.map(|first| fixtures::with_control(fixtures::log_start(first), entry(11, 1, 1)));
+            trim.iter().for_each(|trim| log.entry(trim));
+            log.snapshot_mark(fixtures::position(8, 1));
+            log.low_water(Index(9));
+        });
+        replica.set_expects_settings(true);
+        replica
+    };
+    // The replica need not know that the log start is committed.
+    assert_eq!([None, Some(8), Some(9)].map(|log_start| replica(log_start).has_gap()), [true, true, false]);
+    let campaigns_at_first_timeout = |mut replica: Replica| {
+        let mut effects = Effects::default();
+        replica.tick(Clock { now: replica.status().campaign_at.unwrap(), ..Clock::default() }, &mut effects);
+        !effects.send_now.is_empty()
+    };
+    assert_eq!(
+        [None, Some(9)].map(|log_start| campaigns_at_first_timeout(replica(log_start))),
+        [false, true]
+    );
+}

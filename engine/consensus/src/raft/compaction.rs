@@ -26,6 +26,21 @@ impl<S: DerivedState> Raft<S> {
         start.max(Index(1))
     }
 
+    /// Whether this log begins after the log start, although it must retain its entries. No sequence of events is known
+    /// to lead there (invariant 10), so this is a last line of defence: such a replica raises an alarm, does not report
+    /// the missing records as trimmed, and avoids leading.
+    ///
+    /// The result is false while the replica may not know the entry that allowed the removal: while it has unknown
+    /// entries, and until it has committed an entry of the current generation.
+    #[inline]
+    pub fn has_gap(&self) -> bool {
+        self.log.snapshot_point().index >= self.log_start()
+            && self.log.derived().retains_entries()
+            && self.log.snapshot_point().index >= self.log.log_starts().highest()
+            && self.log.unknown_from(Index(1)).is_none()
+            && self.log.generation_at(self.known_committed()) == Some(self.generation)
+    }
+
     /// Returns the protocol's metadata for a snapshot up to `covered`. Returns `None` if the derived state or the
     /// membership as of that entry are no longer known; the caller then retries with a later entry.
     ///

@@ -125,7 +125,7 @@ impl<S: DerivedState> Raft<S> {
         let is_deprioritized = match self.environment.disk.health {
             DiskHealth::Deprioritized => true,
             DiskHealth::Stalled => !self.is_sole_member(),
-            DiskHealth::Steady => self.log.is_corrupt() && !self.is_sole_member(),
+            DiskHealth::Steady => (self.log.is_corrupt() || self.has_gap()) && !self.is_sole_member(),
         };
         if is_deprioritized && self.timer.defer_campaign(clock.now, timeout) {
             return;

@@ -408,6 +408,7 @@ impl<S: DerivedState> Raft<S> {
             && matches!(self.state, RoleState::Follower);
         let can_campaign = self.may_campaign()
             && !self.log.is_corrupt()
+            && !self.has_gap()
             && self.environment.disk.health != DiskHealth::Stalled
             && self.is_electable()
             && !self.excluded

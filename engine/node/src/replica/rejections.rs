@@ -14,6 +14,17 @@ use tidelog_types::limits::CURSORS_MAX;
 pub(super) const TRANSFERRING: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
 
+/// The error for a read of retained records before `first`, which a replica [with a gap](Replica::has_gap) does not have.
+pub(super) fn gap_error(id: PartitionId, first: Offset) -> RequestError {
+    RequestError::unavailable(
+        UnavailableReason::Unreadable,
+        format!(
+            "the records of partition {id} before offset {first} are missing on this node, although they were not \
+             trimmed. Replace the node, or trim the log if no replica has them"
+        ),
+    )
+}
+
 /// The error that readers and writers get while a log is being restored from a backup.
 pub(super) fn restoring_error() -> RequestError {
     RequestError::unavailable(UnavailableReason::Other, Rejection::Restoring.to_string())

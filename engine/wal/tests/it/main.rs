@@ -24,4 +24,5 @@ mod restarts;
 mod rewrite;
 mod scrub;
 mod seek;
+mod torn_writes;
 mod worked;

@@ -1,4 +1,5 @@
-//! A power loss on all nodes tears the last write on a majority, and one command recovers all partitions.
+//! A power loss on all nodes tears the last write on a majority, and all partitions recover by themselves.
+//! If a node has also lost its disk, one command recovers them.
 //!
 //! Killing a process tears no write, so the tests append a torn batch to the WAL of a killed node. The batch affects
 //! every partition, including the consistent core (the Raft group that stores the cluster's metadata).
@@ -173,12 +174,20 @@ fn assert_recovered(cluster: &Cluster) {
 }
 
 #[test]
-fn one_command_recovers_all_partitions_after_power_loss() {
+fn all_partitions_serve_again_after_power_loss_without_an_operator() {
     let mut cluster = cluster_after_power_loss();
     (1..=3).for_each(|node| cluster.spawn_node(node));
-    let plan = wait_recovery_plan(&cluster);
-    cluster.run_ok(&["recover", "apply", "--plan", plan[0]["plan"].as_str().unwrap()]);
     assert_recovered(&cluster);
+    // The consistent core counts as one more partition.
+    wait_for("an alarm for every partition", || {
+        let alarms = cluster.command(&["recover", "clear-alarm", "--dry-run"]).json();
+        (alarms.len() as u64 == PARTITIONS + 1).then_some(())
+    });
+    let health = cluster.command(&["cluster", "health"]).json().pop().unwrap();
+    let findings = health["findings"].as_array().unwrap();
+    assert!(findings.iter().any(|finding| finding["kind"] == "possible_loss"), "{health}");
+    cluster.run_ok(&["recover", "clear-alarm"]);
+    cluster.run_ok(&["cluster", "health", "--wait", "60s"]);
     cluster.stop();
 }
 

@@ -4,15 +4,16 @@
 //! Several nodes may lose power while they write the same entries, and each may find afterwards that its torn write is
 //! indistinguishable from a complete write that was corrupted later (a *suspect* tail). If a majority may have had an
 //! entry and no replica has its bytes, two different histories lead to the same disk contents, and in one of them the
-//! entry was acknowledged. Such a partition must wait (`docs/internals/design/corruption.md`, "Entries that nobody can
-//! decide").
+//! entry was acknowledged. The replicas give up such an entry by themselves if every member confirms that it has
+//! no copy or a torn one. Otherwise the partition must wait (`docs/internals/design/corruption.md`, "A write that is
+//! torn on a majority").
 //!
 //! The simulator sees all replicas, so it can recognise this situation, which is the only one in which a partition may
 //! remain leaderless. The recovery planner must then make the partition available again (invariant 36). It is a failure
 //! if a replica could lead but does not.
 
 use crate::members::{Member, Members, replica_number};
-use tidelog_consensus::Replica;
+use tidelog_consensus::{MissingReason, Replica};
 use tidelog_types::{Index, Position};
 
 /// Returns an undecidable entry if every electable replica is blocked from leading by one, or `None` if that is not the
@@ -50,6 +51,7 @@ fn first_entry_in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Po
         let is_unknown_to_all =
             !replicas.iter().any(|replica| has_intact(&replica) || knows_committed(&replica));
         if is_unknown_to_all
+            && !is_torn_tail(candidate, entry, replicas)
             && !Members::of(candidate.configuration()).is_blocking_set(&|member| denials.contains(member))
         {
             return Some(entry);
@@ -57,4 +59,15 @@ fn first_entry_in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Po
         from = Index(index.0 + 1);
     }
     None
+}
+
+/// Whether all members of `candidate` run and have at most a torn copy of `entry`, and no membership change is pending.
+fn is_torn_tail(candidate: &Replica, entry: Position, replicas: &[&Replica]) -> bool {
+    let members = candidate.configuration();
+    let has_no_copy =
+        |replica: &&Replica| replica.report_missing(entry, Index::ZERO).reason != MissingReason::Unusable;
+    let confirming =
+        replicas.iter().filter(|replica| members.contains(replica.member()) && has_no_copy(replica));
+    confirming.count() == members.members().len()
+        && candidate.log().configured_at().index <= candidate.watermarks().high_water
 }

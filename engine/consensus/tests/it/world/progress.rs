@@ -80,7 +80,8 @@ impl World {
         Ok(true)
     }
 
-    /// Whether every running member has committed what the leader has, and has its state.
+    /// Whether every running member has committed what the leader has, and has its state. Only a recovery can lose the
+    /// log start that removed a replica's first entries.
     fn has_converged(&self, nodes: &[u64]) -> bool {
         let Some(leader) = self.leader().map(|id| self.replica(id)) else { return false };
         nodes.iter().filter(|id| leader.configuration().member(NodeId(**id)).is_some()).all(|id| {
@@ -88,6 +89,7 @@ impl World {
             node.replica.as_ref().is_some_and(|replica| {
                 let high_water = replica.watermarks().high_water;
                 high_water == leader.watermarks().high_water
+                    && (!replica.has_gap() || replica.generation().recovery_epoch().0 > 0)
                     && node.machine.as_ref().is_none_or(|machine| machine.applied == high_water)
             })
         })

@@ -31,12 +31,13 @@ pub(super) enum ReadLocation {
 /// Returns the bounds of the committed records that readers see at a replica.
 ///
 /// After a snapshot point from a peer has replaced the beginning of the log, the committed state can be ahead of the
-/// local entries, so the log counts as sealed only once these entries have arrived. If a snapshot has removed entries
-/// above the log start, `start` is only a lower bound, and the WAL has the exact value. A snapshot point is the last
+/// local entries, so the log counts as sealed only once these entries have arrived. If a restart has forgotten the
+/// log start that removed the first entries, `start` is only a lower bound, and the WAL has the exact value. A snapshot point is the last
 /// entry before the retained log, together with the log's state at that entry.
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     let (state, low_water) = (replica.state(), replica.watermarks().low_water);
-    let first_retained = if low_water > replica.log_start() && !replica.log().may_await_compaction() {
+    let is_trimmed = || !replica.log().may_await_compaction() && !replica.has_gap();
+    let first_retained = if low_water > replica.log_start() && is_trimmed() {
         replica.log().end_at_least(low_water.prev())
     } else {
         Offset::ZERO

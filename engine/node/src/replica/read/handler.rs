@@ -27,7 +27,7 @@ use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::Work;
 use crate::replica::apply::Applier;
 use crate::replica::ports::{Clients, LogReader, Outbox};
-use crate::replica::rejections::{TRANSFERRING, request_error, restoring_error};
+use crate::replica::rejections::{TRANSFERRING, gap_error, request_error, restoring_error};
 use crate::replica::repair::Repairer;
 use crate::request::{
     Bounds, ConsistencyLevel, InvalidReason, Records, Reply, RequestError, Response, Start,
@@ -704,6 +704,10 @@ impl ReadHandler<'_> {
             let error = self.repairer.corruption_error(self.id, self.replica, range.first);
             return self.clients.respond_to_readers(read, Err(error));
         };
+        let skips_records = offsets.start > read.min_offset.max(self.replica.state().start());
+        if skips_records && self.replica.has_gap() && !matches!(read.from, Start::Time(_)) {
+            return self.clients.respond_to_readers(read, Err(gap_error(self.id, offsets.start)));
+        }
         if matches!(read.from, Start::At(_)) && offsets.start > read.min_offset {
             let first = offsets.start.max(committed_bounds(self.replica).start);
             return self.clients.respond_to_readers(read, Err(RequestError::Truncated { first }));
@@ -909,6 +913,25 @@ mod tests {
             let mut fixture = Fixture::default();
             fixture.with_handler_of(replica, |reader| reader.on_disk_read(read, Ok(entry_range(10, 10))));
             assert_eq!((fixture.clients.responses().len(), fixture.wal.reads.queued_count()), (0, 1));
+        }
+    }
+
+    #[test]
+    fn gap_before_the_first_entry_is_not_reported_as_a_trim() {
+        for from in [Start::First, Offset::ZERO.into()] {
+            let mut replica = follower(|log| {
+                log.snapshot_mark(header(8).position());
+                log.low_water(Index(9));
+            });
+            replica.set_expects_settings(true);
+            assert_eq!(committed_bounds(&replica).start, Offset::ZERO);
+            let read = PendingRead {
+                from,
+                ..PendingRead::new(CLOCK.now, CLIENT, ConsistencyLevel::Local, WaitPolicy::NONE)
+            };
+            let mut fixture = Fixture::default();
+            fixture.with_handler_of(replica, |reader| reader.on_disk_read(read, Ok(entry_range(9, 10))));
+            assert!(matches!(fixture.clients.responses(), [Err(RequestError::Unavailable { .. })]));
         }
     }
 

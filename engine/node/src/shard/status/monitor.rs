@@ -345,6 +345,11 @@ impl Monitor {
         if entries > 0 {
             return Some(format!("the WAL of shard {shard} is corrupt; entries not yet repaired: {entries}"));
         }
+        if let Some(id) = self.scan.last.gap {
+            return Some(format!(
+                "the log of partition {id} is missing retained records on this node; replace the node"
+            ));
+        }
         self.corruption_at.filter(|at| now.since(*at) < CORRUPTION_ALARM_DURATION)?;
         Some(format!(
             "the WAL of shard {shard} had corruption, but no corrupt entries remain; corruptions found since startup: \

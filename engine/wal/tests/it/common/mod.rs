@@ -227,6 +227,8 @@ pub struct ModelHarness {
     /// The lost entries by (partition, index), as reported by the last recovery or since. The value is `true` if the
     /// loss is only suspected.
     pub lost: BTreeMap<(u64, u64), bool>,
+    /// The entries that the last recovery reported as torn, by (partition, index).
+    pub torn: Vec<(u64, u64)>,
     /// Whether each recovery is compared with the offline verifier's report (invariant 23). This must be off if two
     /// reads of the same bytes may give different results.
     pub compares_with_verifier: bool,
@@ -258,6 +260,7 @@ impl ModelHarness {
             next_read: 0,
             durable_events: 0,
             lost: BTreeMap::new(),
+            torn: Vec::new(),
             compares_with_verifier: true,
             allows_checkpoints: true,
         }
@@ -283,6 +286,7 @@ impl ModelHarness {
         let (wal, report, other_completions) = opened?;
         assert!(other_completions.is_empty());
         self.wal = Some(wal);
+        self.torn = replayed.torn.iter().copied().filter(|entry| replayed.lost.contains_key(entry)).collect();
         self.reconcile(replayed);
         Ok(report)
     }

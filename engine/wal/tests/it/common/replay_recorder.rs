@@ -5,7 +5,7 @@
 //! *moved* record is a second copy of an entry, which was appended later, for example as a repair.
 
 use super::model::{PartitionState, State};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
 use tidelog_wal::{LostEntries, Replay};
 
@@ -16,6 +16,8 @@ pub struct ReplayRecorder {
     /// The entries whose bytes are corrupt, by (partition, index). The value is `true` if the entry is only *suspect*:
     /// it may be a torn write that was never acknowledged.
     pub lost: BTreeMap<(u64, u64), bool>,
+    /// The lost entries for which the WAL has the evidence of a torn write, unless a later entry or copy has ended it.
+    pub torn: BTreeSet<(u64, u64)>,
     /// The last replayed high-water mark of each partition.
     pub high_water_marks: BTreeMap<u64, u64>,
     /// The number of snapshot points whose payload is lost.
@@ -30,6 +32,7 @@ impl Replay for ReplayRecorder {
         assert_eq!(meta.position.index, state.last().index.next(), "replay has no gaps");
         assert_eq!(meta.prev_generation, state.last().generation);
         state.entries.push((meta.position.generation.0, payload.to_vec()));
+        self.torn.retain(|(id, _)| *id != partition.0);
     }
     fn truncate(&mut self, partition: PartitionId, keep: Position) {
         let state = self.state.entry(partition.0).or_default();
@@ -46,7 +49,11 @@ impl Replay for ReplayRecorder {
             }
             assert_eq!(state.position(index).generation, lost.generation);
             self.lost.insert((partition.0, index), lost.suspect);
+            self.torn.remove(&(partition.0, index));
         }
+    }
+    fn torn(&mut self, partition: PartitionId, first: Position, last: Index) {
+        self.torn.extend((first.index.0..=last.0).map(|index| (partition.0, index)));
     }
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]) {
         let state = self.state.entry(partition.0).or_default();

@@ -8,6 +8,7 @@
 //! `TIDELOG_TEST_ROUNDS=50` tries 50 seeds. A violated invariant, or a wait that exceeds its timeout, causes a panic.
 //! `tools/test/simulator/README.md` has an example.
 
+mod catch_up_after_restart;
 mod client;
 mod probe;
 

@@ -1,15 +1,16 @@
 //! Tests in which all three nodes lose power while their disks are writing. The segments are tiny, because every WAL
 //! recovery reads an entire segment.
 //!
-//! With the setting `replication.leader_first`, a leader sends an entry only after its own copy is durable. An entry
-//! that is torn on the followers is then always intact on the leader.
+//! If an entry is torn on a majority and intact nowhere, the partition gives it up in a new recovery epoch. With the
+//! setting `replication.leader_first`, a leader sends an entry only after its own copy is durable. An entry that is torn
+//! on the followers is then always intact on the leader.
 
 use super::*;
 use std::collections::VecDeque;
 use std::task::{Context, Poll, Waker};
 use tidelog::config::Config;
 use tidelog::internal::{Options, engine::command_channel};
-use tidelog::{Appended, LocalReplica, Offset, Pending};
+use tidelog::{Appended, LocalReplica, Offset, PartitionId, Pending};
 use tidelog_net::internal::NetTransport;
 use tidelog_sim::{CrashPoint, World};
 use tidelog_testing::internal::{SimNodes, SimProcess, net_options};
@@ -17,24 +18,35 @@ use tidelog_testing::internal::{SimNodes, SimProcess, net_options};
 const NODES: [u64; 3] = [1, 2, 3];
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The records of one partition that were acknowledged, and the recovery epoch in which it was last read.
+#[derive(Clone, Default)]
+struct Ledger {
+    acknowledged: Vec<(Offset, String)>,
+    recovery_epoch: u64,
+}
+
 /// A three-node cluster, with the appends that were sent to it.
 struct Harness {
     world: World,
     nodes: SimNodes,
-    leader_first: &'static str,
-    in_flight: VecDeque<(Pending<Appended>, String)>,
-    acknowledged: Vec<(Offset, String)>,
+    /// The value of `replication.leader_first`, unless it has its default.
+    leader_first: Option<&'static str>,
+    in_flight: VecDeque<(usize, Pending<Appended>, String)>,
+    /// One ledger for each partition.
+    ledgers: Vec<Ledger>,
+    record_count: usize,
 }
 
 impl Harness {
-    fn new(seed: u64, leader_first: &'static str) -> Harness {
+    fn new(seed: u64, partitions: usize, leader_first: Option<&'static str>) -> Harness {
         let world = World::new(seed);
         let mut harness = Harness {
             nodes: SimNodes::new(&world),
             world,
             leader_first,
             in_flight: VecDeque::new(),
-            acknowledged: Vec::new(),
+            ledgers: vec![Ledger::default(); partitions],
+            record_count: 0,
         };
         NODES.into_iter().for_each(|node| harness.start(node));
         harness.run_until(Duration::from_secs(2), |_| None::<()>);
@@ -46,10 +58,11 @@ impl Harness {
             Config::builder("test").node(node, "/data").set("node.create", true).set("node.shards", 1);
         let config =
             NODES.iter().fold(config, |config, id| config.initial_member(*id, self.world.address(*id, 7100)));
-        let config = config
-            .set("cluster.partitions", 1)
-            .set("cluster.replication", 3)
-            .set("replication.leader_first", self.leader_first);
+        let config = config.set("cluster.partitions", self.ledgers.len()).set("cluster.replication", 3);
+        let config = self
+            .leader_first
+            .iter()
+            .fold(config, |config, value| config.set("replication.leader_first", *value));
         let mut config = config.build().unwrap();
         (config.wal.segment_size, config.wal.batch_max) = (648 << 10, 256 << 10);
         let (io, options) = (self.world.boot(node), Options::from(&config));
@@ -80,74 +93,74 @@ impl Harness {
         .unwrap()
     }
 
-    fn leader(&mut self) -> Option<(u64, LocalReplica)> {
-        self.run_until(TIMEOUT, |nodes| {
-            let (id, process) = nodes.running.iter().find(|(_, process)| {
-                process.node().shard().replica(PARTITION).is_some_and(|replica| replica.is_leader())
-            })?;
-            Some((*id, process.handles.as_ref()?.replica(PARTITION)))
-        })
+    /// Waits for a partition's leader. Returns its node, its recovery epoch and its replica.
+    fn leader(&mut self, id: PartitionId) -> (u64, u64, LocalReplica) {
+        let leader = self.run_until(TIMEOUT, |nodes| {
+            nodes.running.iter().find_map(|(node, process)| {
+                let replica = process.node().shard().replica(id).filter(|replica| replica.is_leader())?;
+                Some((*node, replica.generation().recovery_epoch().0, process.handles.as_ref()?.replica(id)))
+            })
+        });
+        leader.unwrap_or_else(|| panic!("seed {}: partition {id} has no leader", self.world.seed()))
     }
 
-    /// Appends 1 KiB records from `writers` concurrent writers. The last append of each writer stays in flight.
+    /// Appends 1 KiB records from `writers` concurrent writers, to the partitions in turn. The last append of each
+    /// writer stays in flight.
     fn append_records(&mut self, writers: usize, records: usize) {
-        let (_, log) = self.leader().unwrap();
-        for number in 0..records {
+        for _ in 0..records {
             self.await_responses(writers - 1);
-            let record = format!("{number:08}").repeat(128);
-            self.in_flight.push_back((log.append(record.clone()), record));
+            self.record_count += 1;
+            let partition = self.record_count % self.ledgers.len();
+            let (_, _, log) = self.leader(PartitionId(partition as u64));
+            let record = format!("{:08}", self.record_count).repeat(128);
+            self.in_flight.push_back((partition, log.append(record.clone()), record));
         }
     }
 
     fn await_responses(&mut self, max_in_flight: usize) {
         while self.in_flight.len() > max_in_flight
-            && let Some((append, record)) = self.in_flight.pop_front()
+            && let Some((partition, append, record)) = self.in_flight.pop_front()
         {
-            let result = self.run(append);
-            self.acknowledged.extend(result.ok().map(|result| (result.offsets.start, record)));
+            let acknowledged = self.run(append).ok().map(|result| (result.offsets.start, record));
+            self.ledgers[partition].acknowledged.extend(acknowledged);
         }
     }
 
-    /// Cuts the power to all nodes and restarts them. Returns whether the partition is then stuck until an operator
-    /// intervenes. That is only allowed if an entry is torn on a majority of the replicas and intact on none.
-    fn stays_stuck_after_power_loss(mut self) -> bool {
+    /// Cuts the power to all nodes and restarts them. Checks that every partition then serves all its acknowledged
+    /// records without an operator, and returns the number of partitions that needed a new recovery epoch for that.
+    fn survive_power_loss(&mut self) -> usize {
         NODES.into_iter().for_each(|node| self.nodes.cut_power(node));
         NODES.into_iter().for_each(|node| self.start(node));
         self.await_responses(0);
-        let Some((_, log)) = self.leader() else {
-            let watermarks = NODES
-                .map(|id| self.nodes.running[&id].node().shard().replica(PARTITION).unwrap().watermarks());
-            // `intact` is the last index before a replica's first corrupt entry.
-            let max_intact = watermarks.iter().map(|marks| marks.intact).max().unwrap();
-            assert!(
-                watermarks
-                    .iter()
-                    .filter(|marks| marks.intact == max_intact && marks.last > max_intact)
-                    .count()
-                    >= 2,
-                "the replicas should have recovered on their own: {watermarks:?}"
-            );
-            return true;
-        };
-        let records = self.run(log.read(..).consistency(ConsistencyLevel::Linearizable).all()).unwrap();
-        assert!(
-            !self.acknowledged.is_empty()
-                && self
-                    .acknowledged
-                    .iter()
-                    .all(|(offset, record)| records[offset.0 as usize].payload == *record)
-        );
-        false
+        self.leader(PartitionId::CORE);
+        assert!(self.ledgers.iter().any(|ledger| !ledger.acknowledged.is_empty()));
+        (0..self.ledgers.len()).filter(|partition| self.check_partition(*partition)).count()
+    }
+
+    /// Reads a partition's acknowledged records. Returns whether it has begun a recovery epoch since the last call.
+    fn check_partition(&mut self, partition: usize) -> bool {
+        let context = format!("seed {}, partition {partition}", self.world.seed());
+        let (_, recovery_epoch, log) = self.leader(PartitionId(partition as u64));
+        let records =
+            self.run(log.read(..).consistency(ConsistencyLevel::Linearizable).all()).expect(&context);
+        let ledger = &mut self.ledgers[partition];
+        for (offset, record) in &ledger.acknowledged {
+            let is_there = records.get(offset.0 as usize).is_some_and(|found| found.payload == *record);
+            assert!(is_there, "{context}: the acknowledged record {offset} is lost");
+        }
+        let new_epochs = recovery_epoch - std::mem::replace(&mut ledger.recovery_epoch, recovery_epoch);
+        assert!(new_epochs <= 1, "{context}: one power loss has cost {new_epochs} recovery epochs");
+        new_epochs == 1
     }
 }
 
 #[test]
-fn write_torn_on_two_replicas_needs_operator_unless_leader_first() {
-    let is_stuck = |leader_first, seed| {
-        let mut harness = Harness::new(seed, leader_first);
+fn write_torn_on_two_replicas_costs_a_recovery_epoch_unless_leader_first() {
+    let needs_epoch = |leader_first, seed| {
+        let mut harness = Harness::new(seed, 1, Some(leader_first));
         harness.append_records(1, 1);
         harness.run_until(Duration::from_secs(1), |_| None::<()>);
-        let (leader, _) = harness.leader().unwrap();
+        let (leader, ..) = harness.leader(PARTITION);
         // The leader's write takes longer than those of the followers, so only the setting makes it finish first.
         harness.world.slow_flushes(leader, Duration::from_millis(5));
         // Each follower loses power during its next write, and the second sector of that write is lost.
@@ -160,31 +173,52 @@ fn write_torn_on_two_replicas_needs_operator_unless_leader_first() {
         harness
             .run_until(TIMEOUT, |_| NODES.iter().all(|id| world.is_up(*id) == (*id == leader)).then_some(()))
             .unwrap();
-        harness.stays_stuck_after_power_loss()
+        harness.survive_power_loss() > 0
     };
     assert_eq!(
-        ["off", "on"].map(|leader_first| (0..20).any(|seed| is_stuck(leader_first, seed))),
+        ["off", "on"].map(|leader_first| (0..20).any(|seed| needs_epoch(leader_first, seed))),
         [true, false]
     );
 }
 
-/// `TIDELOG_TEST_ROUNDS=100` simulates 10,000 power losses with each setting, and `--nocapture` shows the counts.
+/// Cuts the power of busy clusters, five times for each cluster, and returns the number of new recovery epochs.
+/// `TIDELOG_TEST_ROUNDS=100` raises the number of power losses from 100 to 10,000, and `--nocapture` shows the counts.
+fn cut_power_repeatedly(partitions: usize, leader_first: Option<&'static str>) -> usize {
+    const LOSSES_PER_CLUSTER: u64 = 5;
+    let losses =
+        100 * std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| rounds.parse::<u64>().unwrap());
+    let mut epochs_by_loss = Vec::new();
+    for seed in 0..losses / LOSSES_PER_CLUSTER {
+        let (mut harness, mut random) = (Harness::new(seed, partitions, leader_first), Random::new(seed));
+        for _ in 0..LOSSES_PER_CLUSTER {
+            let writers = if partitions == 1 { [1, 16, 64][random.below(3) as usize] } else { partitions };
+            harness.append_records(writers, 2 * writers + 1);
+            harness.run_until(Duration::from_micros(random.below(1000)), |_| None::<()>);
+            epochs_by_loss.push(harness.survive_power_loss());
+        }
+    }
+    let epochs = epochs_by_loss.iter().sum();
+    println!(
+        "{partitions} partitions, leader_first {leader_first:?}: {} of {losses} power losses began {epochs} epochs",
+        epochs_by_loss.iter().filter(|epochs| **epochs > 0).count()
+    );
+    epochs
+}
+
+#[test]
+#[ignore = "randomized search; `cargo xtask sim` runs it"]
+fn power_loss_at_any_moment_loses_no_acknowledged_record() {
+    cut_power_repeatedly(1, None);
+}
+
 #[test]
 #[ignore = "randomized search"]
-fn power_loss_at_any_moment_loses_no_acknowledged_record() {
-    let power_losses =
-        100 * std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| rounds.parse::<u64>().unwrap());
-    for leader_first in ["off", "on"] {
-        let stuck_seeds = Vec::from_iter((0..power_losses).filter(|seed| {
-            let (mut harness, writers) = (Harness::new(*seed, leader_first), [1, 16, 64][*seed as usize % 3]);
-            harness.append_records(writers, 3 * writers);
-            harness.run_until(Duration::from_micros(Random::new(*seed).below(1000)), |_| None::<()>);
-            harness.stays_stuck_after_power_loss()
-        }));
-        println!(
-            "with leader_first {leader_first}, the partition waits after {} of {power_losses} cuts",
-            stuck_seeds.len()
-        );
-        assert!(leader_first == "off" || stuck_seeds.is_empty(), "seeds {stuck_seeds:?}");
-    }
+fn power_loss_with_many_busy_partitions_needs_no_operator() {
+    assert!(cut_power_repeatedly(100, None) > 0, "no write was torn on a majority");
+}
+
+#[test]
+#[ignore = "randomized search"]
+fn power_loss_with_leader_first_needs_no_recovery_epoch() {
+    assert_eq!(cut_power_repeatedly(1, Some("on")), 0);
 }
