@@ -453,15 +453,16 @@ configuration! {
         removed_age: Duration = Node, Time(ms(0), TEN_YEARS), Literal("1d");
     }
 
-    /// Scrubbing: the background search for corruption in the WAL.
+    /// Scrubbing: the background search for corruption in the data directory.
     scrub: ScrubSection {
         /// Bytes per second that a shard reads from its WAL to find corruption. Corrupt records are repaired from the
         /// other replicas while those still have them. The reads wait for moments without a write, so a busy WAL is
-        /// scrubbed more slowly. With 0B, corruption is found only by other reads.
+        /// scrubbed more slowly. The shard's snapshots and small files are read alongside the WAL, at up to the same
+        /// rate. With 0B, corruption is found only by other reads.
         rate: u64 = Node, Size(0, 64 * GIB, 1), Literal("16MiB");
 
-        /// Minimum time from the start of one scrub of the WAL to the start of the next. The first scrub starts when
-        /// the WAL is opened.
+        /// Minimum time from the start of one scrub to the start of the next. The first scrub starts when the WAL is
+        /// opened.
         every: Duration = Node, Time(ms(100), TEN_YEARS), Literal("1d");
     }
 

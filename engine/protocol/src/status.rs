@@ -231,7 +231,7 @@ pub struct SlowBatchStatus {
     pub lost_us: u64,
 }
 
-/// Results of scrubbing one shard's WAL.
+/// Results of scrubbing one shard's WAL, snapshots and small files.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ScrubStatus {
@@ -249,7 +249,10 @@ pub struct ScrubStatus {
     /// rewritten.
     #[serde(default)]
     pub rewritten: u64,
-    /// A description of the last corrupt range. Empty if none was found.
+    /// Snapshots and small files, such as `identity`, that are corrupt or missing and have not been replaced yet.
+    #[serde(default)]
+    pub corrupt_files: u64,
+    /// A description of the last corrupt range of the WAL, and of the last corrupt file. Empty if none was found.
     pub last: String,
 }
 

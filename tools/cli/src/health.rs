@@ -762,7 +762,9 @@ impl<'a> ClusterView<'a> {
             let is_torn = |finding: &Finding| finding.kind == "torn_entries" && finding.nodes.contains(&node);
             let is_corrupt =
                 |replica: &PartitionStatus| replica.corrupt_entries > 0 && !has_torn_tail(replica);
+            let has_corrupt_files = self.reachable[&node].scrub.iter().any(|scrub| scrub.corrupt_files > 0);
             if *kind == AlarmKind::Corruption
+                && !has_corrupt_files
                 && findings.iter().any(is_torn)
                 && !self.reachable[&node].partitions.iter().any(is_corrupt)
             {
@@ -770,12 +772,13 @@ impl<'a> ClusterView<'a> {
             }
             let severity = match kind {
                 AlarmKind::DiskFull | AlarmKind::PartitionStuck => Severity::Error,
-                // The corruption has been repaired, because no replica has corrupt entries any more.
+                // The corruption has been repaired, because no corrupt entries or files remain.
                 AlarmKind::Corruption
-                    if self.reachable[&node]
-                        .partitions
-                        .iter()
-                        .all(|replica| replica.corrupt_entries == 0) =>
+                    if !has_corrupt_files
+                        && self.reachable[&node]
+                            .partitions
+                            .iter()
+                            .all(|replica| replica.corrupt_entries == 0) =>
                 {
                     Severity::Note
                 }
@@ -1155,6 +1158,16 @@ pub(crate) mod tests {
         );
         assert!(!health.healthy && health.is_serving());
         assert_eq!(reason_not_to_stop(&reports, &[NodeId(1)]), None);
+    }
+
+    #[test]
+    fn corrupt_file_is_unhealthy_until_it_is_replaced() {
+        let mut reports = cluster();
+        raise_alarm(&mut reports[0], AlarmKind::Corruption, None);
+        for (corrupt_files, is_healthy) in [(1, false), (0, true)] {
+            reports[0].status.scrub[0].corrupt_files = corrupt_files;
+            assert_eq!(Health::from_reports(&reports).healthy, is_healthy);
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 mod file;
 
+pub(crate) use file::STEM as FILE_STEM;
 pub use file::{CopyCorruption, FileError, IdentityCopy, IdentityFile, LoadedIdentity, file_name};
 
 use crate::model::bootstrap::BootstrapRecord;

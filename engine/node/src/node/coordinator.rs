@@ -24,7 +24,6 @@ use crate::model::peer_allowlist::PeerAllowlist;
 use crate::model::space::ShardSpace;
 use crate::model::transport::{AddressUpdate, Transport};
 use crate::model::view::{NodeView, ShardEvent};
-use crate::shard::files::peer_files;
 use crate::shard::{MachineFactory, Shard};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -71,9 +70,6 @@ impl Coordinator {
     ) -> Result<(Coordinator, Shard), Error> {
         let identity = directory_checks::open(io, &options)?;
         let options = options.for_shard(ShardId(0), identity.shard_count);
-        let peer_epochs = peer_files::load_peer_epochs(io, &options)?;
-        let addresses = peer_files::load_address_book(io, &options)?;
-        let process_nonce = io.random();
         let lifecycle = Arc::clone(&inbox.lifecycle);
         let shared_view = inbox.shared_view.clone();
         let other_shards = (1..identity.shard_count).filter(|_| shared_view.is_some());
@@ -81,6 +77,9 @@ impl Coordinator {
             .map(|shard_number| (ShardId(shard_number), format!("shard {shard_number} is opening its WAL")))
             .collect();
         let mut shard = Shard::new(io, options.clone(), transport, inbox, machines);
+        let peer_epochs = shard.load_peer_epochs(io)?;
+        let addresses = shard.load_address_book(io)?;
+        let process_nonce = io.random();
         shard.load_saved_time(io)?;
         let mut coordinator = Coordinator {
             shard_identity: ShardIdentity::new(identity.clone(), &options),
@@ -140,13 +139,13 @@ impl Coordinator {
             }
             self.handle_shard_event(io, shard, from, event)?;
         }
-        let reopened_wal = self.shard_identity.reopen_wal_if_needed(io, shard)?;
+        let has_changed_shard = self.shard_identity.maintain(io, shard)?;
         let now = shard.clock().now;
         if !self.rejections.is_empty() {
             self.rejections.expire(now);
         }
         self.publish_serving(shard);
-        Ok(had_events || reopened_wal)
+        Ok(had_events || has_changed_shard)
     }
 
     fn handle_shard_event(

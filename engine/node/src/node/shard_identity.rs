@@ -136,11 +136,32 @@ impl ShardIdentity {
         if self.identity.bootstrapped.is_some() { self.open_wal(io, shard) } else { Ok(()) }
     }
 
+    /// Does the work that the shard has left for the owner of its identity file. Returns whether there was any.
+    ///
+    /// # Errors
+    /// As [`Self::open_wal`].
+    pub(super) fn maintain(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<bool, Error> {
+        let has_tried_replacement = self.replace_file_if_corrupt(io, shard);
+        Ok(self.reopen_wal_if_needed(io, shard)? || has_tried_replacement)
+    }
+
+    /// Writes the file again if the shard's scrubber has found it corrupt. Returns whether it tried.
+    fn replace_file_if_corrupt(&mut self, io: &mut dyn Io, shard: &mut Shard) -> bool {
+        let is_due = shard.should_replace_identity();
+        if is_due {
+            let result = self.store(io, shard).inspect_err(|error| {
+                tracing::warn!(%error, "cannot replace the corrupt `identity` file. The node will retry later");
+            });
+            shard.on_identity_written(result.is_ok());
+        }
+        is_due
+    }
+
     /// Reopens the WAL if the shard requests it, and announces the new epoch to the peers. Returns whether it tried.
     ///
     /// # Errors
     /// As [`Self::open_wal`].
-    pub(super) fn reopen_wal_if_needed(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<bool, Error> {
+    fn reopen_wal_if_needed(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<bool, Error> {
         let is_due = shard.should_open_wal();
         if is_due {
             self.open_wal(io, shard)?;

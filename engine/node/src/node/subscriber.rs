@@ -10,7 +10,6 @@ use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::shard::Shard;
-use crate::shard::files::peer_files;
 use std::sync::Arc;
 use tidelog_io::Io;
 
@@ -57,7 +56,7 @@ impl ViewSubscriber {
         let Some(shard_identity) = &mut self.shard_identity else {
             let shard_identity =
                 self.shard_identity.insert(ShardIdentity::load_for_shard(io, identity, &self.options)?);
-            let peer_epochs = peer_files::load_peer_epochs(io, &self.options)?;
+            let peer_epochs = shard.load_peer_epochs(io)?;
             shard.load_saved_time(io)?;
             shard_identity.open_wal_if_bootstrapped(io, shard)?;
             let address = shard.listen(io, &shard_identity.identity, peer_epochs)?;
@@ -88,10 +87,10 @@ impl ViewSubscriber {
         shard: &mut Shard,
         events: &mut Vec<ShardEvent>,
     ) -> Result<bool, Error> {
-        let reopened_wal = self
+        let has_changed_shard = self
             .shard_identity
             .as_mut()
-            .map_or(Ok(false), |shard_identity| shard_identity.reopen_wal_if_needed(io, shard))?;
+            .map_or(Ok(false), |shard_identity| shard_identity.maintain(io, shard))?;
         events.retain(|event| {
             !matches!(
                 event,
@@ -113,7 +112,7 @@ impl ViewSubscriber {
             events.push(ShardEvent::WalStatus(wal_status));
         }
         self.shared_view.send_events(self.options.shard, events);
-        Ok(reopened_wal || self.has_newer_view())
+        Ok(has_changed_shard || self.has_newer_view())
     }
 
     pub(super) fn shard_identity(&self) -> Option<&ShardIdentity> {

@@ -87,7 +87,7 @@ use tidelog_consensus::{
 };
 use tidelog_metadata::Core;
 use tidelog_types::memory::LazyBox;
-use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Ticket};
+use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Position, Ticket};
 use tidelog_wal::{ReadError, RecordRange};
 use write::{AppendSource, LogWriter};
 
@@ -642,6 +642,23 @@ impl PartitionReplica {
     #[inline]
     pub(crate) fn is_snapshot_due(&self, now: Monotonic) -> bool {
         self.applier.machine().is_some() && self.retainer.is_snapshot_due(self.retention_view(), now)
+    }
+
+    /// Records that the file which the snapshot mark names is corrupt or missing. Until the file is replaced or a later
+    /// snapshot is marked, it is offered to no peer and releases no entry, and the replica is not a usable copy.
+    pub(crate) fn on_snapshot_corrupt(&mut self) {
+        if let Some(machine) = self.applier.machine_mut() {
+            machine.on_snapshot_corrupt(self.replica.log().snapshot().index);
+        }
+    }
+
+    /// Records that a new file of the snapshot up to `covered` is verified and durable.
+    pub(crate) fn on_snapshot_written(&mut self, covered: Position) {
+        if covered == self.replica.log().snapshot()
+            && let Some(machine) = self.applier.machine_mut()
+        {
+            machine.on_snapshot_written(covered.index);
+        }
     }
 
     /// See [`Snapshotter::install`]. Returns `false` if the snapshot is obsolete.

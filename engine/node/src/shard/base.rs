@@ -6,6 +6,7 @@
 
 use super::MachineFactory;
 use super::control::ControlHost;
+use super::files::scrubber::SCRUB_TAG;
 use super::network::Network;
 use super::open_wal::OpenWal;
 use super::requests::admin::AdminHandler;
@@ -135,13 +136,14 @@ impl ShardBase {
         is_paused
     }
 
-    /// Handles a completion of the transport or of a small file, and ignores any other.
+    /// Handles a completion of the transport, of a small file or of their scrubber, and ignores any other.
     pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         match completion.tag.class {
             IoClass::Net => self.network.transport.complete(io, completion, &mut self.network.events),
             _ if completion.tag == IoTag::time() => {
                 self.services.modify().steady_clock.complete(io, completion.result)
             }
+            _ if completion.tag == SCRUB_TAG => self.services.modify().scrubber.complete(completion.result),
             IoClass::Peers => self.services.modify().peer_files.complete(io, completion),
             _ => {}
         }
@@ -337,6 +339,7 @@ impl ShardBase {
             now,
             open,
             steady_clock: &services.steady_clock,
+            corrupt_files: services.corrupt_file_count(),
             delays: std::mem::take(&mut self.meter.delays),
             is_disk_full: wal.out_of_space_reason().is_some() || open.is_some_and(|open| open.wal.is_full()),
             is_space_low: services.disk.space.is_low() || services.node.is_above_disk_high(),
@@ -406,6 +409,8 @@ impl ShardBase {
             steady_clock: &self.services.steady_clock,
             disk: &self.services.disk,
             monitor: &self.services.monitor,
+            scrubber: &self.services.scrubber,
+            corrupt_files: self.services.corrupt_file_count(),
             control: &self.services.control,
             apply_threads: &self.services.replica_manager.state_machines.threads,
             siblings: self.siblings.as_ref(),

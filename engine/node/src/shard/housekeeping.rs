@@ -17,11 +17,13 @@ use crate::services::{CALL_STALL_THRESHOLD, RunningCall};
 use tidelog_io::Io;
 
 impl Shard {
-    /// Retries writes of the small files, monitors the disk and the state machines, and advances the state of the WAL.
+    /// Retries writes of the small files, scrubs them and the snapshots, monitors the disk and the state machines, and
+    /// advances the state of the WAL.
     #[cold]
     pub(super) fn run_maintenance(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         self.base.services.modify().peer_files.retry(io);
         if let Some(mut running) = self.running() {
+            running.scrub_files(io);
             running.check_disk();
             running.open.check_state_machines()?;
         }
@@ -35,6 +37,7 @@ impl Shard {
                 &base.inbox.lifecycle.events,
             ),
             WalState::Offline(wal) => {
+                base.services.modify().scrubber.suspend(io);
                 OfflineShard { base, wal }.drain_failed_wal(io)?;
                 base.services.modify().disk.check_space_offline(io, base.clock.now, wal);
             }

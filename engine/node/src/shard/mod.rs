@@ -32,7 +32,7 @@
 //! | `network` | the transport, the connected peers and their addresses |
 //! | `link_reports` | exchanges reports of missing channels with the peers |
 //! | `disk_watch` | disk stalls and free space |
-//! | `files` | the small files next to the WAL, and the steady clock, which persists its time in one of them |
+//! | `files` | the small files next to the WAL, the steady clock, and the scrubber of these files and the snapshots |
 //! | `control` | executes the control plane's decisions |
 //!
 //! Further components are in [`crate::services`] and [`crate::control`].
@@ -147,6 +147,22 @@ impl Shard {
         self.base.services.modify().steady_clock.load(io, &self.base.options)
     }
 
+    /// Loads the WAL epochs that the shard has seen of its peers. This must be called before the WAL is opened.
+    ///
+    /// # Errors
+    /// If the directory cannot be used.
+    pub(crate) fn load_peer_epochs(&mut self, io: &mut dyn Io) -> Result<PeerEpochs, Error> {
+        self.base.services.modify().peer_files.load_peer_epochs(io, &self.base.options)
+    }
+
+    /// Loads the node's address book. This must be called before the WAL is opened.
+    ///
+    /// # Errors
+    /// If the directory cannot be used.
+    pub(crate) fn load_address_book(&mut self, io: &mut dyn Io) -> Result<AddressBook, Error> {
+        self.base.services.modify().peer_files.load_address_book(io, &self.base.options)
+    }
+
     /// Starts listening and connecting to peers. Returns the listen address.
     ///
     /// # Errors
@@ -248,6 +264,16 @@ impl Shard {
     pub(crate) fn should_open_wal(&self) -> bool {
         matches!(&self.state, WalState::Offline(wal) if wal.should_reopen())
             && !self.base.services.stop.rejects_work()
+    }
+
+    /// Whether the node should replace this shard's identity file now, because the scrubber has found it corrupt.
+    pub(crate) fn should_replace_identity(&self) -> bool {
+        self.base.services.scrubber.should_replace_identity(self.base.clock.now)
+    }
+
+    /// Records the node's attempt to replace the corrupt identity file.
+    pub(crate) fn on_identity_written(&mut self, has_succeeded: bool) {
+        self.base.services.modify().scrubber.on_identity_written(self.base.clock.now, has_succeeded);
     }
 
     /// Requests an immediate tick after the node has changed this shard. That tick runs the housekeeping.

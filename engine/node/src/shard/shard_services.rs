@@ -5,6 +5,7 @@
 use super::MachineFactory;
 use super::disk_watch::DiskWatch;
 use super::files::peer_files::PeerFiles;
+use super::files::scrubber::FileScrubber;
 use super::files::steady_clock::SteadyClock;
 use super::open_wal::OpenWal;
 use super::replica_manager::ReplicaManager;
@@ -34,6 +35,7 @@ pub(super) struct ShardServices {
     pub(super) control: ControlPlane,
     pub(super) steady_clock: SteadyClock,
     pub(super) peer_files: PeerFiles,
+    pub(super) scrubber: FileScrubber,
 }
 
 impl ShardServices {
@@ -54,7 +56,16 @@ impl ShardServices {
             control: ControlPlane::new(options),
             steady_clock: SteadyClock::new(options, clock),
             peer_files: PeerFiles::new(options),
+            scrubber: FileScrubber::new(options),
         }
+    }
+
+    /// The number of small files and snapshots that are known to be corrupt, and have not been replaced yet.
+    pub(super) fn corrupt_file_count(&self) -> u64 {
+        let small_files = [&self.peer_files.peers, &self.peer_files.addresses, &self.steady_clock.file];
+        small_files.into_iter().filter(|file| file.is_corrupt()).count() as u64
+            + u64::from(self.scrubber.is_identity_corrupt())
+            + self.monitor.corrupt_snapshot_count()
     }
 
     /// The health that the replicas report for the disk. A node that gives up its leaderships reports a healthy disk as
@@ -68,8 +79,8 @@ impl ShardServices {
 
     /// Lists all tasks of the housekeeping. A service that is not listed runs only when the others do, which is at
     /// least once a second.
-    pub(super) fn tasks(&self, wal: WalView<'_>, now: Monotonic) -> [Task; 12] {
-        let mut tasks = [Task::polled("nothing", false); 12];
+    pub(super) fn tasks(&self, wal: WalView<'_>, now: Monotonic) -> [Task; 13] {
+        let mut tasks = [Task::polled("nothing", false); 13];
         tasks[0] = Task { name: "the stop", deadline: self.stop.deadline(), has_work: self.stop.has_begun() };
         tasks[1] = Task::timer("the files about peers", self.peer_files.deadline());
         tasks[2] = Task::timer("the query of the free space", self.disk.space.deadline());
@@ -87,7 +98,7 @@ impl ShardServices {
     }
 
     /// The tasks of these services that need an open WAL.
-    fn running_tasks(&self, open: &OpenWal, now: Monotonic) -> [Task; 4] {
+    fn running_tasks(&self, open: &OpenWal, now: Monotonic) -> [Task; 5] {
         let (control, has_catalog_steps) = (&self.control, self.replica_manager.has_pending_steps);
         let is_disk_slow = open.is_blocked() || self.disk.health.stalled_ms() > 0;
         let core = open.core().and_then(PartitionReplica::core);
@@ -112,6 +123,7 @@ impl ShardServices {
                 "the balancing of leaders",
                 control.balancer.deadline().filter(|_| !self.stop.has_begun()),
             ),
+            Task::timer("the scrubbing of files", self.scrubber.deadline()),
         ]
     }
 }

@@ -315,6 +315,14 @@ impl Snapshots {
                     self.park_at = None;
                     self.in_flight = Some((self.tags.submit(cx.storage.io, op), now));
                 }
+                // The new file has replaced the one that the current mark names.
+                JobStep::WriteMark
+                    if !job.is_mark_submitted && partition.replica().log().snapshot() == job.covered =>
+                {
+                    job.on_mark_durable();
+                    partition.on_snapshot_written(job.covered);
+                    on_changed(job.partition);
+                }
                 JobStep::WriteMark if !job.is_mark_submitted => {
                     if partition.retention_view().may_write_snapshot_mark(job.covered) {
                         partition.handle(cx, tidelog_consensus::Input::SnapshotTaken(job.covered));
@@ -362,7 +370,10 @@ impl Snapshots {
                 tracing::info!(partition = %id, covered = ?input.covered, "snapshot started");
                 let header =
                     SnapshotHeader { partition: id, covered: input.covered, cluster: cx.cluster.tag };
-                self.job = Some(SnapshotJob::new(&self.data_dir, header, input, requesters, now));
+                let is_replacement =
+                    partitions.get(id).is_some_and(|local| local.replica().log().snapshot() == input.covered);
+                let salt = is_replacement.then(|| cx.storage.io.random());
+                self.job = Some(SnapshotJob::new(&self.data_dir, header, salt, input, requesters, now));
                 self.resume_at = Some(now);
             }
             SnapshotStart::Unchanged(covered) => {

@@ -426,8 +426,12 @@ impl FetchJob {
         let (from, is_continuation) = (chunk.source.0, self.source == Some(chunk.source) && chunk.offset > 0);
         match self.accept_chunk(cx, chunk) {
             Ok(()) => {}
-            // The peer has started another stream, whose first chunk was lost.
-            Err(error @ FormatError::Inconsistent { .. }) if is_continuation => self.fail(&error.to_string()),
+            // The peer has replaced its file, or has started another stream whose first chunk was lost.
+            Err(error @ (FormatError::Inconsistent { .. } | FormatError::Magic { .. }))
+                if is_continuation =>
+            {
+                self.fail(&error.to_string())
+            }
             Err(error) => {
                 tracing::warn!(partition = %self.partition, %from, %error, "received an invalid snapshot chunk; it will be requested again");
             }
@@ -630,6 +634,8 @@ impl FetchJob {
     fn install(&mut self, cx: &mut Context<'_>, replica: &mut PartitionReplica) {
         let (partition, meta_bytes) = (self.partition, std::mem::take(&mut self.meta));
         let Some((from, covered)) = self.source else { return self.stage = ReceiveStage::Finished };
+        // The file may have replaced a corrupt snapshot of this node.
+        replica.on_snapshot_written(covered);
         let is_installed = match SnapshotMeta::decode(&meta_bytes) {
             Ok(meta) if meta.position() == covered => replica.install_snapshot(cx, &meta, from),
             _ => false,

@@ -10,6 +10,9 @@
 //!
 //! A failure before the mark is submitted aborts the job. Its files are then removed, and nothing depends on them. A
 //! job knows nothing about the state machine, the log, or the reasons why it is delayed.
+//!
+//! A *replacement* covers the same entries as the marked snapshot, whose file is corrupt. It takes effect through the
+//! rename in step 4 and needs no new mark, so a crash leaves either the old file or the complete new one.
 
 use super::files;
 use super::format::{SnapshotHeader, SnapshotTotals, SnapshotVerifier};
@@ -57,6 +60,8 @@ pub(super) struct SnapshotJob {
     pub(super) started_at: Monotonic,
     /// Whether the mark was submitted to the WAL.
     pub(super) is_mark_submitted: bool,
+    /// Whether `path` is the file of the marked snapshot.
+    is_replacement: bool,
     dir: PathBuf,
     path: PathBuf,
     /// `None` after the last chunk has been produced.
@@ -70,9 +75,12 @@ pub(super) struct SnapshotJob {
 }
 
 impl SnapshotJob {
+    /// Creates a job. A replacement has a `replacement_salt`, by which a peer that has fetched a part of the old file
+    /// notices that it cannot continue with the new one.
     pub(super) fn new(
         data_dir: &DataDir,
         header: SnapshotHeader,
+        replacement_salt: Option<u64>,
         input: SnapshotInput,
         requesters: Vec<ReplyTo>,
         now: Monotonic,
@@ -85,10 +93,11 @@ impl SnapshotJob {
             requesters,
             started_at: now,
             is_mark_submitted: false,
+            is_replacement: replacement_salt.is_some(),
             file: AtomicFile::new(path.clone()),
             path,
             dir,
-            source: Some(SnapshotSource::new(header, 0, input)), // only streamed snapshots get a salt
+            source: Some(SnapshotSource::new(header, replacement_salt.unwrap_or(0), input)),
             totals: SnapshotTotals::default(),
             written_bytes: 0,
             verifier: SnapshotVerifier::default(),
@@ -253,10 +262,12 @@ impl SnapshotJob {
         self.stage = JobStage::ListOld;
     }
 
-    /// Aborts the job and removes its files.
+    /// Aborts the job and removes its files. The marked file stays, because it may be readable after all, or may
+    /// already be the new one.
     pub(super) fn abort(&mut self, reason: String) {
         assert!(!self.is_mark_submitted, "a snapshot cannot be aborted after its mark was submitted");
-        let ops = self.file.discard().chain([Op::Remove { path: self.path.clone() }]).collect();
+        let remove_op = (!self.is_replacement).then(|| Op::Remove { path: self.path.clone() });
+        let ops = self.file.discard().chain(remove_op).collect();
         self.source = None;
         self.stage = JobStage::Abort(ops, reason);
     }

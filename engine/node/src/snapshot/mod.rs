@@ -20,8 +20,9 @@
 //! fsynced. The newest marked snapshot is therefore intact after any crash. WAL recovery deletes unmarked files
 //! (invariants 10 and 11 in `docs/internals/invariants.md`).
 //!
-//! If a file cannot be written or read back, it is abandoned and the snapshot is retried later. A marked file that is
-//! missing or corrupt is never served. The state machine must then be rebuilt from the log or from a peer's snapshot.
+//! If a file cannot be written or read back, it is abandoned and the snapshot is retried later. If the scrubber finds
+//! a marked file missing or corrupt, a new snapshot replaces it. If a start finds it so, the state machine must be
+//! rebuilt from the log or from a peer's snapshot.
 
 mod driver;
 mod export;

@@ -182,6 +182,15 @@ impl SnapshotSender {
             self.finish(cx, partitions, sender_op, result);
         }
         let now = cx.clock.now;
+        // A corrupt file is not sent any further. It is also closed, because its replacement may get the same name.
+        let is_corrupt = |id| partitions.get(id).is_some_and(|local| local.machine().is_snapshot_corrupt());
+        self.requests.retain(|request| !is_corrupt(request.partition));
+        if self.in_flight.is_none()
+            && let Some(open) = self.open_file.as_ref().filter(|open| is_corrupt(open.partition))
+        {
+            let op = Op::CloseFile { file: open.file };
+            self.submit(cx, tags, op, SenderOp::Close);
+        }
         if self.in_flight.is_some() || now < self.resume_at {
             return;
         }

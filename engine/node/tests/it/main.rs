@@ -13,6 +13,7 @@ mod logs;
 mod metrics;
 mod results;
 mod retention_holds;
+mod scrubbing;
 mod shards;
 mod shutdown;
 mod sim_node;

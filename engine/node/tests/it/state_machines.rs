@@ -163,13 +163,13 @@ fn open_on_disk(seed: u64, options: Options) -> (SimNode, Store) {
 
 impl SimNode {
     /// Appends records of 1,000 bytes one by one, and returns the last result.
-    fn append(&mut self, count: u64) -> String {
+    pub(crate) fn append(&mut self, count: u64) -> String {
         let results = (0..count).map(|_| self.run(self.log().append(vec![7; 1000])).unwrap().result);
         String::from_utf8(results.last().unwrap().unwrap().into()).unwrap()
     }
 
     /// Trims, and waits until the entries are released.
-    fn trim(&mut self, before: u64) {
+    pub(crate) fn trim(&mut self, before: u64) {
         self.run(self.log().trim(Offset(before))).unwrap();
         self.run_for(2 * SECOND);
     }
@@ -189,7 +189,7 @@ impl SimNode {
         self
     }
 
-    fn snapshot_files(&self) -> Vec<(String, u64)> {
+    pub(crate) fn snapshot_files(&self) -> Vec<(String, u64)> {
         self.world.files(NODE).into_iter().filter(|(path, _)| path.contains("/snap/0/")).collect()
     }
 

@@ -46,7 +46,7 @@ const SHARD_METRICS: [MetricRow<ShardReport>; 32] = [
     ("partitions_led", Gauge, "Partitions that this shard leads.", |r| r.replicas.leaders as f64),
     ("partitions_leaderless", Gauge, "Replicas that have had no leader for ten election timeouts.", |r| r.replicas.leaderless as f64),
     ("partitions_under_replicated", Gauge, "Partitions led by this shard that have fewer in-sync voters than their replication factor.", |r| r.replicas.under_replicated as f64),
-    ("damage_found_total", Counter, "Times that recovery, a read or scrubbing found corruption in the WAL.", |r| r.corruption_found as f64),
+    ("damage_found_total", Counter, "Times that recovery, a read or scrubbing found corruption on disk.", |r| r.corruption_found as f64),
     ("damaged_entries", Gauge, "Corrupt entries that are waiting for repair.", |r| r.replicas.corrupt_entries as f64),
     ("repaired_entries_total", Counter, "Entries that scrubbing queued for repair or rewrote.", |r| r.metrics.repaired as f64),
     ("cursor_held_bytes", Gauge, "The most bytes that a single cursor retains in a partition that this shard leads.", |r| r.replicas.cursor_bytes as f64),

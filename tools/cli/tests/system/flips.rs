@@ -261,8 +261,8 @@ impl FlipTest {
         );
     }
 
-    /// Flips a bit in a running node, whose scrubber must find and report the corruption. (The scrubber does not read
-    /// the identity file.) Then restarts the node.
+    /// Flips a bit in a running node, whose scrubber must find and report the corruption. (For the identity file, it
+    /// names no byte.) Then restarts the node.
     fn flip_while_running(&mut self, kind: Kind) {
         let repaired_before = self.scrub_status("repaired").and_then(|n| n.as_u64());
         let rewritten_before = self.scrub_status("rewritten").and_then(|n| n.as_u64());

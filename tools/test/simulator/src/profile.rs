@@ -542,10 +542,16 @@ impl Profile {
         self.tuning.leader_first = true;
     }
 
-    /// Scrubs the WAL every second, so that a running node soon finds corruption.
+    /// Scrubs every second, so that a running node soon finds corruption.
     #[cfg(test)]
     pub(crate) fn scrub_often(&mut self) {
-        self.scrub_every = Duration::from_secs(1);
+        self.scrub_every(Duration::from_secs(1));
+    }
+
+    /// Sets the time between the starts of two scrub passes.
+    #[cfg(test)]
+    pub(crate) fn scrub_every(&mut self, interval: Duration) {
+        self.scrub_every = interval;
     }
 
     /// Makes sure that old entries exist only in their WAL batches. Otherwise a node could repair its peers from the

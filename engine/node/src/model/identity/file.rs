@@ -23,7 +23,8 @@ use tidelog_io::{FileId, FileIdentity, Foreground, IoError, IoErrorKind, Op, Ope
 use tidelog_types::ShardId;
 use tidelog_types::limits::PAGE_BYTES;
 
-const STEM: &str = "identity";
+/// The name of the file, without the shard number.
+pub(crate) const STEM: &str = "identity";
 /// The size of the file, in bytes.
 const FILE_BYTES: usize = 2 * PAGE_BYTES;
 

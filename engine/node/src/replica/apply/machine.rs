@@ -85,6 +85,9 @@ pub(crate) struct Machine {
     is_ahead_of_log: bool,
     /// The snapshot mark of a local snapshot that cannot restore the state, and the reason.
     unusable_snapshot: (Index, String),
+    /// The snapshot mark whose file the scrubber has found corrupt or missing. A later mark makes it obsolete. Unlike
+    /// an unusable snapshot, the file may still be installed, because an installation verifies what it reads.
+    corrupt_snapshot: Option<Index>,
     /// A peer's snapshot that ends below the snapshot mark. A restart would not find it, so it counts only once the
     /// state installed from it has been flushed.
     unmarked_snapshot: Option<Position>,
@@ -161,6 +164,7 @@ impl Machine {
             unverified_entry: None,
             is_ahead_of_log: false,
             unusable_snapshot: Default::default(),
+            corrupt_snapshot: None,
             unmarked_snapshot: None,
             health: MachineHealth::Healthy,
             pending_captures: Vec::new(),
@@ -239,11 +243,23 @@ impl Machine {
 
     /// Returns the last entry that a restart does not need, given the node's `snapshot_mark`.
     pub(crate) fn flushed(&self, snapshot_mark: Index) -> Index {
-        if self.is_on_disk.is_some() && snapshot_mark > self.unusable_snapshot.0 {
-            snapshot_mark
-        } else {
-            Index::ZERO
-        }
+        let is_usable = snapshot_mark > self.unusable_snapshot.0 && !self.is_snapshot_corrupt(snapshot_mark);
+        if self.is_on_disk.is_some() && is_usable { snapshot_mark } else { Index::ZERO }
+    }
+
+    /// Whether the file of the snapshot with this mark is known to be corrupt or missing.
+    pub(crate) fn is_snapshot_corrupt(&self, snapshot_mark: Index) -> bool {
+        self.corrupt_snapshot == Some(snapshot_mark)
+    }
+
+    /// Records that the file of the snapshot with this mark is corrupt or missing.
+    pub(crate) fn on_snapshot_corrupt(&mut self, snapshot_mark: Index) {
+        self.corrupt_snapshot = Some(snapshot_mark);
+    }
+
+    /// Records that a new file of the snapshot up to `covered_index` is verified and durable.
+    pub(crate) fn on_snapshot_written(&mut self, covered_index: Index) {
+        self.corrupt_snapshot.take_if(|corrupt_index| *corrupt_index == covered_index);
     }
 
     /// Whether the node is stopping because this state machine has failed.

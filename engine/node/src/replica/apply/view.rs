@@ -68,6 +68,12 @@ impl<'a> MachineView<'a> {
             || self.replica.partition() != PartitionId::CORE && needs_peer_snapshot
     }
 
+    /// Whether the file that the snapshot mark names is known to be corrupt or missing, and awaits its replacement.
+    pub(crate) fn is_snapshot_corrupt(self) -> bool {
+        let snapshot_mark = self.replica.log().snapshot().index;
+        self.applier.machine().is_some_and(|machine| machine.is_snapshot_corrupt(snapshot_mark))
+    }
+
     /// See [`Applier::stall`].
     pub(crate) fn stall(self) -> Option<&'a CoreStall> {
         self.applier.stall()

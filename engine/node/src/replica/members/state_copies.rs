@@ -221,8 +221,9 @@ pub(crate) fn local_copy(local: MachineView<'_>, now: Monotonic) -> StateCopy {
     }
     let (log, marks) = (local.replica.log(), local.applier.watermarks(local.replica));
     let snapshot_mark = log.snapshot().index;
-    let survives_restart =
-        snapshot_mark >= log.snapshot_point().index && log.corrupt_from(snapshot_mark.next()).is_none();
+    let survives_restart = snapshot_mark >= log.snapshot_point().index
+        && log.corrupt_from(snapshot_mark.next()).is_none()
+        && !local.is_snapshot_corrupt();
     // An empty replica appears to be missing nothing until it learns where the log begins, and its first `apply` may
     // still fail. So it must have applied the entry that added it.
     let has_applied = marks.applied >= local.replica.member().added_at.index;

@@ -29,19 +29,21 @@ pub(crate) struct Snapshotter<'a> {
 
 impl Snapshotter<'_> {
     /// Begins a local snapshot of the state applied so far. A state machine that stores its state on disk is only
-    /// flushed.
+    /// flushed. If the current snapshot is corrupt, the new one may cover the same entries.
     pub(crate) fn begin(&mut self, now: Monotonic) -> SnapshotStart {
         let Some(machine) = self.applier.machine() else { return SnapshotStart::NoStateMachine };
         let (is_on_disk, last_snapshot) = (machine.is_on_disk(), self.replica.log().snapshot());
         let covered_index = machine.next_snapshot_index(SnapshotPurpose::Restart);
+        let is_corrupt = machine.is_snapshot_corrupt(last_snapshot.index);
         if let Some(reason) = self.applier.blocked_reason(self.replica) {
             return SnapshotStart::Failed(format!("the state machine {reason}"));
-        } else if covered_index <= last_snapshot.index && !self.applier.is_unavailable() {
+        } else if covered_index <= last_snapshot.index && !self.applier.is_unavailable() && !is_corrupt {
             return SnapshotStart::Unchanged(last_snapshot);
         }
         // The current snapshot must not be replaced while a peer is fetching it.
-        let is_being_fetched = !is_on_disk && self.retainer.is_being_fetched(self.view(), now);
+        let is_being_fetched = !is_on_disk && !is_corrupt && self.retainer.is_being_fetched(self.view(), now);
         if is_being_fetched
+            || covered_index < last_snapshot.index
             || self.view().required_snapshot_index().is_some()
             || self.replica.status().snapshot_mark_pending
             || self.applier.machine_mut().is_some_and(|machine| machine.defer_flush(self.replica, now))

@@ -33,6 +33,50 @@ impl PeerFiles {
         }
     }
 
+    /// Reads the file `peers`. If it is missing or corrupt, nothing is known about the peers.
+    ///
+    /// # Errors
+    /// If the directory cannot be used.
+    pub(in crate::shard) fn load_peer_epochs(
+        &mut self,
+        io: &mut dyn Io,
+        options: &Options,
+    ) -> Result<PeerEpochs, Error> {
+        let Some(file) = small_file::read(io, options, PEERS_FILE)? else { return Ok(PeerEpochs::default()) };
+        let Some(peer_epochs) = PeerEpochs::decode(&file) else {
+            tracing::warn!(
+                file = %options.data_dir.file(PEERS_FILE, options.shard).display(),
+                "the file is corrupt and will be rewritten. Until other nodes restart, this node cannot detect if their data directories were restored to an older state"
+            );
+            return Ok(PeerEpochs::default());
+        };
+        self.peers.on_loaded(file);
+        Ok(peer_epochs)
+    }
+
+    /// Returns the address book of the configured nodes, plus the registrations in the file `addresses` if it is
+    /// intact.
+    ///
+    /// # Errors
+    /// If the directory cannot be used.
+    pub(in crate::shard) fn load_address_book(
+        &mut self,
+        io: &mut dyn Io,
+        options: &Options,
+    ) -> Result<AddressBook, Error> {
+        let seeds = AddressBook::new(options.node, options.nodes.iter().cloned());
+        let Some(file) = small_file::read(io, options, ADDRESSES_FILE)? else { return Ok(seeds) };
+        let Some(addresses) = seeds.with_file(&file) else {
+            tracing::warn!(
+                file = %options.data_dir.file(ADDRESSES_FILE, options.shard).display(),
+                "the file is corrupt and will be rewritten. The node discovers its peers through its seed addresses"
+            );
+            return Ok(seeds);
+        };
+        self.addresses.on_loaded(file);
+        Ok(addresses)
+    }
+
     /// Handles a completed operation on one of the two files.
     pub(in crate::shard) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         match completion.tag {
@@ -51,37 +95,6 @@ impl PeerFiles {
     pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
         Monotonic::earliest([self.peers.deadline(), self.addresses.deadline()])
     }
-}
-
-/// Reads the file `peers`. If it is missing or corrupt, nothing is known about the peers.
-///
-/// # Errors
-/// If the directory cannot be used.
-pub(crate) fn load_peer_epochs(io: &mut dyn Io, options: &Options) -> Result<PeerEpochs, Error> {
-    let Some(file) = small_file::read(io, options, PEERS_FILE)? else { return Ok(PeerEpochs::default()) };
-    Ok(PeerEpochs::decode(&file).unwrap_or_else(|| {
-        tracing::warn!(
-            file = %options.data_dir.file(PEERS_FILE, options.shard).display(),
-            "the file is corrupt and will be rewritten. Until other nodes restart, this node cannot detect if their data directories were restored to an older state"
-        );
-        PeerEpochs::default()
-    }))
-}
-
-/// Returns the address book of the configured nodes, plus the registrations in the file `addresses` if it is intact.
-///
-/// # Errors
-/// If the directory cannot be used.
-pub(crate) fn load_address_book(io: &mut dyn Io, options: &Options) -> Result<AddressBook, Error> {
-    let seeds = AddressBook::new(options.node, options.nodes.iter().cloned());
-    let Some(file) = small_file::read(io, options, ADDRESSES_FILE)? else { return Ok(seeds) };
-    Ok(seeds.with_file(&file).unwrap_or_else(|| {
-        tracing::warn!(
-            file = %options.data_dir.file(ADDRESSES_FILE, options.shard).display(),
-            "the file is corrupt and will be rewritten. The node discovers its peers through its seed addresses"
-        );
-        seeds
-    }))
 }
 
 /// Removes the `peers` files of all shards. The node must not be running.

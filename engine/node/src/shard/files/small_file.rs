@@ -12,9 +12,9 @@ use tidelog_io::{Foreground, Io, IoError, IoErrorKind, IoTag, Op, OpenMode, Outp
 use tidelog_types::Monotonic;
 
 /// The delay before a failed write is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The maximum number of bytes that are read from a file.
-const BYTES_MAX: u64 = 1 << 20;
+pub(super) const BYTES_MAX: u64 = 1 << 20;
 
 /// Reads one of a shard's small files. No other operation may be in flight. Returns `None` if the file does not exist,
 /// and empty content if it cannot be read, which the callers treat as corruption. `stem` is the file's name without the
@@ -47,14 +47,25 @@ pub(in crate::shard) fn read(
     Ok(Some(content))
 }
 
+/// What is known about the file on the disk.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum OnDisk {
+    /// This process has neither read nor written a valid file, so there may be none.
+    Unknown,
+    Valid,
+    /// The file was found to be corrupt or missing, and has not been replaced yet.
+    Corrupt,
+}
+
 /// Writes one small file in the background.
 #[derive(Debug)]
 pub(in crate::shard) struct SmallFile {
     path: PathBuf,
     /// The I/O tag of the file's operations. Only one operation is in flight at a time.
     tag: IoTag,
-    /// The content that is to be written, or is being written.
+    /// The newest content, which the file has or is going to get.
     content: Vec<u8>,
+    on_disk: OnDisk,
     /// Whether the content has changed since the current write began.
     is_dirty: bool,
     current_write: Option<AtomicFile>,
@@ -69,6 +80,7 @@ impl SmallFile {
             path: options.data_dir.file(stem, options.shard),
             tag,
             content: Vec::new(),
+            on_disk: OnDisk::Unknown,
             is_dirty: false,
             current_write: None,
             pending_error: None,
@@ -82,6 +94,27 @@ impl SmallFile {
         if self.current_write.is_none() {
             self.start_write(io);
         }
+    }
+
+    /// Records the valid content that the file had at startup.
+    pub(super) fn on_loaded(&mut self, content: Vec<u8>) {
+        (self.content, self.on_disk) = (content, OnDisk::Valid);
+    }
+
+    /// Whether the disk should have a valid file.
+    pub(super) fn should_be_intact(&self) -> bool {
+        self.on_disk == OnDisk::Valid
+    }
+
+    pub(in crate::shard) fn is_corrupt(&self) -> bool {
+        self.on_disk == OnDisk::Corrupt
+    }
+
+    /// Starts writing the newest content again, because the file is corrupt or missing.
+    pub(super) fn replace_corrupt(&mut self, io: &mut dyn Io) {
+        self.on_disk = OnDisk::Corrupt;
+        let content = std::mem::take(&mut self.content);
+        self.store(io, content);
     }
 
     /// The time of the retry after a failed write.
@@ -111,7 +144,7 @@ impl SmallFile {
                 io.submit(self.tag, Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] });
             }
             _ if self.is_dirty => self.start_write(io),
-            _ => self.current_write = None,
+            _ => (self.current_write, self.on_disk) = (None, OnDisk::Valid),
         }
     }
 

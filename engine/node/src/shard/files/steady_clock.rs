@@ -52,7 +52,7 @@ pub(in crate::shard) struct SteadyClock {
     /// The time that was loaded from the file, until `start` consumes it.
     saved_time: Option<WallMs>,
     next_save_at: Monotonic,
-    file: SmallFile,
+    pub(in crate::shard) file: SmallFile,
 }
 
 impl SteadyClock {

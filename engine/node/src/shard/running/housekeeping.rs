@@ -7,7 +7,9 @@ use super::RunningShard;
 use crate::model::transport::{ClientRef, TransportEvent};
 use crate::model::view::ShardEvent;
 use crate::shard::disk_watch::SPACE_QUERY_ID;
+use crate::shard::files::scrubber::FileOwners;
 use crate::shard::link_reports;
+use crate::shard::shard_services::ShardServices;
 use crate::shard::wal_state::WalView;
 use tidelog_consensus::Observation;
 use tidelog_io::{Completion, Io, IoClass, IoTag, Waker};
@@ -72,6 +74,15 @@ impl RunningShard<'_> {
         services.control.balancer.record_disk_full(base.clock.now, open.wal.is_full());
         services.control.balancer.record_disk_lag(base.clock.now, services.disk.health.is_lagging());
         open.disk.health = services.reported_disk_health();
+    }
+
+    /// Advances the scrubbing of the small files and the snapshots.
+    pub(in crate::shard) fn scrub_files(&mut self, io: &mut dyn Io) {
+        let RunningShard { base, open } = self;
+        let ShardServices { scrubber, peer_files, steady_clock, .. } = base.services.modify();
+        let owners =
+            FileOwners { options: &base.options, peer_files, time_file: &mut steady_clock.file, open };
+        scrubber.run(io, base.clock.now, owners);
     }
 
     /// Releases the messages and requests that were waiting for their partitions to start.

@@ -9,6 +9,7 @@ pub(super) mod monitor;
 pub(super) mod replica_scan;
 
 use super::disk_watch::DiskWatch;
+use super::files::scrubber::FileScrubber;
 use super::files::steady_clock::SteadyClock;
 use super::network::Network;
 use super::open_wal::OpenWal;
@@ -29,7 +30,7 @@ use crate::snapshot::CHUNK_REQUESTS_MAX;
 use monitor::Monitor;
 use replica_scan::{is_in_sync, replication_factor};
 use tidelog_consensus::{Peer, Replica, Role};
-use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, ShardId, filled};
+use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, filled};
 use tidelog_wal::{ScrubStats, SlowBatchStats, SlowCause};
 
 /// A read-only view of the parts of a shard that its status describes.
@@ -41,6 +42,9 @@ pub(crate) struct StatusView<'a> {
     pub(super) steady_clock: &'a SteadyClock,
     pub(super) disk: &'a DiskWatch,
     pub(super) monitor: &'a Monitor,
+    pub(super) scrubber: &'a FileScrubber,
+    /// The number of corrupt small files and snapshots that have not been replaced yet.
+    pub(super) corrupt_files: u64,
     pub(super) control: &'a ControlPlane,
     pub(super) apply_threads: &'a ApplyThreads,
     /// The requests that this shard has forwarded to the other shards of its node.
@@ -207,7 +211,7 @@ impl<'a> StatusView<'a> {
                 .state
                 .as_open()
                 .into_iter()
-                .map(|open| scrub_status(self.options.shard, open.wal.scrub_stats()))
+                .map(|open| self.scrub_status(open.wal.scrub_stats()))
                 .collect(),
         });
         // Only the first page has the parts that do not belong to any partition.
@@ -222,6 +226,20 @@ impl<'a> StatusView<'a> {
         status.waits = self.waits(&status);
         status.trim_waits(first);
         status
+    }
+
+    fn scrub_status(&self, stats: &ScrubStats) -> ScrubStatus {
+        let findings = [stats.last_corruption.as_str(), self.scrubber.last_corruption()];
+        filled!(ScrubStatus {
+            shard: self.options.shard.get(),
+            passes: stats.passes,
+            bytes: stats.bytes,
+            repaired: stats.lost + stats.moved,
+            superseded: stats.superseded,
+            rewritten: stats.rewritten,
+            corrupt_files: self.corrupt_files,
+            last: Vec::from_iter(findings.into_iter().filter(|finding| !finding.is_empty())).join("; "),
+        })
     }
 
     /// Describes the shortage of disk space, if there is one.
@@ -420,18 +438,6 @@ fn followers(id: PartitionId, replica: &Replica, liveness: &Liveness) -> Vec<Fol
     replica.followers().map(follower).collect()
 }
 
-fn scrub_status(shard: ShardId, stats: &ScrubStats) -> ScrubStatus {
-    filled!(ScrubStatus {
-        shard: shard.get(),
-        passes: stats.passes,
-        bytes: stats.bytes,
-        repaired: stats.lost + stats.moved,
-        superseded: stats.superseded,
-        rewritten: stats.rewritten,
-        last: stats.last_corruption.clone(),
-    })
-}
-
 fn slow_batch_status(
     (cause, SlowBatchStats { batches, lost }): (SlowCause, SlowBatchStats),
 ) -> SlowBatchStatus {
@@ -539,6 +545,8 @@ mod tests {
             steady_clock: &SteadyClock::new(&options, clock),
             disk: &DiskWatch::new(&options, started),
             monitor: &Monitor::new(&options, &Default::default()),
+            scrubber: &FileScrubber::new(&options),
+            corrupt_files: 0,
             control: &ControlPlane::new(&options),
             network: &Network::new(&options, Box::new(crate::model::transport::NoTransport)),
             apply_threads: &ApplyThreads::new(None, Default::default()),

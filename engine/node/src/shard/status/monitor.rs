@@ -45,6 +45,8 @@ pub(in crate::shard) struct AlarmInputs<'a> {
     pub(in crate::shard) open: Option<&'a OpenWal>,
     /// The time of day that the shard uses, which follows the host's wall clock but does not jump with it.
     pub(in crate::shard) steady_clock: &'a SteadyClock,
+    /// The number of corrupt small files and snapshots that have not been replaced yet.
+    pub(in crate::shard) corrupt_files: u64,
     pub(in crate::shard) delays: Delays,
     pub(in crate::shard) is_disk_full: bool,
     /// Whether the disk has no room for the next segments, or is above its high watermark.
@@ -113,6 +115,11 @@ impl Monitor {
         self.last_report.alarms.iter().any(|alarm| alarm.kind == kind)
     }
 
+    /// The number of corrupt snapshots, as of the last scan of the replicas.
+    pub(in crate::shard) fn corrupt_snapshot_count(&self) -> u64 {
+        self.scan.last.corrupt_snapshots
+    }
+
     /// Whether it is time to call [`Self::step_scan`].
     #[inline]
     pub(in crate::shard) fn is_due(&self, now: Monotonic) -> bool {
@@ -179,7 +186,7 @@ impl Monitor {
             (AlarmKind::NodeSlow, slow_ticks_alarm),
             (AlarmKind::DiskSlow, self.check_slow_writes(&report, is_responsive)),
             (AlarmKind::ClockSkew, check_clock_skew(&report, inputs.steady_clock)),
-            (AlarmKind::Corruption, self.check_corruption(&report, inputs.now)),
+            (AlarmKind::Corruption, self.check_corruption(&report, inputs)),
             (AlarmKind::FileInaccessible, inputs.open.and_then(check_inaccessible_files)),
             (AlarmKind::MoveStuck, self.check_stuck_moves(inputs)),
             (
@@ -337,13 +344,18 @@ impl Monitor {
         })
     }
 
-    fn check_corruption(&mut self, report: &ShardReport, now: Monotonic) -> Option<String> {
+    fn check_corruption(&mut self, report: &ShardReport, inputs: &AlarmInputs<'_>) -> Option<String> {
+        let AlarmInputs { now, corrupt_files, .. } = *inputs;
         if report.corruption_found > self.last_report.corruption_found {
             self.corruption_at = Some(now);
         }
         let (shard, entries) = (report.shard, report.replicas.corrupt_entries);
         if entries > 0 {
             return Some(format!("the WAL of shard {shard} is corrupt; entries not yet repaired: {entries}"));
+        } else if corrupt_files > 0 {
+            return Some(format!(
+                "shard {shard} has corrupt snapshots or metadata files; files not yet replaced: {corrupt_files}"
+            ));
         }
         if let Some(id) = self.scan.last.gap {
             return Some(format!(
@@ -352,8 +364,7 @@ impl Monitor {
         }
         self.corruption_at.filter(|at| now.since(*at) < CORRUPTION_ALARM_DURATION)?;
         Some(format!(
-            "the WAL of shard {shard} had corruption, but no corrupt entries remain; corruptions found since startup: \
-             {}",
+            "shard {shard} had corruption, but no corrupt entries or files remain; corruptions found since startup: {}",
             report.corruption_found
         ))
     }

@@ -24,6 +24,8 @@ const LAG_BYTES_MAX: u64 = 16 << 20;
 #[derive(Debug, Default)]
 pub(in crate::shard) struct ScanResult {
     pub(in crate::shard) replicas: ReplicaCounts,
+    /// The number of replicas whose snapshot is known to be corrupt.
+    pub(in crate::shard) corrupt_snapshots: u64,
     /// The other members of the partitions, in ascending order.
     pub(in crate::shard) peers: Vec<PeerReport>,
     /// The cursor (a named offset at which trimming stops) that prevents the most bytes from being trimmed.
@@ -107,6 +109,7 @@ impl ScanResult {
         self.replicas.corrupt_entries += log.corrupt_entries();
         self.gap = self.gap.or(replica.has_gap().then_some(id));
         self.possible_loss = self.possible_loss.or(replica.state().possible_loss().map(|loss| (id, loss)));
+        self.corrupt_snapshots += u64::from(local.machine().is_snapshot_corrupt());
         if replica.status().is_long_leaderless(now) {
             self.replicas.leaderless += 1;
         } else {

@@ -32,6 +32,7 @@ mod reads;
 mod recovery;
 mod removed_replicas;
 mod rereplication;
+mod scrubbed_files;
 mod slow_voters;
 mod snapshot_fairness;
 mod state_copies;
