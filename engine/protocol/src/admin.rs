@@ -85,8 +85,8 @@ pub enum Admin {
         end: Position,
         /// The generation that all replicas have persisted ([`Admin::PrepareRecovery`]).
         prepared: Generation,
-        /// The nodes that retain their replicas, as learners. Their logs must not be newer than the receiving node's
-        /// log.
+        /// The nodes that retain their replicas, as learners. They must not have committed an entry that the receiving
+        /// node's log is missing.
         retained: Vec<NodeId>,
     },
     /// Raise the receiving node's feature level to the highest that its version supports, if every member of its

@@ -426,6 +426,10 @@ pub struct PartitionStatus {
     /// The generation of the last entry, or 0 if the log is empty.
     #[serde(default)]
     pub last_generation: Generation,
+    /// The last entry of each earlier generation, newest first, back to the generation of the entry at `high_water`.
+    /// A recovery plan compares the uncommitted tails of logs by these entries.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_generations: Vec<tidelog_types::Position>,
     /// The voters. During a membership change, these are the incoming voters.
     pub voters: Vec<NodeId>,
     /// The outgoing voters during a membership change. Until the change finishes, decisions need a majority of both

@@ -1,9 +1,9 @@
 //! Recovery from a lost quorum: a partition continues on one replica after its majority is permanently lost.
 //!
 //! Nothing can be committed without a majority, and only an operator can know that the majority will not return. The
-//! operator chooses the replica with the newest log. Under a higher generation (Raft's term), that replica writes a
-//! configuration in which it is the only voter, and becomes the leader. The other surviving members become its
-//! learners, and keep their logs unless those are newer than the leader's.
+//! operator chooses a surviving replica. Under a higher generation (Raft's term), that replica writes a configuration
+//! in which it is the only voter, and becomes the leader. The other surviving members become its learners, and keep
+//! their logs unless they may have committed an entry that the leader is missing.
 //!
 //! A partition is also stuck if no replica has an intact copy of an entry that may have been committed. The same steps
 //! resolve that case: the chosen replica truncates its log at its first corrupt entry. It never drops an entry that it
@@ -157,8 +157,8 @@ impl<S: DerivedState> Raft<S> {
     /// Makes this replica the only voter, because an operator knows that the majority is lost. `end` is the [end of the
     /// log](Self::recoverable_end) for which the operator chose this replica, and `prepared` is the generation that all
     /// survivors have persisted. If a corrupt committed entry blocks the replica, `end` is its last entry, and the
-    /// corrupt entries are skipped. The members in `survivors` stay as learners; their logs must not be newer than this
-    /// one.
+    /// corrupt entries are skipped. The members in `survivors` stay as learners; they must not have committed an entry
+    /// that this log is missing.
     ///
     /// Returns the position of the new configuration entry. The partition is available again when that entry is
     /// committed. A repeated call returns the same position.

@@ -12,6 +12,7 @@
 //! Throughout this module, `(u64, &PartitionStatus)` is a node ID with the status of that node's replica. This module
 //! does no I/O.
 
+use super::commits::{KnownCommits, committed_end, has_stale_tail, log_end};
 use super::replicas::ReplicaIndex;
 use super::{Nodes, Recovery, RecoveryError, Survey, format_nodes, node_set};
 use crate::placement::PartitionView;
@@ -20,7 +21,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog_metadata::{PartitionLifecycle, key_hash};
 use tidelog_protocol::ReplicaRole;
-use tidelog_types::{Generation, NodeId, PartitionId, Position, is_before_recovery};
+use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, is_before_recovery};
 
 /// Whether and how a partition can become available again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -70,27 +71,31 @@ pub struct DiscardedEntries {
 }
 
 impl DiscardedEntries {
-    /// Returns the entries that are discarded if the recovered log ends at `retained_end`. The tail of a log whose last
-    /// entry has an older generation than `retained_end` does not count, because that tail was never committed, and any
-    /// leader would truncate it.
+    /// Returns the entries that are discarded if the log of `chosen` continues from `retained_end`. A tail that was
+    /// never committed does not count, because any leader would truncate it. That is the tail of a log whose last entry
+    /// has an older generation than `retained_end`, and a tail that conflicts with a committed entry.
     fn compute(
+        (chosen, retained_end): (&PartitionStatus, Position),
         replicas: &[(u64, &PartitionStatus)],
-        retained_end: Position,
+        commits: &KnownCommits,
         committed_to: u64,
     ) -> Option<DiscardedEntries> {
-        let (mut first, mut last) = (retained_end.index.next().get(), committed_to);
-        for (_, newer_replica) in replicas.iter().filter(|(_, replica)| log_end(replica) > retained_end) {
-            last = last.max(newer_replica.last.get());
-            // If the corrupt entry has a later generation than the chosen log, its index may be one that the chosen log
-            // uses for another entry. The discarded range then begins at that index.
-            let newer_corruption = newer_replica
-                .corruption
-                .as_ref()
-                .filter(|corruption| corruption.generation > retained_end.generation);
-            first = newer_corruption.map_or(first, |corruption| first.min(corruption.index.get()));
+        // The range may begin at an index that the chosen log uses for another entry.
+        let (mut first, mut last) = (retained_end.index.next(), committed_to);
+        let retained_commit = commits.highest_in(chosen, retained_end);
+        let misses_commit = retained_commit < commits.highest();
+        if misses_commit {
+            first = retained_commit.index.next();
         }
-        let known_committed = committed_to > retained_end.index.get();
-        (first <= last).then_some(DiscardedEntries { first, last, known_committed })
+        let is_newer = |replica: &PartitionStatus| {
+            log_end(replica) > retained_end && !has_stale_tail(replica, commits.highest())
+        };
+        for (_, newer_replica) in replicas.iter().filter(|(_, replica)| is_newer(replica)) {
+            first = first.min(commits.shared_index((chosen, retained_end), newer_replica).next());
+            last = last.max(newer_replica.last.get());
+        }
+        let known_committed = misses_commit || committed_to > retained_end.index.get();
+        (first.get() <= last).then_some(DiscardedEntries { first: first.get(), last, known_committed })
     }
 }
 
@@ -172,7 +177,7 @@ pub struct PartitionPlan {
     pub kept_to: u64,
     /// The generation of the entry at `kept_to`.
     pub kept_to_generation: u64,
-    /// The highest index known to be committed. Entries up to it are retained, as far as the chosen log reaches. Later
+    /// The highest index known to be committed. Entries up to it are retained, unless `given_up` lists them. Later
     /// entries may have been committed without any survivor knowing it.
     pub committed_to: u64,
     /// The entries that the recovery discards, as far as the responding nodes know them. Missing voters may have more.
@@ -206,11 +211,9 @@ pub struct PartitionPlan {
     /// Nodes whose committed entries differ from those of their leader.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     pub contradicted: Nodes,
-}
-
-/// Returns the end of a replica's log. A newer log has a higher position.
-pub(super) fn log_end(replica: &PartitionStatus) -> Position {
-    Position::new(replica.last, replica.last_generation)
+    /// The nodes whose replicas may keep their logs in a recovery. The others start from an empty log.
+    #[serde(skip)]
+    pub(super) retained: Nodes,
 }
 
 /// Returns the last entry that a replica retains if it is chosen, or `None` if it cannot be chosen.
@@ -219,15 +222,36 @@ pub(super) fn usable_end(replica: &PartitionStatus) -> Option<Position> {
     Some(Position::new(corruption.index.prev(), corruption.generation_before?))
 }
 
-/// Whether the state of the application's state machine survives if `chosen` continues the partition. It does if
-/// `chosen` has the state, if its log starts at the first entry, or if its log contains all entries that follow the log
-/// of another replica that has the state.
-fn preserves_state(chosen: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -> bool {
+/// Returns the index up to which `replica` may keep its log as a learner of `chosen`, whose log continues from `end`.
+/// Returns `None` if it must start from an empty log instead, because it may have committed an entry that `chosen` is
+/// missing.
+fn index_kept_as_learner(
+    replica: &PartitionStatus,
+    (chosen, end): (&PartitionStatus, Position),
+    commits: &KnownCommits,
+) -> Option<Index> {
+    let retained_commit = commits.highest_in(chosen, end);
+    if has_stale_tail(replica, retained_commit) {
+        return Some(commits.shared_index((chosen, end), replica));
+    }
+    // A corrupt tail that is not known to be committed does not count, because the new leader truncates it like any
+    // other tail.
+    let replica_end = usable_end(replica).unwrap_or(log_end(replica));
+    (replica_end <= end && committed_end(replica) <= retained_commit).then_some(replica_end.index)
+}
+
+/// Whether the state of the application's state machine survives if `chosen` continues the partition from `end`. It
+/// does if `chosen` has the state, if its log starts at the first entry, or if its log contains all entries that follow
+/// the log of a learner that has the state.
+fn preserves_state(
+    (chosen, end): (&PartitionStatus, Position),
+    replicas: &[(u64, &PartitionStatus)],
+    commits: &KnownCommits,
+) -> bool {
     let can_supply_state = |replica: &PartitionStatus| {
-        let retained_end = usable_end(replica).unwrap_or(log_end(replica));
         !replica.missing_state
-            && Some(retained_end) <= usable_end(chosen)
-            && retained_end.index.next() >= chosen.low_water
+            && index_kept_as_learner(replica, (chosen, end), commits)
+                .is_some_and(|index| index.next() >= chosen.low_water)
     };
     !chosen.missing_state
         || chosen.low_water.get() <= 1
@@ -301,6 +325,17 @@ fn left_behind(replicas: &[(u64, &PartitionStatus)]) -> Nodes {
     stale.map(|(node, ..)| *node).collect()
 }
 
+/// Collects the committed positions of the active `replicas` and of the partition map. Positions from before an earlier
+/// recovery do not count, because that recovery may have given them up.
+fn known_commits(replicas: &[(u64, &PartitionStatus)], map_view: Option<&PartitionView>) -> KnownCommits {
+    let left_behind = left_behind(replicas);
+    let current_replicas = replicas.iter().filter(|(node, _)| !left_behind.contains(node));
+    let map_position = map_view.map(|view| view.members.position).filter(|position| {
+        !replicas.iter().any(|(_, replica)| is_before_recovery(position.generation, replica.last_generation))
+    });
+    KnownCommits::new(current_replicas.map(|(_, replica)| committed_end(replica)).chain(map_position))
+}
+
 impl PartitionPlan {
     /// Returns the partitions in which a torn or corrupt entry prevents a replica from leading, based on these statuses
     /// alone. This is meant for monitoring. A recovery needs a [`RecoveryPlan`], which also consults the partition map.
@@ -330,21 +365,25 @@ impl PartitionPlan {
         let leaders =
             replicas.iter().filter(|(node, replica)| is_leader(replica) && !left_behind.contains(node));
         let leader = leaders.max_by_key(|(_, replica)| replica.generation).copied();
-        let newest_replica =
-            leader.or_else(|| replicas.iter().max_by_key(|(_, replica)| log_end(replica)).copied());
+        let commits = known_commits(&replicas, map_view.filter(|_| leader.is_none()));
+        let recency = |replica: &PartitionStatus, end: Position| (commits.highest_in(replica, end), end);
+        let newest_replica = leader.or_else(|| {
+            replicas.iter().max_by_key(|(_, replica)| recency(replica, log_end(replica))).copied()
+        });
         // The configuration of this replica, corrected by the map if necessary, determines the members.
         let Some((_, members)) = newest_replica else {
             return PartitionPlan { partition, ..PartitionPlan::default() };
         };
         let mut members = members.clone();
-        let mut committed_to =
-            replicas.iter().map(|(_, replica)| replica.high_water.get()).max().unwrap_or(0);
+        let high_water_marks = replicas.iter().map(|(_, replica)| replica.high_water);
+        let committed_to = high_water_marks.fold(commits.highest().index, Index::max).get();
         if let Some(view) = map_view.filter(|_| leader.is_none()) {
-            if log_end(&members) < view.members.position {
+            if commits.highest_in(&members, log_end(&members)) < view.members.position
+                && view.members.position == commits.highest()
+            {
                 (members.voters, members.learners) =
                     (view.members.voters.clone(), view.members.learners.clone());
                 members.outgoing.clear();
-                committed_to = committed_to.max(view.members.position.index.get());
             }
             // A replica move may have gone further than the map says, so its target nodes may be members already.
             members
@@ -369,20 +408,19 @@ impl PartitionPlan {
         });
         let has_active_replica = |node: u64| replicas.iter().any(|(id, _)| *id == node);
         // Choose the replica that continues. The state machine's state is all that remains of the trimmed records, so
-        // preserving it matters more than the length of the log. Among equal logs, prefer a voter without corruption,
-        // because the other survivors contact it first.
-        let candidates = replicas.iter().filter(|(_, replica)| usable_end(replica).is_some());
-        let best_replica = candidates
-            .max_by_key(|(node, replica)| {
-                (
-                    preserves_state(replica, &replicas),
-                    usable_end(replica),
-                    !replica.missing_state,
-                    replica.corruption.is_none() && replica.corrupt_entries == 0,
-                    members.voters.contains(&NodeId(*node)),
-                )
-            })
-            .copied();
+        // preserving it matters more than the entries of the log. Committed entries matter more than newer ones. Among
+        // equal logs, prefer a voter without corruption, because the other survivors contact it first.
+        let candidates =
+            replicas.iter().filter_map(|&(node, replica)| Some((node, replica, usable_end(replica)?)));
+        let best_replica = candidates.max_by_key(|&(node, replica, end)| {
+            (
+                preserves_state((replica, end), &replicas, &commits),
+                recency(replica, end),
+                !replica.missing_state,
+                replica.corruption.is_none() && replica.corrupt_entries == 0,
+                members.voters.contains(&NodeId(node)),
+            )
+        });
         let has_majority = is_majority(&members, has_active_replica);
         let outcome = match best_replica {
             _ if leader.is_some() => RecoveryOutlook::Works,
@@ -404,11 +442,10 @@ impl PartitionPlan {
             .first()
             .copied()
             .filter(|_| outcome == RecoveryOutlook::Corrupt && are_logs_equal && !has_state_machine);
-        let retained_end = leader
-            .or(skipping_replica)
-            .map(|(_, replica)| log_end(replica))
-            .or_else(|| best_replica.and_then(|(_, replica)| usable_end(replica)))
-            .unwrap_or(Position::ZERO);
+        let with_entire_log = |(node, replica)| (node, replica, log_end(replica));
+        let chosen = leader.or(skipping_replica).map(with_entire_log).or(best_replica);
+        let chosen_log = chosen.map(|(_, replica, end)| (replica, end));
+        let retained_end = chosen_log.map_or(Position::ZERO, |(_, end)| end);
         let corrupt_replicas =
             replicas.iter().filter(|(_, replica)| leader.is_none() && replica.corruption.is_some());
         let corrupt_entry =
@@ -447,14 +484,19 @@ impl PartitionPlan {
             missing_learners: learners.iter().copied().filter(|node| !has_active_replica(*node)).collect(),
             unreachable: Nodes::new(),
             voters,
-            node: leader.or(best_replica).or(skipping_replica).map(|(node, _)| node),
+            node: chosen.map(|(node, ..)| node),
             kept_to: retained_end.index.get(),
             kept_to_generation: retained_end.generation.get(),
             committed_to,
-            given_up: DiscardedEntries::compute(&replicas, retained_end, committed_to)
-                .filter(|_| matches!(outcome, RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable)),
+            given_up: chosen_log
+                .filter(|_| matches!(outcome, RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable))
+                .and_then(|log| DiscardedEntries::compute(log, &replicas, &commits, committed_to)),
             loses_state: leader.is_none()
-                && best_replica.is_some_and(|(_, replica)| !preserves_state(replica, &replicas)),
+                && best_replica
+                    .is_some_and(|(_, replica, end)| !preserves_state((replica, end), &replicas, &commits)),
+            retained: nodes_where(&|replica| {
+                chosen_log.is_some_and(|log| index_kept_as_learner(replica, log, &commits).is_some())
+            }),
             skips_corrupt_entries: skipping_replica.is_some(),
             corrupt_entry,
             also_led_by: second_leader.map(|(node, _)| *node),
@@ -470,6 +512,11 @@ impl PartitionPlan {
     pub fn continues_alone(&self) -> bool {
         matches!(self.outcome, RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable)
             || self.skips_corrupt_entries
+    }
+
+    /// Whether a recovery discards entries that are known to be committed.
+    pub fn loses_committed_entries(&self) -> bool {
+        self.kept_to < self.committed_to || self.given_up.is_some_and(|entries| entries.known_committed)
     }
 
     /// Whether a recovery may change this partition only once every node responds or is declared lost.

@@ -4,8 +4,8 @@
 //! 1. Every surviving replica confirms that it has had no leader for a long time, and that its log matches the plan.
 //! 2. All survivors persist a higher generation (Raft's term), the chosen replica first. The others then wait for that
 //!    replica.
-//! 3. The chosen replica continues as the only voter. Members whose logs are not newer keep their logs and become its
-//!    learners.
+//! 3. The chosen replica continues as the only voter. Members keep their logs and become its learners, unless they
+//!    may have committed an entry that it is missing.
 //! 4. The other nodes with a replica become learners too, and start from an empty log.
 //! 5. The learners are promoted to voters, except in the consistent core (the Raft group that stores the cluster's
 //!    metadata), which chooses its own voters.
@@ -16,7 +16,8 @@
 //! Each step is derived from the current status of the nodes, so a lost request or response only costs time. This
 //! module does no I/O.
 
-use super::plan::{has_member, log_end, usable_end};
+use super::commits::log_end;
+use super::plan::{has_member, usable_end};
 use super::replicas::ReplicaIndex;
 use super::{Nodes, PartitionPlan, RecoveryError, RecoveryOutlook, node_set};
 use crate::ClientRequest;
@@ -62,6 +63,8 @@ struct ChosenReplica {
     end: Position,
     /// The nodes with a replica, and the last entry that each could retain when the plan was made.
     planned_ends: BTreeMap<u64, Option<Position>>,
+    /// The nodes that keep their logs, as learners.
+    retained: Nodes,
     /// The generation that all survivors must persist, or zero until it has been chosen.
     target_generation: Generation,
     /// Whether the node was sent the request to recover.
@@ -136,11 +139,7 @@ impl ChosenReplica {
                 unprepared,
             ));
         }
-        // The other replicas are retained as learners unless their logs are newer. A corrupt tail that is not known to
-        // be committed does not count, because the new leader truncates it like any other tail.
-        let is_not_newer =
-            |replica: &PartitionStatus| usable_end(replica).unwrap_or(log_end(replica)) <= self.end;
-        replicas.retain(|(node, replica)| *node != self.node && is_not_newer(replica));
+        replicas.retain(|(node, _)| *node != self.node && self.retained.contains(node));
         // Voters come first, in case there are more replicas than learner slots.
         replicas.sort_by_key(|(node, _)| !chosen_status.voters.contains(&NodeId(*node)));
         let retained = replicas.iter().take(LEARNERS_MAX).map(|(node, _)| NodeId(*node)).collect();
@@ -190,6 +189,7 @@ impl Recovery {
                 node: plan.node?,
                 end: Position::new(Index(plan.kept_to), Generation(plan.kept_to_generation)),
                 planned_ends: replicas.map(|(node, status)| (node, usable_end(status))).collect(),
+                retained: plan.retained.clone(),
                 target_generation: Generation::ZERO,
                 recover_sent: false,
             }))

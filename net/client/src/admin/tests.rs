@@ -7,7 +7,7 @@ use super::*;
 use tidelog_metadata::PartitionLifecycle;
 use tidelog_protocol::ReplicaRole::{self, Candidate, Follower, Leader};
 use tidelog_protocol::{Admin, CorruptionStatus, PartitionStatus, Request};
-use tidelog_types::{Generation, Index, filled};
+use tidelog_types::{Generation, Index, Position, filled};
 
 fn ids(nodes: &[u64]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
@@ -440,4 +440,68 @@ fn plan_prefers_log_that_preserves_state_machine_state() {
         [1, 2].map(|low_water| partition_plan_for(&[log_only(100, low_water)]).loses_state),
         [false, true]
     );
+}
+
+/// Returns a survivor of five voters. `ends` lists the generation and the index of the last entry of each generation in
+/// its log, from the high-water mark on.
+fn survivor_with_log(id: u64, high_water: u64, ends: &[(u64, u64)]) -> NodeStatus {
+    let (last, earlier) = ends.split_last().unwrap();
+    let position = |&(generation, index): &(u64, u64)| Position::new(Index(index), Generation(generation));
+    let mut survivor = node(id, Follower, *last, high_water, 0);
+    survivor.partitions[0].earlier_generations = earlier.iter().rev().map(position).collect();
+    survivor.partitions[0].leaderless = true;
+    survivor
+}
+
+/// Returns the chosen node, the discarded entries, and the nodes that the recovery retains as learners.
+fn recovery_summary(nodes: &[NodeStatus]) -> (u64, Option<(u64, u64, bool)>, Vec<NodeId>) {
+    let (plan, mut recovery) =
+        (partition_plan_for(nodes), plan_for(nodes).accept_with_lost([3, 4, 5]).unwrap());
+    let Request::Admin(Admin::Recover { retained, .. }) =
+        advance_to_recover_request(&mut recovery, &mut nodes.to_vec())
+    else {
+        panic!("expected a Recover request")
+    };
+    (plan.node.unwrap(), plan.given_up.map(|it| (it.first, it.last, it.known_committed)), retained)
+}
+
+/// Node 1 knows that entry 90 of generation 2 is committed. The log of node 2 always ends in generation 3.
+#[test]
+fn plan_chooses_newer_log_only_if_it_has_the_committed_entries() {
+    let summary = |ends: &[(u64, u64)]| {
+        recovery_summary(&[survivor_with_log(1, 90, &[(2, 92)]), survivor_with_log(2, 80, ends)])
+    };
+    assert_eq!(summary(&[(2, 90), (3, 95)]), (2, None, ids(&[1])));
+    for stale_log in [[(2, 89), (3, 95)], [(2, 85), (3, 86)], [(1, 80), (3, 90)]] {
+        assert_eq!(summary(&stale_log), (1, None, ids(&[2])), "{stale_log:?}");
+    }
+}
+
+/// Node 1 knows that entry 90 of generation 2 is committed. Node 2 has entries of generation 3 from index 86 on.
+#[test]
+fn plan_reports_committed_entries_that_longer_log_replaces() {
+    let (informed, stale) =
+        (survivor_with_log(1, 90, &[(2, 90)]), survivor_with_log(2, 80, &[(2, 85), (3, 95)]));
+    // Node 1 cannot follow node 2 with its log, because it would reject a leader that contradicts a committed entry.
+    let loss = (2, Some((86, 90, true)), vec![]);
+
+    let mut corrupt = informed.clone();
+    corrupt.partitions[0].corruption =
+        Some(filled!(CorruptionStatus { index: Index(70), generation: Generation(2) }));
+    assert_eq!(recovery_summary(&[corrupt, stale.clone()]), loss);
+
+    // Only node 2 has the state machine's state, which node 1 can continue unless its log begins after entry 86.
+    for (low_water, expected) in [(86, (1, None, ids(&[2]))), (87, loss)] {
+        let mut log_only = informed.clone();
+        (log_only.partitions[0].missing_state, log_only.partitions[0].low_water) = (true, Index(low_water));
+        assert_eq!(recovery_summary(&[log_only, stale.clone()]), expected);
+    }
+}
+
+/// Node 1 has restarted, and its high-water mark is still from before the recovery that left node 2 behind.
+#[test]
+fn entries_that_earlier_recovery_gave_up_do_not_decide_the_plan() {
+    let recovered = survivor_with_log(1, 80, &[(2, 85), (2 + 3 * Generation::PER_RECOVERY_EPOCH, 95)]);
+    let (chosen, _, retained) = recovery_summary(&[recovered, survivor_with_log(2, 90, &[(2, 90)])]);
+    assert_eq!((chosen, retained), (1, vec![]));
 }

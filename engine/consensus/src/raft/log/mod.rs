@@ -90,6 +90,17 @@ impl<S: DerivedState> RaftLog<S> {
         self.generations.generation_at(index)
     }
 
+    /// Returns the last entry of each generation before that of the last entry, newest first, back to the generation of
+    /// the entry at the high-water mark.
+    pub fn earlier_generation_ends(&self) -> impl Iterator<Item = Position> {
+        let previous_end = |end: &Position| {
+            let generation = Generation(end.generation.0.checked_sub(1)?);
+            self.generations.last_within(Position::new(end.index, generation))
+        };
+        core::iter::successors(previous_end(&self.last()), previous_end)
+            .take_while(|end| end.index >= self.high_water().max(Index(1)))
+    }
+
     /// Whether `entry` is retained, or is the snapshot point.
     #[inline]
     pub(crate) fn contains(&self, entry: Position) -> bool {

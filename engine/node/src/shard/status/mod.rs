@@ -125,6 +125,7 @@ impl<'a> StatusView<'a> {
                         lag: None,
                         last: replica.watermarks().last,
                         last_generation: replica.log().last().generation,
+                        earlier_generations: replica.log().earlier_generation_ends().collect(),
                         voters: replica.configuration().voters().to_vec(),
                         outgoing: replica.configuration().outgoing().to_vec(),
                         learners: replica.configuration().learners().to_vec(),

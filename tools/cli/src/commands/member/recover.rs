@@ -371,7 +371,7 @@ fn is_routine(partition_plan: &PartitionPlan) -> bool {
 /// Whether a partition keeps its state machine's state and all entries that are known to be committed, and its log has
 /// not diverged.
 fn has_no_known_loss(partition_plan: &PartitionPlan) -> bool {
-    partition_plan.kept_to >= partition_plan.committed_to
+    !partition_plan.loses_committed_entries()
         && !partition_plan.loses_state
         && partition_plan.also_led_by.is_none()
         && partition_plan.stranded.is_empty()
@@ -459,7 +459,7 @@ fn plan_summary(partitions: &[PartitionPlan]) -> String {
     let (healthy_count, recoverable_count) =
         (count_where(PartitionPlan::is_healthy), count_where(PartitionPlan::continues_alone));
     let data_loss_count = count_where(|partition_plan| {
-        partition_plan.continues_alone() && partition_plan.kept_to < partition_plan.committed_to
+        partition_plan.continues_alone() && partition_plan.loses_committed_entries()
             || partition_plan.skips_corrupt_entries
     });
     format!(
@@ -613,7 +613,9 @@ fn outcome_text(partition_plan: &PartitionPlan) -> String {
              (`tidelog restore`)"
         ),
         RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => {
-            let surely_kept_to = *kept_to.min(committed_to);
+            // The chosen log may have other entries at the indexes of the discarded ones.
+            let last_undiscarded = partition_plan.given_up.map_or(*kept_to, |entries| entries.first - 1);
+            let surely_kept_to = last_undiscarded.min(*committed_to);
             let reason = match partition_plan.outcome {
                 RecoveryOutlook::Recoverable => {
                     format!("no quorum: voters {missing} of {voters} are missing{corruption_text}")
@@ -639,8 +641,8 @@ fn outcome_text(partition_plan: &PartitionPlan) -> String {
             if partition_plan.partition == PartitionId::CORE.get() {
                 text += "\n  warning: a revocation of a client or a removal of a node may be lost, as may a change to a user. Check `tidelog acl list`, `tidelog user list` and `tidelog node list` afterwards";
             }
-            if committed_to > kept_to {
-                let first = kept_to + 1;
+            if partition_plan.loses_committed_entries() {
+                let first = (kept_to + 1).min(*committed_to);
                 text += &format!(
                     "\n  certainly lost: entries {first} to {committed_to}, unless a missing node comes back, or a \
                      corrupt replica that has them is repaired"
@@ -704,6 +706,10 @@ mod tests {
         });
         // This partition has a leader, but node 1 leads it as well (split brain), so it does not count as working.
         let working_plan = filled!(PartitionPlan { outcome: RecoveryOutlook::Works, also_led_by: Some(1) });
+        // The chosen log is longer than the committed one, but has other entries at its end.
+        let given_up = Some(filled!(DiscardedEntries { first: 94, last: 95, known_committed: true }));
+        let diverged_plan = filled!(PartitionPlan { kept_to: 99, given_up, ..lossy_plan.clone() });
+        assert!(!is_routine(&diverged_plan));
         assert!(!is_routine(&lossy_plan), "a known data loss is never omitted");
         assert_eq!(
             plan_summary(&[lossy_plan.clone(), working_plan.clone()]),
@@ -712,6 +718,8 @@ mod tests {
         let left_behind = Nodes::from([1, 5]);
         for (plan, part) in [
             (lossy_plan.clone(), "certainly lost: entries 81 to 95"),
+            (diverged_plan.clone(), "certainly kept: entries up to 93\n"),
+            (diverged_plan, "certainly lost: entries 95 to 95"),
             (lossy_plan.clone(), "nodes 1,6 must be reachable"),
             (working_plan.clone(), "continued without the other"),
             (

@@ -6,16 +6,16 @@
 use super::members::raw_ids;
 use super::*;
 use crate::wal_reader::{self, Item, kind};
-use tidelog_net::client::LogOptions;
 use tidelog_net::client::admin::{
     Admin, Consent, Nodes, PartitionPlan, Recovery, RecoveryError, RecoveryOutlook, RecoveryPlan,
 };
 use tidelog_net::client::logs::LogChange;
 use tidelog_net::client::positions::{Generation, RecoveryEpoch};
-use tidelog_net::client::reads::{Start, TailError, TailEvent};
+use tidelog_net::client::reads::{Start, TailError, TailEvent, Target};
 use tidelog_net::client::status::{AlarmKind, PartitionStatus, PossibleLoss};
 use tidelog_net::client::wire::{Operation, Request};
 use tidelog_net::client::writes::{Sequence, SessionKey, SessionRef};
+use tidelog_net::client::{ConsistencyLevel, LogOptions};
 use tidelog_types::Suspended;
 
 fn five_replicas(profile: &mut Profile) {
@@ -415,6 +415,75 @@ fn core_recovers_with_remaining_nodes() {
         let core = s.client_of(&running_nodes(s)).core();
         assert!(s.wait(core.put("a", "1")).unwrap() > 1 << 48, "versions belong to a later recovery epoch");
         assert!(plan(s).partitions.iter().all(PartitionPlan::is_healthy));
+    });
+}
+
+/// Figure 8 of the Raft paper, followed by the loss of three of five voters. One survivor knows that a record is
+/// committed. The other has an uncommitted entry of a later generation in its place, and so has the newer log.
+/// Regression test: the plan chose the newer log, and reported that nothing was given up.
+#[test]
+fn recovery_keeps_everything_up_to_the_highest_high_water_mark() {
+    scenario_with(five_replicas, |s| {
+        let first_leader = s.leader(P0);
+        let (client, others) = (s.client_of(&[first_leader]), s.others(first_leader));
+        let (informed, rest) = (others[0], &others[1..]);
+        let marks = |node| s.replica(node, P0).map(|replica| replica.watermarks());
+        let leads = |node: &u64| s.replica(*node, P0).is_some_and(|replica| replica.is_leader());
+        s.wait(client.append(P0)).unwrap();
+        s.run_for(secs(1));
+
+        // The record reaches two of the five voters.
+        rest.iter().for_each(|node| s.kill(*node));
+        let index = marks(first_leader).unwrap().last.next();
+        let _append = client.append(P0);
+        s.run_for(ms(100));
+        [first_leader, informed, client.id()].into_iter().for_each(|id| s.kill(id));
+
+        // A second leader writes its first entry at the same index, on its own disk only.
+        rest.iter().for_each(|node| s.start(*node));
+        s.wait_until(WAIT_TIMEOUT, "a second leader is elected", || rest.iter().any(leads));
+        let stale = rest.iter().copied().find(leads).unwrap();
+        let electors = Vec::from_iter(rest.iter().copied().filter(|node| *node != stale));
+        electors.iter().for_each(|node| s.kill(*node));
+        s.run_for(ms(100));
+        s.kill(stale);
+
+        // The first leader returns and commits the record.
+        let lost = [first_leader, electors[0], electors[1]];
+        lost.into_iter().for_each(|node| s.start(node));
+        s.wait_until(WAIT_TIMEOUT, "the record is committed", || {
+            marks(first_leader).is_some_and(|marks| marks.high_water > index)
+        });
+        let read_on = |node| {
+            let read = ClientRequest::read(P0, Offset(1).., ConsistencyLevel::Local);
+            match s.wait(s.client_of(&[node]).handle.request(read.at(Target::Node(NodeId(node))))) {
+                Ok(Reply::Records(records)) => {
+                    Vec::from_iter(records.decode().unwrap().into_iter().map(|record| record.payload))
+                }
+                response => panic!("{response:?}"),
+            }
+        };
+        let committed_records = read_on(first_leader);
+        assert_eq!(committed_records.len(), 1);
+        s.start(informed);
+        s.wait_until(WAIT_TIMEOUT, "a survivor learns of the commit", || {
+            marks(informed).is_some_and(|marks| marks.high_water >= index)
+        });
+        lost.into_iter().for_each(|node| s.kill(node));
+        s.start(stale);
+
+        allow_data_loss(s);
+        let partition_plan = first_partition_plan(s);
+        let log_end = |node| s.replica(node, P0).unwrap().log().last();
+        assert!(log_end(stale) > log_end(informed), "the stale log would win an election");
+        assert_eq!((partition_plan.node, partition_plan.given_up), (Some(informed), None));
+        apply(s, lost).unwrap();
+        assert_eq!(Nodes::from_iter(voters(s, P0)), Nodes::from([informed, stale]));
+        wait_until_committed(s, &[informed, stale], P0, index.0);
+        for node in [informed, stale] {
+            assert_eq!(read_on(node), committed_records, "node {node}");
+        }
+        append_index(s);
     });
 }
 
