@@ -36,7 +36,7 @@ mod request;
 mod routes;
 mod status;
 
-pub use admin::{Admin, AdminReply};
+pub use admin::{Admin, AdminReply, AdmissionId};
 pub use batch::Batch;
 pub use coalesced::{COALESCED_APPENDS_MAX, COALESCED_BYTES_MAX, COALESCED_RECORD_BYTES_MAX};
 pub use error::{Outcome, RequestError, SessionScope};

@@ -8,7 +8,7 @@ use tidelog_api::backend::SendOptions;
 use tidelog_metadata::Command;
 use tidelog_protocol::frame::STATUS_PARTITIONS_MAX;
 use tidelog_protocol::{
-    Admin, Batch, ConsistencyLevel, Read, Request, Start, Until, WaitPolicy, Write, read_bounds,
+    Admin, AdmissionId, Batch, ConsistencyLevel, Read, Request, Start, Until, WaitPolicy, Write, read_bounds,
 };
 use tidelog_types::{
     Address, AppendOptions, Generation, Index, NodeId, Offset, PartitionId, Position, SessionKey, SessionRef,
@@ -242,8 +242,21 @@ impl ClientRequest {
     /// replaces a member whose data directory is lost. The core then does the rest by itself (see
     /// [`ConsistentCore::progress`](crate::ConsistentCore::progress)). Until the node is a member, the response is
     /// `MembersUnchanged`, which says whether to retry.
+    ///
+    /// The response may describe the node as an earlier request has found it, up to five seconds ago.
+    /// [`Admin::replace`](crate::Admin::replace) has no such delay.
     pub fn admit(node: NodeId, address: impl Into<Address>, replace: bool) -> ClientRequest {
-        ClientRequest::new(Request::Admin(Admin::Admit { node, address: address.into(), replace }))
+        ClientRequest::admit_as(AdmissionId::default(), node, address.into(), replace)
+    }
+
+    /// Like [`Self::admit`], but shares what the leader finds at `address` only with the requests of `admission`.
+    pub(crate) fn admit_as(
+        admission: AdmissionId,
+        node: NodeId,
+        address: Address,
+        replace: bool,
+    ) -> ClientRequest {
+        ClientRequest::new(Request::Admin(Admin::Admit { node, address, replace, admission }))
     }
 
     /// Transfers the partition's leadership to `to`, or to the most suitable voter if `to` is `None`. The response

@@ -25,8 +25,8 @@ use tidelog_node::EngineError;
 use tidelog_node::internal::address_book::AddressBook;
 use tidelog_node::internal::bootstrap::Hello;
 use tidelog_node::internal::transport::{
-    ClientRef, ClientTransport, Congestion, MembershipTransport, PeerMessage, PeerShard, PeerTransport,
-    QueueLevel, ShardHeartbeat, Transport, TransportEvent, Work,
+    ClientRef, ClientTransport, Congestion, LookupId, MembershipTransport, PeerMessage, PeerShard,
+    PeerTransport, QueueLevel, ShardHeartbeat, Transport, TransportEvent, Work,
 };
 use tidelog_node::internal::wal_epochs::PeerEpochs;
 use tidelog_protocol::{Response, Traffic};
@@ -463,9 +463,9 @@ impl MembershipTransport for NetTransport {
         self.clients.gate.set_map(map);
     }
 
-    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
+    fn probe(&mut self, io: &mut dyn Io, lookup: LookupId, address: Address) {
         let is_advertised = false; // the address comes from the operator
-        self.peers.probe_for_admission(io, node, address, is_advertised);
+        self.peers.probe_for_admission(io, lookup, address, is_advertised);
     }
 
     fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {

@@ -19,8 +19,8 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::request::{Request, Response, Write};
 use tidelog::internal::transport::{
-    ClientRef, ClientTransport, MembershipTransport, PeerMessage, PeerShard, PeerTransport, Transport,
-    TransportEvent,
+    ClientRef, ClientTransport, LookupId, MembershipTransport, PeerMessage, PeerShard, PeerTransport,
+    Transport, TransportEvent,
 };
 use tidelog::internal::wal_epochs::PeerEpochs;
 use tidelog::internal::{InboxReceiver, Node, Options, TickOutcome};
@@ -83,7 +83,7 @@ impl MembershipTransport for MailboxTransport {
     fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
     fn record_durable(&mut self, _: u64, _: u64) {}
     fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::reads::Address) {}
+    fn probe(&mut self, _: &mut dyn Io, _: LookupId, _: tidelog::reads::Address) {}
     fn report_violation(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
     fn on_excluded(&mut self, _: &mut dyn tidelog_io::Io) {}
 }

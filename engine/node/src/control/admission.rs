@@ -6,7 +6,8 @@
 //! follows the registry: it connects to the new node, accepts its connections, and advertises its address to clients.
 //!
 //! The incarnation of a data directory is never revealed to clients, so the leader has to look it up itself. The
-//! operator's command retries until the lookup has completed.
+//! operator's command retries until the lookup has completed. Each call of the operator has lookups of its own, because
+//! an earlier lookup may have found the directory that the call is meant to replace.
 //!
 //! A *forced recovery* is an operator's restart of a partition that has lost its quorum, which may lose the tail of its
 //! log.
@@ -15,7 +16,7 @@ use super::view::joined_node_in;
 use super::{ClusterNodes, ReplicaView};
 use crate::model::address_book::{AddressBook, DirectoryRegistration};
 use crate::model::bootstrap::size_limit_error;
-use crate::model::transport::{DiscoveredNode, NotFound};
+use crate::model::transport::{DiscoveredNode, LookupId, NotFound};
 use crate::request::{AdminReply, InvalidReason, Reply, RequestError, Response, UnavailableReason};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +24,8 @@ use tidelog_consensus::JoinedNode;
 use tidelog_metadata::{Command, PartitionMap};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId};
 
-/// How long a successful lookup is cached before it is repeated. It must expire, because a node that is wiped in the
-/// meantime has a different data directory.
+/// How long a successful lookup is used by its call before it is repeated. It must expire, because a node that is wiped
+/// during the call has a different data directory.
 const LOOKUP_TTL: Duration = Duration::from_secs(5);
 /// The time between two lookups of a node that was not found.
 const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,14 +38,14 @@ const LOOKUPS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     /// The lookups of the nodes to admit.
-    lookups: BTreeMap<NodeId, PendingLookup>,
+    lookups: BTreeMap<LookupId, PendingLookup>,
 }
 
 /// The next step that an admission request requires.
 #[derive(PartialEq, Debug)]
 pub(crate) enum AdmissionAction {
     /// Query the node at this address for its data directory, and pass the result to [`Admission::on_lookup_result`].
-    Lookup(NodeId, Address),
+    Lookup(LookupId, Address),
     /// Append this command to the core's log.
     Record(Command),
 }
@@ -61,8 +62,8 @@ struct PendingLookup {
 
 impl Admission {
     /// Records the result of a lookup.
-    pub(crate) fn on_lookup_result(&mut self, node: NodeId, result: LookupResult) {
-        if let Some(lookup) = self.lookups.get_mut(&node) {
+    pub(crate) fn on_lookup_result(&mut self, id: LookupId, result: LookupResult) {
+        if let Some(lookup) = self.lookups.get_mut(&id) {
             lookup.result = Some(result);
         }
     }
@@ -70,7 +71,7 @@ impl Admission {
     /// Forgets the lookups of nodes that were admitted between two versions of the address book. Such a lookup may have
     /// found the directory that the admission replaced.
     pub(crate) fn on_address_book_change(&mut self, old_book: &AddressBook, new_book: &AddressBook) {
-        self.lookups.retain(|node, _| old_book.joined_node(*node) == new_book.joined_node(*node));
+        self.lookups.retain(|id, _| old_book.joined_node(id.node) == new_book.joined_node(id.node));
     }
 
     /// Admits the node at an address to the cluster, and sets `action` if a step is due. The core completes the
@@ -80,7 +81,7 @@ impl Admission {
     pub(crate) fn admit(
         &mut self,
         now: Monotonic,
-        (node, address, replace): (NodeId, &Address, bool),
+        (id, address, replace): (LookupId, &Address, bool),
         (core, map): (&impl ReplicaView, Option<&PartitionMap>),
         nodes: ClusterNodes<'_>,
         action: &mut Option<AdmissionAction>,
@@ -94,13 +95,13 @@ impl Admission {
                 address: address.map(|leader_address| leader_address.to_string()),
             });
         }
-        let (configuration, position) = (core.configuration(), core.configured_at());
+        let (node, configuration, position) = (id.node, core.configuration(), core.configured_at());
         let reject = |retryable, reason| {
             Err(RequestError::MembersUnchanged { current: position.index, retryable, reason })
         };
         let is_member = configuration.member(node).is_some();
         // A node that has left the cluster, or that a forced recovery has dropped, may rejoin with any data directory.
-        let directory = match self.identify(now, (node, address, replace || !is_member), nodes, action) {
+        let directory = match self.identify(now, (id, address, replace || !is_member), nodes, action) {
             Ok(directory) => directory,
             Err(NotFound { is_retryable: retryable, reason }) => return reject(retryable, reason),
         };
@@ -169,10 +170,11 @@ impl Admission {
     fn identify(
         &mut self,
         now: Monotonic,
-        (node, address, replace): (NodeId, &Address, bool),
+        (id, address, replace): (LookupId, &Address, bool),
         nodes: ClusterNodes<'_>,
         action: &mut Option<AdmissionAction>,
     ) -> Result<DirectoryRegistration, NotFound> {
+        let node = id.node;
         let permanent_error = |reason: String| NotFound { is_retryable: false, reason };
         if node == nodes.local_node {
             // This node needs no lookup at its own address.
@@ -191,14 +193,14 @@ impl Admission {
         let connected_directory = nodes.peers.directory(node);
         // A connected node is dialed too, because the connection to a machine that has lost power looks alive for a
         // while.
-        let DiscoveredNode { pending_directory, registration } = self
-            .look_up(now, node, address, || *action = Some(AdmissionAction::Lookup(node, address.clone())))?;
+        let DiscoveredNode { pending_directory, registration } =
+            self.look_up(now, id, address, || *action = Some(AdmissionAction::Lookup(id, address.clone())))?;
         if let Some(incarnation) = pending_directory
             && connected_directory.is_none()
             && nodes.addresses.admits(node, incarnation)
         {
             // The node was admitted and has yet to connect, or it has been wiped since, so look it up again.
-            self.lookups.remove(&node);
+            self.lookups.remove(&id);
             let reason = format!("node {node} was admitted, but is not connected to the leader yet");
             return Err(NotFound { is_retryable: true, reason });
         }
@@ -242,11 +244,11 @@ impl Admission {
     fn look_up(
         &mut self,
         now: Monotonic,
-        node: NodeId,
+        id: LookupId,
         address: &Address,
         start_lookup: impl FnOnce(),
     ) -> LookupResult {
-        let existing_lookup = self.lookups.get(&node).filter(|lookup| lookup.address == *address);
+        let existing_lookup = self.lookups.get(&id).filter(|lookup| lookup.address == *address);
         // `None` if a new lookup is needed, and `Some(None)` if a recent lookup is still waiting for its response.
         let fresh_result = existing_lookup.and_then(|lookup| {
             let age = now.since(lookup.started_at);
@@ -263,17 +265,17 @@ impl Admission {
                 self.lookups.clear();
             }
             self.lookups
-                .insert(node, PendingLookup { address: address.clone(), started_at: now, result: None });
+                .insert(id, PendingLookup { address: address.clone(), started_at: now, result: None });
             start_lookup();
         }
         let in_progress_error = || NotFound {
             is_retryable: true,
-            reason: format!("still trying to reach node {node} at {address}"),
+            reason: format!("still trying to reach node {} at {address}", id.node),
         };
         match (fresh_result.flatten(), previous_result) {
             // A permanent error is reported only once, because the operator may fix its cause and retry.
             (Some(Err(not_found)), _) if !not_found.is_retryable => {
-                self.lookups.remove(&node);
+                self.lookups.remove(&id);
                 Err(not_found)
             }
             (Some(result), _) => result,
@@ -345,7 +347,12 @@ pub(crate) fn check_members(
 mod tests {
     use super::*;
     use crate::control::fixtures::{Cluster, FakeReplica, P, address, at, ids, registration_of};
+    use tidelog_protocol::AdmissionId;
     use tidelog_types::Incarnation;
+
+    fn lookup_id(node: u64, call: u128) -> LookupId {
+        LookupId { node: NodeId(node), admission: AdmissionId(call) }
+    }
 
     /// Requests the admission of a node that is waiting with a new data directory, once before and once after its
     /// lookup completes. Returns whether the operator's command may retry after that, and the actions of both requests.
@@ -353,7 +360,7 @@ mod tests {
         let (mut admission, mut actions) = (Admission::default(), Vec::new());
         let (core, address) = (FakeReplica::leader(&[1, 2, 3]), address(node));
         let [_, response] = [0, 100].map(|ms| {
-            let (request, core) = ((NodeId(node), &address, replace), (&core, Some(cluster.map())));
+            let (request, core) = ((lookup_id(node, 1), &address, replace), (&core, Some(cluster.map())));
             let mut action = None;
             let response = admission.admit(at(ms), request, core, cluster.nodes(), &mut action);
             actions.extend(action);
@@ -361,7 +368,7 @@ mod tests {
                 pending_directory: Some(Incarnation(77)),
                 registration: registration_of(node).registration,
             };
-            admission.on_lookup_result(NodeId(node), Ok(discovered));
+            admission.on_lookup_result(lookup_id(node, 1), Ok(discovered));
             response
         });
         (matches!(response, Err(RequestError::MembersUnchanged { retryable: true, .. })), actions)
@@ -372,7 +379,7 @@ mod tests {
         let registration =
             DirectoryRegistration { incarnation: Incarnation(77), joined: true, ..registration_of(4) };
         let record = AdmissionAction::Record(Command::Admit { registration, replaces: None });
-        let lookup = AdmissionAction::Lookup(NodeId(4), address(4));
+        let lookup = AdmissionAction::Lookup(lookup_id(4, 1), address(4));
         assert_eq!(admit(&Cluster::new(3, &[]), 4, false), (true, vec![lookup, record]));
     }
 
@@ -387,6 +394,29 @@ mod tests {
         cluster.peers.on_disconnected(NodeId(3));
         assert_eq!(retryable_and_recorded(admit(&cluster, 3, false)), (false, false));
         assert_eq!(retryable_and_recorded(admit(&cluster, 3, true)), (true, true));
+    }
+
+    /// Regression test: node 3 was wiped after a call had found it running, and its connection still looked alive. The
+    /// next call reported success for the old directory.
+    #[test]
+    fn call_ignores_lookups_that_began_before_it() {
+        let (cluster, core, address) = (Cluster::new(3, &[]), FakeReplica::leader(&[1, 2, 3]), address(3));
+        let is_replaced = |admission: &mut Admission, call| {
+            let (request, core) = ((lookup_id(3, call), &address, true), (&core, Some(cluster.map())));
+            admission.admit(at(0), request, core, cluster.nodes(), &mut None).is_ok()
+        };
+        let running =
+            DiscoveredNode { pending_directory: None, registration: registration_of(3).registration };
+        // The result of the first call's lookup arrives either before or after the second call has begun.
+        for is_late in [false, true] {
+            let mut admission = Admission::default();
+            assert!(!is_replaced(&mut admission, 1));
+            if is_late {
+                assert!(!is_replaced(&mut admission, 2));
+            }
+            admission.on_lookup_result(lookup_id(3, 1), Ok(running.clone()));
+            assert!(is_replaced(&mut admission, 1) && !is_replaced(&mut admission, 2));
+        }
     }
 
     #[test]
@@ -404,7 +434,7 @@ mod tests {
     /// Regression test: an operator fixed the cause of a lookup error, and still got the same error again.
     #[test]
     fn permanent_lookup_error_is_not_cached() {
-        let (node, address) = (NodeId(3), "db3:7301".parse::<Address>().unwrap());
+        let (node, address) = (lookup_id(3, 1), "db3:7301".parse::<Address>().unwrap());
         let mut admission = Admission::default();
         // Delivers `result`, if any, and looks the node up. An error is reduced to whether it is retryable.
         let mut look_up = |ms, result: Option<LookupResult>| {

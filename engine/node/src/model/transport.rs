@@ -272,6 +272,15 @@ pub enum Work {
     Forward(usize),
 }
 
+/// Identifies the lookups of a node's data directory that are made for one call of an operator.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct LookupId {
+    /// The node to admit.
+    pub node: NodeId,
+    /// The operator's call.
+    pub admission: tidelog_protocol::AdmissionId,
+}
+
 /// A node that was reached at the address in its registration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DiscoveredNode {
@@ -327,8 +336,8 @@ pub enum TransportEvent {
     },
     /// The result of [`MembershipTransport::probe`].
     Probed {
-        /// The node.
-        node: NodeId,
+        /// The lookup that the probe was started for.
+        lookup: LookupId,
         /// The node's introduction, or the reason why it was not found.
         result: Result<DiscoveredNode, NotFound>,
     },
@@ -497,7 +506,7 @@ pub trait MembershipTransport {
     /// Applies a new partition map, which contains the permissions of clients.
     fn set_map(&mut self, _: &Arc<PartitionMap>) {}
     /// Connects to an address at which a node is waiting to be admitted, and learns that node's data directory.
-    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: Address);
+    fn probe(&mut self, io: &mut dyn Io, lookup: LookupId, address: Address);
     /// Closes the channel to a peer that violated the protocol for a partition, and sends the peer the reason.
     fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str);
     /// Closes every channel to a peer and allows no new one, because this node is excluded.
@@ -539,7 +548,7 @@ impl MembershipTransport for NoTransport {
     fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
     fn record_durable(&mut self, _: u64, _: u64) {}
     fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
+    fn probe(&mut self, _: &mut dyn Io, _: LookupId, _: Address) {}
     fn report_violation(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
     fn on_excluded(&mut self, _: &mut dyn Io) {}
 }

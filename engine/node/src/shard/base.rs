@@ -184,8 +184,8 @@ impl ShardBase {
                 self.services.modify().peer_files.peers.store(io, peer_epochs.encode())
             }
             TransportEvent::AddressUpdate(update) => shard_events.push(ShardEvent::AddressUpdate(update)),
-            TransportEvent::Probed { node, result } => {
-                self.services.modify().control.admission.on_lookup_result(node, result)
+            TransportEvent::Probed { lookup, result } => {
+                self.services.modify().control.admission.on_lookup_result(lookup, result)
             }
             TransportEvent::Up(peer) => {
                 self.network.connected.insert(peer);

@@ -17,6 +17,7 @@ use crate::mailbox::reply_to::ReplyTo;
 use crate::model::identity::ExclusionReason;
 use crate::model::options::Options;
 use crate::model::space::{ShardSpace, SpaceRequirement};
+use crate::model::transport::LookupId;
 use crate::model::transport::ReportedExclusion;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
@@ -372,13 +373,13 @@ impl ControlHost<'_> {
         }
     }
 
-    /// Handles a request to admit a node to the cluster. `request` holds the node's id, its address, and whether it
-    /// replaces an existing node.
+    /// Handles a request to admit a node to the cluster. `request` holds the node and the operator's call, the node's
+    /// address, and whether it replaces an existing node.
     pub(super) fn admit_node(
         &mut self,
         io: &mut dyn Io,
         open: &OpenWal,
-        request: (NodeId, &Address, bool),
+        request: (LookupId, &Address, bool),
     ) -> Response {
         let core = open.core().ok_or(RequestError::NoSuchPartition(PartitionId::CORE))?;
         let nodes = ClusterNodes::new(
@@ -390,7 +391,9 @@ impl ControlHost<'_> {
         let (core, mut action) = ((core, core.core().map(Core::map)), None);
         let response = self.control.admission.admit(self.clock.now, request, core, nodes, &mut action);
         match action {
-            Some(AdmissionAction::Lookup(node, address)) => self.network.transport.probe(io, node, address),
+            Some(AdmissionAction::Lookup(lookup, address)) => {
+                self.network.transport.probe(io, lookup, address)
+            }
             Some(AdmissionAction::Record(command)) => self.control.commands.push(command),
             None => {}
         }

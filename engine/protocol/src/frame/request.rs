@@ -17,8 +17,8 @@ use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX, WAIT_POLICY_BYTES};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError, padded, put_frame_head};
 use crate::{
-    Admin, Batch, COALESCED_APPENDS_MAX, Conditions, ConsistencyLevel, Export, Operation, Read, ReadToken,
-    Request, Start, Until, WaitPolicy, Write,
+    Admin, AdmissionId, Batch, COALESCED_APPENDS_MAX, Conditions, ConsistencyLevel, Export, Operation, Read,
+    ReadToken, Request, Start, Until, WaitPolicy, Write,
 };
 use bytes::Bytes;
 use core::time::Duration;
@@ -113,6 +113,9 @@ pub fn request_head(request_id: u64, request: &Request) -> (FrameKind, [u64; 5])
                 [request_id, partition.0, end.map_or(NO_END, Offset::get), part_field, chunk_field],
             )
         }
+        Request::Admin(Admin::Admit { admission: AdmissionId(id), .. }) => {
+            (FrameKind::Admin, [request_id, 0, 0, *id as u64, (id >> 64) as u64])
+        }
         Request::Admin(_) => (FrameKind::Admin, [request_id, 0, 0, 0, 0]),
         Request::Read(Read::Routes { around }) => (FrameKind::Routes, [request_id, around.0, 0, 0, 0]),
         Request::Read(Read::Query { partition, consistency, query, wait_policy }) => {
@@ -179,6 +182,17 @@ fn with_window(operation: Operation, window: u64) -> Result<Operation, WireError
         }
         (_, Ok(0)) => Ok(operation),
         _ => Err(WireError::Field("window of an operation")),
+    }
+}
+
+/// Copies the id of an admission from a frame's header into its request. The id must be 0 for all other requests.
+fn with_admission(admin: Admin, admission: AdmissionId) -> Result<Admin, WireError> {
+    match (admin, admission) {
+        (Admin::Admit { node, address, replace, .. }, _) => {
+            Ok(Admin::Admit { node, address, replace, admission })
+        }
+        (admin, AdmissionId(0)) => Ok(admin),
+        _ => Err(WireError::Field("unused fields of a request")),
     }
 }
 
@@ -474,9 +488,11 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
             }
             Request::Read(Read::Query { partition, consistency, wait_policy, query })
         }
-        FrameKind::Admin if [partition.0, field2, field3, field4] == [0; 4] => {
+        // `field3` and `field4` are the halves of an admission's id.
+        FrameKind::Admin if [partition.0, field2] == [0; 2] => {
+            let admission = AdmissionId(u128::from(field4) << 64 | u128::from(field3));
             match envelope::decode::<Admin>(ADMIN_VERSION, &payload)? {
-                (admin, []) if admin.is_valid() => Request::Admin(admin),
+                (admin, []) if admin.is_valid() => Request::Admin(with_admission(admin, admission)?),
                 _ => return Err(WireError::Field("order")),
             }
         }

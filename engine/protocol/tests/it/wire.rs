@@ -15,9 +15,10 @@ use tidelog_protocol::frame::{
     self as wire, FrameHeader, FrameKind, Rejection, RejectionCode, ServerHello, WireError,
 };
 use tidelog_protocol::{
-    Admin, AdminReply, Batch, Bounds, BusyReason, Conditions, ConsistencyLevel, Cursor, Description, Export,
-    InvalidReason, Operation, Read, ReadToken, Records, Reply, Request, RequestError, Response, SessionScope,
-    Start, TransferReason, UnavailableReason, Until, WaitPolicy, Write, WriterAcquired,
+    Admin, AdminReply, AdmissionId, Batch, Bounds, BusyReason, Conditions, ConsistencyLevel, Cursor,
+    Description, Export, InvalidReason, Operation, Read, ReadToken, Records, Reply, Request, RequestError,
+    Response, SessionScope, Start, TransferReason, UnavailableReason, Until, WaitPolicy, Write,
+    WriterAcquired,
 };
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{
@@ -351,7 +352,12 @@ prop_compose! {
             Admin::Snapshot { partition },
             Admin::Recover { partition, end, prepared: generation, retained: voters.clone() },
             Admin::Reconfigure { partition, expected_configuration: end.index, force: flag, voters, learners },
-            Admin::Admit { node, address: std::net::SocketAddr::from(address).into(), replace: flag },
+            Admin::Admit {
+                node,
+                address: std::net::SocketAddr::from(address).into(),
+                replace: flag,
+                admission: AdmissionId(u128::from(end.generation.0) << 64 | u128::from(end.index.0)),
+            },
             Admin::Drain { drained: flag },
             Admin::AcceptTime,
             Admin::Forget { partition },
@@ -596,7 +602,10 @@ fn admin_requests_match_documented_encoding() {
             },
             &[1, 20, 23, 1, 21, 0, 1],
         ),
-        (Admin::Admit { node, address: "a:1".parse().unwrap(), replace: true }, b"\x02\x15\x03a:1\x01"),
+        (
+            Admin::Admit { node, address: "a:1".parse().unwrap(), replace: true, admission: AdmissionId(0) },
+            b"\x02\x15\x03a:1\x01",
+        ),
         (Admin::Transfer { partition, to: Some(node) }, &[3, 20, 1, 21]),
         (Admin::AcceptTime, &[4]),
         (Admin::Drain { drained: true }, &[5, 1]),

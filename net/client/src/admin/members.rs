@@ -19,8 +19,7 @@ use core::pin::Pin;
 use core::task::Poll;
 use core::time::Duration;
 use tidelog_metadata::Command;
-use tidelog_protocol::AdminReply;
-use tidelog_protocol::ReplicaRole;
+use tidelog_protocol::{AdminReply, AdmissionId, ReplicaRole};
 use tidelog_types::{Address, Monotonic};
 
 /// The interval between two polls of a change in progress.
@@ -347,10 +346,11 @@ impl AdminCall {
 
     /// Admits a node, and waits until it has restored the replicas of the data directory that it `replaces`, if any.
     async fn admit(self, node: NodeId, address: Address, replaces: bool) -> Result<NodeProgress, Error> {
+        let admission = AdmissionId(self.admin.client.shared.clock.unique_id());
         self.retry(|| async {
             // The admission is repeated at each poll, because the node may lose its new data directory too, and must
             // then be admitted again.
-            self.request(ClientRequest::admit(node, address.clone(), replaces)).await?;
+            self.request(ClientRequest::admit_as(admission, node, address.clone(), replaces)).await?;
             match self.progress(node).await? {
                 progress @ NodeProgress { lost_partitions: 0, .. } => Ok(progress),
                 NodeProgress { lost_partitions: lost, partitions: total, lost_bytes, .. } => {

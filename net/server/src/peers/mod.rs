@@ -46,7 +46,7 @@ use tidelog_node::internal::bootstrap::{
     Hello, HelloOutcome, HelloRejected, validate_hello, validate_introduction,
 };
 use tidelog_node::internal::transport::{
-    AddressUpdate, Congestion, DiscoveredNode, NotFound, PeerMessage, PeerShard, QueueLevel,
+    AddressUpdate, Congestion, DiscoveredNode, LookupId, NotFound, PeerMessage, PeerShard, QueueLevel,
     ReportedExclusion, ShardHeartbeat, TransportEvent, owner, share_partition,
 };
 use tidelog_node::internal::wal_epochs::{Contradiction, PeerEpochs};
@@ -1120,16 +1120,16 @@ impl PeerNetwork {
     pub(crate) fn probe_for_admission(
         &mut self,
         io: &mut dyn Io,
-        node: NodeId,
+        lookup: LookupId,
         address: Address,
         is_advertised: bool,
     ) {
         if !self.probes.has_room_for_admission() {
             let result =
                 Err(NotFound { is_retryable: true, reason: "too many node lookups are in progress".into() });
-            return self.deferred_events.push(TransportEvent::Probed { node, result });
+            return self.deferred_events.push(TransportEvent::Probed { lookup, result });
         }
-        self.start_probe(io, ProbePurpose::Admission { node, is_advertised }, address);
+        self.start_probe(io, ProbePurpose::Admission { lookup, is_advertised }, address);
     }
 
     /// Probes the seeds for the addresses of other nodes, as long as any peer is not connected.
@@ -1268,7 +1268,8 @@ impl PeerNetwork {
             Err(reason) => return on_probe_failed(cx, purpose, &address, &reason),
         };
         match purpose {
-            ProbePurpose::Admission { node, is_advertised } => {
+            ProbePurpose::Admission { lookup, is_advertised } => {
+                let node = lookup.node;
                 let is_former_member = !hello.joined
                     && hello.node == node
                     && !self.addresses.allowlist().members.contains_key(&node);
@@ -1276,7 +1277,7 @@ impl PeerNetwork {
                     .filter(|_| is_former_member)
                     .into_iter()
                     .for_each(|former| self.trust.invite(former, cx.io.clock().now));
-                self.on_admission_response(cx, (node, is_advertised), &address, &hello);
+                self.on_admission_response(cx, (lookup, is_advertised), &address, &hello);
             }
             _ if non_member.is_some() => {
                 on_probe_failed(cx, purpose, &address, "the node at that address is not a member");
@@ -1316,11 +1317,12 @@ impl PeerNetwork {
     fn on_admission_response(
         &mut self,
         cx: &mut NetContext<'_>,
-        (node, is_advertised): (NodeId, bool),
+        (lookup, is_advertised): (LookupId, bool),
         address: &Address,
         hello: &Hello,
     ) {
         let Some(local) = &self.hello else { return };
+        let node = lookup.node;
         let result = match (validate_introduction(local, hello), hello.registration.clone()) {
             _ if node != hello.node => {
                 Err(format!("found node {} at that address, not node {node}", hello.node))
@@ -1332,14 +1334,14 @@ impl PeerNetwork {
                 Ok(DiscoveredNode { pending_directory, registration })
             }
             (Ok(_), Some(registration)) if !is_advertised && registration.is_dialable() => {
-                return self.probe_for_admission(cx.io, node, registration.address, true);
+                return self.probe_for_admission(cx.io, lookup, registration.address, true);
             }
             (Ok(_), _) => Err(format!(
                 "node {node} does not advertise a reachable address: set node.advertise on that node"
             )),
         };
         cx.events.push(TransportEvent::Probed {
-            node,
+            lookup,
             result: result.map_err(|reason| NotFound { is_retryable: false, reason }),
         });
     }

@@ -5,7 +5,7 @@
 use crate::connections::NetContext;
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog_node::internal::transport::{NotFound, TransportEvent};
+use tidelog_node::internal::transport::{LookupId, NotFound, TransportEvent};
 use tidelog_types::{Address, Monotonic, NodeId};
 
 /// The maximum number of connects in flight for probes of nodes to admit.
@@ -23,7 +23,7 @@ pub(super) const PROBE_INTERVAL_CONNECTED: Duration = Duration::from_secs(10);
 pub(crate) enum ProbePurpose {
     /// An operator wants to admit the node. `is_advertised` is set if the address is the one that the node advertises,
     /// rather than the one that the operator gave.
-    Admission { node: NodeId, is_advertised: bool },
+    Admission { lookup: LookupId, is_advertised: bool },
     /// A connected node advertises a new address, which this node verifies by connecting to it.
     DialBack(NodeId),
     /// The *seed* (a configured address of some node) at this index in the options may know the addresses of other
@@ -79,15 +79,18 @@ pub(super) fn on_probe_failed(
     reason: &str,
 ) {
     match purpose {
-        ProbePurpose::Admission { node, is_advertised } => {
+        ProbePurpose::Admission { lookup, is_advertised } => {
+            let node = lookup.node;
             let reason = match is_advertised {
                 true => format!(
                     "node {node} advertises the address {address} (node.advertise), which failed a check: {reason}"
                 ),
                 false => reason.to_owned(),
             };
-            cx.events
-                .push(TransportEvent::Probed { node, result: Err(NotFound { is_retryable: true, reason }) });
+            cx.events.push(TransportEvent::Probed {
+                lookup,
+                result: Err(NotFound { is_retryable: true, reason }),
+            });
         }
         ProbePurpose::DialBack(node)
             if cx.connections.is_new_warning(format!("node {node} at {address}"), reason) =>

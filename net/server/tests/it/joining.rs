@@ -15,6 +15,7 @@ use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{AddressUpdate, MembershipTransport, PeerMessage, ReplicaPair, Transport};
 use tidelog_metadata::{Command, Core, DirectoryRegistration, Registration};
 use tidelog_net::internal::wire::{FrameKind, PeerHello, Rejection, RejectionCode};
+use tidelog_node::internal::transport::LookupId;
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Position};
 
 /// The data directory of node 4.
@@ -123,12 +124,16 @@ fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
     }
 }
 
+fn lookup_of(node: u64) -> LookupId {
+    LookupId { node: NodeId(node), admission: Default::default() }
+}
+
 /// Makes node 1 probe `address` for `node`. Returns the node's data directory if it is waiting to be admitted, `None`
 /// if it is a member, or the reason why it was not found.
 fn probe(cluster: &mut Cluster, node: u64, address: SocketAddr) -> Result<Option<Incarnation>, String> {
     let node_1 = cluster.node(1);
     node_1.probe_results.clear();
-    node_1.net.probe(&mut node_1.io, NodeId(node), address.into());
+    node_1.net.probe(&mut node_1.io, lookup_of(node), address.into());
     cluster.until(2 * SECOND, |c| !c.nodes[&1].probe_results.is_empty());
     let (probed_node, result) = cluster.node(1).probe_results.remove(0);
     assert_eq!(probed_node, node);
@@ -248,7 +253,7 @@ fn concurrent_probes_are_bounded() {
     let address = cluster.address(4);
     let node_1 = cluster.node(1);
     for node in 10..40 {
-        node_1.net.probe(&mut node_1.io, NodeId(node), address.into());
+        node_1.net.probe(&mut node_1.io, lookup_of(node), address.into());
     }
     cluster.until(5 * SECOND, |c| c.nodes[&1].probe_results.len() == 30);
     let count_errors = |text: &str| {
@@ -289,7 +294,7 @@ fn probe_reveals_no_identity_to_unknown_listener() {
     let conn_number = cluster.raw_endpoint_mut(RAW_ENDPOINT).listen(address);
     cluster.run(SECOND / 10);
     let node_1 = cluster.node(1);
-    node_1.net.probe(&mut node_1.io, NodeId(5), address.into());
+    node_1.net.probe(&mut node_1.io, lookup_of(5), address.into());
     cluster.run(SECOND / 10);
     admit(&mut cluster, &[DIRECTORY]);
     cluster.run(SECOND / 10);

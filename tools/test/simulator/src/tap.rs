@@ -12,7 +12,7 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::request::Response;
 use tidelog::internal::transport::{
-    ClientRef, ClientTransport, Congestion, MembershipTransport, PeerBody, PeerMessage, PeerShard,
+    ClientRef, ClientTransport, Congestion, LookupId, MembershipTransport, PeerBody, PeerMessage, PeerShard,
     PeerTransport, QueueLevel, ShardHeartbeat, Transport, TransportEvent,
 };
 use tidelog::internal::wal_epochs::PeerEpochs;
@@ -358,8 +358,8 @@ impl MembershipTransport for TapTransport {
     fn set_map(&mut self, map: &std::sync::Arc<tidelog_metadata::PartitionMap>) {
         self.inner.set_map(map);
     }
-    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::reads::Address) {
-        self.inner.probe(io, node, address);
+    fn probe(&mut self, io: &mut dyn Io, lookup: LookupId, address: tidelog::reads::Address) {
+        self.inner.probe(io, lookup, address);
     }
     fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {
         self.inner.report_violation(io, peer, partition, reason);

@@ -310,9 +310,6 @@ impl TestCluster {
         &mut self,
         node: NodeId,
     ) -> tidelog::Pending<tidelog_client::placement::NodeProgress> {
-        // Real machines take longer to reboot than their peers take to notice a power loss. Until then, the leader could
-        // take the node's previous replacement for this one, and report success at once.
-        self.run_for(2 * self.configs[&node.0].replication.channel_timeout);
         self.world.wipe(node.0);
         self.configs.entry(node.0).and_modify(|config| config.joins = true);
         self.start(node);

@@ -8,6 +8,7 @@ use super::rejections::check_core_request;
 use super::router::RequestRouter;
 use crate::control::{ControlPlane, RouteTarget};
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
+use crate::model::transport::LookupId;
 use crate::request::{
     Admin, AdminReply, InvalidReason, Read, Reply, Request, RequestError, Response, Routes,
     UnavailableReason, Write,
@@ -176,8 +177,12 @@ impl AdminHandler<'_> {
         {
             return self.router.network.respond(reply_to, Err(error));
         }
-        if let Request::Admin(Admin::Admit { node, address, replace }) = &request {
-            let response = self.control_host().admit_node(io, open, (*node, address, *replace));
+        if let Request::Admin(Admin::Admit { node, address, replace, admission }) = &request {
+            let response = self.control_host().admit_node(
+                io,
+                open,
+                (LookupId { node: *node, admission: *admission }, address, *replace),
+            );
             self.send_commands(io, open);
             return self.router.network.respond(reply_to, response);
         }

@@ -564,8 +564,8 @@ impl Node {
         for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
             match event {
                 TransportEvent::Hello { hello, .. } => self.hellos.push(*hello),
-                TransportEvent::Probed { node, result } => {
-                    self.probe_results.push((node.0, result.map(|found| found.pending_directory)))
+                TransportEvent::Probed { lookup, result } => {
+                    self.probe_results.push((lookup.node.0, result.map(|found| found.pending_directory)))
                 }
                 TransportEvent::Up(peer) => {
                     assert!(!self.connected_peers.contains(&peer.node.0), "Up is reported only once");

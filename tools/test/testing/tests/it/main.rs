@@ -12,6 +12,7 @@ use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snap
 use tidelog::{ConsistencyLevel, EngineError, NodeId, PartitionId};
 use tidelog_client::Admin;
 use tidelog_client::admin::RemovalCheck;
+use tidelog_client::reads::Target;
 use tidelog_testing::{Random, Subject, TestCluster, simulate};
 
 const PARTITION: PartitionId = PartitionId(0);
@@ -227,6 +228,19 @@ fn replaced_node_may_keep_its_state() {
     cluster.replace(NodeId(3)).unwrap();
     append_and_flush(&mut cluster, &[], 1);
     assert_eq!(sum_on(&mut cluster, 3), "11");
+}
+
+/// Regression test: the leader had not noticed the second power loss yet. It took the first replacement for the second,
+/// and reported success while the node was still waiting to be admitted.
+#[test]
+fn second_replacement_in_a_row_admits_the_new_directory() {
+    let mut cluster = TestCluster::new(3, |_| Box::new(|_| None));
+    let node = NodeId(cluster.leader(PartitionId::CORE).0 % 3 + 1);
+    for _ in 0..2 {
+        cluster.replace(node).unwrap();
+        let status = cluster.run(cluster.client().status(Target::Node(node))).unwrap();
+        assert!(status.partitions.iter().any(|replica| replica.voters.contains(&node)), "{status:?}");
+    }
 }
 
 /// Regression test: a new cluster was formed on top of existing application databases, which then skipped the new
