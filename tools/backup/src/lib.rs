@@ -27,6 +27,7 @@ mod copy;
 mod create;
 #[cfg_attr(not(feature = "encryption"), path = "no_encryption.rs")]
 mod encryption;
+mod epoch_claim;
 mod error;
 mod file;
 mod history;

@@ -77,6 +77,8 @@ pub(crate) struct Plan {
     pub(crate) backup: u64,
     /// For a point-in-time restore, the number of the base backup.
     pub(crate) base_backup: Option<u64>,
+    /// The number that the next backup or prune at the destination will get.
+    pub(crate) next_number: u64,
     /// The recovery epoch of the original cluster's consistent core.
     pub(crate) recovery_epoch: RecoveryEpoch,
     /// The metadata keys and accounts, or `None` if only one log is restored.
@@ -199,7 +201,8 @@ impl Plan {
         let warnings = notices.chain(manifest.lost_partition_warnings()).chain(gaps).collect();
         Ok(Plan {
             backup,
-            base_backup: base.map(|base| base.number),
+            base_backup: base.as_ref().map(|base| base.number),
+            next_number: planner.history.next_number(),
             recovery_epoch: manifest.recovery_epoch,
             core,
             logs,

@@ -12,16 +12,17 @@
 //!
 //! 1. The cluster is compared with the plan (the logs, files and keys to restore), and [`crate::preflight`] runs the
 //!    remaining checks. Nothing has changed up to this point.
-//! 2. The consistent core enters a later recovery epoch, revoked clients are locked out, and the logs are created in
-//!    the suspended state.
+//! 2. The restore claims a later recovery epoch at the destination. The consistent core enters that epoch, revoked
+//!    clients are locked out, and the logs are created in the suspended state.
 //! 3. The catalog learns which partitions have state machines. From then on, backups and trims protect their state.
-//! 4. The partitions import their entries and enter a later recovery epoch. Their state machines install their
+//! 4. The partitions import their entries and enter the claimed epoch. Their state machines install their
 //!    snapshots.
 //! 5. The metadata keys, users, quotas and grants are written, and the logs are opened.
 //!
 //! A restore can be resumed, because the cluster's own state shows how far an earlier call got. Restoring a single log
 //! does not touch the core's recovery epoch, keys or accounts.
 
+use crate::epoch_claim::EpochClaim;
 use crate::manifest::{RECOVERY_EPOCHS_SKIPPED, SavedCore};
 use crate::nodes::ReachableNodes;
 use crate::plan::{ImportStep, LogPlan, PartitionPlan, Plan, RestoreOptions, split_into_batches};
@@ -115,7 +116,13 @@ pub async fn restore(
     let mut warnings = std::mem::take(&mut plan.warnings);
     if !options.dry_run {
         let timestamp_max = options.clamp_times.then(|| ReplicatedMs(nodes.now_ms()));
-        warnings.extend(target.execute(&plan, store, options, timestamp_max, progress).await?);
+        // A call that has opened a log has also moved the core and all partitions to the epoch of its own claim.
+        let claim = match target.was_restored {
+            true => EpochClaim::lowest(&plan),
+            false => EpochClaim::make(store, &plan).await?,
+        };
+        warnings.extend(claim.warning);
+        warnings.extend(target.execute((&plan, claim.epoch), store, options, timestamp_max, progress).await?);
     }
     let logs = plan.logs.iter().map(|LogPlan { name, spec, partitions, .. }| RestoredLog {
         name: name.clone(),
@@ -167,10 +174,17 @@ async fn execute_core_commands(client: &Client, commands: impl Iterator<Item = C
     run_concurrently(REQUESTS_MAX, commands.map(send)).await.map(drop)
 }
 
-/// Returns the operation that moves a partition well past `saved_epoch`, the recovery epoch in the backup. Several
-/// epochs are skipped, because the original cluster may have used further epochs since the backup.
-fn recovery_epoch_after(saved_epoch: RecoveryEpoch) -> Operation {
-    Operation::BeginRecoveryEpoch(RecoveryEpoch(saved_epoch.0.saturating_add(RECOVERY_EPOCHS_SKIPPED)))
+/// Moves a partition from the recovery epoch `from` to `to`. The partition needs an election for every few epochs, so
+/// a single request could time out.
+async fn advance_recovery_epoch(
+    remote: &RemotePartition,
+    from: RecoveryEpoch,
+    to: RecoveryEpoch,
+) -> Result<RecoveryEpoch> {
+    for epoch in (from.0..to.0).step_by(RECOVERY_EPOCHS_SKIPPED as usize) {
+        remote.execute(Operation::BeginRecoveryEpoch(RecoveryEpoch(epoch))).await?;
+    }
+    Ok(remote.execute(Operation::BeginRecoveryEpoch(to)).await?.recovery_epoch)
 }
 
 /// The cluster that a backup is restored into, with its catalog of logs.
@@ -239,11 +253,11 @@ impl<'a> RestoreTarget<'a> {
         })
     }
 
-    /// Executes the plan. If `timestamp_max` is set, later timestamps are lowered to it. Returns a warning if a
-    /// snapshot was not installed by any state machine.
+    /// Executes the plan, which ends in `new_epoch`. If `timestamp_max` is set, later timestamps are lowered to it.
+    /// Returns a warning if a snapshot was not installed by any state machine.
     async fn execute(
         &self,
-        plan: &Plan,
+        (plan, new_epoch): (&Plan, RecoveryEpoch),
         store: &Store,
         options: &RestoreOptions,
         timestamp_max: Option<ReplicatedMs>,
@@ -252,7 +266,7 @@ impl<'a> RestoreTarget<'a> {
         let (client, saved_core) = (self.client, plan.core.as_ref().filter(|_| !self.was_restored));
         if let Some(saved_core) = saved_core {
             let core = RemotePartition::core(client);
-            let seen = core.execute(recovery_epoch_after(plan.recovery_epoch)).await?.recovery_epoch;
+            let seen = advance_recovery_epoch(&core, plan.recovery_epoch, new_epoch).await?;
             // Unlike the log of a restored partition, the core's log does not show that this epoch began on purpose.
             core.execute(Operation::ClearAlarm { seen }).await?;
             execute_core_commands(client, saved_core.revocations()).await?;
@@ -276,7 +290,7 @@ impl<'a> RestoreTarget<'a> {
             restores.iter().map(|partition| partition.import_files(store, timestamp_max, progress)),
         )
         .await?;
-        run_concurrently(REQUESTS_MAX, restores.iter().map(PartitionRestore::finish)).await?;
+        run_concurrently(REQUESTS_MAX, restores.iter().map(|partition| partition.finish(new_epoch))).await?;
         let warnings = run_concurrently(
             REQUESTS_MAX,
             restores.iter().map(|partition| partition.await_snapshot_installed(options)),
@@ -476,13 +490,12 @@ impl<'a> PartitionRestore<'a> {
     /// epoch. The partition accepts these entries only at the planned end offset, so it cannot be opened with records
     /// missing. It enters the backup's own recovery epoch before it skips ahead, so that positions from that epoch stay
     /// valid.
-    async fn finish(&self) -> Result<()> {
+    async fn finish(&self, new_epoch: RecoveryEpoch) -> Result<()> {
         if let Some(compaction) = self.plan.compaction() {
             self.remote.execute(Operation::Compact(compaction)).await?;
         }
         self.remote.import(&split_into_batches(&self.plan.trailing_entries(), self.plan.offsets())).await?;
-        self.remote.execute(Operation::BeginRecoveryEpoch(self.plan.recovery_epoch())).await?;
-        self.remote.execute(recovery_epoch_after(self.plan.recovery_epoch())).await.map(drop)
+        advance_recovery_epoch(&self.remote, self.plan.recovery_epoch(), new_epoch).await.map(drop)
     }
 
     /// Waits until the snapshot is installed. If no state machine installed it and the options allow that, returns a

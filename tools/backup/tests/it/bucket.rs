@@ -37,6 +37,8 @@ pub(crate) struct State {
     outage_ends_at: Monotonic,
     /// Whether every deletion is acknowledged at once but takes effect only later.
     pub(crate) delays_deletions: bool,
+    /// Whether every mutation is denied.
+    pub(crate) is_read_only: bool,
 }
 
 fn no_response() -> Error {
@@ -52,8 +54,13 @@ impl FaultyBucket {
         seed: u64,
     ) -> (FaultyBucket, Destination) {
         let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let state =
-            State { rng, in_flight: BTreeMap::new(), outage_ends_at: Monotonic(0), delays_deletions: false };
+        let state = State {
+            rng,
+            in_flight: BTreeMap::new(),
+            outage_ends_at: Monotonic(0),
+            delays_deletions: false,
+            is_read_only: false,
+        };
         let bucket = FaultyBucket {
             objects: reliable.objects.clone(),
             cluster: cluster.client().cluster(),
@@ -109,6 +116,9 @@ impl FaultyBucket {
     /// Sends a mutation. If the request fails on its way, the mutation stays in flight, and the test may apply it
     /// later.
     async fn mutate(&self, mutation: Mutation) -> Result<Option<PutResult>> {
+        if self.state().is_read_only {
+            return Err(Error::PermissionDenied { path: mutation.0.into(), source: "read-only".into() });
+        }
         // A mutation without a payload is a deletion.
         let (id, is_delayed_deletion) =
             (self.random_below(u64::MAX), mutation.1.is_none() && self.state().delays_deletions);

@@ -8,6 +8,7 @@
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
 //! batches, of three records each, and the record size in bytes.
 
+use crate::bucket::FaultyBucket;
 use crate::harness::{
     Destination, SECOND, append_batches, assert_fails_with, create_log, log_content, no_state_machines,
     open_log, single_log, start_cluster,
@@ -141,6 +142,83 @@ fn positions_and_versions_issued_after_backup_are_invalid_after_restore() {
         assert!(target.run(target.client().consistent_core().put("key", "new")).ok() > last_lost_version);
         source = target;
     }
+}
+
+/// Regression test: every restore arrived at the same recovery epoch. The second cluster issued the fencing tokens and
+/// versions of the first again, and accepted the first one's positions for different records.
+#[test]
+fn second_restore_invalidates_tokens_and_positions_of_first() {
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    let saved_position = source.run(log.append("saved")).unwrap().end();
+    (0..2).for_each(|_| _ = destination.back_up(&mut source));
+    let (mut lost_positions, mut previous_epochs) = (Vec::new(), [0; 3]);
+    // The operator restores the newest backup twice, and then falls back to the older one.
+    for (target_age_secs, backup) in [(5, 2), (6, 2), (7, 1)] {
+        let mut target = start_cluster(3, target_age_secs, no_state_machines);
+        let options = RestoreOptions { backup: Some(backup), ..RestoreOptions::default() };
+        assert_eq!(destination.restore(&mut target, options).unwrap().warnings, [""; 0]);
+        let (log, core) = (open_log(&mut target, "default"), target.client().consistent_core());
+        let new_position = target.run(log.append("new")).unwrap().end();
+        target.run(log.set_cursor("reader", saved_position)).unwrap();
+        for lost_position in &lost_positions {
+            assert_eq!(
+                target.run(log.set_cursor("reader", *lost_position)).unwrap_err(),
+                RequestError::Diverged { from: saved_position.offset }
+            );
+        }
+        lost_positions.push(new_position);
+        let numbers = [
+            target.run(core.put("key", "new")).unwrap(),
+            target.run(core.lease("disk", 60 * SECOND)).unwrap().unwrap().token(),
+            target.run(log.acquire_writer()).unwrap().fence().unwrap().token,
+        ];
+        // The high 16 bits are the recovery epoch. The others depend on how much the cluster has done.
+        let epochs = numbers.map(|number| number >> 48);
+        assert!(epochs.iter().zip(previous_epochs).all(|(new, old)| *new > old), "{epochs:?}");
+        previous_epochs = epochs;
+    }
+}
+
+/// A restore that only tests the backups, while the original cluster continues, must not use up recovery epochs.
+#[test]
+fn restore_ignores_restores_from_before_its_backup() {
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    create_log(&mut source, "orders", LogOptions::until_trimmed());
+    for name in ["first", "second"] {
+        destination.back_up(&mut source);
+        destination.restore(&mut source, single_log("orders", name)).unwrap();
+        let copy = open_log(&mut source, name);
+        assert_eq!(source.run(copy.describe()).unwrap().bounds.recovery_epoch, RecoveryEpoch(8));
+    }
+}
+
+#[test]
+fn restore_from_read_only_destination_warns_and_passes_recorded_restores() {
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    create_log(&mut source, "orders", LogOptions::until_trimmed());
+    destination.back_up(&mut source);
+    destination.restore(&mut source, single_log("orders", "first")).unwrap();
+    let (bucket, read_only) = FaultyBucket::wrap(&destination, &source, 0);
+    bucket.state().is_read_only = true;
+    let warnings = read_only.restore(&mut source, single_log("orders", "second")).unwrap().warnings;
+    assert!(matches!(&warnings[..], [only] if only.contains("cannot record this restore")), "{warnings:?}");
+    let copy = open_log(&mut source, "second");
+    assert_eq!(source.run(copy.describe()).unwrap().bounds.recovery_epoch, RecoveryEpoch(16));
+}
+
+#[test]
+fn restore_is_rejected_if_recovery_epochs_are_used_up() {
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    create_log(&mut source, "orders", LogOptions::until_trimmed());
+    destination.back_up(&mut source);
+    destination.set_file("restores/2-32761", Some(bytes::Bytes::new()));
+    assert_fails_with(
+        destination.restore(&mut source, single_log("orders", "copy")),
+        "delete place/restores",
+    );
+    let logs = source.run(source.client().cluster().list_logs()).unwrap();
+    assert!(logs.iter().all(|log| log.name != "copy"), "{logs:?}");
 }
 
 #[test]

@@ -78,7 +78,8 @@ impl Model {
         // A cluster of one node, with an age of 0 s.
         let mut target = start_cluster(1, 0, no_state_machines);
         let options = RestoreOptions { backup: Some(backup), clamp_times: true, ..Default::default() };
-        let restored = destination.restore(&mut target, options).unwrap();
+        // A restore leaves a file at its destination, so it uses a copy.
+        let restored = destination.copy().restore(&mut target, options).unwrap();
         let key = target.run(target.client().consistent_core().get("change")).unwrap().unwrap();
         let change = usize::from_le_bytes(key.value.try_into().unwrap());
         assert!(change >= min_change, "backup {backup} is missing a change from before it began");
