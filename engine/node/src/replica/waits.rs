@@ -16,6 +16,9 @@ pub(crate) fn stall_reason(local_replica: &PartitionReplica, now: Monotonic) -> 
     if is_hung || local_replica.machine().is_blocked() || local_replica.machine().stall().is_some() {
         return Some("its state machine is not applying entries");
     }
+    if local_replica.replica.has_gap() {
+        return Some("this node is missing records that were never trimmed, so it must be replaced");
+    }
     let since = local_replica.replicator.uncommitted_since()?;
     (now.since(since) >= COMMIT_STALL_THRESHOLD)
         .then_some("its entries are not being written by a majority of voters")

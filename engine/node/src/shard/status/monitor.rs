@@ -357,11 +357,6 @@ impl Monitor {
                 "shard {shard} has corrupt snapshots or metadata files; files not yet replaced: {corrupt_files}"
             ));
         }
-        if let Some(id) = self.scan.last.gap {
-            return Some(format!(
-                "the log of partition {id} is missing retained records on this node; replace the node"
-            ));
-        }
         self.corruption_at.filter(|at| now.since(*at) < CORRUPTION_ALARM_DURATION)?;
         Some(format!(
             "shard {shard} had corruption, but no corrupt entries or files remain; corruptions found since startup: {}",

@@ -34,8 +34,6 @@ pub(in crate::shard) struct ScanResult {
     pub(in crate::shard) stuck: Option<(PartitionId, &'static str)>,
     /// The first partition that this shard leads and that has reached its quota, with that quota.
     pub(in crate::shard) at_quota: Option<(PartitionId, u64)>,
-    /// The first partition whose log [begins after its log start](Replica::has_gap).
-    pub(in crate::shard) gap: Option<PartitionId>,
     /// The first partition that may have given up records.
     pub(in crate::shard) possible_loss: Option<(PartitionId, PossibleLoss)>,
     /// Whether a replica has not caught up since startup, although it has a leader or may soon learn of one.
@@ -107,7 +105,6 @@ impl ScanResult {
         let (log, members, local_node) = (replica.log(), replica.configuration(), replica.member().node);
         self.replicas.all += 1;
         self.replicas.corrupt_entries += log.corrupt_entries();
-        self.gap = self.gap.or(replica.has_gap().then_some(id));
         self.possible_loss = self.possible_loss.or(replica.state().possible_loss().map(|loss| (id, loss)));
         self.corrupt_snapshots += u64::from(local.machine().is_snapshot_corrupt());
         if replica.status().is_long_leaderless(now) {
