@@ -299,7 +299,7 @@ configuration! {
         balance_after: Duration = Node, Time(ms(0), TEN_YEARS), Literal("1min");
 
         /// With "on", a leader sends an entry only once it is durable on its own disk. Partitions with three or more
-        /// voters then recover from a power loss of all nodes without an operator. The cost is latency, because an
+        /// voters then need no new recovery epoch after a power loss of all nodes. The cost is latency, because an
         /// append waits for two consecutive writes instead of one. Set it on all nodes.
         leader_first: Switch = Node, Switch, Literal("off");
 

@@ -177,7 +177,8 @@ fn replica_whose_log_begins_after_the_log_start_campaigns_last() {
     assert_eq!([None, Some(8), Some(9)].map(|log_start| replica(log_start).has_gap()), [true, true, false]);
     let campaigns_at_first_timeout = |mut replica: Replica| {
         let mut effects = Effects::default();
-        replica.tick(Clock { now: replica.status().campaign_at.unwrap(), ..Clock::default() }, &mut effects);
+        let now = replica.status().campaign_at.unwrap();
+        replica.tick(Clock { now, ..Clock::default() }, &mut effects);
         !effects.send_now.is_empty()
     };
     assert_eq!(

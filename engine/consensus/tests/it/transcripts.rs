@@ -530,6 +530,11 @@ impl Interpreter {
             }
             ["damaged", expected] => expect_eq("damaged", expected, node.replica().log().corrupt_entries()),
             ["suspect", expected] => expect_eq("suspect", expected, node.replica().log().suspect_entries()),
+            ["applied", expected] => expect_eq(
+                "applied",
+                expected,
+                node.machine.as_ref().ok_or("there is no state machine")?.applied,
+            ),
             ["applicable", expected] => {
                 expect_eq("applicable", expected, last_applicable(node.replica().watermarks()))
             }
@@ -658,8 +663,10 @@ transcripts! {
     late_reply
     late_vote
     leader_leaves
+    leader_pauses_while_follower_declines_entries
     leader_process_ended
     leader_reopened
+    leader_with_unapplied_corruption_steps_down
     learner_becomes_a_voter
     leases
     log_start
@@ -689,6 +696,7 @@ transcripts! {
     removed_replica_does_not_disrupt
     removed_replica_with_shard_heartbeats
     repair_below_pending_low_water_mark
+    repair_does_not_wait_for_an_offline_peer
     repair_skips_unavailable_entries
     replicated_time
     restarted_voter_withholds_vote
@@ -710,6 +718,7 @@ transcripts! {
     snapshot_point_carries_its_own_configuration
     snapshot_point_is_installed
     snapshot_point_preserves_committed_entries
+    snapshot_replaces_no_retained_entry
     stale_leader
     stale_rejection_after_acknowledgement
     stale_round
@@ -718,6 +727,10 @@ transcripts! {
     stalled_replica_campaigns_last
     sticky_leader
     suspect_entry_is_truncated
+    torn_tail_is_given_up
+    torn_tail_is_kept_before_a_configuration
+    torn_tail_is_kept_if_committed
+    torn_tail_waits_for_every_member
     transfer
     transfer_is_aborted
     transfer_is_rejected

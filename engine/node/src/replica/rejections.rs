@@ -6,8 +6,8 @@ use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{BusyReason, InvalidReason, RequestError, SessionScope, UnavailableReason};
 use std::time::Duration;
 use tidelog_consensus::{NUMBERED_FENCES_MAX, Rejection, Replica, SESSIONS_MAX};
-use tidelog_types::Offset;
 use tidelog_types::limits::CURSORS_MAX;
+use tidelog_types::{Offset, PartitionId};
 
 /// The error that writers get during a leadership transfer. The retry delay is the typical duration of the last stage
 /// of a planned transfer.

@@ -14,7 +14,6 @@ use crate::batch::frozen::BatchExtent;
 use crate::batch::layout::{RecordClass, RecordShape};
 use crate::batch::spans::EntrySpan;
 use crate::format::Boundary;
-use crate::index::span::{EntryLocation, LookupSpan};
 use crate::scan::salvage::lost_entries_range;
 use crate::segment::allocator::SegmentAllocator;
 use crate::segment::end_mark::EndMark;

@@ -28,10 +28,6 @@ impl RetentionView<'_> {
         self.machine().map_or(snapshot_mark, |machine| machine.flushed(snapshot_mark))
     }
 
-    pub(crate) fn is_corrupt(&self) -> bool {
-        self.replica.log().is_corrupt()
-    }
-
     /// A range of corrupt entries that no peer can supply. See [`tidelog_consensus::RepairPlanner::unrepairable`].
     pub(crate) fn unrepairable(&self) -> Option<CorruptRange> {
         self.repairer.planner.unrepairable(self.replica)
