@@ -218,7 +218,14 @@ impl RepairPlanner {
             return replica.most_urgent_repair();
         }
         let first_range = replica.next_range_to_repair(Index(1))?;
-        let range_from = |index| replica.next_range_to_repair(index).unwrap_or(first_range);
+        // The most urgent entry gets requests of its own, because a response is about the first requested entry.
+        let most_urgent = replica.most_urgent_repair()?.first;
+        let range_from = |index| {
+            let range = replica.next_range_to_repair(index).unwrap_or(first_range);
+            let last =
+                if range.first < most_urgent { range.last.min(most_urgent.prev()) } else { range.last };
+            CorruptRange { last, ..range }
+        };
         let mut range = range_from(self.current_range_from);
         let all_sources_asked =
             range.first == self.current_range_from && self.attempts >= replica.repair_sources().len();

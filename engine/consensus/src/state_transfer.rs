@@ -65,7 +65,7 @@ impl StateTransfer<'_> {
         } else if replica.environment().missing_state {
             machine.applied.max(Index(1))
         } else {
-            machine.failed_at.or_else(|| self.last_lost_entry(replica, machine))?
+            machine.failed_at.or_else(|| self.first_lost_entry(replica, machine))?
         };
         // An in-memory state survives a restart only through a snapshot with a snapshot mark, and that mark never moves
         // back.
@@ -73,11 +73,11 @@ impl StateTransfer<'_> {
         Some(first_unreachable.max(snapshot_mark))
     }
 
-    /// If the state machine needs corrupt entries that no peer has supplied, returns the last of them.
+    /// If the state machine needs corrupt entries that no peer has supplied, returns the first of them.
     #[inline]
-    fn last_lost_entry(self, replica: &Replica, machine: MachineProgress) -> Option<Index> {
+    fn first_lost_entry(self, replica: &Replica, machine: MachineProgress) -> Option<Index> {
         let lost_range = replica.log().is_corrupt().then(|| self.repairs.unavailable(replica))??;
-        (machine.applied < lost_range.last).then_some(lost_range.last)
+        (machine.applied < lost_range.last).then(|| lost_range.first.max(machine.applied.next()))
     }
 
     /// Whether a fetched snapshot must wait because the entries that it covers are still being replicated to this log.
@@ -116,6 +116,14 @@ impl StateTransfer<'_> {
         Installation::MarkPending
     }
 
+    /// Returns the committed entry that a request for a snapshot names. A peer that has forgotten the commit in a restart
+    /// [learns it again](Input::Committed) from this, and can then apply the entries up to `required_index`. A later
+    /// entry would not do, because the peer may have no entry of its generation.
+    pub fn committed_entry(replica: &Replica, required_index: Index) -> Position {
+        let index = required_index.min(replica.watermarks().high_water);
+        replica.log().generation_at(index).map_or(Position::ZERO, |generation| Position::new(index, generation))
+    }
+
     /// Returns the replicas from which to request a snapshot, with the leader first.
     pub fn sources(replica: &Replica) -> Vec<Member> {
         let mut sources = replica.repair_sources();
@@ -123,16 +131,14 @@ impl StateTransfer<'_> {
         sources
     }
 
-    /// Returns how many leading entries of an append a replica accepts while it is missing its state. No commit may
-    /// depend on such a replica, so it accepts only committed entries, and the leader resends the others.
+    /// Returns how many leading entries of an append a replica accepts while it is missing its state. The commit of a new
+    /// append must not depend on such a replica, so it accepts only committed entries, and the leader resends the others.
     ///
-    /// A replica that once had the state also accepts the entries up to the leader's first entry of its generation.
-    /// Until that entry is committed, the leader may know of too few commits to provide a snapshot.
-    pub fn accepted_count(replica: &Replica, append: &Append, entries: &[EntryMeta]) -> usize {
-        let once_had_state = replica.log().snapshot().index >= replica.log().snapshot_point().index;
+    /// It also accepts the entries up to the leader's first entry of its generation. Until that entry is committed, a
+    /// leader that has restarted may know of too few commits to provide a snapshot.
+    pub fn accepted_count(append: &Append, entries: &[EntryMeta]) -> usize {
         let is_accepted = |entry: &&EntryMeta| {
-            entry.position.index <= append.high_water
-                || (once_had_state && entry.prev_generation < append.generation)
+            entry.position.index <= append.high_water || entry.prev_generation < append.generation
         };
         entries.iter().take_while(is_accepted).count()
     }

@@ -345,8 +345,12 @@ impl<S: DerivedState> Raft<S> {
     ) {
         let (start, last_removed) = (point.start, self.log.snapshot_point().index);
         let has_entry = self.log.contains(start);
-        // Never drop an entry that is visible to readers.
-        let is_allowed = start.index <= last_removed || start.index < point.snapshot_meta.log_start;
+        // Never drop an entry that is visible to readers. A peer that retains its entries has removed them only for a
+        // committed log start, even if both replicas have forgotten that commit in a restart.
+        let own_log_start =
+            if self.log.derived().retains_entries() { self.log.log_starts().highest() } else { Index::ZERO };
+        let is_allowed =
+            start.index <= last_removed || start.index < point.snapshot_meta.log_start.max(own_log_start);
         let is_useful = self.log.has_removed_unknown_entries()
             || self.log.corrupt_from(Index(1)).is_some_and(|first_corrupt| first_corrupt <= start.index);
         let is_needed =

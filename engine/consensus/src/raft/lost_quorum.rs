@@ -37,7 +37,7 @@ use super::election::Votes;
 use super::{DerivedState, Raft, RoleState};
 use crate::codec::NUMBER_MAX;
 use crate::raft::effects::{Effects, Outgoing};
-use crate::raft::membership::{Member, Reconfiguration};
+use crate::raft::membership::{Configuration, Member, Reconfiguration};
 use crate::raft::message::{ImmediateMessage, Message};
 use core::time::Duration;
 use std::sync::Arc;
@@ -244,6 +244,21 @@ impl<S: DerivedState> Raft<S> {
         }
     }
 
+    /// Returns this replica's identity under `configuration`. Only the entry of a recovery records that the chosen replica
+    /// has become a new member, so after corruption of that entry the replica learns it from a repair or a snapshot. No
+    /// other entry that adds a member is the first of its generation.
+    pub(super) fn member_under(&self, configuration: &Configuration) -> Member {
+        let generation_at = |index| self.log.generations().remembered_generation(index);
+        let is_recovered = |listed: &Member| {
+            let Position { index, generation } = listed.added_at;
+            listed.added_at > self.member().added_at
+                && generation_at(index) == Some(generation)
+                && (index == Index(1)
+                    || generation_at(index.prev()).is_some_and(|before| before < generation))
+        };
+        configuration.member(self.settings.node).filter(is_recovered).unwrap_or(self.member())
+    }
+
     /// Makes a leader adopt the later `generation`, as if a peer had sent it. The leader therefore steps down, and an
     /// ordinary election follows.
     pub(crate) fn jump_to_generation(&mut self, clock: Clock, generation: Generation, effects: &mut Effects) {
@@ -273,7 +288,7 @@ impl<S: DerivedState> Raft<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{Configuration, fixtures};
+    use crate::raft::fixtures;
 
     /// Regression: a recovery retained two former voters on top of the maximum number of learners. The node could not
     /// decode that entry, and never started again.

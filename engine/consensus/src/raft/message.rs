@@ -104,6 +104,12 @@ pub enum ImmediateMessage {
         /// The transfer's sequence number, copied from the request.
         transfer: u64,
     },
+    /// The sender has won the election of `generation`, but must resolve a corrupt entry before it leads. The receiver
+    /// adopts the generation, so that its reports about that entry count, and postpones its own campaign.
+    Elected {
+        /// The sender's generation (durable since its election).
+        generation: Generation,
+    },
 }
 
 /// A message that asserts local state, such as a vote or an acknowledgement. It is sent only once its ticket is durable
@@ -315,6 +321,7 @@ impl Message {
             Message::Immediate(message) => match message {
                 ImmediateMessage::PreVote { generation, .. }
                 | ImmediateMessage::PreVoteReply { generation, .. }
+                | ImmediateMessage::Elected { generation }
                 | ImmediateMessage::EntriesLost { generation, .. }
                 | ImmediateMessage::Heartbeat { generation, .. }
                 | ImmediateMessage::SnapshotPoint { generation, .. }

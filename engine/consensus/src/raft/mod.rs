@@ -357,6 +357,9 @@ impl<S: DerivedState> Raft<S> {
             Message::Immediate(ImmediateMessage::TransferRejected { generation, transfer }) => {
                 self.on_transfer_rejected(from.node, generation, transfer, effects);
             }
+            Message::Immediate(ImmediateMessage::Elected { generation }) => {
+                self.on_peer_elected(clock, generation, effects)
+            }
             Message::Immediate(ImmediateMessage::EntriesLost { generation, confirmed }) => {
                 self.on_entries_lost(from.node, generation, confirmed, effects);
             }

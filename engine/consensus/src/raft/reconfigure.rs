@@ -79,7 +79,7 @@ impl<S: DerivedState> Raft<S> {
     }
 
     fn switch_configuration(&mut self, now: Monotonic, newest: Arc<Configuration>) {
-        self.membership = self.membership.with_configuration(self.membership.local(), newest).into();
+        self.membership = self.membership.with_configuration(self.member_under(&newest), newest).into();
         if let Some(acked_indexes) = &mut self.previously_acked {
             acked_indexes.set_members(self.membership.peer_members(), |_| Index::ZERO);
         }

@@ -25,10 +25,10 @@
 //! Consensus-Based Storage", FAST 2018.)
 
 use super::{DerivedState, Raft, RoleState};
-use crate::raft::effects::{Effects, LogOpKind};
+use crate::raft::effects::{Effects, LogOpKind, Outgoing};
 use crate::raft::log::corruption::CorruptRange;
 use crate::raft::membership::Member;
-use crate::raft::message::{AssertingMessage, Entries, MissingReason, MissingReport};
+use crate::raft::message::{Entries, ImmediateMessage, MissingReason, MissingReport};
 use tidelog_types::{Clock, EntryMeta, Generation, Index, Position, RecordKind, Ticket};
 
 /// The number of election timeouts for which an elected candidate waits for its generation to become durable on the
@@ -87,6 +87,9 @@ impl<S: DerivedState> Raft<S> {
     /// committed, although no peer can tell it so. *Suspect* entries (corrupt entries that may be part of a torn write)
     /// are left out, because they may never have been durable.
     pub(super) fn sole_member_high_water(&self) -> Index {
+        if self.log.configured_at().index > self.tickets.durable_index() {
+            return self.log.high_water(); // a crash would bring the other members back
+        }
         let first_suspect = self.log.corruption().suspect_from(self.log.high_water().next());
         first_suspect.map_or(self.tickets.durable_index(), Index::prev).max(self.log.high_water())
     }
@@ -336,19 +339,32 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Lets an elected candidate wait for a member whose report does not count yet, because the candidate's generation
-    /// is not durable there. Repeating the vote request announces that generation to a learner or to a voter that has
-    /// missed it, and keeps the other voters from campaigning. Otherwise the faster members could begin one generation
-    /// after another, and the slowest would never report in the current one.
+    /// is not durable there. The announcement tells that generation to a learner or to a voter that has missed it, and
+    /// keeps the other voters from campaigning. Otherwise the faster members could begin one generation after another,
+    /// and the slowest would never report in the current one.
     fn await_slow_member(&mut self, clock: Clock, effects: &mut Effects) {
         let RoleState::Candidate { reports: Some(reports), .. } = &self.state else { return };
         if clock.now.since(reports.elected_at) >= self.settings.election_timeout * SLOW_MEMBER_TIMEOUTS {
             return;
         }
         self.reset_election_timer(clock);
-        let request =
-            AssertingMessage::Vote { generation: self.generation, last: self.log.last(), by_transfer: false };
-        for to in self.repair_sources() {
-            self.send_after_ticket(to, Ticket(0), request.clone(), effects);
+        let message = ImmediateMessage::Elected { generation: self.generation };
+        effects
+            .send_now
+            .extend(self.repair_sources().into_iter().map(|to| Outgoing { to, message: message.clone() }));
+    }
+
+    /// Handles the announcement of an elected candidate. The replica casts no vote, because a vote would end its wait
+    /// for a [recovery](super::lost_quorum).
+    pub(super) fn on_peer_elected(&mut self, clock: Clock, generation: Generation, effects: &mut Effects) {
+        if self.excluded || generation < self.generation {
+            return;
+        }
+        if generation > self.generation {
+            self.save_hard_state(clock, generation, None, effects);
+        }
+        if !self.is_leader() {
+            self.reset_election_timer(clock);
         }
     }
 }

@@ -114,7 +114,7 @@ fn replica_state_matches_documented_example() {
         read_le(&bytes, offset - 8, 8)
     };
     let mut take = |count: usize| (0..count).map(|_| next()).collect::<Vec<u64>>();
-    assert_eq!(take(3), [4, 3, 2], "version, generation, vote");
+    assert_eq!(take(3), [5, 3, 2], "version, generation, vote");
     assert_eq!(take(2), [4, 1006], "high-water mark, time");
     assert_eq!(take(4), [3, 1, 1, 8], "snapshot, snapshot point, last entry");
     assert_eq!(take(5), [2, 1, 1, 4, 3], "generations");
@@ -138,6 +138,7 @@ fn replica_state_matches_documented_example() {
     assert_eq!(take(5), [2, 4, 4, 7, 8], "corrupt ranges");
     assert_eq!(take(3), [1, 7, 8], "suspect ranges, which may be part of a torn write");
     assert_eq!(take(1), [0], "no corrupt entry is known to be a trim");
+    assert_eq!(take(1), [0], "no suspect entry is known to be torn");
     assert_eq!(take(3), [1, 7, 8], "ranges with unknown contents");
     assert_eq!(take(1), [0], "sessions: nothing pruned");
     assert_eq!(take(13), [6, 1, 1001, 2, 1002, 3, 1003, 4, 1004, 5, 1005, 6, 1006], "the log's timestamps");

@@ -601,7 +601,8 @@ fn run_transcript(name: &str) {
                 .iter()
                 .map(|p| format!("  {}->{} {}", p.from, p.to, show(p)))
                 .collect();
-            panic!("{}\n{reason}\non the wire:\n{}", interpreter.world.event, wire.join("\n"));
+            let nodes = interpreter.world.show_nodes();
+            panic!("{}\n{reason}\n{nodes}\non the wire:\n{}", interpreter.world.event, wire.join("\n"));
         }
     }
     assert!(expectations > 0, "{name}.txt expects nothing");
@@ -650,6 +651,7 @@ transcripts! {
     follower_reads
     follower_reads_across_restart
     follower_reads_and_a_deposed_leader
+    follower_without_state_helps_a_restarted_leader
     freshness
     helical_corruption
     joint_check_quorum
@@ -698,6 +700,7 @@ transcripts! {
     repair_below_pending_low_water_mark
     repair_does_not_wait_for_an_offline_peer
     repair_skips_unavailable_entries
+    repaired_recovery_entry_restores_the_identity
     replicated_time
     restarted_voter_withholds_vote
     retransmission_backs_off
@@ -719,6 +722,7 @@ transcripts! {
     snapshot_point_is_installed
     snapshot_point_preserves_committed_entries
     snapshot_replaces_no_retained_entry
+    snapshot_request_names_an_entry_that_the_peer_has
     stale_leader
     stale_rejection_after_acknowledgement
     stale_round
@@ -726,6 +730,7 @@ transcripts! {
     stalled_leader_transfers
     stalled_replica_campaigns_last
     sticky_leader
+    survivor_keeps_waiting_for_a_torn_recovery
     suspect_entry_is_truncated
     torn_tail_is_given_up
     torn_tail_is_kept_before_a_configuration

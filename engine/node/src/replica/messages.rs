@@ -4,6 +4,7 @@
 //! commit). To *step* the protocol is to pass a message to the Raft state machine, which returns *effects* to execute.
 
 use super::PartitionReplica;
+use super::apply::Machine;
 use super::context::Context;
 use super::members::{StateCopies, local_copy, nodes_to_ask_about_removal};
 use super::ports::{Peers, ReceivedSnapshotMessage};
@@ -75,6 +76,11 @@ impl PartitionReplica {
             PeerBody::Snapshot(message) => {
                 if let SnapshotMessage::Fetch { committed, .. } = message {
                     self.handle(cx, Input::Committed(from, committed));
+                    // A state on disk has applied only committed entries, and no snapshot of it can be taken until the
+                    // log knows that again.
+                    if let Some(applied) = self.applier.machine().and_then(Machine::unverified_position) {
+                        self.handle(cx, Input::Committed(from, applied));
+                    }
                 }
                 cx.outbox.push_snapshot_message(ReceivedSnapshotMessage {
                     partition: self.id,

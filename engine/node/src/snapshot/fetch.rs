@@ -400,10 +400,7 @@ impl FetchJob {
             let resumable_source = self.source.filter(|(node, _)| *node == to.node);
             let (covered, offset) = resumable_source
                 .map_or((Position::ZERO, 0), |(_, covered)| (covered, self.verifier.offset()));
-            let (log, high_water) = (replica.replica().log(), replica.watermarks().high_water);
-            let committed = log
-                .generation_at(high_water)
-                .map_or(Position::ZERO, |generation| Position::new(high_water, generation));
+            let committed = StateTransfer::committed_entry(replica.replica(), min_index);
             let fetch = SnapshotMessage::Fetch { covered, offset, min_index, committed };
             cx.network.peers().send_snapshot(replica.replica(), *to, fetch, Vec::new());
         }

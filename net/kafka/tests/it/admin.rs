@@ -45,6 +45,8 @@ fn election_returns_leadership_to_preferred_leader_and_is_never_unclean() {
         (harness.log(), harness.call(1, &metadata_request(TOPIC)).topics[0].partitions[0].replicas.clone());
     let [preferred, other, third] = replicas[..] else { panic!("{replicas:?}") };
     for topics in [Some(single_partition(0)), None] {
+        // A new leader accepts a transfer once its peers have reported their disks' health.
+        harness.wait(SECOND);
         harness.run(log.transfer_leadership(Some(NodeId(other as u64)))).unwrap();
         let response = harness.call(third, &election_request(PREFERRED, topics));
         let topic = response.topics.iter().find(|topic| topic.name == TOPIC).unwrap();

@@ -78,7 +78,7 @@ fn rare_messages_match_documented_encoding() {
     let (generation, first, other_generation) = (Generation(20), Index(21), Generation(22));
     let (last, requested_at) = (Position::new(first, other_generation), tidelog_types::Monotonic(20));
     let vote_reply = AssertingMessage::VoteReply { generation, granted: true, wall: WallMs(23) };
-    let messages: [(PeerBody, &[u8]); 18] = [
+    let messages: [(PeerBody, &[u8]); 19] = [
         (immediate(ImmediateMessage::PreVote { generation, last }), &[0, 0, 0, 20, 21, 22]),
         (immediate(ImmediateMessage::PreVoteReply { generation, granted: true }), &[0, 0, 1, 20, 1]),
         (immediate(ImmediateMessage::SnapshotPoint { generation, round: 23 }), &[0, 0, 3, 20, 23]),
@@ -86,6 +86,7 @@ fn rare_messages_match_documented_encoding() {
         (immediate(ImmediateMessage::Removed { entry: last }), &[0, 0, 6, 21, 22]),
         (immediate(ImmediateMessage::TransferLeadership { generation, transfer: 23 }), &[0, 0, 9, 20, 23]),
         (immediate(ImmediateMessage::TransferRejected { generation, transfer: 23 }), &[0, 0, 10, 20, 23]),
+        (immediate(ImmediateMessage::Elected { generation }), &[0, 0, 11, 20]),
         (PeerBody::Raft(Message::Asserting(vote_reply)), &[0, 1, 1, 20, 1, 23]),
         (repair(RepairMessage::Fetched { generation, first, count: 23 }), &[1, 1, 20, 21, 23]),
         (repair(RepairMessage::FetchSnapshotPoint { removed: first }), &[1, 2, 21]),
@@ -214,6 +215,7 @@ fn all_messages(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bo
         immediate(I::Removed { entry: last }),
         immediate(I::TransferLeadership { generation, transfer: a }),
         immediate(I::TransferRejected { generation, transfer: a }),
+        immediate(I::Elected { generation }),
         immediate(I::ReadIndex { run_id: a, number: b }),
         immediate(I::ReadIndexReply { generation, run_id: a, number: b, index }),
         immediate(I::SnapshotPoint { generation, round }),

@@ -75,11 +75,11 @@ fn play_events(scenario: &Scenario, events: &[Event]) -> (Vec<String>, Option<St
     (lines, failure)
 }
 
+/// Plays a transcript. Returns its failure, if any, followed by the state of the nodes at that moment.
 fn play_lines(lines: &[String]) -> Option<String> {
-    failure_of(|| {
-        let mut interpreter = Interpreter::new();
-        lines.iter().try_for_each(|line| interpreter.play(line))
-    })
+    let mut interpreter = Interpreter::new();
+    let failure = failure_of(|| lines.iter().try_for_each(|line| interpreter.play(line)))?;
+    Some(format!("{failure}\n{}", interpreter.world.show_nodes()))
 }
 
 /// Removes as many items as it can while `still_fails` holds (Zeller's delta debugging).
@@ -156,6 +156,6 @@ fn lines_of_a_seed_replay_without_errors() {
     for seed in 0..50 {
         let (scenario, events) = events::draw(seed);
         let (lines, failure) = play_events(&scenario, &events);
-        assert_eq!(play_lines(&lines), failure, "seed {seed}");
+        assert_eq!((failure, play_lines(&lines)), (None, None), "seed {seed}");
     }
 }

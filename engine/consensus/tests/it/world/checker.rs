@@ -161,8 +161,8 @@ impl Checker {
         self.fences.retain(|(_, index), _| *index <= last);
         self.expired_sessions.retain(|_, index| *index <= last);
         self.models.truncate(last);
-        self.log_start =
-            self.committed.values().map(|(entry, _)| log_start_of(entry)).max().unwrap_or_default();
+        // A lost log start may already have removed entries.
+        self.log_start = self.log_start.min(last.next());
         last
     }
 
@@ -661,6 +661,7 @@ impl Checker {
             Message::Immediate(
                 ImmediateMessage::Heartbeat { generation, .. }
                 | ImmediateMessage::TransferLeadership { generation, .. }
+                | ImmediateMessage::Elected { generation }
                 | ImmediateMessage::EntriesLost { generation, .. },
             ) => {
                 check_leader_vote(*generation);

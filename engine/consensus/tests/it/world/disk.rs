@@ -108,8 +108,6 @@ pub struct Disk {
     torn: BTreeSet<u64>,
     /// The first step in `journal` that no later write has proven to be durable.
     unproven_from: usize,
-    /// Whether the log's beginning is a snapshot point whose bytes are corrupt.
-    has_corrupt_snapshot_point: bool,
     /// The metadata of the snapshot files, by the last entry that they cover.
     snapshots: BTreeMap<Position, Vec<u8>>,
     /// The last entry that a snapshot point on this disk has reported as committed.
@@ -265,7 +263,6 @@ impl Disk {
             DiskOp::SnapshotPoint { start, retains_entries, is_snapshot, encoded, .. } => {
                 let point = SnapshotPoint::decode(encoded).expect("the snapshot point is valid");
                 self.covered_to = self.covered_to.max(point.covered_to().index);
-                self.has_corrupt_snapshot_point = false;
                 self.corrupt.retain(|i| *retains_entries && *i > start.index.0);
                 self.low_water = self.low_water.max(start.index.next());
                 if *is_snapshot {
@@ -322,10 +319,6 @@ impl Disk {
         self.torn.contains(&index.0)
     }
 
-    pub fn has_corrupt_snapshot_point(&self) -> bool {
-        self.has_corrupt_snapshot_point
-    }
-
     /// Whether the newest copy of a durable entry is corrupt.
     pub fn is_corrupt(&self, index: Index) -> bool {
         self.corrupt.contains(&index.0)
@@ -375,7 +368,6 @@ impl Disk {
         // Skip snapshot points that came with a snapshot, because the snapshot file has the same contents.
         let is_snapshot_point = |op: &DiskOp| matches!(op, DiskOp::SnapshotPoint { is_snapshot: false, .. });
         let step = self.journal.iter().rposition(is_snapshot_point);
-        self.has_corrupt_snapshot_point |= step.is_some();
         step.is_some_and(|step| self.corrupt_locations.insert((step, 0)))
     }
 
@@ -412,7 +404,6 @@ impl Disk {
                 }
                 DiskOp::SnapshotPoint { is_snapshot: false, .. } if is_next_torn() => {
                     self.corrupt_locations.insert((step, 0));
-                    self.has_corrupt_snapshot_point = true;
                 }
                 _ => {}
             }

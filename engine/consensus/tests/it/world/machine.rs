@@ -3,7 +3,7 @@
 
 use super::World;
 use tidelog_consensus::{Input, Installation, MachineProgress, Replica, SnapshotMeta, StateTransfer};
-use tidelog_types::{Index, NodeId, Position};
+use tidelog_types::{Index, NodeId};
 
 /// The kind of the simulated partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -151,14 +151,18 @@ impl World {
         }
     }
 
-    /// Whether node `id` has a state machine that a restart could restore from the node's own disk.
-    pub fn has_state(&self, id: u64) -> bool {
+    /// Returns the last entry of the state from which a restart of node `id` would continue with its own log, or `None`
+    /// if the node cannot restore its state machine by itself.
+    pub fn stored_state(&self, id: u64) -> Option<Index> {
         let node = self.node(id);
-        node.machine.as_ref().is_some_and(|machine| {
-            let snapshot = Some(node.disk.snapshot.index).filter(|mark| *mark > machine.lost_snapshot);
-            let stored = if machine.is_on_disk { machine.applied } else { Index::ZERO };
-            stored.max(snapshot.unwrap_or_default()).next() >= node.disk.low_water
-        })
+        let machine = node.machine.as_ref()?;
+        let snapshot = Some(node.disk.snapshot.index).filter(|mark| *mark > machine.lost_snapshot);
+        let on_disk = if machine.is_on_disk { machine.applied } else { Index::ZERO };
+        Some(on_disk.max(snapshot.unwrap_or_default())).filter(|stored| stored.next() >= node.disk.low_water)
+    }
+
+    pub fn has_state(&self, id: u64) -> bool {
+        self.stored_state(id).is_some()
     }
 
     /// If node `id` needs a peer's snapshot, returns the lowest index that the snapshot must cover.
@@ -177,13 +181,15 @@ impl World {
         if !self.node(peer).replica.as_ref().is_some_and(is_source) {
             return true;
         }
-        let high_water = replica.watermarks().high_water;
-        let committed =
-            Position::new(high_water, replica.log().generation_at(high_water).unwrap_or_default());
         let requester = replica.member();
-        self.input(peer, &[], |replica, clock, effects| {
-            replica.handle(clock, Input::Committed(requester, committed), effects)
-        });
+        // As in a shard, the peer also counts the last entry of its own state as committed.
+        let applied = self.node(peer).machine.as_ref().and_then(|machine| self.checker.committed_entry(machine.applied));
+        let applied = applied.map(|entry| entry.meta.position);
+        for committed in applied.into_iter().chain([StateTransfer::committed_entry(replica, required_index)]) {
+            self.input(peer, &[], |replica, clock, effects| {
+                replica.handle(clock, Input::Committed(requester, committed), effects)
+            });
+        }
         let Some(source) = &self.node(peer).replica else { return true };
         if self.usable_snapshot(peer) >= required_index.max(source.watermarks().low_water.prev()) {
             let download = self.node(peer).disk.snapshot_meta().map(|meta| Box::new((NodeId(peer), meta)));
@@ -226,6 +232,15 @@ impl World {
 
     /// Takes the next step of the transfer of a snapshot, if node `id` needs one. It can reach only `nodes`.
     pub(super) fn poll_state_transfer(&mut self, id: u64, nodes: &[u64]) {
+        // As in a shard, a leader whose state machine cannot serve transfers its leadership.
+        if self
+            .node(id)
+            .replica
+            .as_ref()
+            .is_some_and(|replica| replica.is_leader() && replica.environment().missing_state)
+        {
+            self.transfer(id, None);
+        }
         if self.required_snapshot_index(id).is_none() {
             return;
         }

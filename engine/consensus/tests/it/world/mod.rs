@@ -646,7 +646,7 @@ impl World {
         let Some(replica) = &node.replica else { return };
         if replica.environment().missing_state {
             if let Message::Immediate(ImmediateMessage::Append(append)) = &mut message {
-                metas.truncate(StateTransfer::accepted_count(replica, append, &metas));
+                metas.truncate(StateTransfer::accepted_count(append, &metas));
                 append.count = metas.len() as u64;
             }
         } else if snapshot_point.is_some() && node.machine.is_some() && replica.status().snapshot_mark_pending
@@ -672,7 +672,7 @@ impl World {
     }
 
     /// Gives up the committed entries after `keep`, which node `id` is about to truncate, if the guarantees allow that:
-    /// the first of them is torn on every member that has it, and the node has begun a new recovery epoch.
+    /// the first of them is torn on every member that has it, no state machine has applied it, and the node has begun a new recovery epoch.
     fn excuse_torn_tail(&mut self, id: u64, keep: Position) {
         let (disk, replica) = (&self.node(id).disk, self.replica(id));
         let index = keep.index.next();
@@ -687,8 +687,11 @@ impl World {
                 && members.contains(Member { node: NodeId(**id), added_at: node.disk.added_at })
         };
         let mut holders = self.nodes.iter().filter(is_member).map(|(_, node)| &node.disk);
+        let mut machines = self.nodes.iter().filter(is_member).filter_map(|(_, node)| node.machine.as_ref());
+        let is_applied = !replica.is_sole_member() && machines.any(|machine| machine.applied >= index);
         let newest = self.checker.committed_entry(self.checker.committed_index()).unwrap_or(entry);
-        if holders.all(|disk| disk.entry(index) != Some(entry) || disk.is_torn(index))
+        if !is_applied
+            && holders.all(|disk| disk.entry(index) != Some(entry) || disk.is_torn(index))
             && replica.generation().recovery_epoch() > newest.meta.position.generation.recovery_epoch()
         {
             let retained = disk.log()[..usize::try_from(keep.index.0).unwrap()].to_vec();

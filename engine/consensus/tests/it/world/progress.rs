@@ -69,7 +69,7 @@ impl World {
             if elapsed >= EXCUSED_TIMEOUT && self.has_excuse(nodes) {
                 return Ok(false);
             } else if elapsed >= RECOVERY_TIMEOUT {
-                return Err(format!("{failure}\n{}", self.show_nodes()));
+                return Err(failure.to_owned());
             }
             if elapsed >= EXCUSED_TIMEOUT {
                 // A shard takes a snapshot and removes old entries when that is the way past a corrupt entry.
@@ -108,7 +108,7 @@ impl World {
             if !replicas.any(|replica| replica.intact_range(index, index, generation).is_some())
                 && !self.disks(nodes).any(is_corrupt)
             {
-                return Err(format!("no replica has the retained entry {index}\n{}", self.show_nodes()));
+                return Err(format!("no replica has the retained entry {index}"));
             }
         }
         Ok(())
@@ -148,15 +148,6 @@ impl World {
     fn has_excuse(&self, nodes: &[u64]) -> bool {
         let is_recovery_unfinished =
             || self.disks(nodes).any(|disk| disk.hard_state.1 == Some(NodeId::NOBODY));
-        let members = self.checker.committed_configuration();
-        let voters = Vec::from_iter(
-            members
-                .voters()
-                .iter()
-                .filter(|node| self.has_member(nodes, &members, **node))
-                .map(|node| node.0),
-        );
-        let has_lost_state = self.kind.has_state_machine() && !voters.iter().any(|id| self.has_state(*id));
         let has_lost_entry = || {
             self.disks(nodes).any(|disk| {
                 disk.corrupt_indexes()
@@ -165,9 +156,54 @@ impl World {
         };
         !self.is_quorum(nodes)
             || is_recovery_unfinished()
-            || has_lost_state
-            || self.disks(&voters).all(Disk::has_corrupt_snapshot_point)
+            || nodes.iter().any(|id| self.has_lost_state(nodes, *id) || self.has_lost_effects(nodes, *id))
             || has_lost_entry()
+    }
+
+    /// Whether node `id` needs a peer's snapshot, and none of `nodes` can bring its own state that far.
+    fn has_lost_state(&self, nodes: &[u64], id: u64) -> bool {
+        let node = self.node(id);
+        let is_readable = |index: Index| {
+            let has_intact = |disk: &Disk| index >= disk.low_water && !disk.is_corrupt(index);
+            self.disks(nodes).any(|disk| has_intact(disk) && disk.entry(index) == node.disk.entry(index))
+        };
+        let required = node.disk.low_water.prev().max(node.disk.snapshot.index);
+        let can_reach_required = |peer| {
+            self.stored_state(peer)
+                .is_some_and(|stored| (stored.0 + 1..=required.0).map(Index).all(is_readable))
+        };
+        node.machine.is_some()
+            && !can_reach_required(id)
+            && !self.peers_with(nodes, id, required).any(can_reach_required)
+    }
+
+    /// Whether node `id` has removed an entry whose effect it no longer knows, and none of `nodes` can supply it.
+    fn has_lost_effects(&self, nodes: &[u64], id: u64) -> bool {
+        let last_removed = self.node(id).disk.low_water.prev();
+        self.has_unknown_entry(id, last_removed)
+            && !self.peers_with(nodes, id, last_removed).any(|peer| self.knows_effects(peer, last_removed))
+    }
+
+    fn has_unknown_entry(&self, id: u64, last: Index) -> bool {
+        let first_unknown =
+            self.node(id).replica.as_ref().and_then(|replica| replica.log().unknown_from(Index(1)));
+        first_unknown.is_some_and(|first| first <= last)
+    }
+
+    /// Whether node `id` can supply the effects of the entries up to `last`. After it has taken a snapshot point, it
+    /// must first receive the entry whose state that carried.
+    fn knows_effects(&self, id: u64, last: Index) -> bool {
+        let disk = &self.node(id).disk;
+        !self.has_unknown_entry(id, last) && disk.log().len() as u64 >= disk.covered_to.0
+    }
+
+    /// Returns the members among `nodes` whose logs match that of node `id` up to `index`.
+    fn peers_with(&self, nodes: &[u64], id: u64, index: Index) -> impl Iterator<Item = u64> {
+        let members = self.checker.committed_configuration();
+        nodes.iter().copied().filter(move |peer| {
+            self.has_member(nodes, &members, NodeId(*peer))
+                && self.node(*peer).disk.entry(index) == self.node(id).disk.entry(index)
+        })
     }
 
     /// Whether `nodes` can neither repair a corrupt entry, nor do without it.
@@ -179,7 +215,17 @@ impl World {
         let members = Vec::from_iter(nodes.iter().copied().filter(is_member));
         let holders = || self.disks(&members).filter(|disk| disk.entry(index) == Some(entry));
         // A replica that has removed the entry supplies a snapshot point or a snapshot instead.
-        if holders().any(|disk| !disk.is_corrupt(index) && !disk.has_corrupt_snapshot_point()) {
+        let can_supply = |id: &u64| {
+            let disk = &self.node(*id).disk;
+            configurations.iter().all(|members| self.has_member(nodes, members, NodeId(*id)))
+                && disk.entry(index) == Some(entry)
+                && if index < disk.low_water {
+                    self.knows_effects(*id, index)
+                } else {
+                    !disk.is_corrupt(index)
+                }
+        };
+        if members.iter().any(can_supply) {
             return false;
         }
         if self.checker.committed_entry(index) == Some(entry) || entry.meta.kind == RecordKind::Configuration
@@ -217,7 +263,7 @@ impl World {
     }
 
     /// Describes the nodes, for a failure message.
-    fn show_nodes(&self) -> String {
+    pub fn show_nodes(&self) -> String {
         let show = |(id, node): (&u64, &super::Node)| {
             let Some(replica) = &node.replica else { return format!("  node {id} has no running replica") };
             let log = Vec::from_iter(node.disk.log().iter().map(|entry| {

@@ -39,14 +39,12 @@ impl World {
             }
             self.make_durable(id, usize::MAX);
         }
-        let is_not_newer = |id: &u64| *id != chosen && self.replica(*id).log().last() <= end;
+        let is_not_newer = |id: &u64| {
+            *id != chosen && self.replica(*id).log().last().max(self.node(*id).disk.added_at) <= end
+        };
         let learners = Vec::from_iter(survivors.iter().copied().filter(is_not_newer));
         let retained = self.node(chosen).disk.log()[..usize::try_from(end.index.0).unwrap()].to_vec();
         self.give_up_all_but(&retained);
-        // The other survivors leave the partition, and the operator deletes their replicas.
-        for id in survivors.into_iter().filter(|id| *id != chosen && !learners.contains(id)) {
-            self.reset_replica(id, None);
-        }
         matches!(self.recover_alone(chosen, prepared.0, &learners), Some(Ok(_)))
     }
 
@@ -74,6 +72,12 @@ impl World {
     /// Records that the committed entries outside `retained` are lost.
     pub(super) fn give_up_all_but(&mut self, retained: &[StoredEntry]) {
         let last_retained = self.checker.give_up_all_but(retained);
+        // A node does not start with a state that has applied a lost entry, so the operator empties that state.
+        for machine in self.nodes.values_mut().filter_map(|node| node.machine.as_mut()) {
+            if machine.applied > last_retained {
+                machine.applied = Index::ZERO;
+            }
+        }
         self.reads.values_mut().for_each(|(min_index, _)| *min_index = last_retained.min(*min_index));
     }
 

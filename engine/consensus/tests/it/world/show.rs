@@ -64,6 +64,7 @@ pub fn show(packet: &Packet) -> String {
                     position(snapshot_point.covered_to())
                 )
             }
+            ImmediateMessage::Elected { generation } => format!("elected g{generation}"),
             ImmediateMessage::EntriesLost { generation, confirmed } => {
                 format!("lost g{generation} {}", position(*confirmed))
             }

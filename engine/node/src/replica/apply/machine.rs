@@ -295,6 +295,11 @@ impl Machine {
         snapshot_mark > self.unusable_snapshot.0 && snapshot_mark >= log_floor.max(self.applied)
     }
 
+    /// The last entry of an opened state, while the log has yet to confirm it.
+    pub(crate) fn unverified_position(&self) -> Option<Position> {
+        self.unverified_entry.map(|state| state.position)
+    }
+
     pub(crate) fn is_opening(&self) -> bool {
         self.is_on_disk.is_none() && !self.is_halted()
     }

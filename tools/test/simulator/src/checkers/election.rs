@@ -371,6 +371,7 @@ impl ElectionChecker {
             }
             Message::Immediate(
                 ImmediateMessage::Append(tidelog_consensus::Append { generation, .. })
+                | ImmediateMessage::Elected { generation }
                 | ImmediateMessage::EntriesLost { generation, .. }
                 | ImmediateMessage::Heartbeat { generation, .. }
                 | ImmediateMessage::SnapshotPoint { generation, .. }

@@ -539,6 +539,7 @@ impl FrameForger<'_> {
                 generation,
                 transfer: self.random.below(3),
             }),
+            14 if self.random.coin() => Message::Immediate(ImmediateMessage::Elected { generation }),
             14 => Message::Immediate(ImmediateMessage::TransferRejected {
                 generation,
                 transfer: self.random.below(3),

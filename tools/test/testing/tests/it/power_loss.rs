@@ -191,8 +191,8 @@ fn cut_power_repeatedly(partitions: usize, leader_first: Option<&'static str>) -
     for seed in 0..losses / LOSSES_PER_CLUSTER {
         let (mut harness, mut random) = (Harness::new(seed, partitions, leader_first), Random::new(seed));
         for _ in 0..LOSSES_PER_CLUSTER {
-            let writers = if partitions == 1 { [1, 16, 64][random.below(3) as usize] } else { partitions };
-            harness.append_records(writers, 2 * writers + 1);
+            let writers = [1, 16, 64, 128][random.below(4) as usize];
+            harness.append_records(writers, partitions + writers + random.below(2 * writers as u64) as usize);
             harness.run_until(Duration::from_micros(random.below(1000)), |_| None::<()>);
             epochs_by_loss.push(harness.survive_power_loss());
         }
