@@ -28,6 +28,7 @@ enum Kind {
     Start,
     Durable,
     Crash,
+    RestartAll,
     PowerLoss,
     Hints,
     Checkpoint,
@@ -46,6 +47,7 @@ enum Kind {
     Fence,
     Read,
     Trim,
+    TrimAndRelease,
     Compact,
     Transfer,
     Members,
@@ -55,7 +57,7 @@ enum Kind {
 
 /// Each kind, with the percentage of the seeds that draw it and its highest weight in such a seed. A seed with few kinds
 /// goes deep into their interactions (Groce et al., "Swarm Testing", ISSTA 2012).
-const KINDS: [(Kind, u64, u64); 36] = [
+const KINDS: [(Kind, u64, u64); 38] = [
     (Kind::Append, 100, 6),
     (Kind::Settle, 100, 4),
     (Kind::Run, 100, 3),
@@ -72,6 +74,7 @@ const KINDS: [(Kind, u64, u64); 36] = [
     (Kind::MessageSize, 30, 1),
     (Kind::Durable, 50, 5),
     (Kind::Crash, 70, 4),
+    (Kind::RestartAll, 40, 2),
     (Kind::PowerLoss, 35, 2),
     (Kind::Hints, 60, 2),
     (Kind::Checkpoint, 30, 2),
@@ -86,7 +89,8 @@ const KINDS: [(Kind, u64, u64); 36] = [
     (Kind::Session, 25, 4),
     (Kind::Fence, 15, 3),
     (Kind::Read, 20, 3),
-    (Kind::Trim, 70, 3),
+    (Kind::Trim, 50, 3),
+    (Kind::TrimAndRelease, 60, 2),
     (Kind::Compact, 20, 3),
     (Kind::Transfer, 25, 2),
     (Kind::Members, 30, 3),
@@ -156,7 +160,7 @@ pub(super) fn draw(seed: u64) -> (Scenario, Vec<Event>) {
             kinds.extend(std::iter::repeat_n(kind, 1 + dice.below(weight_max) as usize));
         }
     }
-    let voters = dice.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
+    let voters = dice.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 5, 6, 7]);
     let spares = if kinds.contains(&Kind::Members) { dice.below(3) } else { 0 };
     let kind = dice.pick(&["log", "log", "machine", "machine", "disk-machine", "core"]);
     let nodes = Vec::from_iter(1..=voters + spares);
@@ -175,6 +179,9 @@ pub(super) fn draw(seed: u64) -> (Scenario, Vec<Event>) {
     let event_count = 15 + dice.below(130);
     let mut events = vec![Event { kind: Kind::Elect, details: dice.0.next_u64() }];
     events.extend((0..event_count).map(|_| Event { kind: dice.pick(&kinds), details: dice.0.next_u64() }));
+    if dice.percent(50) {
+        events.push(Event { kind: Kind::RestartAll, details: dice.0.next_u64() });
+    }
     (scenario, events)
 }
 
@@ -260,6 +267,7 @@ impl Scenario {
                 }
                 lines
             }
+            Kind::RestartAll => for_group("restart"),
             Kind::PowerLoss => self.power_loss(world, &mut dice, leader),
             Kind::Hints if dice.percent(50) => vec!["hints none".to_owned()],
             Kind::Hints => vec![format!("hints {node} {}", dice.pick(&["none", "all"]))],
@@ -293,6 +301,14 @@ impl Scenario {
                 }
             }
             Kind::Release => for_group("release"),
+            // After these steps, the nodes outside the group need a snapshot point or a snapshot.
+            Kind::TrimAndRelease if world.is_up(leader) => {
+                let settle = vec![format!("settle {}", among())];
+                let append = self.request(world, &mut dice, Kind::Append, leader);
+                let trim = self.request(world, &mut dice, Kind::Trim, leader);
+                let steps = [append, trim, for_group("snapshot"), for_group("release")];
+                steps.into_iter().flat_map(|step| [step, settle.clone()]).flatten().collect()
+            }
             Kind::FetchSnapshot if dice.percent(50) => for_group("install"),
             Kind::FetchSnapshot if world.kind.has_state_machine() => {
                 let others = group.iter().filter(|other| **other != peer && group.contains(&peer));
