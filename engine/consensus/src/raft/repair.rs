@@ -323,6 +323,11 @@ impl<S: DerivedState> Raft<S> {
         if report.durable_generation < self.generation && report.reason != MissingReason::Unusable {
             return self.await_slow_member(clock, effects);
         }
+        // A recovery commits the entries of the chosen log without the earlier voters, so their denials prove nothing.
+        let configured_at = self.log.configured_at();
+        if configured_at.generation.recovery_epoch() > entry.generation.recovery_epoch() {
+            return;
+        }
         // Only the voters as of that entry can deny it, not those that were added later.
         let Some((_, configuration)) = self.configuration_at(entry.index) else { return };
         let RoleState::Candidate { reports: Some(reports), .. } = &mut self.state else { return };

@@ -627,6 +627,7 @@ macro_rules! transcripts {
 
 transcripts! {
     acknowledgement_waits_for_the_repair
+    applied_state_counts_as_committed
     candidate_installs_a_snapshot
     check_quorum
     configuration_is_truncated
@@ -682,6 +683,7 @@ transcripts! {
     new_voters_cannot_deny_older_entries
     next_leader_ends_a_joint_configuration
     offsets_after_corruption
+    old_voters_cannot_deny_a_recovered_entry
     orphaned_replica_is_replaced
     pre_vote
     probe_below_follower_snapshot_point
@@ -702,6 +704,7 @@ transcripts! {
     repair_skips_unavailable_entries
     repaired_recovery_entry_restores_the_identity
     replicated_time
+    restarted_leader_supplies_a_snapshot_point
     restarted_voter_withholds_vote
     retransmission_backs_off
     rolled_back_between_leaderships
