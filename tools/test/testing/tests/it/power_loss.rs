@@ -190,7 +190,10 @@ fn cut_power_repeatedly(partitions: usize, leader_first: Option<&'static str>) -
     let mut epochs_by_loss = Vec::new();
     for seed in 0..losses / LOSSES_PER_CLUSTER {
         let (mut harness, mut random) = (Harness::new(seed, partitions, leader_first), Random::new(seed));
+        // On slow disks, the replicas are more often writing the same entries at the same time.
+        let flush_delay = Duration::from_millis([0, 2][random.below(2) as usize]);
         for _ in 0..LOSSES_PER_CLUSTER {
+            NODES.into_iter().for_each(|node| harness.world.slow_flushes(node, flush_delay));
             let writers = [1, 16, 64, 128][random.below(4) as usize];
             harness.append_records(writers, partitions + writers + random.below(2 * writers as u64) as usize);
             harness.run_until(Duration::from_micros(random.below(1000)), |_| None::<()>);
