@@ -121,7 +121,10 @@ impl StateTransfer<'_> {
     /// entry would not do, because the peer may have no entry of its generation.
     pub fn committed_entry(replica: &Replica, required_index: Index) -> Position {
         let index = required_index.min(replica.watermarks().high_water);
-        replica.log().generation_at(index).map_or(Position::ZERO, |generation| Position::new(index, generation))
+        replica
+            .log()
+            .generation_at(index)
+            .map_or(Position::ZERO, |generation| Position::new(index, generation))
     }
 
     /// Returns the replicas from which to request a snapshot, with the leader first.

@@ -85,7 +85,7 @@ impl<S: DerivedState> Raft<S> {
             return None;
         }
         let start = Position::new(start, self.log.generation_at(start)?);
-        let configuration = self.configuration_at(start.index)?;
+        let configuration = self.configuration_at(start.index);
         let snapshot_meta = self.log.snapshot_meta_at(state_index, self.membership.initial())?;
         let log_start = self.log.log_starts().committed().min(start.index.next());
         // Only entries from a faulty leader can make the encoding exceed the size limit.

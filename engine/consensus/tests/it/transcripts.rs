@@ -608,6 +608,19 @@ fn run_transcript(name: &str) {
     assert!(expectations > 0, "{name}.txt expects nothing");
 }
 
+/// A log remembers only its newest configurations, so its leader may not know the one at the log start.
+#[test]
+fn replica_catches_up_after_many_membership_changes() {
+    let mut interpreter = Interpreter::new();
+    let mut play = |lines: &str| lines.split(", ").for_each(|line| interpreter.play(line).expect(line));
+    play("nodes 3 spare 0 kind log seed 1, elect 1 among 1 2 3, crash 3 after 0, propose 1 a, propose 1 b");
+    play("settle 1 2, trim 1 1, settle 1 2, release 1, settle 1 2");
+    for _ in 0..40 {
+        play("change 1 voters 1,2 learners 3, settle 1 2, change 1 voters 1 learners 2,3, settle 1 2");
+    }
+    play("expect progress among 1 2 3");
+}
+
 macro_rules! transcripts {
     ($($name:ident)*) => {
         $(#[test] fn $name() { run_transcript(stringify!($name)); })*
@@ -724,6 +737,7 @@ transcripts! {
     snapshot_point_carries_its_own_configuration
     snapshot_point_is_installed
     snapshot_point_preserves_committed_entries
+    snapshot_point_without_a_configuration
     snapshot_replaces_no_retained_entry
     snapshot_request_names_an_entry_that_the_peer_has
     stale_leader

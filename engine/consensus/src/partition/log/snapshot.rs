@@ -204,7 +204,8 @@ mod tests {
         log.commit(Index(9000));
         let meta = log.snapshot_meta_at(Index(9000), &Arc::new(Configuration::new(vec![NodeId(1)]))).unwrap();
         let start = Position::new(Index(4000), Generation(4000));
-        let bytes = SnapshotPoint::new(start, Index(1), meta.configuration.clone(), meta.clone()).encode();
+        let bytes =
+            SnapshotPoint::new(start, Index(1), Some(meta.configuration.clone()), meta.clone()).encode();
         let mut variable_parts = Vec::new();
         (0..2).for_each(|_| meta.configuration().encode(&mut variable_parts));
         meta.data.sessions.encode(&mut variable_parts);

@@ -5,8 +5,9 @@
 //! replica read it. The log then cannot tell the membership from there on, until the entry is repaired or a later
 //! configuration is known.
 //!
-//! Committed configurations are forgotten when the start of the log has passed them, or when there are more than
-//! [`RETAINED_MAX`].
+//! Committed configurations are forgotten when the start of the log has passed them, when there are more than
+//! [`RETAINED_MAX`], or when a snapshot stands in for an unknown one. A log may therefore not know the configuration at
+//! its own start. A replica that catches up from such a log knows none until it receives the next configuration entry.
 
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use crate::raft::log::index_set::IndexSet;
@@ -23,7 +24,7 @@ pub(crate) type ConfigurationEntry = (Position, Arc<Configuration>);
 /// The configurations of one log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Configurations {
-    /// Ascending by index. Empty if there is only the initial configuration.
+    /// Ascending by index. Empty if there is only the initial configuration, or if all were forgotten.
     entries: Vec<ConfigurationEntry>,
     /// Whether configurations before the first one in `entries` were forgotten. Otherwise the initial configuration
     /// precedes it.
@@ -39,6 +40,11 @@ impl Configurations {
         let is_initial = entry.0 == Position::ZERO;
         let entries = if is_initial { Vec::new() } else { vec![entry] };
         Configurations { is_pruned: !is_initial, entries, unknown: IndexSet::default() }
+    }
+
+    /// Creates the configurations of a log that does not know the configuration at its last removed entry.
+    pub(crate) fn forgotten() -> Configurations {
+        Configurations { is_pruned: true, ..Configurations::default() }
     }
 
     /// Returns a copy with only the newest known configuration.
@@ -58,10 +64,11 @@ impl Configurations {
         self.newest().map_or(Position::ZERO, |(position, _)| *position)
     }
 
-    /// Whether the log has an unknown configuration entry after the newest known one.
+    /// Whether the log knows no configuration, or has an unknown configuration entry after the newest known one.
     #[inline]
     pub(crate) fn is_newest_unknown(&self) -> bool {
-        !self.unknown.is_empty() && self.unknown.first_from(self.newest_at().index.next()).is_some()
+        self.is_pruned && self.entries.is_empty()
+            || !self.unknown.is_empty() && self.unknown.first_from(self.newest_at().index.next()).is_some()
     }
 
     /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten. `initial` is the initial
@@ -128,13 +135,19 @@ impl Configurations {
         }
     }
 
-    /// Adopts `entry`, which a snapshot has as the configuration at `covered`. Unknown entries up to there no longer
-    /// matter.
-    pub(crate) fn resolve_from_snapshot(&mut self, entry: &ConfigurationEntry, covered: Index) {
-        if self.unknown.first_from(Index(1)).is_some_and(|(first, _)| first <= covered) {
-            self.unknown.remove(Index(1), covered);
-            if entry.0 != Position::ZERO {
-                self.resolve(entry.0, Configuration::clone(&entry.1));
+    /// Adopts `entry`, which a snapshot or a snapshot point has as the configuration at `covered`. Unknown entries up to
+    /// there no longer need a repair. Those that `entry` does not explain count as forgotten, like everything before them.
+    pub(crate) fn resolve_from_snapshot(&mut self, entry: Option<&ConfigurationEntry>, covered: Index) {
+        let known_from = entry.map_or(covered.next(), |(position, _)| position.index);
+        while let Some(unknown) = self.unknown_from(Index(1)).filter(|unknown| *unknown <= covered) {
+            self.unknown.remove(unknown, unknown);
+            if unknown < known_from {
+                self.entries.retain(|(position, _)| position.index > unknown);
+                self.is_pruned = true;
+            }
+            if let Some((position, configuration)) = entry.filter(|(position, _)| *position != Position::ZERO)
+            {
+                self.resolve(*position, Configuration::clone(configuration));
             }
         }
     }
@@ -192,9 +205,6 @@ impl Configurations {
                 return Err(DecodeError::Contradiction("configurations"));
             }
             entries.push((position, Arc::new(Configuration::decode(input)?)));
-        }
-        if is_pruned && entries.is_empty() {
-            return Err(DecodeError::Contradiction("configurations"));
         }
         Ok(Configurations { entries, is_pruned, unknown: IndexSet::decode(input, last)? })
     }
@@ -265,6 +275,15 @@ mod tests {
         assert_eq!(learner_count_at(&configurations, 20), Some(2));
         configurations.mark_unknown(Index(5)); // this entry was already read, so it stays known
         assert_eq!(learner_count_at(&configurations, 6), Some(1));
+    }
+
+    #[test]
+    fn later_snapshot_does_not_reveal_an_unknown_configuration() {
+        let mut configurations = two_configurations();
+        configurations.mark_unknown(Index(6));
+        configurations.resolve_from_snapshot(two_configurations().newest(), Index(9));
+        assert_eq!(configurations.unknown_from(Index(1)), None);
+        assert_eq!([7, 8].map(|index| learner_count_at(&configurations, index)), [None, Some(2)]);
     }
 
     #[test]

@@ -313,7 +313,9 @@ impl<S: DerivedState> RaftLog<S> {
         let runs =
             meta.generation_starts.iter().take_while(|run| run.first <= start.index).copied().collect();
         *self = RaftLog {
-            configurations: Configurations::from(configuration.clone()),
+            configurations: configuration
+                .clone()
+                .map_or_else(Configurations::forgotten, Configurations::from),
             log_starts: LogStarts::new(*log_start),
             timestamp: self.timestamp.max(meta.timestamp),
             snapshot: self.snapshot,
@@ -578,7 +580,7 @@ impl<S: DerivedState> RaftLog<S> {
         self.generations.restore_earlier(&meta.generation_starts);
         self.timestamp = self.timestamp.max(meta.timestamp);
         self.log_starts.raise(meta.log_start);
-        self.configurations.resolve_from_snapshot(&meta.configuration, last_covered.index);
+        self.configurations.resolve_from_snapshot(Some(&meta.configuration), last_covered.index);
         true
     }
 
@@ -595,8 +597,8 @@ impl<S: DerivedState> RaftLog<S> {
             } else if !self.derived.resolve_prefix(last_covered.index, &meta.data, high_water) {
                 return false;
             } else {
-                self.configurations.resolve_from_snapshot(&point.configuration, start);
-                self.configurations.resolve_from_snapshot(&meta.configuration, last_covered.index);
+                self.configurations.resolve_from_snapshot(point.configuration.as_ref(), start);
+                self.configurations.resolve_from_snapshot(Some(&meta.configuration), last_covered.index);
                 self.log_starts.raise(meta.log_start);
             }
         } else if meta.data.replaces_entries()
@@ -606,7 +608,7 @@ impl<S: DerivedState> RaftLog<S> {
             self.derived.advance_to(last_covered, &meta.data);
         }
         self.generations.restore_earlier(&meta.generation_starts);
-        self.configurations.resolve_from_snapshot(&point.configuration, start);
+        self.configurations.resolve_from_snapshot(point.configuration.as_ref(), start);
         self.log_starts.raise(point.log_start);
         self.timestamp = self.timestamp.max(meta.timestamp);
         true

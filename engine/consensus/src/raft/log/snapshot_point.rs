@@ -4,13 +4,14 @@
 //! because each entry must follow its predecessor. The snapshot point stands in for the removed entries. It contains no
 //! state machine data, and has two parts:
 //!
-//! - the position of the last removed entry, and the membership as of that entry. The log begins after it.
+//! - the position of the last removed entry, and the membership as of that entry if the sender still knows it. The log
+//!   begins after that entry.
 //! - the snapshot metadata of a *later* committed entry ([`SnapshotMeta`]): the state that the layer above Raft derives
 //!   from the entries, the newest timestamp, and the first index of each generation (a *run* of entries). A later entry
 //!   is used because the derived state can be reconstructed only for recent entries. The replica accepts the entries in
 //!   between without applying their effects again.
 //!
-//! Everything in a snapshot point is committed, so it is the same whichever replica sends it.
+//! Everything in a snapshot point is committed, so the snapshot points of two replicas never contradict each other.
 //! `docs/internals/formats/record.md` has the encoding. This module does not know which replica needs a snapshot point,
 //! or when one may be installed.
 
@@ -25,6 +26,8 @@ use tidelog_types::{Generation, Index, Position};
 
 /// The format version that is currently written.
 const VERSION: u64 = 2;
+/// Stands for the position of a forgotten configuration in the encoding.
+const FORGOTTEN: Position = Position { index: Index(u64::MAX), generation: Generation(0) };
 /// The maximum number of generations that a snapshot point lists after the generation of its `start`. If it has that
 /// many, earlier ones may be missing.
 pub(crate) const RUNS_ABOVE_MAX: usize = 1024;
@@ -37,8 +40,8 @@ pub struct SnapshotPoint<D> {
     /// The first index that readers may see. It is directly after `start`, or earlier if a snapshot covers the gap or
     /// the log start is not known to be committed.
     pub(crate) log_start: Index,
-    /// The configuration as of `start`, with the position of its entry.
-    pub(crate) configuration: ConfigurationEntry,
+    /// The configuration as of `start`, with the position of its entry, unless the sender has forgotten it.
+    pub(crate) configuration: Option<ConfigurationEntry>,
     /// The rest of the state, as of a committed entry at or after `start`.
     pub(crate) snapshot_meta: SnapshotMeta<D>,
 }
@@ -53,7 +56,7 @@ impl<D: SnapshotData> SnapshotPoint<D> {
     pub(crate) fn new(
         start: Position,
         log_start: Index,
-        configuration: ConfigurationEntry,
+        configuration: Option<ConfigurationEntry>,
         mut snapshot_meta: SnapshotMeta<D>,
     ) -> Self {
         let runs_to_start = snapshot_meta.generation_starts.partition_point(|run| run.first <= start.index);
@@ -67,7 +70,7 @@ impl<D: SnapshotData> SnapshotPoint<D> {
 
     /// Returns the snapshot point of a log that begins after a snapshot.
     pub(crate) fn from_snapshot(meta: &SnapshotMeta<D>) -> Self {
-        SnapshotPoint::new(meta.position, meta.log_start, meta.configuration.clone(), meta.clone())
+        SnapshotPoint::new(meta.position, meta.log_start, Some(meta.configuration.clone()), meta.clone())
     }
 
     /// The entry after which the log begins.
@@ -75,9 +78,9 @@ impl<D: SnapshotData> SnapshotPoint<D> {
         self.start
     }
 
-    /// The membership as of the entry after which the log begins.
-    pub fn configuration(&self) -> &Configuration {
-        &self.configuration.1
+    /// The membership as of the entry after which the log begins, unless the sender has forgotten it.
+    pub fn configuration(&self) -> Option<&Configuration> {
+        self.configuration.as_ref().map(|(_, configuration)| &**configuration)
     }
 
     /// The committed entry up to which the snapshot point includes the derived state.
@@ -99,12 +102,15 @@ impl<D: SnapshotData> SnapshotPoint<D> {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_u64(&mut out, VERSION);
-        for position in [self.start, self.configuration.0] {
+        let configured_at = self.configuration.as_ref().map_or(FORGOTTEN, |(position, _)| *position);
+        for position in [self.start, configured_at] {
             put_u64(&mut out, position.index.0);
             put_u64(&mut out, position.generation.0);
         }
         put_u64(&mut out, self.log_start.0);
-        self.configuration.1.encode(&mut out);
+        if let Some(configuration) = self.configuration() {
+            configuration.encode(&mut out);
+        }
         out.extend_from_slice(&self.snapshot_meta.encode());
         out
     }
@@ -124,7 +130,10 @@ impl<D: SnapshotData> SnapshotPoint<D> {
         }
         let (start, configured_at) = (input.position()?, input.position()?);
         let log_start = Index(input.number()?);
-        let configuration = (configured_at, Arc::new(Configuration::decode(&mut input)?));
+        let configuration = match configured_at {
+            FORGOTTEN => None,
+            _ => Some((configured_at, Arc::new(Configuration::decode(&mut input)?))),
+        };
         let point =
             SnapshotPoint { start, log_start, configuration, snapshot_meta: decode_meta(input.rest())? };
         let in_order = |a: Position, b: Position| a.index <= b.index && a.generation <= b.generation;
@@ -134,7 +143,13 @@ impl<D: SnapshotData> SnapshotPoint<D> {
         if !is_start_valid || log_start > start.index.next() {
             return Err(DecodeError::Contradiction("snapshot point"));
         }
-        if !in_order(configured_at, start) || !in_order(configured_at, point.snapshot_meta.configuration.0) {
+        // A configuration may be missing only if the entries after `start` supply another.
+        let later_configured_at = point.snapshot_meta.configuration.0;
+        let is_configuration_valid = match configured_at {
+            FORGOTTEN => later_configured_at.index > start.index,
+            _ => in_order(configured_at, start) && in_order(configured_at, later_configured_at),
+        };
+        if !is_configuration_valid {
             return Err(DecodeError::Contradiction("members"));
         }
         Ok(point)

@@ -183,9 +183,14 @@ impl World {
         }
         let requester = replica.member();
         // As in a shard, the peer also counts the last entry of its own state as committed.
-        let applied = self.node(peer).machine.as_ref().and_then(|machine| self.checker.committed_entry(machine.applied));
+        let applied = self
+            .node(peer)
+            .machine
+            .as_ref()
+            .and_then(|machine| self.checker.committed_entry(machine.applied));
         let applied = applied.map(|entry| entry.meta.position);
-        for committed in applied.into_iter().chain([StateTransfer::committed_entry(replica, required_index)]) {
+        for committed in applied.into_iter().chain([StateTransfer::committed_entry(replica, required_index)])
+        {
             self.input(peer, &[], |replica, clock, effects| {
                 replica.handle(clock, Input::Committed(requester, committed), effects)
             });

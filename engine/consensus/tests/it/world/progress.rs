@@ -185,8 +185,7 @@ impl World {
     }
 
     fn has_unknown_entry(&self, id: u64, last: Index) -> bool {
-        let first_unknown =
-            self.node(id).replica.as_ref().and_then(|replica| replica.log().unknown_from(Index(1)));
+        let first_unknown = self.node(id).replica.as_ref().and_then(|replica| replica.log().first_unusable());
         first_unknown.is_some_and(|first| first <= last)
     }
 

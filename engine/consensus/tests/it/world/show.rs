@@ -57,7 +57,7 @@ pub fn show(packet: &Packet) -> String {
                 let Some(snapshot_point) = &packet.snapshot_point else {
                     return format!("needs-snapshot g{generation}");
                 };
-                let members = show_configuration(snapshot_point.configuration());
+                let members = snapshot_point.configuration().map_or("unknown".to_owned(), show_configuration);
                 format!(
                     "base g{generation} {} told {} of {members}",
                     position(snapshot_point.start()),
