@@ -138,10 +138,14 @@ impl StateTransfer<'_> {
     /// append must not depend on such a replica, so it accepts only committed entries, and the leader resends the others.
     ///
     /// It also accepts the entries up to the leader's first entry of its generation. Until that entry is committed, a
-    /// leader that has restarted may know of too few commits to provide a snapshot.
-    pub fn accepted_count(append: &Append, entries: &[EntryMeta]) -> usize {
+    /// leader that has restarted may know of too few commits to provide a snapshot. Finally, it accepts another
+    /// copy of a corrupt entry, because the leader keeps resending that entry until it is repaired.
+    pub fn accepted_count(replica: &Replica, append: &Append, entries: &[EntryMeta]) -> usize {
         let is_accepted = |entry: &&EntryMeta| {
-            entry.position.index <= append.high_water || entry.prev_generation < append.generation
+            entry.position.index <= append.high_water
+                || entry.prev_generation < append.generation
+                || replica.log().contains(entry.position)
+                    && replica.log().corrupt_from(entry.position.index).is_some()
         };
         entries.iter().take_while(is_accepted).count()
     }

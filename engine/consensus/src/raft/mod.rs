@@ -316,7 +316,7 @@ impl<S: DerivedState> Raft<S> {
         if from.node == self.settings.node {
             return self.incidents.record_malformed("a message from this node's own id");
         }
-        if self.log.is_corrupt() && self.log.configurations().is_newest_unknown() {
+        if self.log.configurations().is_newest_unknown() {
             self.incidents.possible_repair_source = Some(from);
         }
         if self.removed || message.counts_towards_quorum() && !self.membership.configuration().contains(from)

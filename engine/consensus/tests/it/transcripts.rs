@@ -665,6 +665,7 @@ transcripts! {
     follower_reads
     follower_reads_across_restart
     follower_reads_and_a_deposed_leader
+    follower_without_state_accepts_a_repair
     follower_without_state_helps_a_restarted_leader
     freshness
     helical_corruption
@@ -692,6 +693,7 @@ transcripts! {
     lost_messages
     lost_quorum
     lost_snapshot_point_is_fetched
+    lost_snapshot_point_is_fetched_from_a_new_member
     low_water_order
     new_voters_cannot_deny_older_entries
     next_leader_ends_a_joint_configuration

@@ -76,7 +76,7 @@ pub(super) fn leader(mut write: impl FnMut(Ticket, &LogOpKind)) -> Replica {
 }
 
 /// Returns node 1 of a partition with this number of voters.
-fn replica(voter_count: u64, log: RestoredState) -> Replica {
+pub(crate) fn replica(voter_count: u64, log: RestoredState) -> Replica {
     let second = Duration::from_secs(1);
     let config = Config {
         node: NodeId(1),

@@ -115,6 +115,12 @@ impl World {
             return false;
         };
         let applied = machine.applied;
+        if applied == replica.log().snapshot().index && applied > self.usable_snapshot(id) {
+            // As in a shard, a lost snapshot is replaced under the same mark.
+            self.node_mut(id).machine.as_mut().expect("it has applied entries").lost_snapshot =
+                applied.prev();
+            return true;
+        }
         let is_new = applied > replica.log().snapshot().index && applied >= machine.log_floor;
         is_new
             && applied <= replica.watermarks().high_water

@@ -646,7 +646,7 @@ impl World {
         let Some(replica) = &node.replica else { return };
         if replica.environment().missing_state {
             if let Message::Immediate(ImmediateMessage::Append(append)) = &mut message {
-                metas.truncate(StateTransfer::accepted_count(append, &metas));
+                metas.truncate(StateTransfer::accepted_count(replica, append, &metas));
                 append.count = metas.len() as u64;
             }
         } else if snapshot_point.is_some() && node.machine.is_some() && replica.status().snapshot_mark_pending

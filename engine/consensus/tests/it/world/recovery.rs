@@ -33,6 +33,11 @@ impl World {
         };
         let highest = survivors.iter().map(|id| self.replica(*id).generation()).max().unwrap_or_default();
         let prepared = highest.plus_recovery_epochs(2);
+        // The guarantees exclude a recovery whose survivors are so outdated that it repeats a destroyed node's epoch.
+        if self.nodes.values().any(|node| node.disk.hard_state.0.recovery_epoch() > prepared.recovery_epoch())
+        {
+            return false;
+        }
         for id in core::iter::once(chosen).chain(survivors.iter().copied()) {
             if !matches!(self.prepare_recovery(id, prepared.0, chosen), Some(Ok(_))) {
                 return false;

@@ -12,7 +12,7 @@ use crate::replica::retention::{Retainer, RetentionView};
 use crate::replica::write::count_up_to_deletion;
 use bytes::Bytes;
 use tidelog_consensus::{
-    Append, Entries, ImmediateMessage, Message, Reconfiguration, SnapshotPoint, StateTransfer,
+    Append, Entries, ImmediateMessage, Message, Reconfiguration, Replica, SnapshotPoint, StateTransfer,
 };
 use tidelog_types::{EntryMeta, Index, NodeId, PartitionId, RecordKind, record};
 
@@ -47,7 +47,7 @@ impl Headers {
             return None;
         }
         if machine.is_missing_state() {
-            truncate_to_accepted(body, records, &mut self.metas);
+            truncate_to_accepted(replica, body, records, &mut self.metas);
         } else if self.snapshot_point.is_some()
             && machine.applier.machine().is_some()
             && (machine.is_restoring() || replica.status().snapshot_mark_pending)
@@ -112,11 +112,16 @@ impl Headers {
 
 /// Truncates an append to the entries that a replica [accepts](StateTransfer::accepted_count) while it is missing its
 /// state. The leader resends the others.
-fn truncate_to_accepted(message: &mut PeerBody, records: &mut Bytes, metas: &mut Vec<EntryMeta>) {
+fn truncate_to_accepted(
+    replica: &Replica,
+    message: &mut PeerBody,
+    records: &mut Bytes,
+    metas: &mut Vec<EntryMeta>,
+) {
     if let PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(append))) = message
         && append.count == metas.len() as u64
     {
-        metas.truncate(StateTransfer::accepted_count(append, metas));
+        metas.truncate(StateTransfer::accepted_count(replica, append, metas));
         records.truncate(metas.iter().map(|meta| meta.record_bytes as usize).sum());
         append.count = metas.len() as u64;
     }
@@ -161,7 +166,7 @@ pub(crate) fn count_for_full_disk(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::testing::{entry_range, header};
+    use crate::replica::testing::{entry_range, header, replica};
     use tidelog_types::Generation;
 
     #[test]
@@ -175,7 +180,7 @@ mod tests {
         let (mut message, mut records) = (append(4), entry_range(5, 8).buffers.remove(0));
         let mut metas = (5..=8).map(|index| header(index).meta()).collect();
         // The message carries the entries 5 to 8, of which 5 and 6 are committed.
-        truncate_to_accepted(&mut message, &mut records, &mut metas);
+        truncate_to_accepted(&replica(3, Default::default()), &mut message, &mut records, &mut metas);
         assert_eq!((message, records, metas.len()), (append(2), entry_range(5, 6).buffers.remove(0), 2));
     }
 
