@@ -344,8 +344,8 @@ impl RepairPlanner {
             .then_some(lost_range)
     }
 
-    /// The most urgent corrupt range, if it is [unrepairable](Self::unrepairable), or if the peers that might still have
-    /// it do not respond. The replica then looks for another way past it, so that it depends on no single peer.
+    /// The most urgent corrupt range, if it is [unrepairable](Self::unrepairable), or if the peers that might still
+    /// have it do not respond. The replica then looks for another way past it, so that it depends on no single peer.
     pub(crate) fn unavailable(&self, replica: &Replica) -> Option<CorruptRange> {
         let has_asked_all = |range: &CorruptRange| {
             range.first == self.responses.first && self.responses.requests > replica.repair_sources().len()

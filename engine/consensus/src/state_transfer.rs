@@ -116,9 +116,9 @@ impl StateTransfer<'_> {
         Installation::MarkPending
     }
 
-    /// Returns the committed entry that a request for a snapshot names. A peer that has forgotten the commit in a restart
-    /// [learns it again](Input::Committed) from this, and can then apply the entries up to `required_index`. A later
-    /// entry would not do, because the peer may have no entry of its generation.
+    /// Returns the committed entry that a request for a snapshot names. A peer that has forgotten the commit in a
+    /// restart [learns it again](Input::Committed) from this, and can then apply the entries up to `required_index`. A
+    /// later entry would not do, because the peer may have no entry of its generation.
     pub fn committed_entry(replica: &Replica, required_index: Index) -> Position {
         let index = required_index.min(replica.watermarks().high_water);
         replica
@@ -134,8 +134,9 @@ impl StateTransfer<'_> {
         sources
     }
 
-    /// Returns how many leading entries of an append a replica accepts while it is missing its state. The commit of a new
-    /// append must not depend on such a replica, so it accepts only committed entries, and the leader resends the others.
+    /// Returns how many leading entries of an append a replica accepts while it is missing its state. The commit of a
+    /// new append must not depend on such a replica, so it accepts only committed entries, and the leader resends the
+    /// others.
     ///
     /// It also accepts the entries up to the leader's first entry of its generation. Until that entry is committed, a
     /// leader that has restarted may know of too few commits to provide a snapshot. Finally, it accepts another

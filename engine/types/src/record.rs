@@ -146,9 +146,9 @@ pub enum RecordKind {
     /// A replica starts that is one of the first replicas of a newly created partition. The payload describes how the
     /// partition was created, and is opaque to the WAL.
     Created = 84,
-    /// A crash has torn these lost entries: their batch was not proven durable, and was read without an error but failed
-    /// its checksum. The fields are those of [`RecordKind::Lost`]. The record follows all entries that reached the disk
-    /// in that crash.
+    /// A crash has torn these lost entries: their batch was not proven durable, and was read without an error but
+    /// failed its checksum. The fields are those of [`RecordKind::Lost`]. The record follows all entries that reached
+    /// the disk in that crash.
     Torn = 85,
 }
 

@@ -16,8 +16,8 @@
 //! log changes.
 //!
 //! **Snapshots.** A snapshot point carries no state machine data, so a state machine also needs a snapshot, which its
-//! shard fetches from any replica ([`crate::raft::Input::Snapshot`]). What that snapshot does to the log depends only on
-//! whether the log [retains its entries](DerivedState::retains_entries) for readers:
+//! shard fetches from any replica ([`crate::raft::Input::Snapshot`]). What that snapshot does to the log depends only
+//! on whether the log [retains its entries](DerivedState::retains_entries) for readers:
 //!
 //! - If it does, **only a committed log start removes entries** (invariant 10). The snapshot restores the state and
 //!   leaves the log alone, and a leader that cannot supply a snapshot point yet waits until it can.
@@ -46,8 +46,8 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Returns the index of the entry before the log start. A restart may have lost the knowledge that the log start
-    /// was committed, and committing it again may need the very peer that is catching up. But removed entries prove that
-    /// the log start is after them, unless a snapshot may have released them (invariant 10).
+    /// was committed, and committing it again may need the very peer that is catching up. But removed entries prove
+    /// that the log start is after them, unless a snapshot may have released them (invariant 10).
     fn snapshot_point_index(&self) -> Index {
         let (before_log_start, last_removed) =
             (self.log.log_starts().committed().prev(), self.log.snapshot_point().index);
@@ -236,8 +236,8 @@ impl<S: DerivedState> Raft<S> {
         }
     }
 
-    /// Emits the mark for a peer's snapshot if the log has its last entry. No entry is removed, but the snapshot supplies
-    /// the effects of the unknown entries that it covers.
+    /// Emits the mark for a peer's snapshot if the log has its last entry. No entry is removed, but the snapshot
+    /// supplies the effects of the unknown entries that it covers.
     fn mark_fetched_snapshot(
         &mut self,
         clock: Clock,

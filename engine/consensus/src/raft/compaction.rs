@@ -18,7 +18,8 @@ use tidelog_types::{Index, Monotonic, Position};
 
 impl<S: DerivedState> Raft<S> {
     /// The first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark may be
-    /// higher (in a log that retains no entries, or if a restart has forgotten the commit) or lower (something still needs the bytes).
+    /// higher (in a log that retains no entries, or if a restart has forgotten the commit) or lower (something still
+    /// needs the bytes).
     #[inline]
     pub fn log_start(&self) -> Index {
         let start =

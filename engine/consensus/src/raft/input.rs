@@ -44,7 +44,8 @@ pub enum Input<'a, D> {
     /// upper bound on the entries that the local state machine has applied.
     GiveUpTornTail(Index),
     /// A snapshot from the given peer is complete and durable here. If the replica can use it, it emits the snapshot's
-    /// mark, and a log that retains no entries restarts after the snapshot. The snapshot is valid once that log operation is durable.
+    /// mark, and a log that retains no entries restarts after the snapshot. The snapshot is valid once that log
+    /// operation is durable.
     Snapshot(NodeId, &'a SnapshotMeta<D>),
     /// A snapshot up to this committed entry is durable and has been read back. It must cover more than the previous
     /// snapshot, and must [fit the log](Raft::accepts_snapshot). No other snapshot mark may be pending.

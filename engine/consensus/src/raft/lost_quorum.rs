@@ -244,9 +244,9 @@ impl<S: DerivedState> Raft<S> {
         }
     }
 
-    /// Returns this replica's identity under `configuration`. Only the entry of a recovery records that the chosen replica
-    /// has become a new member, so after corruption of that entry the replica learns it from a repair or a snapshot. No
-    /// other entry that adds a member is the first of its generation.
+    /// Returns this replica's identity under `configuration`. Only the entry of a recovery records that the chosen
+    /// replica has become a new member, so after corruption of that entry the replica learns it from a repair or a
+    /// snapshot. No other entry that adds a member is the first of its generation.
     pub(super) fn member_under(&self, configuration: &Configuration) -> Member {
         let generation_at = |index| self.log.generations().remembered_generation(index);
         let is_recovered = |listed: &Member| {

@@ -17,7 +17,8 @@
 //! not get this replica's vote. So a replica with corrupt entries campaigns too, one election timeout later than the
 //! others. Once elected, it leads only when no entry blocks it. Either the bytes are repaired, or so many voters *deny*
 //! the entry (report that it is not in their log) that no majority can ever have held it, and it is truncated
-//! ([`Raft::on_missing`]), or it is [given up as torn](super::torn_tail). Otherwise the replica waits and campaigns again.
+//! ([`Raft::on_missing`]), or it is [given up as torn](super::torn_tail). Otherwise the replica waits and campaigns
+//! again.
 //!
 //! No entry that was or can be committed is truncated. A denial counts only from a voter whose durable hard state has
 //! the candidate's generation, because that voter accepts no more entries from earlier leaders. The shard queries the
@@ -168,8 +169,8 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Returns the corrupt range that is most urgent to resolve: the first one that blocks this replica, or else the
-    /// first one. Old corruption that no peer can repair must not hide a range on which an election or the state machine
-    /// depends.
+    /// first one. Old corruption that no peer can repair must not hide a range on which an election or the state
+    /// machine depends.
     pub fn most_urgent_repair(&self) -> Option<CorruptRange> {
         let blocking_range = self.first_blocking_entry().and_then(|first| self.next_range_to_repair(first));
         blocking_range.or_else(|| self.next_range_to_repair(Index(1)))

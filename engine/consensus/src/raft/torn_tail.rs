@@ -2,8 +2,8 @@
 //!
 //! A power loss can tear the same write on a majority. Nobody can then tell whether the entry was never durable, or was
 //! acknowledged and became corrupt everywhere afterwards, so [denials](super::repair) cannot prove that it is
-//! uncommitted. An operator would know no more than the replicas, so the elected candidate decides. It truncates its log
-//! at its first blocking entry if all of these hold:
+//! uncommitted. An operator would know no more than the replicas, so the elected candidate decides. It truncates its
+//! log at its first blocking entry if all of these hold:
 //!
 //! 1. Every member has responded, with the candidate's generation durable.
 //! 2. Each member either does not have the entry, or has the WAL's evidence that a crash has *torn* it: its batch was

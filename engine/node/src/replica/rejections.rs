@@ -14,7 +14,8 @@ use tidelog_types::{Offset, PartitionId};
 pub(super) const TRANSFERRING: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
 
-/// The error for a read of retained records before `first`, which a replica [with a gap](Replica::has_gap) does not have.
+/// The error for a read of retained records before `first`, which a replica [with a gap](Replica::has_gap) does not
+/// have.
 pub(super) fn gap_error(id: PartitionId, first: Offset) -> RequestError {
     RequestError::unavailable(
         UnavailableReason::Unreadable,

@@ -64,8 +64,9 @@ impl RestoreTarget {
         nodes
     }
 
-    /// Starts both nodes with a Kafka gateway, and asserts that only the recorded passwords are accepted. `serve` starts no
-    /// gateway, because that would expire the recorded offsets of consumer groups as the recording gets older.
+    /// Starts both nodes with a Kafka gateway, and asserts that only the recorded passwords are accepted. `serve`
+    /// starts no gateway, because that would expire the recorded offsets of consumer groups as the recording gets
+    /// older.
     fn assert_users_log_in(&self) {
         let mut nodes = NODES.map(|id| {
             let mut serve = self.command(&format!("serve --config {id}.toml"));

@@ -135,8 +135,9 @@ impl Configurations {
         }
     }
 
-    /// Adopts `entry`, which a snapshot or a snapshot point has as the configuration at `covered`. Unknown entries up to
-    /// there no longer need a repair. Those that `entry` does not explain count as forgotten, like everything before them.
+    /// Adopts `entry`, which a snapshot or a snapshot point has as the configuration at `covered`. Unknown entries up
+    /// to there no longer need a repair. Those that `entry` does not explain count as forgotten, like everything before
+    /// them.
     pub(crate) fn resolve_from_snapshot(&mut self, entry: Option<&ConfigurationEntry>, covered: Index) {
         let known_from = entry.map_or(covered.next(), |(position, _)| position.index);
         while let Some(unknown) = self.unknown_from(Index(1)).filter(|unknown| *unknown <= covered) {

@@ -43,8 +43,8 @@ pub(crate) struct Corruption {
     corrupt: IndexSet,
     /// The suspect entries among `corrupt`.
     suspect: IndexSet,
-    /// The entries among `suspect` that a crash has torn, according to the WAL's evidence. The evidence ends when the log
-    /// grows, because the later entries may depend on the torn ones, and when another copy of the entry is written.
+    /// The entries among `suspect` that a crash has torn, according to the WAL's evidence. The evidence ends when the
+    /// log grows, because the later entries may depend on the torn ones, and when another copy of the entry is written.
     torn: IndexSet,
     /// The entries among `corrupt` that are known to be *trims*: entries that remove records from the start of the log.
     trims: IndexSet,

@@ -238,8 +238,8 @@ impl<S: DerivedState> RaftLog<S> {
             .map_or(Index::ZERO, |position| position.index)
     }
 
-    /// Returns the index of `awaited`, the [awaited entry](DerivedState::awaited_entry) from before an append, if the log
-    /// has it now. That entry is committed, although no leader may know so after a restart.
+    /// Returns the index of `awaited`, the [awaited entry](DerivedState::awaited_entry) from before an append, if the
+    /// log has it now. That entry is committed, although no leader may know so after a restart.
     #[inline]
     pub(crate) fn arrived(&self, awaited: Option<Position>) -> Index {
         awaited.filter(|entry| self.contains(*entry)).map_or(Index::ZERO, |entry| entry.index)
@@ -570,8 +570,8 @@ impl<S: DerivedState> RaftLog<S> {
         *since
     }
 
-    /// Restores the effects of unknown entries from a snapshot whose last entry is committed here. Returns false, and changes nothing,
-    /// if the snapshot belongs to another log.
+    /// Restores the effects of unknown entries from a snapshot whose last entry is committed here. Returns false, and
+    /// changes nothing, if the snapshot belongs to another log.
     pub(crate) fn resolve_from_snapshot(&mut self, meta: &SnapshotMeta<S::Snapshot>) -> bool {
         let last_covered = meta.position();
         if !self.derived.resolve_prefix(last_covered.index, &meta.data, self.high_water) {

@@ -55,8 +55,8 @@ enum Kind {
     Restore,
 }
 
-/// Each kind, with the percentage of the seeds that draw it and its highest weight in such a seed. A seed with few kinds
-/// goes deep into their interactions (Groce et al., "Swarm Testing", ISSTA 2012).
+/// Each kind, with the percentage of the seeds that draw it and its highest weight in such a seed. A seed with few
+/// kinds goes deep into their interactions (Groce et al., "Swarm Testing", ISSTA 2012).
 const KINDS: [(Kind, u64, u64); 38] = [
     (Kind::Append, 100, 6),
     (Kind::Settle, 100, 4),

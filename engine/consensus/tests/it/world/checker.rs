@@ -149,8 +149,8 @@ impl Checker {
         self.recovery_epoch_max.0 += 1;
     }
 
-    /// Forgets the committed entries that are not among `retained`, because the guarantees allow their loss. Returns the
-    /// last committed entry that is left.
+    /// Forgets the committed entries that are not among `retained`, because the guarantees allow their loss. Returns
+    /// the last committed entry that is left.
     pub fn give_up_all_but(&mut self, retained: &[StoredEntry]) -> Index {
         let is_retained =
             |(entry, (committed, _)): &(&StoredEntry, &(StoredEntry, Generation))| *entry == committed;

@@ -371,9 +371,9 @@ impl Disk {
         step.is_some_and(|step| self.corrupt_locations.insert((step, 0)))
     }
 
-    /// Loses power while the next `steps` steps are being written. The positions of their entries survive, but the bytes
-    /// of the nth entry or snapshot point are torn if bit n of `pattern` is set. If `includes_unproven` is set, the
-    /// pattern begins with the last completed write, as if that had become corrupt afterwards.
+    /// Loses power while the next `steps` steps are being written. The positions of their entries survive, but the
+    /// bytes of the nth entry or snapshot point are torn if bit n of `pattern` is set. If `includes_unproven` is set,
+    /// the pattern begins with the last completed write, as if that had become corrupt afterwards.
     pub fn tear(&mut self, steps: usize, mut pattern: u64, includes_unproven: bool) {
         let first_step = if includes_unproven { self.unproven_from } else { self.journal.len() };
         for _ in 0..steps {
@@ -490,8 +490,8 @@ impl Disk {
         Some(SnapshotMeta::decode(encoded).expect("the snapshot metadata is valid"))
     }
 
-    /// Returns the state that a restart finds. It replays the journal from its last checkpoint or, if `from_snapshot` is set and nothing
-    /// is corrupt, starts from the newest snapshot's metadata and replays the later steps.
+    /// Returns the state that a restart finds. It replays the journal from its last checkpoint or, if `from_snapshot`
+    /// is set and nothing is corrupt, starts from the newest snapshot's metadata and replays the later steps.
     pub fn restored(&self, from_snapshot: bool) -> RestoredState {
         let last_snapshot_mark = self.journal.iter().rposition(|op| matches!(op, DiskOp::SnapshotMark(..)));
         let resets_log =

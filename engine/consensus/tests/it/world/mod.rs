@@ -672,7 +672,8 @@ impl World {
     }
 
     /// Gives up the committed entries after `keep`, which node `id` is about to truncate, if the guarantees allow that:
-    /// the first of them is torn on every member that has it, no state machine has applied it, and the node has begun a new recovery epoch.
+    /// the first of them is torn on every member that has it, no state machine has applied it, and the node has begun a
+    /// new recovery epoch.
     fn excuse_torn_tail(&mut self, id: u64, keep: Position) {
         let (disk, replica) = (&self.node(id).disk, self.replica(id));
         let index = keep.index.next();

@@ -32,8 +32,8 @@ pub(super) enum ReadLocation {
 ///
 /// After a snapshot point from a peer has replaced the beginning of the log, the committed state can be ahead of the
 /// local entries, so the log counts as sealed only once these entries have arrived. If a restart has forgotten the
-/// log start that removed the first entries, `start` is only a lower bound, and the WAL has the exact value. A snapshot point is the last
-/// entry before the retained log, together with the log's state at that entry.
+/// log start that removed the first entries, `start` is only a lower bound, and the WAL has the exact value. A snapshot
+/// point is the last entry before the retained log, together with the log's state at that entry.
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     let (state, low_water) = (replica.state(), replica.watermarks().low_water);
     let is_trimmed = || !replica.log().may_await_compaction() && !replica.has_gap();

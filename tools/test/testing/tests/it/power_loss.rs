@@ -2,8 +2,8 @@
 //! recovery reads an entire segment.
 //!
 //! If an entry is torn on a majority and intact nowhere, the partition gives it up in a new recovery epoch. With the
-//! setting `replication.leader_first`, a leader sends an entry only after its own copy is durable. An entry that is torn
-//! on the followers is then always intact on the leader.
+//! setting `replication.leader_first`, a leader sends an entry only after its own copy is durable. An entry that is
+//! torn on the followers is then always intact on the leader.
 
 use super::*;
 use std::collections::VecDeque;

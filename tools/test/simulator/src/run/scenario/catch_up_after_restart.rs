@@ -109,8 +109,8 @@ fn lagging_replica_keeps_retained_records_if_its_leader_has_just_caught_up() {
     });
 }
 
-/// The replica that caught up last leads while all others are replaced, so a gap in its log would spread to all of them.
-/// Nodes are replaced one at a time, and each replacement finishes first.
+/// The replica that caught up last leads while all others are replaced, so a gap in its log would spread to all of
+/// them. Nodes are replaced one at a time, and each replacement finishes first.
 #[test]
 fn gap_of_one_replica_does_not_spread() {
     scenario_with(five_voters(true), |s| {
