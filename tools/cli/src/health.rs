@@ -85,7 +85,8 @@ fn advice_for(kind: &str) -> &'static str {
             "Bring the missing nodes back. If they are permanently lost, run `tidelog recover plan`."
         }
         "torn_entries" => {
-            "Start all nodes, run `tidelog recover plan`, and then run the command that it prints last."
+            "Start all nodes, which usually resolves this. If it persists, run `tidelog recover plan`, and then the \
+             command that it prints last."
         }
         "corrupt_entries" => "Start a node that has an intact copy. Otherwise run `tidelog recover plan`.",
         "awaiting_repair" => "Start all nodes, and check again after ten election timeouts.",

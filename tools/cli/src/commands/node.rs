@@ -246,7 +246,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
     let adoption = adopt(&mut *io, dir, !args.dry_run, args.lift_exclusion).map_err(Failure::failed)?;
     let line = adoption_line(dir.display().to_string(), &adoption);
-    let text = describe(&line, adoption.identity.bootstrapped.as_ref().map(|bootstrap| bootstrap.cluster));
+    let cluster_id = adoption.identity.bootstrapped.as_ref().map(|bootstrap| bootstrap.cluster);
+    let text = describe(&line, cluster_id, args.lift_exclusion);
     args.output.print(&line, text)?;
     Ok(Exit::Success)
 }
@@ -342,12 +343,12 @@ fn adoption_line(directory: String, adoption: &Adoption) -> AdoptionLine {
     }
 }
 
-fn describe(line: &AdoptionLine, cluster_id: Option<ClusterId>) -> String {
+fn describe(line: &AdoptionLine, cluster_id: Option<ClusterId>, lift_exclusion: bool) -> String {
     let AdoptionLine { directory, node, cluster_name, found_at, .. } = line;
     let subject = format!("{directory} of node {node}, {}", ClusterName::new(cluster_name, cluster_id));
     let written_at = line.written_at.as_deref().unwrap_or("an unrecorded location");
     let summary = match (line.in_place, line.adopted) {
-        (true, _) if line.exclusion_lifted => format!("{subject}: the directory was not moved"),
+        (true, _) if lift_exclusion => format!("{subject}: the directory was not moved"),
         (true, _) => {
             format!("{subject}: the directory was not moved ({found_at}), so there is nothing to adopt")
         }
@@ -366,6 +367,10 @@ fn describe(line: &AdoptionLine, cluster_id: Option<ClusterId>) -> String {
         _ if line.exclusion_lifted => format!(
             "{summary}. The exclusion is lifted, so the node votes and acknowledges records again with its current \
              WAL. Records that are missing from this WAL may be lost"
+        ),
+        _ if lift_exclusion => format!(
+            "{summary}. The exclusion would be lifted, so the node would continue with its current WAL in a new \
+             recovery epoch. Records that are missing from this WAL may then be lost"
         ),
         Some(excluded) => format!(
             "{summary}. The node is still excluded, so it does not vote or acknowledge records: \

@@ -181,6 +181,8 @@ fn peers_detect_older_state_restored_in_place() {
     // acknowledged.
     cluster.take(victim).kill();
     std::fs::write(data.join("identity"), identity).expect("the file is restored");
+    let dry_run = tidelog(&["node", "adopt", data.to_str().expect("UTF-8"), "--lift-exclusion", "--dry-run"]);
+    assert!(dry_run.stdout.contains("The exclusion would be lifted"), "{dry_run:?}");
     adopt(&data, &["--lift-exclusion"]);
     // `lost` lists the followers that the leader has found to be missing acknowledged entries.
     assert_eq!(cluster.partition_status(leader, 0).expect("the node responds")["lost"], json!([]));

@@ -343,8 +343,8 @@ fn explain_findings(findings: &[Finding], corrupt: bool, has_redundant_corruptio
     add_note(
         has_finding(Classification::Suspect),
         "suspect: this write was either interrupted by a crash, or completed and was corrupted later. The next \
-         startup copies it to `quarantine/` and fetches its entries from other replicas; a partition without other \
-         replicas drops them. If no replica has them, run `tidelog recover plan`",
+         startup copies it to `quarantine/` and fetches its entries from other replicas. If no replica has them, the \
+         partition drops them once all its nodes run, and raises the alarm possible_loss",
     );
     add_note(
         has_finding(Classification::Superseded),
