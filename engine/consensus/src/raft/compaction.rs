@@ -28,7 +28,7 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Whether this log begins after the log start, although it must retain its entries. No sequence of events is known
-    /// to lead there (invariant 10), so this is a last line of defence: such a replica raises an alarm, does not report
+    /// to lead there (invariant 10), so this is only a safeguard: such a replica raises an alarm, does not report
     /// the missing records as trimmed, and avoids leading.
     ///
     /// The result is false while the replica may not know the entry that allowed the removal: while it has unknown
