@@ -93,6 +93,7 @@ impl StateHistory {
         }
     }
 
+    #[cold]
     fn insert_change(&mut self, change: StateChange) {
         if change.index <= self.baseline_index {
             return;

@@ -114,7 +114,8 @@ impl Corruption {
     }
 
     /// Records that the log has grown, which ends the evidence about all torn entries.
-    #[inline]
+    #[cold]
+    #[inline(never)]
     pub(crate) fn on_append(&mut self) {
         self.torn = IndexSet::EMPTY;
     }

@@ -73,6 +73,7 @@ impl LogStarts {
         self.insert(index, first);
     }
 
+    #[cold]
     fn insert(&mut self, index: Index, first: Index) {
         let slot = self.pending.partition_point(|(previous, _)| *previous < index);
         if self.pending.get(slot).is_none_or(|(existing, _)| *existing != index) {

@@ -351,6 +351,7 @@ impl<S: DerivedState> RaftLog<S> {
     pub(crate) fn append(&mut self, entry: &EntryMeta) -> Result<(), S::Fault> {
         self.derived.append(entry, self.high_water)?;
         self.push(entry);
+        self.corruption.allocated_mut().into_iter().for_each(Corruption::on_append);
         Ok(())
     }
 
@@ -368,6 +369,11 @@ impl<S: DerivedState> RaftLog<S> {
             && self.derived.append_all(entries, self.high_water);
         if is_valid {
             entries.iter().for_each(|entry| self.push(entry));
+            self.corruption
+                .allocated_mut()
+                .filter(|_| !entries.is_empty())
+                .into_iter()
+                .for_each(Corruption::on_append);
         } else {
             self.configurations.truncate(self.last().index);
         }
@@ -396,7 +402,6 @@ impl<S: DerivedState> RaftLog<S> {
     fn push(&mut self, entry: &EntryMeta) {
         self.generations.push(entry.position);
         self.log_starts.push(entry);
-        self.corruption.allocated_mut().into_iter().for_each(Corruption::on_append);
         self.timestamp = self.timestamp.max(entry.timestamp);
     }
 
