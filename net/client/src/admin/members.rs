@@ -24,6 +24,8 @@ use tidelog_types::{Address, Monotonic};
 
 /// The interval between two polls of a change in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// An admission gets at least this much time, because a later call cannot use this call's lookup of the node.
+const ADMISSION_TIME_MIN: Duration = Duration::from_secs(1);
 /// The minimum timeout of a single request.
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The maximum timeout of a single request.
@@ -345,8 +347,10 @@ impl AdminCall {
     }
 
     /// Admits a node, and waits until it has restored the replicas of the data directory that it `replaces`, if any.
-    async fn admit(self, node: NodeId, address: Address, replaces: bool) -> Result<NodeProgress, Error> {
-        let admission = AdmissionId(self.admin.client.shared.clock.unique_id());
+    async fn admit(mut self, node: NodeId, address: Address, replaces: bool) -> Result<NodeProgress, Error> {
+        let clock = &self.admin.client.shared.clock;
+        let admission = AdmissionId(clock.unique_id());
+        self.deadline = self.deadline.max(clock.now().after(ADMISSION_TIME_MIN));
         self.retry(|| async {
             // The admission is repeated at each poll, because the node may lose its new data directory too, and must
             // then be admitted again.
