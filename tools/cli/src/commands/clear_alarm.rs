@@ -57,6 +57,13 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let selected_ids = args.scope.ids(&client)?;
     let reports = query_all_with_retry(&client, &args.cluster.cluster)?;
     require_response(&reports)?;
+    let mut replicas = reports.iter().flat_map(|report| &report.status.partitions);
+    if let Some(ids) = &selected_ids
+        && !replicas.any(|replica| ids.contains(&replica.partition.get()))
+    {
+        return Err(Failure::failed("no reachable node has a replica of this log or partition")
+            .advise("`tidelog partition list` shows the partitions and their nodes"));
+    }
     let mut partitions = AffectedPartition::all(reports.iter().map(|report| &report.status));
     partitions.retain(|partition| selected_ids.as_ref().is_none_or(|ids| ids.contains(&partition.id.get())));
     let send = |partition: &AffectedPartition<'_>| {

@@ -108,6 +108,8 @@ fn possible_loss_is_reported_until_operator_clears_it() {
     let text = "partition 0 of log orders may have given up records from offset 2 on";
     assert!(health.code == 1 && health.stdout.contains(text), "{health:?}");
 
+    let unknown = cluster.command(&["recover", "clear-alarm", "99"]);
+    assert!(unknown.code == 1 && unknown.stderr.contains("no reachable node has a replica"), "{unknown:?}");
     let lines = cluster.run_ok(&["recover", "clear-alarm", "orders/0"]);
     assert!(lines.len() == 1 && lines[0]["first_offset"] == 2 && lines[0]["cleared"] == true, "{lines:?}");
     assert_eq!(affected(), 2);
