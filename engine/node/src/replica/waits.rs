@@ -99,9 +99,15 @@ pub(crate) fn wait_status(
             ),
             "tidelog restore --from DESTINATION --log NAME --as NEW".into(),
         ),
-        Some(corruption) => {
-            ("entry", format!("a replica with an intact copy of corrupt entry {}", corruption.index), RECOVER_PLAN_COMMAND.into())
-        }
+        Some(corruption) => (
+            "entry",
+            format!(
+                "a replica with an intact copy of corrupt entry {}. Start all nodes first, because a torn write is \
+                 truncated without an operator once every member has responded",
+                corruption.index
+            ),
+            RECOVER_PLAN_COMMAND.into(),
+        ),
         None => (
             "leader",
             format!("a leader to be elected by a majority of the voters {:?}", node_ids(&status.voters)),
