@@ -27,7 +27,7 @@ pub(super) enum CheckResult {
     Unknown,
 }
 
-/// What a file must contain, and the progress of its verification.
+/// The expected content of a file, and the progress of its verification.
 #[derive(Debug)]
 pub(super) enum Content {
     /// A small file of this node, with the bytes that have been read so far.

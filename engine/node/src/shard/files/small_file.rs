@@ -47,7 +47,7 @@ pub(in crate::shard) fn read(
     Ok(Some(content))
 }
 
-/// What is known about the file on the disk.
+/// The last known condition of the file on the disk.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum OnDisk {
     /// This process has neither read nor written a valid file, so there may be none.
