@@ -102,7 +102,7 @@ def bench_command(system_run, rounds, program, *flags):
     cell = system_run.cell
     commands = dict(append=['append', '--partitions', cell.partitions], failover=['failover'], tail=['tail', '--tails', cell.writers],
                     scan=['read', '--scan', f'{SCAN_MIB}MiB'])
-    words = commands.get(cell.operation, ['read', '--level', cell.operation])
+    words = commands.get(cell.operation, ['read', '--consistency', cell.operation])
     words += ['--rate', cell.rate] if cell.rate else ['--pipelined' if cell.pipelined else '--closed', cell.writers]
     words += ['--nodes', cell.nodes] * (cell.nodes > 1) + ['--payload', cell.payload, *flags, *(system_run.options.flags or ())]
     run = '--rounds', rounds, '--seconds', rounds * system_run.seconds, '--warmup', system_run.warmup, '--no-device', '--quiet', '--output', 'json'
@@ -126,7 +126,7 @@ def tidelog_core(system_run, program):
     for server in system_run.servers:
         system_run.ready(server)
     # A node is ready before the core has a leader.
-    system_run.result(program, 'core', 'put', 'started', '1', '--cluster', ','.join(addresses), '--output', 'json')
+    system_run.result(program, 'kv', 'put', 'started', '1', '--cluster', ','.join(addresses), '--output', 'json')
     output = system_run.result(system_run.options.core, ','.join(addresses), cell.operation, cell.writers, system_run.seconds)
     shape = dict(mode='closed', writers=cell.writers, payload_bytes=cell.payload, nodes=3, parameters={'core': cell.operation})
     measured = dict(seconds=system_run.seconds, records=round(output['per_s'] * system_run.seconds), records_per_s=output['per_s'])

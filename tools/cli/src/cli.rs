@@ -1,7 +1,6 @@
 //! The command-line interface: commands, flags and examples. Scripts rely on them, so they must stay stable.
 
 mod help;
-mod legacy;
 #[cfg(test)]
 mod reference;
 mod tips;
@@ -107,7 +106,7 @@ pub(crate) enum Command {
     #[command(subcommand, after_help = member::partitions::EXAMPLES)]
     Partition(member::partitions::Command),
     /// Get, put and watch keys in the metadata store
-    #[command(subcommand, alias = "core", after_help = keys::EXAMPLES)]
+    #[command(subcommand, after_help = keys::EXAMPLES)]
     Kv(keys::Command),
     /// Acquire leases, or run a command under a lease
     #[command(subcommand, after_help = leases::LEASE_EXAMPLES)]
@@ -169,12 +168,6 @@ pub(crate) enum Command {
     /// Generate the man pages
     #[command(after_help = manual::MAN_EXAMPLES)]
     Man(manual::ManArgs),
-    /// The former name of commands that are now under `node` and `partition`
-    #[command(subcommand, hide = true)]
-    Member(legacy::MemberCommand),
-    /// The former name of a command that is now under `partition`
-    #[command(subcommand, hide = true)]
-    Leader(legacy::LeaderCommand),
 }
 
 impl Command {
@@ -188,7 +181,7 @@ impl Command {
     }
 
     pub(crate) fn run(self) -> Result<Exit, Failure> {
-        match legacy::translate(self) {
+        match self {
             Command::Demo(args) => demo::run(args),
             Command::Dev(args) => dev::run(&args),
             Command::Completions(args) => manual::completions(&args, Cli::command()),
@@ -225,7 +218,6 @@ impl Command {
             Command::Tune(args) => tune::run(&args),
             Command::Doctor(args) => doctor::run(args),
             Command::Snapshot(command) => snapshot::run(command),
-            Command::Member(_) | Command::Leader(_) => unreachable!("legacy commands have been translated"),
         }
     }
 }
@@ -237,6 +229,14 @@ mod tests {
     #[test]
     fn clap_definitions_are_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn kafka_words_are_aliases() {
+        let program = Cli::command();
+        for (alias, name) in [("topic", "log"), ("produce", "append"), ("consume", "tail")] {
+            assert_eq!(program.find_subcommand(alias).map(clap::Command::get_name), Some(name));
+        }
     }
 
     /// Parses each `tidelog` command of a shell line, with "1" in place of each shell variable.
@@ -332,7 +332,7 @@ mod tests {
                 } else if command.has_subcommands()
                     && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
                 {
-                    // Hidden commands and aliases count as unknown, so that nothing recommends a former spelling.
+                    // Hidden commands and aliases count as unknown, so that the texts use one spelling.
                     let mut visible =
                         command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
                     let Some(subcommand) = visible.find(|subcommand| subcommand.get_name() == word) else {
@@ -347,8 +347,8 @@ mod tests {
         assert!(
             is_unknown("node add --voters 0")
                 && is_unknown("node promote")
-                && is_unknown("member list")
-                && is_unknown("core get")
+                && is_unknown("topic list")
+                && is_unknown("lease guard")
                 && !is_unknown("serve --join A")
         );
         let paths =

@@ -85,7 +85,7 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
     cli = functools.partial(run_json, rig)
 
     async def read(log, partition=0, node=None):
-        lines = await cli('read', log=log, partition=partition, node=node, timeout='30s')
+        lines = await cli('read', log, partition=partition, node=node, timeout='30s')
         return [(line['offset'], line['timestamp_ms'], base64.b64decode(line['payload'])) for line in lines if 'payload' in line]
 
     async def kill(process, description):
@@ -114,9 +114,9 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
 
     await rig.start(PARTITIONS, (1, 2, 1, 2, 1))
     await cli('log', 'create', 'bulk', timeout='30s')
-    await cli('append', log='bulk', batch=16, in_flight=16, session='bulk', first_sequence=1, timeout='60s', input=b''.join(rig.random.randbytes(4095).replace(b'\n', b' ') + b'\n' for _ in range(256 * BULK_MIB)))
+    await cli('append', 'bulk', batch=16, in_flight=16, session='bulk', first_sequence=1, timeout='60s', input=b''.join(rig.random.randbytes(4095).replace(b'\n', b' ') + b'\n' for _ in range(256 * BULK_MIB)))
     await cli('log', 'trim', 'bulk', before=TRIMMED)
-    await cli('core', 'put', 'setting', 'saved')
+    await cli('kv', 'put', 'setting', 'saved')
     clients = Clients(rig, pace=0.1, silence=3, sizes=(100, 4000))
     clients.start(*[work(p) for p in rig.partitions for work in (clients.writer, clients.session)])
     await clients.progress()
@@ -176,8 +176,8 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
                 for ordinal, _, payload in clients.ledger.records(p):
                     require(ordinal > len(restored) or restored[ordinal - 1][::2] == (ordinal - 1, payload), 'a record differs from the ledger', log, p, ordinal)
                 rig.counts['record compared'] += len(restored)
-    require((await cli('core', 'get', 'setting'))[0]['value'] == 'saved', 'a key differs')
-    require((await cli('append', log='bulk', timeout='30s', input=b'next\n'))[0]['offset'] == bulk[-1][0] + 1, 'the log goes on elsewhere')
+    require((await cli('kv', 'get', 'setting'))[0]['value'] == 'saved', 'a key differs')
+    require((await cli('append', 'bulk', timeout='30s', input=b'next\n'))[0]['offset'] == bulk[-1][0] + 1, 'the log goes on elsewhere')
 
 
 async def pruning(rig, backups=200):
@@ -190,7 +190,7 @@ async def pruning(rig, backups=200):
     await cli('log', 'create', 'wal', '--wait-for-backup', timeout='30s')
     for number in range(backups):
         records += (new := [rig.random.randbytes(1024).replace(b'\n', b' ') for _ in range(100)])
-        await cli('append', log='wal', input=b'\n'.join(new) + b'\n')
+        await cli('append', 'wal', input=b'\n'.join(new) + b'\n')
         has_outage = number == backups - 10
         running = rig.spawn(cli('backup', 'create', to=store.destination, encrypt_to=public, rate='32KiB' if has_outage else None))
         if has_outage:
@@ -213,7 +213,7 @@ async def pruning(rig, backups=200):
     restorable = set()
     for number in range(backups - 9, backups + 1):
         await cli('restore', backup=number, identity=key, log='wal', **{'from': store.destination, 'as': f'copy-{number}'})
-        found = [base64.b64decode(line['payload']) for line in await cli('read', log=f'copy-{number}') if 'payload' in line]
+        found = [base64.b64decode(line['payload']) for line in await cli('read', f'copy-{number}', partition=0) if 'payload' in line]
         require(found == records[(number - 1) * 90 : number * 100], 'a kept backup has other records', number)
         restorable.update(found)
     ratio = (after := sum((files := store.files()).values())) / sum(map(len, restorable))
@@ -244,7 +244,7 @@ async def backup_reads(rig, partitions=1000, megabytes=512):
 
         if name == 'sorted':  # The WAL leaves its newest bytes unsorted, so displace them with those of another log.
             await run_json(rig, 'log', 'create', 'filler', timeout='30s')
-            await run_json(rig, 'append', log='filler', batch=16, timeout='60s', input=(b'f' * 65535 + b'\n') * 16 * 3 * budget)
+            await run_json(rig, 'append', 'filler', batch=16, timeout='60s', input=(b'f' * 65535 + b'\n') * 16 * 3 * budget)
             await until('the end of the passes', settled)
             await run_json(rig, 'log', 'delete', 'filler')
         storage, before = await until('the end of the passes', settled), io_bytes(node, 'read_bytes')

@@ -264,7 +264,7 @@ class Clients:
                 await self.command(tidelog.revoke(token))
 
     async def tail(self, log):
-        """Follows a log with `tidelog tail` or `tidelog core watch`. One process runs until `restart_tails`."""
+        """Follows a log with `tidelog tail` or `tidelog kv watch`. One process runs until `restart_tails`."""
         commands = self.rig.commands
         while True:
             first = self.ledger.position(log) + 1

@@ -136,12 +136,12 @@ async def check_compacted(rig, client, updates):
 async def check_replicas(rig, client, updates):
     """Each replica serves the same records, both as the leader of a Kafka consumer and to `tidelog read`."""
     for node in rig.nodes.values():
-        await run_checked(*rig.commands.line('leader', 'transfer', '--all', to=node.id), retry_seconds=60)
+        await run_checked(*rig.commands.line('partition', 'transfer-leader', '--all', to=node.id), retry_seconds=60)
 
         async def are_equal():
             """A round may end between the two reads."""
             updates.check(records := await client.read(TOPIC))
-            native = await run_json(rig, 'read', log=TOPIC, node=node.id, timeout='60s')
+            native = await run_json(rig, 'read', TOPIC, partition=0, node=node.id, timeout='60s')
             return [line['offset'] for line in native if 'payload' in line] == [record[0] for record in records]
 
         await until(f'`tidelog read` to show the records of a Kafka consumer on node {node.id}', are_equal, 120)

@@ -95,9 +95,9 @@ async def hosts(rig, literally=False):
         require(min(latencies) <= total['latency_us'][figure] <= max(latencies), f'the merged {figure} is outside those of the generators')
 
     commands = tidelog.Commands(lambda: [f'{host}:{port}' for host in HOSTS for port in (7101, 7201)])
-    await run_checked(*commands.line('cluster', 'set', heal_after=f'{HEAL_AFTER}s'))
+    await run_checked(*commands.line('cluster', 'set', rereplicate_after=f'{HEAL_AFTER}s'))
     await run_checked(*commands.line('log', 'create', 'kept', partitions=12))
-    writers = [await commands.spawn('append', log='kept', partition=number, session=f'w{number}', first_sequence=1, timeout='60s')
+    writers = [await commands.spawn('append', 'kept', partition=number, session=f'w{number}', first_sequence=1, timeout='60s')
                for number in range(12)]
     sent = 0
 
@@ -134,7 +134,7 @@ async def hosts(rig, literally=False):
         writer.stdin.close()
         require((await outcome).count(b'"acked"') == sent, 'an append was not acknowledged')
     for number in range(12):
-        _, out, err = await tidelog.run(*commands.line('read', log='kept', partition=number, node=sibling))
+        _, out, err = await tidelog.run(*commands.line('read', 'kept', partition=number, node=sibling))
         require(out.split() == list(map(str, range(sent))), 'the sibling lacks records', number, err)
 
 
@@ -157,10 +157,10 @@ async def brakes(rig):
         require(await stable_voters() == before, 'data has moved', reason)
 
     before = await until('the partitions to rest', stable_voters)
-    await run_checked(*commands.line('cluster', 'set', heal_after=f'{HEAL_AFTER}s'))
+    await run_checked(*commands.line('cluster', 'set', rereplicate_after=f'{HEAL_AFTER}s'))
     with rig.network.cut([pair for one in (3, 6) for other in (0, 1, 2, 4, 5) for pair in ((one, other), (other, one))]):
         await expect_hold('too many nodes are offline')
-    await run_checked(*commands.line('cluster', 'health', wait='1min'))
+    await run_checked(*commands.line('health', wait='1min'))
     await run_checked(*commands.line('node', 'maintain', '4', '--for', '1h'))
     await rig.nodes[4].end(signal.SIGTERM)
     await expect_hold('maintenance')

@@ -42,7 +42,7 @@ async def kcat(rig):
     values = {codec: codec * 100 for codec in ('none', 'gzip', 'snappy', 'lz4', 'zstd')}
     for codec, value in values.items():
         await run('shop', '-Pt', 'shop-orders', '-z', codec, '-Xenable.idempotence=true', input=f'{value}\n'.encode())
-    native = (await tidelog.run(*rig.commands.line('read', log='shop-orders')))[1].split()
+    native = (await tidelog.run(*rig.commands.line('read', 'shop-orders', partition=0)))[1].split()
     require(await consume() == native == list(values.values()), 'the records differ', native)
 
     await run('shop', '-Pt', 'default', input=b'a\n', fails='Topic authorization failed')
@@ -52,9 +52,9 @@ async def kcat(rig):
         await run('shop', '-Lb', f'{host(id)}:9092', '-t', 'shop-more', fails='Unknown topic')
     require([topic['topic'] for topic in json.loads(await run('shop', '-LJ'))['topics']] == ['shop-orders'], 'a client sees other topics')
 
-    await cli('append', log='shop-orders', input=b'lost\n')
+    await cli('append', 'shop-orders', input=b'lost\n')
     require((await cli('group', 'describe', 'shop-billing'))[0]['lag'] == 1 and await consume() == ['lost'], 'the group has another offset')
-    lost_ms = (await cli('read', log='shop-orders'))[5]['timestamp_ms']
+    lost_ms = (await cli('read', 'shop-orders', partition=0))[5]['timestamp_ms']
     await cli('backup', 'create', to=f'{rig.root}/backups')
     # Discarding the groups would not help in a cluster that has other data too.
     code, _, err = await tidelog.run(*rig.commands.line('restore', **{'from': f'{rig.root}/backups'}))
@@ -148,7 +148,7 @@ async def clients(rig):
     go_programs = {name: [JUDGES / name / 'hello'] for name in ('franz-go', 'sarama')}
     await run_example_clients(rig, dict(java=java(SOURCES / 'Hello.java')) | go_programs)
     await run_checked('timeout', 300, *java(SOURCES / 'FlinkCopy.java', jars='flink'))
-    require((await tidelog.run(tidelog.BIN, 'read', '--log', 'flink'))[1] == 'two apples\n', 'Flink has not copied the record')
+    require((await tidelog.run(tidelog.BIN, 'read', 'flink'))[1] == 'two apples\n', 'Flink has not copied the record')
 
 
 async def pipelines(rig):
@@ -209,7 +209,7 @@ async def pipelines(rig):
                '--json', json.dumps(connector), '127.0.0.1:8083/connectors/orders/config')
     await progress()
     for node in rig.nodes.values():
-        await run_checked(*rig.commands.line('leader', 'transfer', '--all', to=node.id), retry_seconds=60)
+        await run_checked(*rig.commands.line('partition', 'transfer-leader', '--all', to=node.id), retry_seconds=60)
         await progress()
         await node.end()
         await progress()

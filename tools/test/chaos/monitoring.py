@@ -106,7 +106,7 @@ def runbook(name):
 class Expected:
     """The findings, alerts and probe failures that a fault must cause."""
 
-    finding: str | None  # its kind in `cluster health`
+    finding: str | None  # its kind in `tidelog health`
     nodes: list  # the nodes that these findings name, and no others
     alerting: list = None  # the nodes that the alert may name, if they are not the same
     unready: dict = dataclasses.field(default_factory=dict)  # the check of /readyz that fails on a node
@@ -158,7 +158,7 @@ class Drill:
         return [self.rig.nodes[id] for id in max(replicas, key=lambda it: it['last'])['voters']]
 
     async def wait_for_finding(self, kind, predicate):
-        """Waits until `predicate` accepts the nodes that `cluster health` names in its findings of this kind."""
+        """Waits until `predicate` accepts the nodes that `tidelog health` names in its findings of this kind."""
 
         def is_reported(health):
             return predicate({id for finding in health['findings'] if finding['kind'] == kind for id in finding['nodes']})
@@ -400,7 +400,7 @@ async def backup_old(drill, node):
 async def monitoring(rig, faults=','.join(FAULTS)):
     """Each alert fires in a real Prometheus, and its runbook makes the cluster healthy again. Needs root.
 
-    Also checks the metrics, the rules and the dashboard, the probes, and that `cluster health` names node and cause within 30 s."""
+    Also checks the metrics, the rules and the dashboard, the probes, and that `tidelog health` names node and cause within 30 s."""
     require(set(names := faults.split(',')) <= set(FAULTS), '--faults takes only these names', *FAULTS)
     require(faketime := glob.glob('/usr/lib/*/faketime/libfaketimeMT.so.1'), 'libfaketime is missing: install it')
 

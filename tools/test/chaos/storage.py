@@ -49,7 +49,7 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
         return io_bytes(node, 'read_bytes') - (await report(node))['storage']['pass_read_bytes']
 
     async def leads_all():
-        await tidelog.run(*commands.line('leader', 'transfer', '--all', to=first.id))
+        await tidelog.run(*commands.line('partition', 'transfer-leader', '--all', to=first.id))
         replicas = (await report(first))['replicas']
         return replicas['leaders'] == replicas['all'] > partitions
 
@@ -83,7 +83,7 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
     info(f'p99 of appends: {during:.1f} ms during a pass, {without:.1f} ms without one; ratio {during / without:.2f}')
 
     async def replay():
-        code, out, err = await tidelog.run(*commands.line('read', log=log, partition=partitions // 2, node=first.id, output='json'))
+        code, out, err = await tidelog.run(*commands.line('read', log, partition=partitions // 2, node=first.id, output='json'))
         offsets = [line['offset'] for line in map(json.loads, out.splitlines()) if 'payload' in line]
         require(code == 0 and offsets == list(range(offsets[0], offsets[-1] + 1)), 'the cold reader has failed', err)
         return len(offsets) * 1024

@@ -23,16 +23,16 @@ REPEAT = 'run the command again'
 # In the errors for raising the feature level before all nodes are upgraded, and for a rollback after it was raised.
 NOT_UPGRADED, TOO_OLD = 'runs an earlier version', 'is too old'
 ADMIN_COMMANDS = {
-    'add': 'member add {node} --address {address} --timeout {seconds}s',
-    'replace': 'member replace {node} --address {address} --timeout {seconds}s',
-    'replace in place': 'member replace {node} --timeout {seconds}s',
-    'remove': 'member remove {node} --timeout {seconds}s',
+    'add': 'node add {node} --address {address} --timeout {seconds}s',
+    'replace': 'node replace {node} --address {address} --timeout {seconds}s',
+    'replace in place': 'node replace {node} --timeout {seconds}s',
+    'remove': 'node remove {node} --timeout {seconds}s',
     'drain': 'node drain {node} --timeout {seconds}s',
     'undrain': 'node undrain {node} --timeout {seconds}s',
     'move': 'partition move {partition} --from {source} --to {node}',
     'cancel': 'partition cancel {partition}',
-    'transfer': 'leader transfer --partition {partition} --to {node}',
-    'raise': 'cluster raise',
+    'transfer': 'partition transfer-leader {partition} --to {node}',
+    'raise': 'cluster finalize-upgrade',
     'set cursor': 'cursor set {name} --offset {offset}',
 }
 
@@ -123,7 +123,7 @@ async def run(*command, input=b''):
 
 
 def parse_line(line):
-    """Parses a line of `read`, `tail` or `core watch` into a Record or an event dict. For a key change, `generation` holds the key."""
+    """Parses a line of `read`, `tail` or `kv watch` into a Record or an event dict. For a key change, `generation` holds the key."""
     parsed = json.loads(line)
     if 'key' in parsed:
         return Record(parsed['version'], parsed['key'].encode(), parsed['value'].encode())
@@ -168,7 +168,7 @@ class Commands:
         return await self.json('status')
 
     async def health(self):
-        (health,) = await self.json('cluster', 'health', wait='0s')
+        (health,) = await self.json('health', wait='0s')
         return health
 
     async def placements(self, moving=False):
@@ -181,7 +181,7 @@ class Commands:
 
     async def read(self, first=None, node=None):
         """The records and the ordinal of the newest one, or None after a failure. With `node`, it reads that node's own copy."""
-        code, out, _ = await run(*self.line('read', **{'from': first and first - 1}, node=node, level=node and 'local', output='json'))
+        code, out, _ = await run(*self.line('read', **{'from': first and first - 1}, partition=0, node=node, consistency=node and 'local', output='json'))
         lines = [parse_line(line) for line in out.splitlines()]
         return None if code else (lines[:-1], lines[-1]['end'])
 
@@ -200,7 +200,7 @@ class Commands:
         return await self.spawn('tail', partition=partition, **start, node=node, timeout=seconds and f'{seconds}s', errors=errors)
 
     async def watch(self, prefix, first, seconds, errors):
-        return await self.spawn('core', 'watch', prefix, **{'from': first}, timeout=f'{seconds}s', errors=errors)
+        return await self.spawn('kv', 'watch', prefix, **{'from': first}, timeout=f'{seconds}s', errors=errors)
 
 
 # The wire format

@@ -176,7 +176,7 @@ class Soak:
 
         async def is_disk_reported():
             await asyncio.sleep(0.5)
-            findings = [it for health in await self.commands.json('cluster', 'health', wait='0s') for it in health.get('findings', ())]
+            findings = [it for health in await self.commands.json('health', wait='0s') for it in health.get('findings', ())]
             return any(it['kind'] == 'disk_slow' and node.id in it['nodes'] for it in findings)
 
         async def endure(effect, has_effect):
@@ -212,7 +212,7 @@ class Soak:
         await node.wipe()
         await until('the replicas to move', is_rereplicated, TIMEOUT_SECONDS)
         node.start()
-        await run_checked(*self.commands.line('member', 'replace', str(node.id), timeout='60s'), retry_seconds=TIMEOUT_SECONDS)
+        await run_checked(*self.commands.line('node', 'replace', str(node.id), timeout='60s'), retry_seconds=TIMEOUT_SECONDS)
 
     async def check_wrong_password(self):
         errors, login = [], password_login(self.rig, 'SCRAM-SHA-512', f'not {PASSWORD}')
@@ -276,7 +276,7 @@ async def together(rig, seconds=300, plot=''):
     rig.serve, shaper, accounts = lambda node: (NODE, node.config, *node.seeds), Shaper(rig), CompactedTopic(rig)
     cli = functools.partial(run_json, rig, timeout='60s')
     await rig.start(3, SHARDS, SETTINGS, SlowCachedDisk, cuts=True, environment=gateway_with_sasl('sasl_ssl'))
-    await run_json(rig, 'cluster', 'set', heal_after='15s')
+    await run_json(rig, 'cluster', 'set', rereplicate_after='15s')
     await cli('log', 'create', 'events', partitions=4, retention_age=f'{RETENTION}s')
     await cli('log', 'create', 'digest', '--until-snapshotted')
     await cli('log', 'create', 'hostile')

@@ -120,9 +120,9 @@ class Run:
         with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_IP)) as tap:
             tap.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 24)
             loop.add_reader(tap, take)
-            await self.run_json(f'append --log {NAME} --timeout 30s', record + b'\n')
+            await self.run_json(f'append {NAME} --timeout 30s', record + b'\n')
             for id in self.nodes:
-                await self.run_json(f'read --log {NAME} --node {id} --level linearizable')
+                await self.run_json(f'read {NAME} --partition 0 --node {id} --consistency linearizable')
             await until('the record in the capture: one append, two replications and three reads', lambda: flows_with_record() >= 6, 5)
             loop.remove_reader(tap)
         require(not self.rig.tls or not any(mark in flow or b'TIDW' in flow for flow in flows.values()), 'the traffic is readable')
@@ -150,12 +150,12 @@ class Run:
         node = await self.rig.new_node(4, 2)
         node.seeds = self.rig.addresses()
         node.start()
-        await self.run_json(f'member add 4 --address {node.address} --timeout 60s')
+        await self.run_json(f'node add 4 --address {node.address} --timeout 60s')
         self.removed_key = Path(node.data, 'directory.key').read_bytes()
         await self.settle()
         await self.expect_served(self.issue(4), self.removed_key)
         await node.end()
-        await self.run_json('member remove 4 --timeout 60s')
+        await self.run_json('node remove 4 --timeout 60s')
         await self.settle()
         node.start()
         await until('the refusal of the removed node', lambda: self.logged('refused', 'who="node 4"', 'is not a known member'))
@@ -166,7 +166,7 @@ class Run:
         await self.run_json(f'acl grant settled read --keys {next(self.clients.numbers)} --wait 30s')
 
     async def state(self):
-        lines = f'read --log {NAME}', f'cursor list --log {NAME}', 'core list', 'lease list', 'acl list', 'partition list', 'log list'
+        lines = f'read {NAME} --partition 0', f'cursor list {NAME}', 'kv list', 'lease list', 'acl list', 'partition list', 'log list'
         state = {line: await self.run_json(line) for line in lines}
         state['entries'] = max(it['last'] for node in await self.run_json('status') for it in node['partitions'] if it['partition'] == self.p)
         # The command `acl list` above is audited too.
@@ -186,7 +186,7 @@ class Run:
         Path(node.config).write_text(tidelog.configuration(node, self.rig.initial_members, self.rig.settings | {'security.mode': 'open'}))
         rogue_node = self.rig.spawn(run(*tidelog.serve(node.config, self.rig.addresses())))
         members = next(it['configuration'] for it in (await self.run_json('status'))[0]['partitions'] if it['partition'] == 0)
-        steps = f'member add 66 --address {node.address}', f'partition reconfigure 0 --expect {members} --voters 66', 'read'
+        steps = f'node add 66 --address {node.address}', f'partition reconfigure 0 --expect {members} --voters 66', 'read --partition 0'
         steps = 'partition balance off', *(f'{step} --timeout 3s' for step in steps)
         async with self.unchanged():
             await until("the refusal of the stranger's node", lambda: self.logged('refused', 'anonymous', 'accepts only TLS'))
@@ -329,7 +329,7 @@ class Run:
             (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*as_node[1:])
             async with await asyncio.start_server(lambda *_: None, host(66), ssl=context) as server:
                 fake_node = tidelog.Commands(lambda: ['%s:%d' % server.sockets[0].getsockname()])
-                await asyncio.gather(self.expect_failure(as_client, 'read --timeout 1s', reason), self.expect_failure(self.issue('admin'), 'read --timeout 1s', reason, fake_node))
+                await asyncio.gather(self.expect_failure(as_client, 'read --partition 0 --timeout 1s', reason), self.expect_failure(self.issue('admin'), 'read --partition 0 --timeout 1s', reason, fake_node))
             # A node takes the name of its cluster from its own certificate.
             if 'cluster' not in reason:
                 await self.expect_start_failure(as_node, reason)
@@ -370,7 +370,7 @@ class Run:
             require(is_served or b'alert protocol version' in err, 'TLS 1.2 is not refused', err)
 
     async def check_file_modes(self):
-        await self.run_json('snapshot take --partition core')
+        await self.run_json('snapshot take core')
         for node in self.nodes.values():
             _, out, _ = await run('find', node.data, '-printf', '%y%m %P\n')
             require({line.split()[0] for line in out.splitlines()} == {'d700', 'f600'}, 'a data file is not private', out)
@@ -388,8 +388,8 @@ class Run:
 
     async def main(self):
         await self.run_json(f'log create {NAME} --timeout 30s')
-        await self.run_json(f'core put {NAME} honest')
-        await self.run_json(f'cursor set cursor --log {NAME} --offset 0')
+        await self.run_json(f'kv put {NAME} honest')
+        await self.run_json(f'cursor set {NAME} cursor --offset 0')
         (log,) = await self.run_json(f'log describe {NAME}')
         self.log, self.p = int(log['id'], 16), log['partitions'][0]['id']
         self.clients.start(*(work(p) for p in self.rig.partitions for work in (self.clients.writer, self.clients.reader)))

@@ -225,12 +225,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut window = AppendWindow::new(in_flight_max, args.timeout);
     // One extra request may be in flight for the probe of `OutageDetector`.
     let options = args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1);
-    // The default log needs no lookup, so scripts written for version 0.2 expect a line of JSON for each record even if
-    // no node is reachable.
-    let client = match args.output.output == Output::Json && args.records.partition.is_default_log_of_0_2() {
-        true => tidelog::client::Client::connect(options).map_err(Failure::failed)?,
-        false => args.cluster.connect_with(options)?,
-    };
+    let client = args.cluster.connect_with(options)?;
     let target = args.records.partition.find(&client.cluster(), args.timeout)?;
     let (partition_handle, partition) = (target.partition.within(args.timeout), target.partition.id());
     let open_session = |name: &String| {

@@ -40,26 +40,6 @@ pub(crate) enum Command {
     /// Render result files as an HTML page with plots
     #[command(after_help = report::EXAMPLES)]
     Report(report::Args),
-    #[command(hide = true)]
-    Storage(MovedArgs),
-    #[command(hide = true)]
-    Isolation(MovedArgs),
-}
-
-/// This benchmark has moved to `cargo xtask devbench` in Tidelog's source tree
-#[derive(clap::Args, Debug)]
-#[command(disable_help_flag = true)]
-pub(crate) struct MovedArgs {
-    #[arg(hide = true, trailing_var_arg = true, allow_hyphen_values = true)]
-    _arguments: Vec<std::ffi::OsString>,
-}
-
-/// Returns the error for a subcommand that has moved to `cargo xtask devbench`.
-fn moved_error(name: &str) -> Failure {
-    Failure::usage(format!(
-        "the {name} benchmark is a development tool, and is no longer part of this binary"
-    ))
-    .advise(format!("run `cargo xtask devbench {name} …` with the same flags in Tidelog's source tree"))
 }
 
 /// Warns before a benchmark if this is a development build, whose results would be meaningless.
@@ -78,8 +58,6 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Compare(args) => compare::run(args),
         Command::Merge(args) => merge::run(&args),
         Command::Report(args) => report::run(args),
-        Command::Storage(_) => Err(moved_error("storage")),
-        Command::Isolation(_) => Err(moved_error("isolation")),
     }
 }
 

@@ -47,14 +47,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// The same as `tidelog health`
-    #[command(hide = true)]
-    Health(health::Args),
     /// Show or change the cluster-wide settings for re-replication and disk usage
     #[command(after_help = settings::EXAMPLES)]
     Set(settings::Args),
     /// Finish a rolling upgrade by enabling the features of the new version
-    #[command(alias = "raise", after_help = FINALIZE_EXAMPLES)]
+    #[command(after_help = FINALIZE_EXAMPLES)]
     FinalizeUpgrade(FinalizeArgs),
     /// Confirm that a large jump of the nodes' wall clocks is correct
     #[command(after_help = time::EXAMPLES)]
@@ -91,7 +88,6 @@ struct FeatureLevelLine {
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let args = match command {
-        Command::Health(args) => return health::run(&args),
         Command::Set(args) => return settings::run(&args),
         Command::FinalizeUpgrade(args) => args,
         Command::AcceptTime(args) => return time::run(&args),

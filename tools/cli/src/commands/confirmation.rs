@@ -1,7 +1,7 @@
 //! [`Confirmation`] guards the commands that discard data.
 //!
 //! Such a command says on stderr what will be lost and in which cluster, and asks before it continues if it runs on a
-//! terminal. Without a terminal it asks nothing, so that scripts keep working, but it then rejects the default address and
+//! terminal. Without a terminal it asks nothing, because nobody could answer, but it then rejects the default address and
 //! the current context: a script whose `TIDELOG_CLUSTER` is unset must not destroy the data of whichever cluster runs on
 //! its host, or was last selected there.
 

@@ -86,7 +86,7 @@ pub(crate) enum LeaseCommand {
     #[command(hide = true)]
     Guard,
     /// Renew leases for their full TTL
-    #[command(alias = "keep", after_help = RENEW_EXAMPLES)]
+    #[command(after_help = RENEW_EXAMPLES)]
     Renew(RenewArgs),
     /// End a lease now, and free its resource
     #[command(after_help = REVOKE_EXAMPLES)]

@@ -26,14 +26,11 @@ pub(crate) struct LogArgs {
     /// Name of the log. Default: the log named `default`
     #[arg(value_name = "LOG")]
     log: Option<LogName>,
-    /// Name of the log, in place of the argument LOG. `read` and `tail` then cover only one partition
-    #[arg(long = "log", value_name = "NAME", conflicts_with = "log", help_heading = "Advanced")]
-    log_flag: Option<LogName>,
 }
 
 impl LogArgs {
     pub(crate) fn name(&self) -> LogName {
-        self.log.clone().or_else(|| self.log_flag.clone()).unwrap_or_default()
+        self.log.clone().unwrap_or_default()
     }
 }
 
@@ -73,20 +70,9 @@ impl std::fmt::Display for NamedPartition {
 }
 
 impl PartitionArgs {
-    /// Whether the log `default` is selected in the way of version 0.2, which had no positional argument.
-    pub(crate) fn is_default_log_of_0_2(&self) -> bool {
-        self.log.log.is_none() && self.log.name() == LogName::default()
-    }
-
-    /// Whether `--partition` or `--key` chooses a partition.
-    pub(crate) fn chooses_partition(&self) -> bool {
-        self.partition.is_some() || self.key.is_some()
-    }
-
-    /// Returns the log if it is the positional argument and no partition is chosen. `--log` and the default log do not
-    /// count, because scripts written for version 0.2 rely on them to mean partition 0.
-    pub(crate) fn whole_log(&self) -> Option<&LogName> {
-        self.log.log.as_ref().filter(|_| !self.chooses_partition())
+    /// Returns the name of the log, unless `--partition` or `--key` chooses one of its partitions.
+    pub(crate) fn whole_log(&self) -> Option<LogName> {
+        (self.partition.is_none() && self.key.is_none()).then(|| self.log.name())
     }
 
     /// Finds the chosen partition, or else partition 0.

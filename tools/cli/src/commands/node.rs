@@ -183,7 +183,7 @@ pub(crate) struct AdoptArgs {
     dir: PathBuf,
     /// Also let an excluded node (one that was found to be missing acknowledged data) vote and acknowledge records
     /// again. Records can be lost unless the directory has every record that the node ever acknowledged
-    #[arg(long, alias = "lift-bar", help_heading = "Advanced")]
+    #[arg(long, help_heading = "Advanced")]
     lift_exclusion: bool,
     /// Show what would be done, without changing anything
     #[arg(long)]

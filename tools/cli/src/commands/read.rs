@@ -173,13 +173,7 @@ pub(crate) struct Args {
     pub(crate) to: Option<u64>,
     /// Consistency level of the read. Followers can serve every level too. Default: linearizable, or with --node stale
     /// without a bound
-    #[arg(
-        value_enum,
-        long = "consistency",
-        alias = "level",
-        value_name = "LEVEL",
-        help_heading = "Advanced"
-    )]
+    #[arg(value_enum, long = "consistency", value_name = "LEVEL", help_heading = "Advanced")]
     pub(crate) level: Option<ConsistencyArg>,
     /// Allow a stale read that misses only records acknowledged within this time. Implies --consistency stale
     #[arg(long, value_name = "DURATION", value_parser = flag::duration, conflicts_with = "token", help_heading = "Advanced")]
@@ -387,7 +381,7 @@ fn read(args: Args) -> Result<Exit, Failure> {
         return Err(Failure::usage(format!("--from {} is after --to {to}", from.offset)));
     }
     let client = args.cluster.connect()?.with_timeout(args.timeout);
-    let selection = ReadSelection::find(&args.records.partition, "read", &client.cluster(), args.timeout)?;
+    let selection = ReadSelection::find(&args.records.partition, &client.cluster(), args.timeout)?;
     selection.check_single_partition_flag(
         args.start.single_partition_flag().or(args.to.map(|_| "--to")).or(args.token.map(|_| "--token")),
     )?;

@@ -8,8 +8,7 @@ use tidelog::{Cluster, Error, Log};
 use tidelog_types::LogName;
 
 /// The help of `--partition` for the commands that use a [`ReadSelection`].
-pub(super) const PARTITION_HELP: &str =
-    "Read only this partition. Default: all partitions if LOG is given, otherwise 0";
+pub(super) const PARTITION_HELP: &str = "Read only this partition. Default: all partitions";
 
 /// The partitions that a command reads.
 pub(super) struct ReadSelection {
@@ -20,31 +19,23 @@ pub(super) struct ReadSelection {
 }
 
 impl ReadSelection {
-    /// Looks up the partitions. `command` is the name of the command, for a warning if partitions are left out without
-    /// the user having chosen one.
+    /// Looks up the partitions.
     pub(super) fn find(
         args: &PartitionArgs,
-        command: &str,
         cluster: &Cluster,
         timeout: Duration,
     ) -> Result<ReadSelection, Failure> {
         let Some(name) = args.whole_log() else {
             let partition = args.find(cluster, timeout)?;
-            if let Some(count @ 2..) = partition.partition_count.filter(|_| !args.chooses_partition()) {
-                let log = &partition.log;
-                logging::eprint_line(&format!(
-                    "warning: reading only partition 0 of {count}. Use `tidelog {command} {log}` for all partitions, or choose one with --partition"
-                ));
-            }
             return Ok(ReadSelection { whole_log: None, partitions: vec![partition] });
         };
-        let log = open_log(cluster, name, timeout).map_err(|error| cannot_open(name, &error))?;
+        let log = open_log(cluster, &name, timeout).map_err(|error| cannot_open(&name, &error))?;
         if log.uses_cached_catalog() {
             logging::eprint_line(&format!(
                 "warning: the consistent core did not respond, so partitions that were recently added to the log {name} may be missing"
             ));
         }
-        let mut selection = ReadSelection { whole_log: Some((name.clone(), log)), partitions: Vec::new() };
+        let mut selection = ReadSelection { whole_log: Some((name, log)), partitions: Vec::new() };
         selection.discover_partitions()?;
         Ok(selection)
     }

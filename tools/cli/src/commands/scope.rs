@@ -19,6 +19,7 @@ struct Scope {
 fn parse_scope(text: &str) -> Result<Scope, String> {
     let log = |name: &str| name.parse::<LogName>().map(Some).map_err(|error| error.to_string());
     match (text.split_once('/'), flag::partition(text)) {
+        (Some((name, "all")), _) => Ok(Scope { log: log(name)?, partition: None }),
         (Some((name, number)), _) => {
             let number =
                 number.parse().map_err(|_| format!("expected a partition number, as in {name}/0"))?;
@@ -32,15 +33,10 @@ fn parse_scope(text: &str) -> Result<Scope, String> {
 /// Selects the whole cluster (the default), a log, or one partition.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(crate) struct ScopeArgs {
-    /// A log (`orders`), one of its partitions (`orders/2`), a partition id, or `core`
+    /// A log (`orders`), one of its partitions (`orders/2`), a partition id, or `core`. If the name of a log looks like
+    /// an id, write `7/all`
     #[arg(value_name = "LOG[/P]", value_parser = parse_scope)]
     scope: Option<Scope>,
-    /// Name of the log, for example if it looks like a partition id
-    #[arg(long, value_name = "NAME", help_heading = "Advanced")]
-    log: Option<LogName>,
-    /// Number of the partition in the log, or its id if no log is named
-    #[arg(long, value_name = "PARTITION", value_parser = flag::partition, help_heading = "Advanced")]
-    partition: Option<u64>,
 }
 
 /// Makes the positional argument of [`ScopeArgs`] mandatory. It is for `mut_arg("scope", …)` on commands that change
@@ -54,11 +50,11 @@ pub(crate) fn one_partition(scope: clap::Arg) -> clap::Arg {
 
 impl ScopeArgs {
     pub(crate) fn log(&self) -> Option<&LogName> {
-        self.scope.as_ref().and_then(|scope| scope.log.as_ref()).or(self.log.as_ref())
+        self.scope.as_ref().and_then(|scope| scope.log.as_ref())
     }
 
     pub(crate) fn partition(&self) -> Option<u64> {
-        self.scope.as_ref().and_then(|scope| scope.partition).or(self.partition)
+        self.scope.as_ref().and_then(|scope| scope.partition)
     }
 
     /// Labels the selected partition, whose id is `id`, with its log and number if the user has given them.
@@ -75,12 +71,6 @@ impl ScopeArgs {
 
     /// Opens the log, if one is named.
     pub(crate) fn open(&self, client: &Client) -> Result<Option<Log>, Failure> {
-        if let Some(scope) = &self.scope
-            && (scope.log.is_some() && self.log.is_some() || scope.partition.and(self.partition).is_some())
-        {
-            return Err(Failure::usage("the log or the partition is named twice")
-                .advise("write LOG/NUMBER, without --log and --partition"));
-        }
         let open = |name| {
             let log = open_log(&client.cluster(), name, CACHED_CATALOG_TIMEOUT);
             log.map_err(|error| Failure::failed(format!("cannot open the log {name}: {error}")))
@@ -121,6 +111,7 @@ mod tests {
             ("orders", Some("orders"), None),
             ("orders/2", Some("orders"), Some(2)),
             ("7/0", Some("7"), Some(0)),
+            ("7/all", Some("7"), None),
             ("7", None, Some(7)),
             ("core", None, Some(PartitionId::CORE.get())),
         ] {

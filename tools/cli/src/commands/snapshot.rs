@@ -16,17 +16,17 @@ use tidelog_net::{ClientRequest, Error};
 use tidelog_types::{Address, Monotonic, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Example:
-  tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog snapshot take core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
 A snapshot saves the state of a state machine, so that a restart need not replay the whole log. It is not a backup: \
 for that, see `tidelog backup --help`.";
 const TAKE_EXAMPLES: &str = "Examples:
-  tidelog snapshot take --partition core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  tidelog snapshot take --partition core --cluster 127.0.0.1:7101 --output json
+  tidelog snapshot take core --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog snapshot take core --cluster 127.0.0.1:7101 --output json
 
 Each node in --cluster takes its own snapshot, and reports the last log entry that the snapshot covers. Only \
 applications that embed Tidelog have their own state machines. Under `tidelog serve`, the only state machine is the \
-consistent core (--partition core), the Raft group that stores the cluster's metadata.
+consistent core (`core`), the Raft group that stores the cluster's metadata.
 
 Exits with code 1 if any node fails to take a snapshot.";
 

@@ -47,7 +47,7 @@ pub(crate) struct Args {
     #[arg(long)]
     partitions: bool,
     /// Show the usage and the limit of each node's internal queues
-    #[arg(long = "queues", alias = "bounds", help_heading = "Advanced")]
+    #[arg(long = "queues", help_heading = "Advanced")]
     bounds: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,

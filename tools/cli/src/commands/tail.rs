@@ -86,7 +86,7 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     let options = args.cluster.options()?.in_flight_max(2 * PARTITIONS_MAX as usize);
     let client = args.cluster.connect_with(options)?.with_timeout(args.timeout);
     let cluster = client.cluster();
-    let mut selection = ReadSelection::find(&args.records.partition, "tail", &cluster, args.timeout)?;
+    let mut selection = ReadSelection::find(&args.records.partition, &cluster, args.timeout)?;
     selection.check_single_partition_flag(args.start.single_partition_flag())?;
     let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
     let handle_of = |named: &NamedPartition| named.partition.at(target.clone()).within(args.timeout);

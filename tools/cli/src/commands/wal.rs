@@ -128,7 +128,7 @@ pub(crate) struct RepairArgs {
     #[arg(long)]
     apply: bool,
     /// Directory in which files are saved before they are changed. Default: the data directory
-    #[arg(long = "save-originals", alias = "backup", value_name = "DIR", requires = "apply")]
+    #[arg(long = "save-originals", value_name = "DIR", requires = "apply")]
     backup: Option<PathBuf>,
     /// New directory for the salvaged records of a local log
     #[arg(long, value_name = "DIR", requires = "apply", conflicts_with = "backup")]

@@ -248,16 +248,3 @@ fn version_is_printed() {
     let (code, stdout, _) = tidelog(&["--version"]);
     assert_eq!((code, stdout), (0, format!("tidelog {}\n", env!("CARGO_PKG_VERSION"))));
 }
-
-/// These two benchmarks are development tools that are not part of the `tidelog` binary.
-#[test]
-fn moved_benchmarks_point_to_xtask_devbench() {
-    let help = crate::command::tidelog(&["bench", "--help"]).assert_success().stdout;
-    for name in ["storage", "isolation"] {
-        assert!(!help.contains(name), "{help}");
-        for arguments in [&[][..], &["--help"], &["--dir", ".", "-o", "json", "anything"]] {
-            let output = crate::command::tidelog(&[&["bench", name], arguments].concat());
-            output.assert_failure(2, &[&format!("cargo xtask devbench {name}"), "source tree"]);
-        }
-    }
-}

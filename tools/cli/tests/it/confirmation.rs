@@ -47,7 +47,7 @@ fn internal_log_needs_flag() {
 fn removal_names_loss_and_asks_only_on_terminal() {
     let cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     cluster.run_ok(&words("log create orders"));
-    cluster.append_acked("a\nb\nc\nd\ne\n", &words("--log orders"));
+    cluster.append_acked("a\nb\nc\nd\ne\n", &words("orders"));
     let start = || cluster.run_ok(&words("log describe orders"))[0]["partitions"][0]["start"].clone();
 
     for (line, loss) in [("log delete orders", "5 records"), ("log trim orders --before 2", "2 records")] {

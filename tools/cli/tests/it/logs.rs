@@ -95,42 +95,42 @@ fn log_lifecycle_from_create_to_delete() {
     let repeated = tidelog(&words(&format!("log create orders --cluster {}", cluster.cluster_addresses())));
     assert!(repeated.stdout.starts_with("already exists"), "{}", repeated.stdout);
 
-    let acks = cluster.append("a\nb\nc\nd\ne\n", &words("--log orders --batch 2 --expect 0")).json();
+    let acks = cluster.append("a\nb\nc\nd\ne\n", &words("orders --batch 2 --expect 0")).json();
     // Each batch of two records has one sequence number, and one Raft entry.
     assert_eq!(
         (u64_fields(&acks, "offset"), u64_fields(&acks, "sequence")),
         (vec![0, 1, 2, 3, 4], vec![1, 1, 2, 2, 3])
     );
     assert!(acks[0]["index"] == acks[1]["index"] && acks[1]["index"] != acks[2]["index"], "{acks:?}");
-    assert_eq!(read(&cluster, "--log orders --from 1 --to 3"), "b c", "both ends lie inside batches");
-    assert_eq!(read(&cluster, "--log orders --last 2"), "d e");
-    assert_eq!(read(&cluster, "--log orders --from now"), "");
-    assert_eq!(read(&cluster, "--log default"), "", "logs are independent");
-    let timestamps = u64_fields(&run_ok(&cluster, "read --log orders"), "timestamp_ms");
+    assert_eq!(read(&cluster, "orders --from 1 --to 3"), "b c", "both ends lie inside batches");
+    assert_eq!(read(&cluster, "orders --last 2"), "d e");
+    assert_eq!(read(&cluster, "orders --from now"), "");
+    assert_eq!(read(&cluster, "default"), "", "logs are independent");
+    let timestamps = u64_fields(&run_ok(&cluster, "read orders"), "timestamp_ms");
     // `--from @T` begins at the first record whose timestamp is at least T.
     for timestamp in [timestamps[0], timestamps[4], timestamps[4] + 1] {
-        let records = run_ok(&cluster, &format!("read --log orders --from @{timestamp}"));
+        let records = run_ok(&cluster, &format!("read orders --from @{timestamp}"));
         assert_eq!(
             u64_fields(&records, "offset"),
             Vec::from_iter((0..5).filter(|offset| timestamps[*offset as usize] >= timestamp))
         );
     }
 
-    run_ok(&cluster, "cursor set billing --log orders --offset 3");
+    run_ok(&cluster, "cursor set orders billing --offset 3");
     try_run(&cluster, "log trim orders --before 4")
         .assert_failure(1, &["cursor billing protects the records at and after offset 3"]);
     assert_eq!(run_ok(&cluster, "log trim orders --before 3")[0]["start"], 3);
-    assert_eq!(read(&cluster, "--log orders"), "d e", "a trim is exact inside a batch");
-    let cursors = run_ok(&cluster, "cursor list --log orders");
+    assert_eq!(read(&cluster, "orders"), "d e", "a trim is exact inside a batch");
+    let cursors = run_ok(&cluster, "cursor list orders");
     assert_eq!((&cursors[0]["name"], u64_fields(&cursors, "offset")), (&json!("billing"), vec![3]));
-    run_ok(&cluster, "cursor delete billing --log orders");
-    assert!(run_ok(&cluster, "cursor list --log orders").is_empty());
+    run_ok(&cluster, "cursor delete orders billing");
+    assert!(run_ok(&cluster, "cursor list orders").is_empty());
 
     run_ok(&cluster, "log create fenced --require-fence");
     // `7:3` is a fence: the resource 7 with the fencing token 3. A resource is anything that applications lock, such as
     // a device or a role.
-    run_ok(&cluster, "cursor set a --log fenced --offset 0 --fence 7:3");
-    for line in ["cursor delete a --log fenced", "log trim fenced --before 0", "log seal fenced"] {
+    run_ok(&cluster, "cursor set fenced a --offset 0 --fence 7:3");
+    for line in ["cursor delete fenced a", "log trim fenced --before 0", "log seal fenced"] {
         try_run(&cluster, line).assert_failure(1, &["protected by a fencing token", "--force"]);
         run_ok(&cluster, &format!("{line} --force"));
     }
@@ -142,9 +142,9 @@ fn log_lifecycle_from_create_to_delete() {
     cluster.take(leader).kill();
     let addresses = cluster.cluster_addresses();
     let mut tail = BackgroundCommand::start(&words(&format!(
-        "tail --log orders --from first --output json --cluster {addresses}"
+        "tail orders --from first --output json --cluster {addresses}"
     )));
-    assert_eq!(u64_fields(&cluster.append("f\n", &["--log", "orders"]).json(), "offset"), [5]);
+    assert_eq!(u64_fields(&cluster.append("f\n", &["orders"]).json(), "offset"), [5]);
     assert_eq!(run_ok(&cluster, "log seal orders")[0]["end"], 6);
     let lines: Vec<Value> =
         std::iter::repeat_with(|| tail.next_line()).take_while(|line| line["event"] != "sealed").collect();
@@ -169,8 +169,8 @@ fn log_lifecycle_from_create_to_delete() {
     }
     // A new log with the same name has a new id, and starts empty.
     assert_ne!(run_ok(&cluster, "log create orders")[0]["id"], created["id"]);
-    assert_eq!(u64_fields(&cluster.append("new\n", &["--log", "orders"]).json(), "offset"), [0]);
-    assert_eq!(read(&cluster, "--log orders"), "new");
+    assert_eq!(u64_fields(&cluster.append("new\n", &["orders"]).json(), "offset"), [0]);
+    assert_eq!(read(&cluster, "orders"), "new");
     assert_eq!(run_ok(&cluster, "log alter orders --partitions 2")[0]["partition_count"], 2);
     let described = run_ok(&cluster, "log describe orders").remove(0);
     assert_eq!(bounds_and_seal(&described["partitions"][1]), json!([1, 0, 0, false]), "{described}");
@@ -206,9 +206,9 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
     ] {
         run_ok(&cluster, line);
     }
-    cluster.append_acked("one\ntwo\n", &["--log", "a"]);
+    cluster.append_acked("one\ntwo\n", &["a"]);
     // The first append exceeds the quota of one byte, so the log rejects all later ones.
-    cluster.append("first\n", &["--log", "full"]);
+    cluster.append("first\n", &["full"]);
     run_ok(&cluster, "log trim a --before 1");
     let describe_all_logs = || {
         let logs = run_ok(&cluster, "log list");
@@ -228,12 +228,12 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
     run(&mut command, Vec::new()).assert_failure(2, &["invalid UTF-8"]);
 
     for (line, code, expected_text) in [
-        ("append --log a --batch 0", 2, "0 is not in 1..=65536"),
+        ("append a --batch 0", 2, "0 is not in 1..=65536"),
         ("log create b --partitions 65537", 2, "65537 is not in 1..=65536"),
         ("log create b --quota 0", 2, "`none` for no limit"),
         ("log alter a", 2, "nothing to change"),
         ("log create b --partitions 65536", 1, "too many partitions: 65536 requested"),
-        ("read --log a --from 2 --to 1", 2, "--from 2 is after --to 1"),
+        ("read a --from 2 --to 1", 2, "--from 2 is after --to 1"),
         (
             "log create b --replicas 2",
             1,
@@ -243,17 +243,17 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         ("log alter sealed --partitions 2", 1, "the log sealed is sealed, so no partitions can be added"),
         // `1@7` is offset 1 in recovery epoch 7. That counter advances when a log loses records, which this log never
         // has.
-        ("read --log a --from 1@7", 1, "the position is not in this log's history"),
+        ("read a --from 1@7", 1, "the position is not in this log's history"),
         ("log trim a --before 2@7", 1, "the position is not in this log's history"),
         ("log create a --partitions 2", 1, "the log a already exists"),
-        ("read --log a --from 3", 1, "offset 3 is past the end of the log (next offset: 2)"),
-        ("read --log a --from 0", 1, "the records before offset 1 were removed"),
-        ("read --log a --partition 1", 1, "the log a has no partition 1"),
+        ("read a --from 3", 1, "offset 3 is past the end of the log (next offset: 2)"),
+        ("read a --from 0", 1, "the records before offset 1 were removed"),
+        ("read a --partition 1", 1, "the log a has no partition 1"),
         ("log trim a --before 3", 1, "offset 3 is past the end of the log"),
-        ("cursor set c --log a --offset 3", 1, "offset 3 is past the end of the log"),
-        ("cursor set c --log a --offset 0", 1, "the records before offset 1 were removed"),
-        ("append --log gone", 1, "log \"gone\" does not exist"),
-        ("read --log gone", 1, "log \"gone\" does not exist"),
+        ("cursor set a c --offset 3", 1, "offset 3 is past the end of the log"),
+        ("cursor set a c --offset 0", 1, "the records before offset 1 were removed"),
+        ("append gone", 1, "log \"gone\" does not exist"),
+        ("read gone", 1, "log \"gone\" does not exist"),
         ("log trim gone --before 0", 1, "log \"gone\" does not exist"),
         ("log alter gone --quota 1MiB", 1, "log \"gone\" does not exist"),
     ] {
@@ -261,12 +261,12 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
     }
     let record_of_kib = |kibibytes: usize| format!("{}\n", "x".repeat(kibibytes << 10));
     for (lines, flags, expected_text) in [
-        (record_of_kib(1024).repeat(2), "--log a --batch 2", "over the limit of 2097152"),
-        (record_of_kib(1) + &record_of_kib(1537), "--log a --batch 2", "the limit is 1572864"),
-        (record_of_kib(1), "--log a --expect 3", "the log ends at offset 2"),
-        (record_of_kib(1), "--log sealed", "the log is sealed at offset 0"),
-        (record_of_kib(1), "--log fenced", "requires the current fencing token"),
-        (record_of_kib(1), "--log full", "its log's quota is 1"),
+        (record_of_kib(1024).repeat(2), "a --batch 2", "over the limit of 2097152"),
+        (record_of_kib(1) + &record_of_kib(1537), "a --batch 2", "the limit is 1572864"),
+        (record_of_kib(1), "a --expect 3", "the log ends at offset 2"),
+        (record_of_kib(1), "sealed", "the log is sealed at offset 0"),
+        (record_of_kib(1), "fenced", "requires the current fencing token"),
+        (record_of_kib(1), "full", "its log's quota is 1"),
     ] {
         let reason = append_rejected(&cluster, &lines, flags);
         assert!(reason.contains(expected_text), "{flags}: {reason}");
@@ -295,17 +295,17 @@ fn admin_commands_accept_partition_by_log_name() {
     let cluster = Cluster::start(&ClusterSpec::default());
     run_ok(&cluster, "log create solo --partitions 2 --replicas 1");
     run_ok(&cluster, "log create wide --partitions 2");
-    cluster.append_acked("one\ntwo\n", &words("--log wide --partition 1"));
+    cluster.append_acked("one\ntwo\n", &words("wide --partition 1"));
     let partition_id =
         run_ok(&cluster, "log describe wide")[0]["partitions"][1]["id"].as_u64().expect("an id");
     // `partition` is the cluster-wide id of a partition, and `number` is its number within its log.
     let is_wide_partition_1 =
         |line: &Value| line["partition"] == partition_id && line["log"] == "wide" && line["number"] == 1;
     for line in [
-        "partition members --log wide --partition 1",
-        "partition explain 1 --log wide",
-        "recover plan --log wide --partition 1",
-        &format!("partition members --partition {partition_id}"),
+        "partition members wide/1",
+        "partition explain wide/1",
+        "recover plan wide/1",
+        &format!("partition members {partition_id}"),
     ] {
         let lines = run_ok(&cluster, line);
         assert!(lines.len() == 1 && is_wide_partition_1(&lines[0]), "{line}: {lines:?}");
@@ -315,21 +315,21 @@ fn admin_commands_accept_partition_by_log_name() {
         6,
         "one partition of default, two of each new log, and the core"
     );
-    assert_eq!(u64_fields(&run_ok(&cluster, "partition list --log wide"), "number"), [0, 1]);
+    assert_eq!(u64_fields(&run_ok(&cluster, "partition list wide"), "number"), [0, 1]);
     assert_eq!(
-        run_ok(&cluster, "partition explain 0 --log solo")[0]["missing"],
+        run_ok(&cluster, "partition explain solo/0")[0]["missing"],
         0,
         "the log needs only one replica"
     );
-    let moved = run_ok(&cluster, "partition transfer-leader --all --log wide --to 2 --timeout 40s");
+    let moved = run_ok(&cluster, "partition transfer-leader --all wide --to 2 --timeout 40s");
     assert_eq!(u64_fields(&moved, "leader"), [2, 2]);
     let replica = cluster.partition_status(2, partition_id).expect("a replica");
     assert!(is_wide_partition_1(&replica) && replica["start"] == 0 && replica["end"] == 2, "{replica}");
 
     // Draining a node moves its replicas away. The only replica of a partition can move, but three replicas on three
     // nodes cannot. In the output, `holds` counts the movable replicas that remain, and `keeps` the immovable ones.
-    let node = run_ok(&cluster, "partition members --log solo --partition 0")[0]["leader"].clone();
-    cluster.append_acked("kept\n", &["--log", "solo"]);
+    let node = run_ok(&cluster, "partition members solo/0")[0]["leader"].clone();
+    cluster.append_acked("kept\n", &["solo"]);
     let drained = run_ok(&cluster, &format!("node drain {node}")).remove(0);
     assert_eq!((&drained["holds"], &drained["keeps"]), (&json!(0), &json!(3)), "{drained}");
     assert_eq!(read(&cluster, "solo"), "kept");
@@ -347,10 +347,10 @@ fn retention_config_of_one_node_removes_no_records() {
     // The node also leads a second log with a retention of its own. When that log's record is gone, enough time has
     // passed for the stale setting to have removed the records of `default` too.
     run_ok(&cluster, "log create witness --retention-age 1s");
-    run_ok(&cluster, "partition transfer-leader --log witness --partition 0 --to 3 --timeout 40s");
+    run_ok(&cluster, "partition transfer-leader witness/0 --to 3 --timeout 40s");
     // Node 3 also leads partition 0, that of `default`.
     cluster.make_leader(3, 0);
-    cluster.append_acked("removed\n", &["--log", "witness"]);
-    wait_for("the retention of the second log", || read(&cluster, "--log witness").is_empty().then_some(()));
-    assert_eq!(read(&cluster, "--log default").split(' ').count(), 100);
+    cluster.append_acked("removed\n", &["witness"]);
+    wait_for("the retention of the second log", || read(&cluster, "witness").is_empty().then_some(()));
+    assert_eq!(read(&cluster, "default").split(' ').count(), 100);
 }

@@ -55,7 +55,7 @@ fn admin_port_and_monitoring_commands_report_node_state() {
 
     // Alarms are called `symptom` in metrics and logs.
     wait_for_metric("tidelog_symptom", "\"cursor_behind\"} 1.0");
-    let health = cluster.command(&["cluster", "health", "--wait", "60s"]);
+    let health = cluster.command(&["health", "--wait", "60s"]);
     assert!(health.code == 0 && health.stdout.contains("on node 1, cursor reader prevents"), "{health:?}");
     assert_eq!(cluster.run_ok(&["node", "list"])[0]["leads"], 102);
     assert_eq!(cluster.run_ok(&["top", "--count", "1"])[0]["logs"].as_array().map(Vec::len), Some(2));
@@ -88,7 +88,7 @@ fn possible_loss_is_reported_until_operator_clears_it() {
         Cluster::prepare(&ClusterSpec { nodes: 1, extra_config: ADMIN_CONFIG, ..ClusterSpec::default() });
     cluster.start_node(1);
     cluster.run_ok(&["log", "create", "orders", "--partitions", "1"]);
-    cluster.append_acked("a\nb\n", &["--log", "orders"]);
+    cluster.append_acked("a\nb\n", &["orders"]);
     cluster.stop();
     let data_dir = cluster.paths(1).data.clone();
     let copy = data_dir.with_extension("copy");

@@ -123,7 +123,7 @@ fn invalid_requests_are_rejected_with_message() {
     let cluster = Cluster::start(&ClusterSpec { nodes: 1, partitions: 2, ..ClusterSpec::default() });
     cluster.append_acked("here\n", &[]);
     cluster
-        .subcommand("read", &["--from", "1000"])
+        .subcommand("read", &["--partition", "0", "--from", "1000"])
         .assert_failure(1, &["offset 1000 is past the end of the log"]);
     cluster
         .subcommand("read", &["--partition", "2"])
@@ -131,15 +131,14 @@ fn invalid_requests_are_rejected_with_message() {
     cluster.subcommand("read", &["--node", "9"]).assert_failure(1, &["node 9"]);
     cluster.append("x\n", &["--partition", "2"]).assert_failure(1, &["the log default has no partition 2"]);
     // A `--to` past the end of the log is not an error.
-    assert_eq!(cluster.subcommand("read", &["--to", "1000"]).code, 0);
+    assert_eq!(cluster.subcommand("read", &["--partition", "0", "--to", "1000"]).code, 0);
 
     let dead_address = crate::node::free_address().to_string();
     let output = tidelog_with_stdin(
         &["append", "--cluster", &dead_address, "--timeout", "300ms", "--output", "json"],
         b"x\n".to_vec(),
     );
-    assert_eq!((output.code, &output.json()[0]["outcome"]), (1, &json!("refused")), "{output:?}");
-    assert!(output.stdout.contains(&dead_address) && output.stdout.contains("refused"), "{output:?}");
+    output.assert_failure(1, &[&dead_address, "connection refused"]);
     // Regression: the address of a removed node made `status` fail for ever, which blocked rolling restarts. `status`
     // must fail only if no address responds.
     cluster.wait_serving();
@@ -316,13 +315,13 @@ fn read_without_quorum_fails_at_its_timeout() {
         cluster.take(node).kill();
     }
     let deadline = Deadline::after(std::time::Duration::from_secs(8));
-    let output = cluster.subcommand("read", &["--timeout", "1s"]);
+    let output = cluster.subcommand("read", &["--partition", "0", "--timeout", "1s"]);
     output.assert_failure(
         1,
         &["no quorum: nodes 1 and 2 are unreachable (timed out after 1000 ms)", "health`"],
     );
     assert!(!deadline.has_passed(), "the read must not wait for the default timeout of ten seconds");
-    let local_read = cluster.subcommand("read", &["--timeout", "5s", "--node", "3"]);
+    let local_read = cluster.subcommand("read", &["--partition", "0", "--timeout", "5s", "--node", "3"]);
     // A read of one node's local replica needs no quorum, and finds that node although the addresses listed before it
     // are dead.
     assert_eq!((local_read.code, &local_read.json()[0]["index"]), (0, &index.into()), "{local_read:?}");

@@ -742,8 +742,8 @@ fn verify_validates_every_file_read_at_startup() {
     cluster.wait_serving();
     // Give the consistent core, the Raft group that stores the cluster's metadata, a snapshot that the node depends on.
     // `low_water` is the first index that the node still stores.
-    cluster.run_ok(&["core", "put", "key", &"x".repeat(20_000)]);
-    cluster.run_ok(&["snapshot", "take", "--partition", "core"]);
+    cluster.run_ok(&["kv", "put", "key", &"x".repeat(20_000)]);
+    cluster.run_ok(&["snapshot", "take", "core"]);
     crate::clock::wait_for("the snapshot to replace the log", || {
         let core = cluster.partition_status(1, PartitionId::CORE.get())?;
         (core["low_water"].as_u64() > Some(1)).then_some(())

@@ -41,7 +41,7 @@ fn read_covers_all_partitions_unless_one_is_chosen() {
         ("read orders --last 1", "b d e"),
         ("read orders --from 1h", "a b c d e"),
         ("read orders --partition 2 --from 1", "d"),
-        ("read --log orders --partition 0", "a b"),
+        ("read orders --partition 0", "a b"),
         // An offset is unambiguous in a log with one partition.
         ("read default --from 0", ""),
     ] {
@@ -54,11 +54,6 @@ fn read_covers_all_partitions_unless_one_is_chosen() {
     let ends = lines.iter().filter(|line| line["event"] == "end").map(|line| line["partition"].as_u64());
     assert!(ends.eq((0..40).map(Some)), "{lines:?}");
     assert!(run_text(&cluster, "read orders --timestamps").stdout.ends_with("Z 39 0 e\n"));
-
-    // The form of version 0.2 still reads partition 0, and says that there are more.
-    let output = run_text(&cluster, "read --log orders").assert_success();
-    assert_eq!(output.stdout, "a\nb\n");
-    assert!(output.stderr.contains("only partition 0 of 40. Use `tidelog read orders`"), "{output:?}");
 
     for line in ["read orders --from 1", "read orders --to 1", "tail orders --from 1"] {
         run_text(&cluster, line).assert_failure(2, &["applies to one partition", "--partition (0 to 39)"]);
@@ -98,7 +93,7 @@ fn tail_follows_all_partitions_including_added_ones_until_the_seal() {
 #[test]
 fn cursor_and_partition_commands_take_the_log_as_an_argument() {
     let cluster = start_with_orders(3);
-    for line in ["orders billing --partition 2", "audit --log orders", "plain"] {
+    for line in ["orders billing --partition 2", "orders audit", "plain"] {
         cluster.run_ok(&words(&format!("cursor set {line} --offset 0")));
     }
     let field = |line: &str, name: &str| {
@@ -112,15 +107,12 @@ fn cursor_and_partition_commands_take_the_log_as_an_argument() {
     for line in [
         "partition list orders/1",
         "partition explain orders/1",
-        "partition explain 1 --log orders",
-        "member list --log orders --partition 1",
         "partition transfer-leader orders/1 --dry-run",
         &format!("partition members {id}"),
     ] {
         assert_eq!(field(line, "partition"), id, "{line}");
     }
     run_text(&cluster, "partition cancel orders").assert_failure(2, &["needs one partition", "orders/0"]);
-    run_text(&cluster, "partition members orders --log default").assert_failure(2, &["named twice"]);
 }
 
 #[test]

@@ -286,16 +286,7 @@ impl Cluster {
     /// Transfers the leadership of a partition to a node.
     pub(crate) fn make_leader(&self, node: u64, partition: u64) {
         let (node, partition) = (node.to_string(), partition.to_string());
-        self.run_ok(&[
-            "partition",
-            "transfer-leader",
-            "--partition",
-            &partition,
-            "--to",
-            &node,
-            "--timeout",
-            "40s",
-        ]);
+        self.run_ok(&["partition", "transfer-leader", &partition, "--to", &node, "--timeout", "40s"]);
     }
 
     /// Waits until every node knows that an entry of partition 0 is committed.

@@ -15,7 +15,7 @@ use tidelog_net::{Client, ClientOptions};
 
 /// Returns the membership of the consistent core.
 fn core_membership(cluster: &Cluster) -> Vec<Value> {
-    cluster.run_ok(&["partition", "members", "--partition", "core"])
+    cluster.run_ok(&["partition", "members", "core"])
 }
 
 /// Waits until no partition is moving, and returns the number of replicas on each node.
@@ -141,7 +141,7 @@ fn operators_control_zones_balancing_and_moves() {
     cluster.start_all();
     // Every node has a replica of the core, but only three of the four vote.
     wait_for("four members of the core", || {
-        let core = cluster.command(&["partition", "members", "--partition", "core"]).json().pop()?;
+        let core = cluster.command(&["partition", "members", "core"]).json().pop()?;
         (core["voters"].as_array()?.len() == 3 && core["learners"].as_array()?.len() == 1).then_some(())
     });
     assert_eq!(settled_replica_counts(&cluster).values().sum::<usize>(), 12);

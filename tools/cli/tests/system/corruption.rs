@@ -207,13 +207,14 @@ fn bit_flip_in_only_copy_fails_only_affected_reads() {
     cluster.start_node(1);
     let location_parts = [file, &batch.offset.to_string(), "partition 0", &format!("index {corrupt_index}")];
     cluster.append_acked("more\n", &[]);
-    let read = cluster.subcommand("read", &["--node", "1", "--from", "1"]);
+    let read = cluster.subcommand("read", &["--partition", "0", "--node", "1", "--from", "1"]);
     assert_ne!(read.code, 0, "{read:?}");
     let text = format!("{}{}", read.stdout, read.stderr);
     for part in location_parts {
         assert!(text.contains(part), "{part}: {text}");
     }
-    let read_before_corruption = cluster.subcommand("read", &["--node", "1", "--to", "1"]).assert_success();
+    let read_before_corruption =
+        cluster.subcommand("read", &["--partition", "0", "--node", "1", "--to", "1"]).assert_success();
     assert_eq!(read_before_corruption.json()[0]["payload"], "YmVmb3Jl", "expected `before` in base64");
     // Once the bit is restored, the log is intact again.
     cluster.stop();

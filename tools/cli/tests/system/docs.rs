@@ -165,14 +165,14 @@ $ script -qec 'tidelog read; tidelog kv get key' /dev/null | tr -d '\r'; tidelog
 \x1b[2J\xff
 \x1b[2J
 6
-$ tidelog read --from $(tidelog read -n 1 --timestamps | cut -d' ' -f1) --timestamps
+$ tidelog read --partition 0 --from $(tidelog read --partition 0 -n 1 --timestamps | cut -d' ' -f1) --timestamps
 2…T…Z 0 \x1b[2J\xff
 $ tidelog log seal default >&2; seq 5661 | tidelog append | tail -n +2
   same error for 5660 more, up to record 5661
 5661 records to partition 0: 0 acknowledged, 0 unknown, 5661 rejected
 $ tidelog recover plan
 2 partitions: 2 working, …
-$ for order in 'node remove 1' 'node drain 1' 'node replace 2 --address a:1' 'partition transfer-leader --partition 0 --to 2'; do tidelog $order --dry-run || echo $?; done | xargs
+$ for order in 'node remove 1' 'node drain 1' 'node replace 2 --address a:1' 'partition transfer-leader 0 --to 2'; do tidelog $order --dry-run || echo $?; done | xargs
 1 1 1 1
 ```"#,
     ));

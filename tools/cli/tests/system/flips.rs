@@ -146,7 +146,7 @@ impl FlipTest {
 
     /// Asserts that every record that the node serves equals the acknowledged one. The read itself may fail.
     fn assert_no_corrupt_reads(&self) {
-        let output = self.cluster.subcommand("read", &["--node", &VICTIM.to_string()]);
+        let output = self.cluster.subcommand("read", &["--partition", "0", "--node", &VICTIM.to_string()]);
         let payloads_by_offset: BTreeMap<u64, &str> = self
             .history
             .iter()

@@ -273,7 +273,7 @@ fn node_with_full_disk_repairs_its_consistent_core() {
         );
         client.request(query.at(Target::Node(NodeId(3)))).wait().ok()
     };
-    cluster.run_ok(&["core", "put", "key", VALUE]);
+    cluster.run_ok(&["kv", "put", "key", VALUE]);
     wait_for("the entry to reach node 3", linearizable_query);
     fill_disk(&disk.mount_point.join("filler"));
     fill_wal(&mut cluster, 3, "full", &mut Vec::new());

@@ -59,8 +59,7 @@ fn wiped_node_rejoins_under_its_old_id() {
     });
     cluster.node(3).wait_ready();
     for partition in [0, 1] {
-        let membership =
-            last_line(&cluster, &["partition", "members", "--partition", &partition.to_string()]);
+        let membership = last_line(&cluster, &["partition", "members", &partition.to_string()]);
         assert_eq!(
             (&membership["voters"], &membership["learners"]),
             (&json!([1, 2, 3]), &json!([])),

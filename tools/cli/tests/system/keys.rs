@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 /// Runs a subcommand of `tidelog kv`, with JSON output.
 fn core(cluster: &Cluster, args: &[&str]) -> ProgramOutput {
-    tidelog(&[&["core"], args, &["--cluster", &cluster.cluster_addresses(), "--output", "json"]].concat())
+    tidelog(&[&["kv"], args, &["--cluster", &cluster.cluster_addresses(), "--output", "json"]].concat())
 }
 
 /// Asserts that a command succeeded, and returns its first JSON line.
@@ -35,14 +35,14 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     core(&cluster, &["delete", "jobs/none", "--if-version", "3"])
         .assert_failure(1, &["there is no key \"jobs/none\""]);
     let contact = cluster.cluster_addresses();
-    let put_from_stdin = ["core", "put", "other", "-", "--cluster", &contact];
+    let put_from_stdin = ["kv", "put", "other", "-", "--cluster", &contact];
     assert_eq!(tidelog_with_stdin(&put_from_stdin, "a\nb\n".into()).code, 0);
-    let get = tidelog(&["core", "get", "other", "--cluster", &contact]);
+    let get = tidelog(&["kv", "get", "other", "--cluster", &contact]);
     assert_eq!((get.code, get.stdout.as_str()), (0, "a\nb\n"), "the value is printed verbatim");
     core(&cluster, &["put", "big", &"x".repeat(24577)])
         .assert_failure(1, &["a value can have at most 24576 bytes"]);
     let oversized_put =
-        tidelog_with_stdin(&["core", "put", "big", "-", "--cluster", &contact], "x".repeat(1 << 20).into());
+        tidelog_with_stdin(&["kv", "put", "big", "-", "--cluster", &contact], "x".repeat(1 << 20).into());
     oversized_put.assert_failure(1, &["a value can have at most 24576 bytes, but this value has 1048576"]);
     let missing_key = core(&cluster, &["get", "big"]);
     missing_key.assert_failure(1, &["there is no key \"big\""]);

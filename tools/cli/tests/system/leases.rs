@@ -52,9 +52,9 @@ fn leases_are_granted_renewed_listed_and_revoked() {
     assert_eq!(conflict.json(), [json!({ "outcome": "held", "holder": "a" })]);
     let lease_id = first_lease["lease"].to_string();
     assert_eq!(append_with_fence(&cluster, &first_lease["fence"]).code, 0);
-    cluster.run_ok(&["core", "put", "printers/a", "ready", "--lease", &lease_id]);
+    cluster.run_ok(&["kv", "put", "printers/a", "ready", "--lease", &lease_id]);
     assert_eq!(
-        cluster.run_ok(&["lease", "keep", &lease_id]),
+        cluster.run_ok(&["lease", "renew", &lease_id]),
         [json!({ "lease": first_lease["lease"], "kept": true })]
     );
     let expected_listing = json!({ "lease": first_lease["lease"], "resource": "printer", "holder": "a", "ttl_ms": 3_600_000, "keys": 1 });
@@ -65,7 +65,7 @@ fn leases_are_granted_renewed_listed_and_revoked() {
         client(&cluster).consistent_core().grant("printer", "a", Duration::from_secs(1)).wait();
     shorter_grant.expect("a response").expect("the current holder is granted the lease again");
     let second_lease = cluster.run_ok(&[&grant[..], &["--wait"]].concat()).remove(0);
-    let renewal = cluster.command(&["lease", "keep", &lease_id]);
+    let renewal = cluster.command(&["lease", "renew", &lease_id]);
     assert_eq!(
         (renewal.code, renewal.json()),
         (1, vec![json!({ "lease": first_lease["lease"], "kept": false })])
@@ -135,8 +135,16 @@ fn lease_run_kills_command_before_lease_becomes_free() {
     // This run and the renewer below keep their leases until the cluster is killed at the end.
     let (disconnected_run, is_alive) = start("cut-off", "");
     let lease = cluster.run_ok(&["lease", "grant", "kept", "--ttl", "5s"])[0]["lease"].to_string();
-    let mut renewer =
-        BackgroundCommand::start(&["lease", "keep", &lease, "--follow", "--cluster", &contact, "-o", "json"]);
+    let mut renewer = BackgroundCommand::start(&[
+        "lease",
+        "renew",
+        &lease,
+        "--follow",
+        "--cluster",
+        &contact,
+        "-o",
+        "json",
+    ]);
     assert_eq!(renewer.next_line()["kept"], true);
     // These two runs stop renewing. Each resource is named after the signal that its `lease run` process receives.
     let killed = start("SIGKILL", "");

@@ -204,7 +204,7 @@ fn restore_and_member_add_account_for_recovery_losses() {
     });
     cluster.take(1).kill();
     cluster.append_acked("lost\n", &[]);
-    let lost_record_time = run(&cluster, "read --last 1").json()[0]["timestamp_ms"].clone();
+    let lost_record_time = run(&cluster, "read --partition 0 --last 1").json()[0]["timestamp_ms"].clone();
     cluster.wipe(2);
     cluster.wipe(3);
     cluster.spawn_node(1);

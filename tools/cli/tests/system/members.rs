@@ -21,7 +21,7 @@ fn start() -> (Cluster, Value) {
 /// Waits for a leader, and returns the members that it reports.
 fn membership(cluster: &Cluster) -> Value {
     wait_for("a leader", || {
-        let output = command(&cluster.cluster_addresses(), &["partition", "members", "--partition", "0"]);
+        let output = command(&cluster.cluster_addresses(), &["partition", "members", "0"]);
         output.json().into_iter().next()
     })
 }

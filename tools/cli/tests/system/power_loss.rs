@@ -139,7 +139,7 @@ fn cluster_after_power_loss() -> Cluster {
 /// Waits until `health` reports torn entries for all partitions, and returns the recovery plan.
 fn wait_recovery_plan(cluster: &Cluster) -> Vec<Value> {
     wait_for("`health` to report the torn entries", || {
-        let health = cluster.command(&["cluster", "health"]).json().pop()?;
+        let health = cluster.command(&["health"]).json().pop()?;
         // The consistent core counts as one more partition.
         let all_partitions = format!("{} partitions", PARTITIONS + 1);
         let covers_all = |finding: &Value| {
@@ -183,11 +183,11 @@ fn all_partitions_serve_again_after_power_loss_without_an_operator() {
         let alarms = cluster.command(&["recover", "clear-alarm", "--dry-run"]).json();
         (alarms.len() as u64 == PARTITIONS + 1).then_some(())
     });
-    let health = cluster.command(&["cluster", "health"]).json().pop().unwrap();
+    let health = cluster.command(&["health"]).json().pop().unwrap();
     let findings = health["findings"].as_array().unwrap();
     assert!(findings.iter().any(|finding| finding["kind"] == "possible_loss"), "{health}");
     cluster.run_ok(&["recover", "clear-alarm"]);
-    cluster.run_ok(&["cluster", "health", "--wait", "60s"]);
+    cluster.run_ok(&["health", "--wait", "60s"]);
     cluster.stop();
 }
 

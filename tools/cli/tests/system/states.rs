@@ -317,8 +317,7 @@ impl Harness {
         for (i, TestLog { name, log, ledger, writers }) in self.logs.iter().enumerate() {
             let digest_before = ledger.last();
             let states = wait_for(&format!("the states of {name}"), || {
-                let partition_info =
-                    self.retry_until_ok(&format!("partition list --log {name}")).json().pop()?;
+                let partition_info = self.retry_until_ok(&format!("partition list {name}")).json().pop()?;
                 let voters = partition_info["voters"].as_array()?.iter().filter_map(|node| node.as_u64());
                 let query_state = |node| {
                     log.at(Target::Node(NodeId(node)))

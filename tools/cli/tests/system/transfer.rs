@@ -12,18 +12,8 @@ fn transfer_waits_for_its_target() {
     let target = cluster.wait_leader(0) % 3 + 1;
     cluster.take(target).kill();
     let (target_arg, contact) = (target.to_string(), cluster.cluster_addresses());
-    let args = [
-        "leader",
-        "transfer",
-        "--partition",
-        "0",
-        "--to",
-        &target_arg,
-        "--cluster",
-        &contact,
-        "--output",
-        "json",
-    ];
+    let args =
+        ["partition", "transfer-leader", "0", "--to", &target_arg, "--cluster", &contact, "--output", "json"];
     let transfer_within = |timeout| tidelog(&[&args[..], &["--timeout", timeout]].concat());
     let output = transfer_within("1s");
     assert!(output.code == 1 && output.json()[0]["took_ms"].as_u64() >= Some(1000), "{output:?}");
@@ -41,7 +31,7 @@ fn transfer_waits_for_its_target() {
         transfers.len() == 2 && transfers.iter().all(|line| line["leader"] == target),
         "both partition 0 and the metadata partition must move: {transfers:?}"
     );
-    let output = cluster.command(&["partition", "transfer-leader", "--partition", "0", "--to", "9"]);
+    let output = cluster.command(&["partition", "transfer-leader", "0", "--to", "9"]);
     assert!(
         output.code == 1 && output.stdout.contains("node 9 is not a voter of the partition"),
         "{output:?}"

@@ -85,8 +85,7 @@ fn snapshot_take_reports_unreachable_node_and_times_out() {
 fn read_timeout_also_applies_to_opening_log() {
     let cluster = cluster_without_quorum();
     for command in ["read", "tail"] {
-        let output =
-            tidelog(&[command, "--cluster", &cluster.cluster_addresses(), "--log", "a", "--timeout", "8s"]);
+        let output = tidelog(&[command, "--cluster", &cluster.cluster_addresses(), "a", "--timeout", "8s"]);
         // The error message says how long the request was allowed to take: "timed out after N ms". Up to a
         // second of the timeout goes into waiting for the cached catalogs of the killed nodes.
         let timeout_ms = output

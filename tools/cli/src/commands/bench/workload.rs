@@ -315,7 +315,7 @@ enum ReadLevel {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReadArgs {
     /// Consistency level of the reads
-    #[arg(value_enum, default_value = "linearizable", long = "consistency", alias = "level")]
+    #[arg(value_enum, default_value = "linearizable", long = "consistency")]
     level: ReadLevel,
     /// With --consistency stale: the maximum staleness of a read
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = flag::duration)]

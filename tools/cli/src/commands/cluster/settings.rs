@@ -21,7 +21,7 @@ are in its configuration file (see `tidelog config`).";
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     /// How long a node may be offline before its replicas are re-replicated to other nodes: 15s to 7d, or 0s for never
-    #[arg(long = "rereplicate-after", alias = "heal-after", value_name = "DURATION", value_parser = flag::duration)]
+    #[arg(long = "rereplicate-after", value_name = "DURATION", value_parser = flag::duration)]
     heal_after: Option<Duration>,
     /// Disk usage above which replicas are moved off a disk: 30 to 100 percent. Re-replication fills a disk to 5
     /// percentage points below this value, and balancing to 15 points below

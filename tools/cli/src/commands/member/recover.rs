@@ -196,11 +196,10 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
         let lost_flag = Some(format_nodes(&plan.unreachable())).filter(|lost_flag| !lost_flag.is_empty());
         let lost_flag = lost_flag.map_or(String::new(), |lost_flag| format!(" --lost {lost_flag}"));
         let selected = args.scope.partition().and(plan.partitions.first());
-        let partition_flag = selected.map_or(String::new(), |partition_plan| {
-            format!(" --partition {}", PartitionId(partition_plan.partition))
-        });
+        let scope = selected
+            .map_or(String::new(), |partition_plan| format!(" {}", PartitionId(partition_plan.partition)));
         out.line(format!(
-            "to execute this plan: tidelog recover apply --plan {}{lost_flag}{partition_flag} {}",
+            "to execute this plan: tidelog recover apply --plan {}{lost_flag}{scope} {}",
             plan.id,
             args.cluster.as_flags()
         ))?;
