@@ -38,7 +38,7 @@ def build_drivers():
 
 def plan(options):
     """Maps each cell (a workload configuration) to its entries, one per system. Tidelog's entry comes first."""
-    nodes, payloads = options.nodes if options.workload == 'append' else [3], [100] if options.workload == 'core' else options.payload
+    nodes, payloads = options.nodes if options.workload == 'append' else [3], options.payload
     loads = [(n, w, False) for n in nodes for w in options.writers or ()] + [(3, w, True) for w in options.pipelined or ()]
     sizes = [(payload, count) for payload in payloads for count in options.partitions]
     cells = [Cell(o, n, w, *size, pipelined) for o in OPERATIONS[options.workload] for size in sizes for n, w, pipelined in loads]
@@ -53,8 +53,6 @@ def main(options):
         raise Failure(f'{options.dir} has less than {FREE_BYTES_MIN >> 30} GiB free')
     options.drivers = options.drivers or build_drivers()
     options.tidelog = options.tidelog or build('tidelog', '-p', 'tidelog-cli')
-    if options.workload == 'core':
-        options.core = options.core or build('core', '-p', 'tidelog-runner', '--example', 'core')
     with contextlib.ExitStack() as stack:
         folders = {goals.DISK: options.dir} if options.dir else {}
         if options.fast_device:
@@ -107,7 +105,7 @@ def arguments():
     def add(flag, parse, default, text):
         parser.add_argument(flag, type=parse, default=default, help=text + ' (default: %(default)s)' * bool(default))
 
-    parser.add_argument('workload', nargs='?', choices=[*OPERATIONS, 'goals'], default='append', help='default: append; read and core run against etcd')
+    parser.add_argument('workload', nargs='?', choices=[*OPERATIONS, 'goals'], default='append', help='default: append; read runs against etcd')
     parser.add_argument('--dir', type=path(writable, 'a directory that can be written'), help='on the disk to measure')
     parser.add_argument('--fast-device', nargs='?', const=12, type=within(int, 4, 1024), metavar='GIB',
                         help='measure on a stand-in for an NVMe disk, in so much memory (12); needs root. Only goals takes --dir as well')
@@ -131,7 +129,6 @@ def arguments():
     parser.add_argument('--also', type=other, action='append', default=[], metavar='NAME=PROGRAM[,DRIVERS]',
                         help='a further build of tidelog, and for P1 of the drivers; can be repeated')
     add('--drivers', program, None, 'a program to use instead of building the drivers')
-    add('--core', program, None, 'a program to use instead of building the example core')
     options = parser.parse_args()
     is_goals = options.workload == 'goals'
     options.rounds, options.seconds = options.rounds or (10 if is_goals else 5), options.seconds or (1 if is_goals else 1.5)

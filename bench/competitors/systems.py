@@ -116,24 +116,6 @@ def tidelog(system_run, program, *flags):
     return system_run.result(*bench_command(system_run, 1, program, *flags))
 
 
-def tidelog_core(system_run, program):
-    cell, addresses = system_run.cell, free_addresses(3)
-    nodes = ', '.join(f'{{ id = {id}, address = "{address}" }}' for id, address in enumerate(addresses, 1))
-    for id in 1, 2, 3:
-        node = f'id = {id}\ndata_dir = "{id}"\nshards = 1\ncreate = true'
-        (system_run.dir / f'{id}.toml').write_text(f'[node]\n{node}\n[cluster]\nname = "rivals"\npartitions = 1\nreplication = 3\nnodes = [{nodes}]\n')
-        system_run.serve(program, 'serve', '--config', f'{id}.toml')
-    for server in system_run.servers:
-        system_run.ready(server)
-    # A node is ready before the core has a leader.
-    system_run.result(program, 'kv', 'put', 'started', '1', '--cluster', ','.join(addresses), '--output', 'json')
-    output = system_run.result(system_run.options.core, ','.join(addresses), cell.operation, cell.writers, system_run.seconds)
-    shape = dict(mode='closed', writers=cell.writers, payload_bytes=cell.payload, nodes=3, parameters={'core': cell.operation})
-    measured = dict(seconds=system_run.seconds, records=round(output['per_s'] * system_run.seconds), records_per_s=output['per_s'])
-    workload = 'tail' if cell.operation == 'watch' else 'append'
-    return dict(workload=workload, shape=shape, rounds=[dict(measured, latency_us=output['latency_us'])])
-
-
 def embedded(system_run, program, *words):
     (system_run.dir / 'data').mkdir()
     return dict(rounds=[system_run.result(*system_run.driver(*words, program=program, dir='data'))])
@@ -246,8 +228,7 @@ def builds(options):
 
 def systems(options, cell):
     """Maps the name of each system of a cell to its variants. A variant is a function and its arguments."""
-    run_tidelog = tidelog_core if cell.operation in OPERATIONS['core'] else tidelog
-    tidelog_builds = {name: [(run_tidelog, program)] for name, program, _ in builds(options)}
+    tidelog_builds = {name: [(tidelog, program)] for name, program, _ in builds(options)}
     return tidelog_builds | {name: variants for name, variants in competitors(options, cell).items() if variants and name in options.systems}
 
 
@@ -274,5 +255,5 @@ def competitors(options, cell):
     }
 
 
-OPERATIONS = {'append': ['append'], 'read': ['linearizable', 'stale'], 'core': ['put', 'grant', 'keep', 'watch']}
+OPERATIONS = {'append': ['append'], 'read': ['linearizable', 'stale']}
 COMPETITORS = 'raft-engine', 'raft-engine-batched', 'raft-rs', 'etcd', 'floor', 'fio', 'tidelog-threads'

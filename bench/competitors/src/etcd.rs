@@ -3,9 +3,6 @@
 //! Each of the `writers` repeats one `operation` at the leader:
 //! - `put` sets the writer's own key. etcd retains every revision, so this is an append.
 //! - `linearizable` and `stale` read one key. etcd calls the latter serializable.
-//! - `grant` alternately grants and revokes a lease, and `keep` renews one.
-//! - `watch` sets keys as `put` does, as background load. It measures the time from a put of a separate key until a
-//!   watcher of that key receives the event.
 
 use crate::load::Payloads;
 use crate::meter::{Meter, Samples};
@@ -21,9 +18,6 @@ use std::time::{Duration, Instant};
 /// The writers share connections, as gRPC intends.
 const CONNECTIONS_MAX: usize = 8;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval between puts of the watched key.
-const WATCHED_PUT_INTERVAL: Duration = Duration::from_millis(5);
-const LEASE_SECONDS: u64 = 60;
 // The values of HTTP/2's `end_of_stream` flag.
 const END_STREAM: bool = true;
 const KEEP_OPEN: bool = false;
@@ -50,16 +44,11 @@ pub fn load(args: &Args) -> Result<()> {
             ))
         };
         let tasks: Vec<_> = (0..writers).zip(clients.iter().cycle()).map(spawn).collect();
-        let watch_samples = match operation.as_str() {
-            "watch" => Some(watch(Client::connect(leader).await?, meter.samples()).await?),
-            _ => None,
-        };
         let mut samples = Vec::new();
         for task in tasks {
             samples.push(task.await??);
         }
-        // For `watch`, the writers are only background load, so their latencies are not reported.
-        meter.finish(watch_samples.map_or(samples, |watch_samples| vec![watch_samples]))
+        meter.finish(samples)
     })
 }
 
@@ -70,56 +59,21 @@ async fn run_writer(
     mut payloads: Payloads,
     mut samples: Samples,
 ) -> Result<Samples> {
-    let (key, mut lease, mut keep_alive) = (format!("load/{writer}"), None, None);
-    if operation == "keep" {
-        // `LeaseKeepAliveRequest`: 1 is the lease ID.
-        let renewal = Fields::default().varint(1, client.grant().await?);
-        keep_alive = Some((client.open("Lease/LeaseKeepAlive").await?, renewal));
-    }
+    let key = format!("load/{writer}");
     loop {
         let sent_at = Instant::now();
-        match (operation.as_str(), &mut keep_alive) {
-            ("put" | "watch", _) => client.put(&key, payloads.next()).await?,
-            ("linearizable" | "stale", _) => {
+        match operation.as_str() {
+            "put" => client.put(&key, payloads.next()).await?,
+            "linearizable" | "stale" => {
                 // `RangeRequest`: 1 is the key, and 7 is `serializable`. `RangeResponse`: 2 is `kvs`.
                 let range = Fields::default().bytes(1, b"read").varint(7, u64::from(operation == "stale"));
                 client.call("KV/Range", &range).await?.message_at(2).ok_or("the key is missing")?;
-            }
-            ("grant", _) => match lease.take() {
-                None => lease = Some(client.grant().await?),
-                // `LeaseRevokeRequest`: 1 is the lease ID.
-                Some(id) => drop(client.call("Lease/LeaseRevoke", &Fields::default().varint(1, id)).await?),
-            },
-            ("keep", Some((call, renewal))) => {
-                call.send(renewal, KEEP_OPEN)?;
-                // `LeaseKeepAliveResponse`: 3 is the TTL, which is zero for an expired lease.
-                call.receive().await?.varint_at(3).ok_or("the lease has ended")?;
             }
             _ => return Err(format!("there is no operation {operation:?}").into()),
         }
         if !samples.record_ack(sent_at, 1) {
             return Ok(samples);
         }
-    }
-}
-
-/// Repeatedly puts one key, and measures the time until a watch on that key reports the change.
-async fn watch(client: Client, mut samples: Samples) -> Result<Samples> {
-    let mut events = client.open("Watch/Watch").await?;
-    // `WatchCreateRequest`: 1 is the key. `WatchRequest`: 1 is `create_request`.
-    let create = Fields::default().bytes(1, b"watched").0.write_to_bytes()?;
-    events.send(&Fields::default().bytes(1, &create), KEEP_OPEN)?;
-    // `WatchResponse`: 3 is `created`, and 11 is `events`.
-    events.receive().await?.varint_at(3).ok_or("the watch was not created")?;
-    loop {
-        let (sent_at, client) = (Instant::now(), client.clone());
-        let put = tokio::spawn(async move { client.put("watched", b"1").await });
-        events.receive().await?.message_at(11).ok_or("the watch has no event")?;
-        if !samples.record_ack(sent_at, 1) {
-            return Ok(samples);
-        }
-        put.await??;
-        tokio::time::sleep_until((sent_at + WATCHED_PUT_INTERVAL).into()).await;
     }
 }
 
@@ -162,13 +116,6 @@ impl Client {
     async fn put(&self, key: &str, value: &[u8]) -> Result<()> {
         // `PutRequest`: 1 is the key, and 2 is the value.
         self.call("KV/Put", &Fields::default().bytes(1, key.as_bytes()).bytes(2, value)).await.map(drop)
-    }
-
-    /// Grants a lease, and returns its ID.
-    async fn grant(&self) -> Result<u64> {
-        // `LeaseGrantRequest`: 1 is the TTL. `LeaseGrantResponse`: 2 is the lease ID.
-        let response = self.call("Lease/LeaseGrant", &Fields::default().varint(1, LEASE_SECONDS)).await?;
-        response.varint_at(2).ok_or("no lease was granted".into())
     }
 
     /// Makes a unary call: one request and one response.

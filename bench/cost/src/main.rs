@@ -6,8 +6,9 @@
 //! under strace. "Cost, counted" in `docs/reference/benchmarks.md` defines the cases (*cells* in the output) and the
 //! counts.
 //!
-//! Users pass no argument, `--write` to update the figures, or `--fleet` to count the cost of many shards and many
-//! nodes. The other arguments are for the subprocesses.
+//! Users pass no argument, `--write` to update the figures, `--fleet` to count the cost of many shards and many
+//! nodes, or `--storage` to count the background I/O of retaining data. The other arguments are for the
+//! subprocesses.
 
 mod case;
 mod client;
@@ -20,6 +21,7 @@ mod meter;
 mod ring;
 mod simulated;
 mod state_machine;
+mod storage;
 mod subprocess;
 mod tails;
 
@@ -45,6 +47,8 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let passed = match (&arguments[..], arguments.last().and_then(|name| CostCase::from_name(name))) {
+        // These counts are bytes, so they do not depend on the build.
+        (["--storage"], _) => reset_profile_dir().and_then(|dir| storage::check(&dir)),
         _ if tidelog_io::IS_DEV_BUILD => {
             Err(format!("the figures are for an optimised build: run `{COMMAND}`").into())
         }
@@ -65,7 +69,7 @@ fn main() -> ExitCode {
             ring::run(case, Path::new(name));
             Ok(true)
         }
-        _ => Err(format!("unknown arguments. Usage: {COMMAND} [-- --write | --fleet]").into()),
+        _ => Err(format!("unknown arguments. Usage: {COMMAND} [-- --write | --fleet | --storage]").into()),
     };
     match passed {
         Ok(true) => ExitCode::SUCCESS,

@@ -13,7 +13,7 @@
 
 mod estimate;
 #[cfg(test)]
-pub(crate) mod noise;
+mod noise;
 mod row;
 #[cfg(test)]
 mod tests;
@@ -72,10 +72,7 @@ pub struct LoadComparison {
 }
 
 /// Runs side 0 (A) and side 1 (B) in random order, and returns the results as `[A, B]`.
-pub(crate) fn run_pair<T, E>(
-    random: &mut Random,
-    mut run: impl FnMut(usize) -> Result<T, E>,
-) -> Result<[T; 2], E> {
+fn run_pair<T, E>(random: &mut Random, mut run: impl FnMut(usize) -> Result<T, E>) -> Result<[T; 2], E> {
     // The top bit of the random number is a coin toss.
     let first_side = (random.next() >> 63) as usize;
     let mut results = [run(first_side)?, run(1 - first_side)?];

@@ -43,7 +43,6 @@ pub mod slow_batches;
 mod statistics;
 pub mod sweep;
 pub mod target;
-pub mod tune;
 pub mod unacknowledged;
 pub mod usage;
 mod work_dir;
@@ -61,4 +60,3 @@ pub use report::{Build, DeviceSample, Report, Round, Shape, Spread, TimelineMark
 pub use results::Results;
 pub use rounds::Run;
 pub use work_dir::WorkDir;
-pub use workload::append::{Load, measure_one_round};

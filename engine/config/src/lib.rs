@@ -42,7 +42,7 @@ pub use environment::Environment;
 pub use error::{ConfigError, Diagnostic, TextPosition};
 pub use kafka::{KafkaListener, KafkaProtocol};
 pub use key::{Key, Scope};
-pub use profile::{PROFILES, Profile, ProfileKind, profile_text};
+pub use profile::{PROFILES, Profile, ProfileKind};
 pub use render::{Explanation, reference};
 pub use table::*;
 pub use tidelog_types::limits::SHARDS_MAX;

@@ -43,7 +43,7 @@ fn apply_profiles(parser: &mut DocumentParser<'_>, config: &mut Config, root: &D
             list.iter().map(|item| (item.get_ref().as_str().unwrap_or(""), item.span())).collect()
         }
         _ => {
-            let problem = "must be a list of names such as [\"nvme\", \"tuned.toml\"]".into();
+            let problem = "must be a list of names such as [\"nvme\", \"own.toml\"]".into();
             return parser.add_diagnostic("profile", value.span(), true, problem);
         }
     };

@@ -235,38 +235,6 @@ pub(super) fn update_conflict_warnings(config: &mut Config) {
     }
 }
 
-/// Generates the text of a profile file. Each element of `values` consists of a key, its value as [`Config::set`] takes
-/// it, and the evidence for the value, such as a measurement. `heading` and the evidence become comments.
-///
-/// ```
-/// let text = tidelog_config::profile_text("Disk 7", &[("wal.sync", "dsync", "12 % more records")])?;
-/// assert_eq!(text, "# Disk 7\n\n[wal]\n# 12 % more records\nsync = \"dsync\"\n");
-/// # Ok::<(), tidelog_config::ConfigError>(())
-/// ```
-///
-/// # Errors
-/// If a key is unknown, duplicated or not tunable, or if a value is invalid.
-pub fn profile_text(heading: &str, values: &[(&str, &str, &str)]) -> Result<String, ConfigError> {
-    let comment = |text: &str| -> String {
-        text.lines().map(|line| format!("# {}", one_line(line)).trim_end().to_owned() + "\n").collect()
-    };
-    let mut config = Config::defaults();
-    values.iter().try_for_each(|(key, value, _)| config.set(key, value))?;
-    let (mut text, mut section) = (comment(heading), "");
-    for key in table::keys() {
-        for (_, _, evidence) in values.iter().filter(|(name, ..)| *name == key.name) {
-            if key.section() != section {
-                section = key.section();
-                text += &format!("\n[{section}]\n");
-            }
-            let value = key.value(&config).unwrap_or_default();
-            text += &format!("{}{} = {value}\n", comment(evidence), key.short_name());
-        }
-    }
-    // Parsing the result detects duplicated keys and keys that are not tunable.
-    document::parse_profile(&mut config, &text, "the new profile").map(|()| text)
-}
-
 /// Replaces control characters with spaces, because a file name can contain them but a TOML comment cannot.
 pub(super) fn one_line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()

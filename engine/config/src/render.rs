@@ -219,7 +219,7 @@ const PROFILE_RULES: &str = r#"
 ## Profiles
 A profile is a named set of tuning settings. A configuration can name one built-in profile for its disk (a *device* profile), one
 for what to optimise (a *goal* profile), and any number of profile files:
-`profile = ["nvme", "latency", "tuned.toml"]`. `tidelog doctor` recommends a device profile, and `tidelog tune` writes a file.
+`profile = ["nvme", "latency", "own.toml"]`. `tidelog doctor` recommends a device profile.
 
 - A name that has a `/` or ends with `.toml` is a file. Its path is relative to the configuration's directory. It has sections and keys
   like a configuration, but only tuning keys: no identity, addresses, retention, or assumptions about clocks.

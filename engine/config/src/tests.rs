@@ -507,11 +507,8 @@ fn load_with_files(profile: &str, extra_toml: &str, files: &[(&str, &str)]) -> R
 
 #[test]
 fn profile_files_override_built_in_profiles_and_earlier_files() {
-    // Each element is (key, value, comment). The control characters in the first comment must not break the file.
-    let values =
-        [("wal.cache", "24MiB", "a\nb\u{7}"), ("wal.in_flight", "2", ""), ("io.polled", "true", "c")];
-    let generated_profile = profile_text("Measured", &values).unwrap();
-    let files = [("a.toml", generated_profile.as_str()), ("b", "[wal]\nin_flight = 3\nspare_segments = 5\n")];
+    let first_profile = "[wal]\ncache = \"24MiB\"\nin_flight = 2\n[io]\npolled = true\n";
+    let files = [("a.toml", first_profile), ("b", "[wal]\nin_flight = 3\nspare_segments = 5\n")];
     let config =
         load_with_files(r#"["a.toml", "./b", "laptop"]"#, "[wal]\nspare_segments = 6\n", &files).unwrap();
     assert_eq!(config.profile, ["laptop", "a.toml", "./b"]);
@@ -543,7 +540,6 @@ fn profile_file_accepts_only_valid_tunable_keys() {
         let message = load_with_files(&format!("{name:?}"), "", &[]).unwrap_err().to_string();
         assert!(message.contains(name) && message.contains(expected), "{message}");
     }
-    assert!(profile_text("", &[("scrub.rate", "0B", "")]).is_err());
 }
 
 #[test]

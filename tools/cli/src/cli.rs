@@ -7,7 +7,7 @@ mod tips;
 
 use crate::commands::{
     access, append, backup, bench, cluster, config, context, cursor, debug, demo, dev, doctor, group, init,
-    keys, leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, user, wal,
+    keys, leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, user, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -156,9 +156,6 @@ pub(crate) enum Command {
     /// Measure throughput and latency
     #[command(subcommand, after_help = bench::EXAMPLES)]
     Bench(bench::Command),
-    /// Benchmark a disk to find the best settings for it
-    #[command(after_help = tune::EXAMPLES)]
-    Tune(tune::Args),
     /// Check this host's kernel, disk and limits
     #[command(after_help = doctor::EXAMPLES)]
     Doctor(doctor::Args),
@@ -215,7 +212,6 @@ impl Command {
             Command::Acl(command) => access::run_acl(command),
             Command::Quota(command) => access::run_quota(command),
             Command::Bench(command) => bench::run(command),
-            Command::Tune(args) => tune::run(&args),
             Command::Doctor(args) => doctor::run(args),
             Command::Snapshot(command) => snapshot::run(command),
         }
@@ -351,8 +347,7 @@ mod tests {
                 && is_unknown("lease guard")
                 && !is_unknown("serve --join A")
         );
-        let paths =
-            ["README.md", "docs", "engine", "net", "bench/runner/src", "bench/devbench/src", "tools/cli/src"];
+        let paths = ["README.md", "docs", "engine", "net", "bench/runner/src", "tools/cli/src"];
         let mut unknown_invocations = Vec::new();
         for (path, text) in read_sources(&paths) {
             let invocations = text.split("`tidelog ").skip(1).filter_map(|rest| rest.split('`').next());

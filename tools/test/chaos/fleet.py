@@ -63,7 +63,7 @@ async def run_documented_steps(root, shorten):
         if shorten:
             block = block.replace('bench shards', 'bench shards --rounds 1 --seconds 0.3').replace('bench sweep', 'bench sweep --rounds 1')
             # The run at a fixed rate keeps its length. It fails if 1 % of its records are late, which in five seconds is a latency of 50 ms.
-            block = block.replace('--seconds 120', '--seconds 5').replace('+30 seconds', '+15 seconds')
+            block = block.replace('+30 seconds', '+15 seconds')
         for host in HOSTS if where == 'each host' else [where]:
             info(f'{host}:', block.splitlines()[0], '…')
             Path(root, 'block').write_text(f'cd {root}/shell\n{exports}{block}')

@@ -50,10 +50,6 @@ const TASKS: &[Task] = &[
         "Count the instructions and system calls for each record, and compare them with the committed figures",
         "run --locked --release --package tidelog-cost --",
     ),
-    script(
-        "devbench NAME [OPTIONS]",
-        "Run the development benchmark `storage` or `isolation` in a release build",
-    ),
     script("pages", "Write the generated pages of the documentation, and the CLI transcripts"),
     script("book", "Build the documentation as a book in target/book"),
     script("crates", "Build every public crate from its package alone"),

@@ -16,7 +16,7 @@ pub(super) const TOP_LEVEL_GROUPS: &[Group] = &[
     ("Cluster", &["config", "init", "serve", "status", "top", "node", "partition", "cluster"]),
     ("Backup", &["backup", "restore"]),
     ("Security", &["pki", "user", "acl", "quota"]),
-    ("Performance", &["doctor", "bench", "tune"]),
+    ("Performance", &["doctor", "bench"]),
     ("Shell", &["completions", "man"]),
     ("Expert", &["debug", "snapshot", "wal", "recover"]),
 ];

@@ -84,7 +84,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR")]
     pub(crate) report: Option<PathBuf>,
     /// Profiles (sets of tuning settings) for the nodes, separated by commas: names from `tidelog config reference`, or
-    /// files from `tidelog tune`
+    /// profile files
     #[arg(
         long,
         value_name = "PROFILE,...",

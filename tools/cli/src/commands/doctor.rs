@@ -131,10 +131,7 @@ impl Diagnosis {
                 Some(name) => format!("{name} is recommended: profile = [\"{name}\"]"),
                 None => "none is recommended".into(),
             };
-            lines.push(row(
-                "profile",
-                format!("{profile}. `tidelog tune` finds the best settings for this disk"),
-            ));
+            lines.push(row("profile", profile));
         }
         lines.extend(self.host.iter().flat_map(HostRequirements::lines));
         lines.extend(self.rejections.iter().map(|rejection| row("error", rejection)));

@@ -42,7 +42,6 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod tail;
 pub(crate) mod top;
-pub(crate) mod tune;
 pub(crate) mod user;
 pub(crate) mod wal;
 

@@ -300,17 +300,14 @@ fn only_benchmark_commands_use_benchmark_library() {
     let is_benchmark_command = |path: &str| {
         let command =
             path.strip_prefix("tools/cli/src/commands/").and_then(|rest| rest.split(['/', '.']).next());
-        matches!(command, Some("bench" | "demo" | "tune"))
+        matches!(command, Some("bench" | "demo"))
     };
     let files_using_runner =
         text_files("tools/cli/src/").into_iter().filter(|(_, source)| source.contains("tidelog_runner"));
     let (allowed_files, forbidden_files): (Vec<_>, Vec<_>) =
         files_using_runner.map(|(path, _)| path).partition(|path| is_benchmark_command(path));
     assert!(!allowed_files.is_empty(), "no use of tidelog_runner was found");
-    assert!(
-        forbidden_files.is_empty(),
-        "only bench, demo and tune may use tidelog_runner: {forbidden_files:#?}"
-    );
+    assert!(forbidden_files.is_empty(), "only bench and demo may use tidelog_runner: {forbidden_files:#?}");
 }
 
 #[test]

@@ -189,7 +189,6 @@ fn bench_output_overwrites_only_earlier_results() {
         bench_append(format!("--save {latency_log}")),
         tidelog(&["bench", "report", &results_file, "--out", &results_file]),
         tidelog(&["bench", "suite", "--dir", dir_arg, "--save", &results_file, "--out", &unrelated_file]),
-        tidelog(&["tune", "--dir", dir_arg, "--out", &unrelated_file]),
     ] {
         rejected.assert_failure(2, &["was not written by this command"]);
     }

@@ -7,6 +7,7 @@
 mod processes;
 
 mod bench;
+mod bench_compare;
 mod browser;
 mod commands;
 mod consistent_core;
@@ -40,7 +41,6 @@ mod stalled_disk;
 mod states;
 mod storage;
 mod transfer;
-mod tune;
 mod unreachable_addresses;
 
 use processes::{clock, cluster, command, history, node};

@@ -15,7 +15,7 @@ use tidelog_runner::compare::{Comparison, PAIRS_MAX, PAIRS_MIN, run_interleaved}
 use tidelog_runner::{Report, Results};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog bench compare default tuned.toml -- append --dir . --closed 256
+  tidelog bench compare default wal.sync=fdatasync -- append --dir . --closed 256
   tidelog bench compare default wal.in_flight=2 --pairs 80 -- append --dir .
   tidelog bench compare program:old/tidelog default -- append --dir . --closed 16
   tidelog bench compare monday.json friday.json

@@ -81,7 +81,7 @@ pub(crate) struct Args {
     #[arg(long, requires = "host", help_heading = "Advanced")]
     shared_drive: bool,
     /// Profiles (sets of tuning settings) to apply, separated by commas: names from `tidelog config reference`, or
-    /// files from `tidelog tune`. If a profile sets node.shards, a node gets at most that many cores
+    /// profile files. If a profile sets node.shards, a node gets at most that many cores
     #[arg(long, value_name = "PROFILE,...", value_delimiter = ',')]
     profile: Vec<String>,
     /// Set any configuration key, such as node.shards=4. {id} in the value is replaced with the node's id. The flag can

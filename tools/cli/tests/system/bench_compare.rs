@@ -1,8 +1,7 @@
-//! `tidelog tune` and `tidelog bench compare` with real nodes. The statistics and the search have unit tests.
+//! `tidelog bench compare` with real nodes. The statistics have unit tests.
 //!
-//! `tune` searches for good settings and writes them to a profile (a configuration file). `bench compare` runs a
-//! workload alternately with two setups, A and B, or compares two saved results. `--closed N` is a closed loop of N
-//! writers.
+//! `bench compare` runs a workload alternately with two setups, A and B, or compares two saved results. `--closed N` is
+//! a closed loop of N writers.
 
 use crate::command::{TIDELOG_BIN, tidelog};
 use crate::commands::{count_processes_using, is_empty_dir};
@@ -23,20 +22,12 @@ fn run(line: &str, dir: &Path) -> crate::command::ProgramOutput {
 const COMMON_ARGS: &str = "--dir DIR --profile laptop";
 
 #[test]
-fn compare_alternates_tuned_profile_with_another_binary() {
+fn compare_alternates_profile_file_with_another_binary() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let dir = dir.path();
-    let output =
-        run(&format!("tune {COMMON_ARGS} --goal throughput --seconds 2 --out DIR/t.toml --output json"), dir)
-            .assert_success();
-    let tune_report = &output.json()[0];
-    assert!(
-        tune_report["figures"][0]["a"].as_f64() > Some(0.0) && tune_report["attempts"][0].is_object(),
-        "{tune_report}"
-    );
-
+    std::fs::write(dir.join("t.toml"), "[wal]\nin_flight = 2\n").expect("a profile");
     let workload = format!("append {COMMON_ARGS} --closed 4 --seconds 0.05 --warmup 0");
-    // Side A is the tuned profile. Side B names a binary and changes one setting.
+    // Side A is the profile file. Side B names a binary and changes one setting.
     let sides = format!("DIR/t.toml program:{TIDELOG_BIN},wal.marker_after=70ms");
     let output =
         run(&format!("bench compare {sides} --pairs 10 --output json -- {workload}"), dir).assert_success();
@@ -69,22 +60,18 @@ fn compare_requires_intact_result_files_of_same_load() {
 }
 
 #[test]
-fn interrupted_tune_or_compare_leaves_no_files_or_processes() {
-    for line in [
-        format!("tune {COMMON_ARGS} --out DIR/t.toml"),
-        format!("bench compare default default -- append {COMMON_ARGS} --seconds 60"),
-    ] {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut command = Command::new(TIDELOG_BIN);
-        command.args(words(&line, dir.path()));
-        let process = node::spawn(command);
-        let is_data_dir = |entry: std::fs::DirEntry| entry.path().is_dir();
-        crate::clock::wait_for("the first benchmark round to create its directory", || {
-            std::fs::read_dir(dir.path()).ok()?.flatten().any(is_data_dir).then_some(())
-        });
-        process.signal(Signal::SIGINT);
-        process.wait_logged(&["error: interrupted before the end"]);
-        assert_eq!(process.wait_exit().0, Some(1));
-        assert!(is_empty_dir(dir.path()) && count_processes_using(dir.path()) == 0, "{line}");
-    }
+fn interrupted_compare_leaves_no_files_or_processes() {
+    let line = format!("bench compare default default -- append {COMMON_ARGS} --seconds 60");
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut command = Command::new(TIDELOG_BIN);
+    command.args(words(&line, dir.path()));
+    let process = node::spawn(command);
+    let is_data_dir = |entry: std::fs::DirEntry| entry.path().is_dir();
+    crate::clock::wait_for("the first benchmark round to create its directory", || {
+        std::fs::read_dir(dir.path()).ok()?.flatten().any(is_data_dir).then_some(())
+    });
+    process.signal(Signal::SIGINT);
+    process.wait_logged(&["error: interrupted before the end"]);
+    assert_eq!(process.wait_exit().0, Some(1));
+    assert!(is_empty_dir(dir.path()) && count_processes_using(dir.path()) == 0);
 }
