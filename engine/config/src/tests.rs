@@ -739,7 +739,7 @@ proptest! {
         let to = if truncate { mutated.len() } else { (from + len).min(mutated.len()) };
         mutated.splice(from..to, replacement.chars());
         let mutated: String = mutated.into_iter().collect();
-        match Config::parse(&mutated, "damaged") {
+        match Config::parse(&mutated, "corrupt") {
             Ok(config) => assert_same(&config, &Config::parse(&config.to_toml(), "again").unwrap()),
             Err(error) => {
                 prop_assert!(!error.diagnostics().is_empty());

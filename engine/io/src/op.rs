@@ -333,7 +333,6 @@ pub struct FileIdentity {
     /// The inode number. A file system may reuse it after the file is removed.
     pub inode: u64,
     /// The inode's creation time in nanoseconds since 1970, or `None` if the file system does not record it.
-    #[serde(rename = "born_ns")]
     pub created_ns: Option<u64>,
 }
 

@@ -263,7 +263,7 @@ pub enum Command {
     /// Changes the [settings of the cluster](crate::ClusterSettings). `None` leaves a setting unchanged.
     SetClusterSettings {
         /// The time after which an offline node's replicas are re-replicated, in milliseconds, or 0 for never.
-        heal_after_ms: Option<u64>,
+        rereplicate_after_ms: Option<u64>,
         /// The disk usage above which replicas are moved off a disk, in percent.
         disk_high_percent: Option<u8>,
     },

@@ -110,7 +110,7 @@ impl Forecast {
             let free_bytes = same_host_nodes
                 .map(|other| disks.available_bytes(other, DiskWatermark::Repair).unwrap_or(0))
                 .reduce(u64::saturating_add)?;
-            (bytes > free_bytes && map.accepts_replicas(node) && self.settings.heal_after_ms > 0)
+            (bytes > free_bytes && map.accepts_replicas(node) && self.settings.rereplicate_after_ms > 0)
                 .then(|| (node, bytes - free_bytes))
         };
         host_bound_bytes.into_iter().filter_map(shortfall).collect()

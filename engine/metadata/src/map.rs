@@ -428,8 +428,8 @@ impl PartitionMap {
             }
             Command::SetMaintenance { nodes, duration_ms } => self.set_maintenance(&nodes, duration_ms)?,
             Command::CountAbsences(nodes) => self.count_absences(&nodes),
-            Command::SetClusterSettings { heal_after_ms, disk_high_percent } => {
-                self.set_cluster_settings(heal_after_ms, disk_high_percent)?
+            Command::SetClusterSettings { rereplicate_after_ms, disk_high_percent } => {
+                self.set_cluster_settings(rereplicate_after_ms, disk_high_percent)?
             }
             Command::RejectMove { partition, request_number, node } => {
                 self.reject_move(partition, request_number, node)?

@@ -28,14 +28,14 @@ pub(crate) const STATE_MACHINE_BACKOFF: Duration = Duration::from_secs(3600);
 pub struct ClusterSettings {
     /// How long a node must be offline before its replicas are re-replicated to other nodes, in milliseconds, or 0 for
     /// never.
-    pub heal_after_ms: u64,
+    pub rereplicate_after_ms: u64,
     /// The disk usage above which replicas are moved off a disk, in percent.
     pub disk_high_percent: u8,
 }
 
 impl Default for ClusterSettings {
     fn default() -> ClusterSettings {
-        ClusterSettings { heal_after_ms: 15 * 60_000, disk_high_percent: 85 }
+        ClusterSettings { rereplicate_after_ms: 15 * 60_000, disk_high_percent: 85 }
     }
 }
 
@@ -45,7 +45,7 @@ impl ClusterSettings {
     /// # Errors
     /// A message that names the setting that is out of bounds.
     pub fn check(&self) -> Result<(), String> {
-        if self.heal_after_ms != 0 && !(15_000..=7 * 86_400_000).contains(&self.heal_after_ms) {
+        if self.rereplicate_after_ms != 0 && !(15_000..=7 * 86_400_000).contains(&self.rereplicate_after_ms) {
             return Err("rereplicate-after must be from 15s to 7d, or 0s to disable re-replication".into());
         }
         (30..=100)
@@ -56,7 +56,7 @@ impl ClusterSettings {
 
     /// The time between two updates of the absence counters.
     pub fn interval(&self) -> Duration {
-        match self.heal_after_ms {
+        match self.rereplicate_after_ms {
             0 => IDLE_INTERVAL,
             ms => Duration::from_millis(ms / u64::from(ABSENCES_MAX)),
         }

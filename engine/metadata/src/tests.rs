@@ -617,8 +617,8 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
                 duration_ms: millis
             }),
             (prop::option::of(extreme()), any::<Option<u8>>()).prop_map(
-                |(heal_after_ms, disk_high_percent)| Command::SetClusterSettings {
-                    heal_after_ms,
+                |(rereplicate_after_ms, disk_high_percent)| Command::SetClusterSettings {
+                    rereplicate_after_ms,
                     disk_high_percent
                 }
             ),

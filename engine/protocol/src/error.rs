@@ -266,15 +266,13 @@ pub enum RequestError {
     },
 }
 
-/// Returns the message for `Diverged`, in which "era" means the recovery epoch. Offset 0 has its own message, because a
+/// Returns the message for `Diverged`. Offset 0 has its own message, because a
 /// log cannot distinguish a recovery epoch that never existed from one whose records it has all lost.
 fn diverged_message(from: Offset) -> String {
     match from {
-        Offset::ZERO => {
-            "the position is not in this log's history: check its recovery epoch (`era`). If that is \
+        Offset::ZERO => "the position is not in this log's history: check its recovery epoch. If that is \
              correct, the log has lost those records: read it from the start"
-                .into()
-        }
+            .into(),
         _ => format!(
             "the position is no longer valid, because the log lost its records at and after offset {from} in a \
              recovery: resume from offset {from}"

@@ -136,7 +136,6 @@ pub struct Bounds {
     pub end: Offset,
     /// The recovery epoch of the last committed entry. Any [position](OffsetAndEpoch) up to `end` is valid with this
     /// epoch.
-    #[serde(rename = "era")]
     pub recovery_epoch: RecoveryEpoch,
     /// Whether the log is sealed, so that no record will ever follow `end`.
     pub sealed: bool,
@@ -152,7 +151,6 @@ pub struct WriterAcquired {
     /// The end of the log when the writer was acquired. No earlier writer has a record at or after this offset.
     pub end: Offset,
     /// The recovery epoch in which the writer was acquired.
-    #[serde(rename = "era")]
     pub recovery_epoch: RecoveryEpoch,
 }
 

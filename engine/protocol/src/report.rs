@@ -109,7 +109,6 @@ pub struct ShardReport {
     /// The time from the shard's start to this report. It stops advancing while the shard hangs.
     pub uptime_ms: u64,
     /// Whether the node is shutting down, or is being (or has been) removed from its cluster.
-    #[serde(rename = "leaves")]
     pub is_leaving: bool,
     /// Whether, at some point since startup, all of the shard's replicas that have a leader had caught up, and
     /// no state machine was being opened or restored.
@@ -130,12 +129,10 @@ pub struct ShardReport {
     /// Latency of applying a batch of entries to a state machine, from the call to its result.
     pub apply_us: Histogram,
     /// Duration of event-loop ticks, excluding the time spent waiting for work.
-    #[serde(rename = "turn_us")]
     pub tick_us: Histogram,
     /// Sizes of the WAL's batches.
     pub batch_bytes: Histogram,
     /// Number of times corruption was found by WAL recovery, a read or scrubbing.
-    #[serde(rename = "damage_found")]
     pub corruption_found: u64,
     /// A lower bound on how far the host's clock is ahead of the clocks of most peers; negative if it is behind.
     pub clock_skew_ms: i64,
@@ -166,19 +163,14 @@ pub struct Storage {
     /// configuration key `wal.budget`.
     pub unsorted_bytes: u64,
     /// Number of sorted segments.
-    #[serde(rename = "sorted_files")]
     pub sorted_segments: u64,
     /// Whether a segment rewrite is in progress.
-    #[serde(rename = "is_passing")]
     pub is_rewriting: bool,
     /// Number of finished segment rewrites.
-    #[serde(rename = "passes")]
     pub rewrites: u64,
     /// Bytes read by segment rewrites.
-    #[serde(rename = "pass_read_bytes")]
     pub rewrite_read_bytes: u64,
     /// Bytes written by segment rewrites.
-    #[serde(rename = "pass_written_bytes")]
     pub rewrite_written_bytes: u64,
     /// Size of the newest WAL checkpoint, the saved state from which WAL recovery starts.
     pub checkpoint_bytes: u64,
@@ -237,7 +229,6 @@ pub struct ReplicaCounts {
     /// Leaders with fewer in-sync voters than the replication factor of their log.
     pub under_replicated: u64,
     /// Corrupt entries in these replicas that are not repaired yet.
-    #[serde(rename = "damaged_entries")]
     pub corrupt_entries: u64,
     /// The largest number of bytes that a single cursor (a named offset that holds back trims) retains in any partition
     /// that this shard leads.
@@ -289,7 +280,6 @@ pub enum AlarmKind {
     /// The wall clock differs from the cluster's time.
     ClockSkew,
     /// Corruption was found recently, or has not been repaired.
-    #[serde(rename = "damage")]
     Corruption,
     /// A file of the WAL cannot be opened, read or deleted.
     FileInaccessible,
@@ -308,7 +298,6 @@ pub enum AlarmKind {
     /// A partition has reached its log's quota and rejects appends.
     QuotaReached,
     /// The node is in `tls` mode but grants all permissions to plaintext connections.
-    #[serde(rename = "accepts_plain")]
     AcceptsPlaintext,
     /// The cluster has been backed up before, but its last complete backup is old.
     BackupOld,
@@ -330,7 +319,7 @@ impl AlarmKind {
         (AlarmKind::NodeSlow, "node_slow"),
         (AlarmKind::DiskSlow, "disk_slow"),
         (AlarmKind::ClockSkew, "clock_skew"),
-        (AlarmKind::Corruption, "damage"),
+        (AlarmKind::Corruption, "corruption"),
         (AlarmKind::FileInaccessible, "file_inaccessible"),
         (AlarmKind::PeerUnreachable, "peer_unreachable"),
         (AlarmKind::PeerSlow, "peer_slow"),
@@ -339,7 +328,7 @@ impl AlarmKind {
         (AlarmKind::CursorBehind, "cursor_behind"),
         (AlarmKind::CertificateExpires, "certificate_expires"),
         (AlarmKind::QuotaReached, "quota_reached"),
-        (AlarmKind::AcceptsPlaintext, "accepts_plain"),
+        (AlarmKind::AcceptsPlaintext, "accepts_plaintext"),
         (AlarmKind::BackupOld, "backup_old"),
         (AlarmKind::PossibleLoss, "possible_loss"),
     ];

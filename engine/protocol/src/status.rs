@@ -64,7 +64,6 @@ pub struct NodeStatus {
     pub feature_level: u32,
     /// The highest feature level that the node's version supports.
     #[serde(default)]
-    #[serde(rename = "feature_level_spoken")]
     pub feature_level_supported: u32,
     /// The partition ID of the consistent core. It is the same in every cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -102,7 +101,6 @@ pub struct NodeStatus {
     pub has_failed: bool,
     /// How much longer the node is deprioritized in elections because its disk stalled recently.
     #[serde(default)]
-    #[serde(rename = "ranks_behind_ms")]
     pub deprioritized_ms: u64,
     /// Number of disk stalls since the process started.
     #[serde(default)]
@@ -127,7 +125,7 @@ pub struct NodeStatus {
     pub disk_log_bytes: u64,
     /// A description of a problem with disk space. Empty if there is none.
     #[serde(default)]
-    pub disk_trouble: String,
+    pub disk_shortfall: String,
     /// The scrub results of each shard that has responded and has an open WAL, since that WAL was opened.
     #[serde(default)]
     pub scrub: Vec<ScrubStatus>,
@@ -137,7 +135,7 @@ pub struct NodeStatus {
     /// The fill levels and limits of the node's bounded queues. Only the page that begins with partition 0 includes
     /// them.
     #[serde(default)]
-    pub bounds: Vec<QueueStatus>,
+    pub queues: Vec<QueueStatus>,
     /// Waits that may need an operator to resolve them. Each page of a status lists the waits of its range of
     /// partitions, and the first page also lists those of the node.
     #[serde(default)]
@@ -148,7 +146,6 @@ pub struct NodeStatus {
     /// The node's active alarms, at most one per kind and peer. Only the first page of a status has `alarms`, `reports`
     /// and `settings`.
     #[serde(default)]
-    #[serde(rename = "symptoms")]
     pub alarms: Vec<Alarm>,
     /// The latest report of each shard that has responded.
     #[serde(default)]
@@ -308,7 +305,6 @@ pub struct CorruptionStatus {
     /// entry. `None` if the corrupt entry is known to be committed.
     pub generation_before: Option<Generation>,
     /// Nodes from which the entry was requested and that do not have its bytes.
-    #[serde(rename = "lacked_by")]
     pub missing_on: Vec<NodeId>,
 }
 
@@ -415,7 +411,6 @@ pub struct PartitionStatus {
     /// Whether the partition feeds a state machine whose state this replica does not have, either because its node runs
     /// no state machine for the partition or because the state has yet to arrive from a peer.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(rename = "lacks_state")]
     pub missing_state: bool,
     /// Entries between this replica's high-water mark and the highest mark of any node. Clients that query several
     /// nodes fill this in.
@@ -446,18 +441,14 @@ pub struct PartitionStatus {
     ///
     /// [`Admin::Forget`]: crate::Admin::Forget
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "dismissed_by")]
     pub removal_reported_by: Vec<NodeId>,
     /// Number of corrupt entries.
-    #[serde(rename = "damaged")]
     pub corrupt_entries: u64,
     /// The first corrupt entry that prevents the replica from leading.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "damage")]
     pub corruption: Option<CorruptionStatus>,
     /// The newest generation whose hard state (generation and vote) is durable on this node.
     #[serde(default)]
-    #[serde(rename = "promised")]
     pub durable_generation: Generation,
     /// Whether the replica has had no leader for ten election timeouts. Only then does it take part in a lost-quorum
     /// recovery.
@@ -478,12 +469,11 @@ pub struct PartitionStatus {
     pub awaits_recovery: bool,
     /// Whether the replica is excluded: it neither votes nor acknowledges entries, because its node has lost entries
     /// that it had acknowledged.
-    #[serde(default, rename = "barred")]
+    #[serde(default)]
     pub excluded: bool,
     /// Number of rejected messages: messages that no correct peer sends, and messages whose generation is too high for
     /// elections to explain.
     #[serde(default)]
-    #[serde(rename = "refused_messages")]
     pub rejected_messages: u64,
 }
 

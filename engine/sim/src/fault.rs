@@ -257,7 +257,7 @@ faults!(
     SLOW_FLUSH = "slow flush",
     HANG = "disk hang",
     FULL_DISK = "full disk",
-    CORRUPTION = "damage",
+    CORRUPTION = "corruption",
     FRAME_DROP = "frame dropped",
     FRAME_DUPLICATE = "frame duplicated",
     DELAY = "network delay",

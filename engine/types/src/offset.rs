@@ -109,7 +109,6 @@ pub struct OffsetAndEpoch {
     /// The offset of the next record.
     pub offset: Offset,
     /// The recovery epoch in which the caller saw the records below `offset`, or `None` to skip the divergence check.
-    #[serde(rename = "era")]
     pub recovery_epoch: Option<RecoveryEpoch>,
 }
 

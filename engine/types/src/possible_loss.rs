@@ -11,7 +11,6 @@ pub struct PossibleLoss {
     /// this offset on.
     pub first_offset: Offset,
     /// The newest of these recovery epochs.
-    #[serde(rename = "era")]
     pub recovery_epoch: RecoveryEpoch,
 }
 

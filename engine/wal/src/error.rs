@@ -133,7 +133,7 @@ impl core::fmt::Display for Classification {
             Classification::Torn => "torn",
             Classification::Suspect => "suspect",
             Classification::Superseded => "superseded",
-            Classification::Corrupt => "damaged",
+            Classification::Corrupt => "corrupt",
             Classification::Unknown => "unknown",
         })
     }

@@ -128,7 +128,7 @@ impl ConsistentCore {
         disk_high_percent: Option<u8>,
     ) -> Pending<u64> {
         self.command(Command::SetClusterSettings {
-            heal_after_ms: rereplicate_after.map(millis),
+            rereplicate_after_ms: rereplicate_after.map(millis),
             disk_high_percent,
         })
     }

@@ -37,23 +37,24 @@ pub struct Audit {
     pub(crate) rejections: u64,
 }
 
-fn principal_name(who: Option<&Principal>) -> String {
-    who.map_or("anonymous".into(), Principal::to_string)
+fn principal_name(principal: Option<&Principal>) -> String {
+    principal.map_or("anonymous".into(), Principal::to_string)
 }
 
 /// Logs a request of an admin before it is carried out.
-pub fn allowed(who: Option<&Principal>, from: SocketAddr, what: &str) {
-    tracing::info!(target: "audit", who = principal_name(who), %from, what, "allowed");
+pub fn allowed(principal: Option<&Principal>, from: SocketAddr, action: &str) {
+    tracing::info!(target: "audit", principal = principal_name(principal), %from, action, "allowed");
 }
 
 impl Audit {
     /// Logs a rejection, or only counts it if the principal is over its limit.
-    pub fn log_rejection(&mut self, who: Option<&Principal>, from: SocketAddr, what: &str) {
+    pub fn log_rejection(&mut self, principal: Option<&Principal>, from: SocketAddr, action: &str) {
         self.rejections += 1;
-        let count = &mut self.by_principal.entry(principal_name(who)).or_default().rejections;
+        let count = &mut self.by_principal.entry(principal_name(principal)).or_default().rejections;
         *count = count.saturating_add(1);
         if *count <= LINES_MAX {
-            tracing::warn!(name: CLIENT_LINE, target: "audit", who = principal_name(who), %from, what, "refused");
+            let principal = principal_name(principal);
+            tracing::warn!(name: CLIENT_LINE, target: "audit", principal, %from, action, "rejected");
         }
     }
 
@@ -61,12 +62,12 @@ impl Audit {
     /// for the next period.
     pub(crate) fn admit(
         &mut self,
-        who: Option<&Principal>,
+        principal: Option<&Principal>,
         from: SocketAddr,
         action: &str,
         details: impl FnOnce() -> String,
     ) -> bool {
-        let activity = self.by_principal.entry(principal_name(who)).or_default();
+        let activity = self.by_principal.entry(principal_name(principal)).or_default();
         let is_new = !activity.actions.contains(action);
         if !is_new {
             activity.repetitions = activity.repetitions.saturating_add(1);
@@ -76,8 +77,9 @@ impl Audit {
             return false;
         }
         if is_new || activity.repetitions <= LINES_MAX {
-            let what = format!("{action}: {}", details());
-            tracing::info!(name: CLIENT_LINE, target: "audit", who = principal_name(who), %from, what, "allowed");
+            let action = format!("{action}: {}", details());
+            let principal = principal_name(principal);
+            tracing::info!(name: CLIENT_LINE, target: "audit", principal, %from, action, "allowed");
         }
         true
     }
@@ -88,12 +90,12 @@ impl Audit {
             return;
         }
         self.period_end = now.after(PERIOD);
-        for (who, activity) in std::mem::take(&mut self.by_principal) {
-            for (count, what) in
+        for (principal, activity) in std::mem::take(&mut self.by_principal) {
+            for (count, subject) in
                 [(activity.rejections, "rejections"), (activity.repetitions, "repeated actions")]
             {
                 if let Some(count @ 1..) = count.checked_sub(LINES_MAX) {
-                    tracing::warn!(name: CLIENT_LINE, target: "audit", who, count, "further {what} are not listed");
+                    tracing::warn!(name: CLIENT_LINE, target: "audit", principal, count, "further {subject} are not listed");
                 }
             }
         }

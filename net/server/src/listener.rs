@@ -64,7 +64,7 @@ impl Listener {
     }
 
     pub(crate) fn queue_level(&self) -> QueueLevel {
-        QueueLevel::new("unspoken_connections", self.unidentified_count, self.unidentified_max)
+        QueueLevel::new("unidentified_connections", self.unidentified_count, self.unidentified_max)
     }
 
     /// Submits an accept, unless one is already in flight.

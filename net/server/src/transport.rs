@@ -288,7 +288,7 @@ impl NetTransport {
                 ConnectionRole::Peer => self.peers.check_timeouts(cx, key, now),
                 ConnectionRole::Client => self.clients.check_timeouts(cx, key, now),
                 ConnectionRole::Unidentified => self.listener.check_timeout(connection, now),
-                ConnectionRole::Lingering { until } => (now >= until).then_some("refused"),
+                ConnectionRole::Lingering { until } => (now >= until).then_some("rejected"),
                 ConnectionRole::Closed => None,
             };
             timed_out.extend(reason.map(|reason| (key, remote, reason)));

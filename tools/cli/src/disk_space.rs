@@ -18,13 +18,12 @@ pub(crate) struct DiskSpace {
     disk_free_bytes: u64,
     disk_total_bytes: u64,
     /// The bytes that the WALs in the data directory already use.
-    disk_taken_bytes: u64,
+    disk_used_bytes: u64,
     /// The bytes that the configuration needs.
     disk_needed_bytes: u64,
     /// The minimum number of bytes that the WALs need.
-    disk_least_bytes: u64,
+    disk_min_bytes: u64,
     /// A description of the shortfall, or null if there is enough space.
-    #[serde(rename = "trouble")]
     pub(crate) shortfall: Option<String>,
     #[serde(skip)]
     summary: String,
@@ -45,9 +44,9 @@ impl DiskSpace {
             directory: directory.to_owned(),
             disk_free_bytes: space.free_bytes,
             disk_total_bytes: space.total_bytes,
-            disk_taken_bytes: used_bytes,
+            disk_used_bytes: used_bytes,
             disk_needed_bytes: requirement.bytes(),
-            disk_least_bytes: requirement.min_bytes,
+            disk_min_bytes: requirement.min_bytes,
             shortfall: requirement.describe_shortfall(space, used_bytes),
             summary: requirement.summary(space),
         })
@@ -55,7 +54,7 @@ impl DiskSpace {
 
     /// Whether the entire file system is smaller than the minimum that the WALs need.
     pub(crate) fn is_too_small(&self) -> bool {
-        self.disk_total_bytes < self.disk_least_bytes
+        self.disk_total_bytes < self.disk_min_bytes
     }
 
     /// Returns the reason why the WALs for `config` would be unable to create their first segments, if there is one.
@@ -87,7 +86,7 @@ impl DiskSpace {
     /// Returns the reason why `node_count` new nodes with this configuration would not fit on the disk, if any.
     pub(crate) fn rejection_reason_for_nodes(&self, node_count: u64) -> Option<String> {
         let (free_bytes, needed_bytes) =
-            (self.disk_free_bytes, self.disk_least_bytes.saturating_mul(node_count));
+            (self.disk_free_bytes, self.disk_min_bytes.saturating_mul(node_count));
         (free_bytes < needed_bytes).then(|| {
             format!(
                 "not enough disk space: {} has {} free, but the nodes need {}",

@@ -80,7 +80,7 @@ fn advice_for(kind: &str) -> &'static str {
         "groups_at_risk" => {
             "On three or more hosts, run `tidelog log alter __consumer_offsets --replicas 3`. Otherwise add a host."
         }
-        "two_logs" => "Stop this node. `tidelog recover plan` lists every node that must be stopped.",
+        "split_brain" => "Stop this node. `tidelog recover plan` lists every node that must be stopped.",
         "unavailable" => {
             "Bring the missing nodes back. If they are permanently lost, run `tidelog recover plan`."
         }
@@ -100,13 +100,13 @@ fn advice_for(kind: &str) -> &'static str {
              obsolete, run `tidelog partition forget-state`."
         }
         "restoring" => "Wait for `tidelog restore` to finish, or run it again if it was interrupted.",
-        "no_answer" => "Check --cluster and --cluster-name.",
+        "unreachable" => "Check --cluster and --cluster-name.",
         "stray_address" => "Remove this address from --cluster.",
         "disk_full" | "disk_low" => "Free up disk space, or delete old records with `tidelog log trim`.",
         "node_slow" => "Check the host's CPU load, its swap usage and the resource limits of the process.",
         "disk_slow" => "Check the disk. To move the replicas off this node, run `tidelog node drain`.",
         "clock_skew" => "Fix the node's clock. If the clock is correct, run `tidelog cluster accept-time`.",
-        "damage" => {
+        "corruption" => {
             "Check the disk. If no replica has an intact copy of a record, remove it with `tidelog log trim`."
         }
         "file_inaccessible" => {
@@ -120,11 +120,13 @@ fn advice_for(kind: &str) -> &'static str {
         }
         "backup_old" => "Check the job that runs `tidelog backup create`.",
         "quota_reached" => "Run `tidelog log trim`, or raise the quota with `tidelog log alter`.",
-        "accepts_plain" => "Once all nodes and clients use TLS, remove that setting and restart the node.",
-        "same_machine" => "Set node.host to the same value on these nodes, and restart them.",
-        "healing_held" => "To re-replicate without waiting, run `tidelog node drain`.",
-        "no_place" => "Start or add a node on another host, or free up disk space.",
-        "no_room_to_heal" => "Add a drive to that host, or add a host.",
+        "accepts_plaintext" => {
+            "Once all nodes and clients use TLS, remove that setting and restart the node."
+        }
+        "same_host" => "Set node.host to the same value on these nodes, and restart them.",
+        "rereplication_on_hold" => "To re-replicate without waiting, run `tidelog node drain`.",
+        "no_target" => "Start or add a node on another host, or free up disk space.",
+        "no_room_to_rereplicate" => "Add a drive to that host, or add a host.",
         "settings_differ" => {
             "Use the same value on all nodes, unless a rolling restart or upgrade is in progress."
         }
@@ -231,7 +233,7 @@ impl Health {
             findings.push(Finding::new(Severity::Error, "restoring", [], text, 0));
         }
         match reports.iter().find_map(|report| report.error.clone()).filter(|_| view.reachable.is_empty()) {
-            Some(error) => findings.push(Finding::new(Severity::Error, "no_answer", [], error, 0)),
+            Some(error) => findings.push(Finding::new(Severity::Error, "unreachable", [], error, 0)),
             None => findings.extend(reports.iter().filter_map(|report| view.node_finding(report))),
         }
         findings.extend(non_members.iter().map(|report| {
@@ -297,7 +299,7 @@ impl Health {
             human_size(max_bytes),
             format_nodes(&nodes)
         );
-        self.findings.push(Finding::new(Severity::Note, "no_room_to_heal", nodes, text, 0));
+        self.findings.push(Finding::new(Severity::Note, "no_room_to_rereplicate", nodes, text, 0));
     }
 
     /// Whether every node and every partition is serving requests.
@@ -530,7 +532,7 @@ impl<'a> ClusterView<'a> {
     /// Reports why the replicas of an offline or drained node are not being re-replicated.
     fn blocked_re_replication(&self) -> impl Iterator<Item = Finding> {
         self.reachable.values().flat_map(|node| &node.waits).filter_map(|wait| {
-            let kind = ["healing_held", "no_place"].into_iter().find(|kind| *kind == wait.kind)?;
+            let kind = ["rereplication_on_hold", "no_target"].into_iter().find(|kind| *kind == wait.kind)?;
             let text = format!("re-replication is waiting for {}", wait.waits_for);
             Some(Finding::new(Severity::Note, kind, [], text, wait.waited_ms))
         })
@@ -601,7 +603,7 @@ impl<'a> ClusterView<'a> {
              as a second leader",
             old_leader.partition
         );
-        Some(Finding::new(Severity::Error, "two_logs", [node], text, 0))
+        Some(Finding::new(Severity::Error, "split_brain", [node], text, 0))
     }
 
     /// Finds the partitions that have no leader because of torn or corrupt entries, as `tidelog recover plan` does.
@@ -707,7 +709,7 @@ impl<'a> ClusterView<'a> {
                 ("node_waiting", format!("node {node} is not serving requests: {}", status.waiting))
             }
             None if status.reports.len() < status.shards as usize => (
-                "shard_silent",
+                "shard_unresponsive",
                 format!(
                     "only {} of the {} shards of node {node} respond",
                     status.reports.len(),
@@ -751,7 +753,7 @@ impl<'a> ClusterView<'a> {
         for (node, Alarm { kind, peer, text, for_ms, .. }) in alarms {
             let nodes = BTreeSet::from_iter(peer.iter().copied().chain([node]));
             let explains_alarm = |finding: &Finding| match finding.kind {
-                "node_down" | "node_waiting" | "shard_silent" | "node_slow" => {
+                "node_down" | "node_waiting" | "shard_unresponsive" | "node_slow" => {
                     !finding.nodes.is_disjoint(&nodes)
                 }
                 other => other == kind.name() && finding.nodes == nodes,
@@ -820,7 +822,7 @@ impl<'a> ClusterView<'a> {
                 "{} run on the same machine, but replica placement treats them as different hosts",
                 format_nodes(&nodes)
             );
-            Finding::new(Severity::Note, "same_machine", nodes, text, 0)
+            Finding::new(Severity::Note, "same_host", nodes, text, 0)
         })
     }
 
@@ -1075,7 +1077,7 @@ pub(crate) mod tests {
         reports.iter_mut().for_each(stop_node);
         assert_eq!(
             Health::from_reports(&reports).finding_lines(8),
-            ["  no_answer: refused. Check --cluster and --cluster-name."]
+            ["  unreachable: refused. Check --cluster and --cluster-name."]
         );
     }
 
@@ -1113,7 +1115,7 @@ pub(crate) mod tests {
         reports[0].status.partitions[0].generation = Generation(8);
         assert!(Health::from_reports(&reports).healthy);
         reports[0].status.partitions[0].generation = Generation(8 + Generation::PER_RECOVERY_EPOCH);
-        assert_eq!(findings(&reports), ["two_logs node 2"]);
+        assert_eq!(findings(&reports), ["split_brain node 2"]);
     }
 
     #[test]
@@ -1183,7 +1185,7 @@ pub(crate) mod tests {
             assert!(health.healthy);
             Vec::from_iter(health.findings.iter().map(|finding| finding.kind))
         };
-        assert_eq!([kinds("db:1", ["", ""]), kinds("db:1", ["a", "b"])], [["same_machine"]; 2]);
+        assert_eq!([kinds("db:1", ["", ""]), kinds("db:1", ["a", "b"])], [["same_host"]; 2]);
         assert!(kinds("db:1", ["a", "a"]).is_empty() && kinds("127.0.0.1:1", ["", ""]).is_empty());
     }
 

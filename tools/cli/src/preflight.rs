@@ -53,7 +53,6 @@ struct IoUringSupport {
     /// Always 0, because no buffers are registered with the ring. The field remains because JSON output is stable.
     registered_bytes: usize,
     /// The missing features, each with its reason. If io_uring is unusable, the error that names the setting to change.
-    #[serde(rename = "without")]
     missing: Vec<String>,
 }
 
@@ -63,7 +62,6 @@ struct FileSystem {
     /// Whether the file system accepts `O_DIRECT`.
     direct: bool,
     /// Whether direct I/O works in units of 4096-byte pages.
-    #[serde(rename = "suits")]
     supports_page_direct_io: bool,
     alignment_bytes: Option<u32>,
 }
@@ -71,9 +69,7 @@ struct FileSystem {
 /// A soft and a hard resource limit. Null means unlimited.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct ResourceLimit {
-    #[serde(rename = "now")]
     soft: Option<u64>,
-    #[serde(rename = "most")]
     hard: Option<u64>,
 }
 
@@ -370,7 +366,7 @@ mod tests {
         }
         let json = serde_json::to_value(&preflight).expect("JSON");
         assert_eq!(
-            (&json["locked_memory"]["now"], &json["locked_memory"]["most"]),
+            (&json["locked_memory"]["soft"], &json["locked_memory"]["hard"]),
             (&8388608.into(), &().into())
         );
         assert_eq!(json["sync"]["dsync"]["p50_us"], 200);

@@ -147,9 +147,9 @@ async def backup(rig, store: Literal['directory', 's3'] = 'directory'):
         store.set(name, content)
         for command in verify, commands.line('restore', **source):
             code, out, err = await tidelog.run(*command)
-            require(code == 1 and (name if content else os.path.dirname(name)) in out + err, 'damage was not found', command, out, err)
-        require((after := await cli('log', 'list')) == logs, 'a refused restore has changed the cluster', logs, after)
-        rig.counts['damage refused'] += 1
+            require(code == 1 and (name if content else os.path.dirname(name)) in out + err, 'corruption was not found', command, out, err)
+        require((after := await cli('log', 'list')) == logs, 'a rejected restore has changed the cluster', logs, after)
+        rig.counts['corruption rejected'] += 1
     store.set(name, intact)
     await run_checked(*verify)
 
@@ -240,7 +240,7 @@ async def backup_reads(rig, partitions=1000, megabytes=512):
         async def settled():
             await asyncio.sleep(2)
             storage = (await rig.commands.status())[0]['reports'][0]['storage']
-            return not storage['is_passing'] and storage
+            return not storage['is_rewriting'] and storage
 
         if name == 'sorted':  # The WAL leaves its newest bytes unsorted, so displace them with those of another log.
             await run_json(rig, 'log', 'create', 'filler', timeout='30s')

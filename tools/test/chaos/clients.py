@@ -104,7 +104,7 @@ class Clients:
         else:
             self.leaders[p] = None if response.code in ('unsent', 'unknown', 'unavailable', 'nopart') else address
         unexpected_codes = 'invalid', 'crc', 'toolarge', 'expired', 'gap', 'old', 'reused', 'full', 'mismatch', 'diverged', 'sealed', 'deleted', 'quota', 'unfenced'
-        require(response.code not in (*unexpected_codes, 'denied'), 'a refusal has no reason', address, request[:4], response)
+        require(response.code not in (*unexpected_codes, 'denied'), 'a rejection has no reason', address, request[:4], response)
         return response
 
     def record_outcome(self, p, payload, response, kind='append', fence=None, nth=0):
@@ -116,9 +116,9 @@ class Clients:
             self.last_acked[p] = max(ordinal, self.last_acked.get(p, 0))
             self.ack_times[p].append(now())
         elif response.code != 'unknown':
-            self.record_event('refused', payload=payload)
-        other = {'unknown': 'append unknown', 'unsent': 'append not sent', 'fenced': 'stale fence refused'}
-        self.counts[kind if acked else other.get(response.code, 'append refused')] += 1
+            self.record_event('rejected', payload=payload)
+        other = {'unknown': 'append unknown', 'unsent': 'append not sent', 'fenced': 'stale fence rejected'}
+        self.counts[kind if acked else other.get(response.code, 'append rejected')] += 1
         return acked
 
     async def append(self, p, fence=None, size=None):
@@ -234,7 +234,7 @@ class Clients:
                     self.last_acked[KEYS] = max(version, self.last_acked.get(KEYS, 0))
                     self.counts['key put'] += 1
                 case kind, *_ if kind != 'unknown':
-                    self.record_event('refused', payload=value)
+                    self.record_event('rejected', payload=value)
                     self.counts['key conflict'] += kind == 'conflict'
 
     async def leases(self):

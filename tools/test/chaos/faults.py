@@ -206,8 +206,8 @@ async def upgrade(rig, shards='2,1,1'):
         await node.ready()
         await rig.leader()
         await clients.progress()
-        found = {each['node']: (each['feature_level'], each['feature_level_spoken']) for each in await rig.commands.status()}
-        require(found == {each.id: (used, first + each.later) for each in nodes}, 'wrong feature levels (used, spoken)', found)
+        found = {each['node']: (each['feature_level'], each['feature_level_supported']) for each in await rig.commands.status()}
+        require(found == {each.id: (used, first + each.later) for each in nodes}, 'wrong feature levels (used, supported)', found)
 
     for later in True, False, True:
         for node in rig.random.sample(nodes, len(nodes)):
@@ -217,14 +217,14 @@ async def upgrade(rig, shards='2,1,1'):
             rig.counts['upgrade' if later else 'roll-back'] += 1
             if any(other.later != later for other in nodes):
                 code, _, err = await rig.commands.run_admin('raise')
-                require(code == 1 and tidelog.NOT_UPGRADED in err, 'a raise with two versions was not refused', code, err)
+                require(code == 1 and tidelog.NOT_UPGRADED in err, 'a raise with two versions was not rejected', code, err)
     code, _, err = await rig.commands.run_admin('raise')
     require(code == 0, 'the raise has failed', err)
     for node in nodes:
         await end(node)
         code, _, err = await tidelog.run('timeout', 30, *tidelog.serve(node.config, []))
-        require(code == 1 and tidelog.TOO_OLD in err, 'a roll-back after the raise was not refused', node.id, code, err)
-        rig.counts['roll-back refused'] += 1
+        require(code == 1 and tidelog.TOO_OLD in err, 'a roll-back after the raise was not rejected', node.id, code, err)
+        rig.counts['roll-back rejected'] += 1
         await start(node, first + 1)
     gap = max(clients.longest_gap(begun, now(), p) for p in rig.partitions)
     await clients.finish()

@@ -152,7 +152,7 @@ async def brakes(rig):
 
     async def expect_hold(reason):
         await asyncio.sleep(HEAL_AFTER + DETECTION_SECONDS)
-        findings = [it['text'] for it in (await commands.health())['findings'] if it['kind'] == 'healing_held']
+        findings = [it['text'] for it in (await commands.health())['findings'] if it['kind'] == 'rereplication_on_hold']
         require(any(reason in text for text in findings), 'health does not say why healing waits', findings)
         require(await stable_voters() == before, 'data has moved', reason)
 

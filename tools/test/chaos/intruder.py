@@ -94,7 +94,7 @@ async def attempt(address, identity, request, directory_key=None):
                 while True:
                     kind, fields, meta, _ = await tidelog.read_frame(reader)
                     if kind == tidelog.REFUSED:
-                        return source, Response(code='shut out' if fields[0] == DENIED else 'refused', extra=meta)
+                        return source, Response(code='shut out' if fields[0] == DENIED else 'rejected', extra=meta)
                     if kind >= tidelog.ANSWERS:
                         return source, next(tidelog.responses(meta))[1] if kind == tidelog.ANSWERS else Response(code='answer', extra=b'')
             except (OSError, EOFError) as error:

@@ -34,7 +34,7 @@ class Ledger:
         # The high-water marks of all responses, including those that guarantee no freshness.
         self.committed, self.replica_fields = collections.defaultdict(Highest), {}
         self.logs, self.highest = collections.defaultdict(dict), collections.defaultdict(Highest)
-        self.sent_at, self.positions, self.rejected, self.successors, self.holders = {}, {}, set(), {}, {}
+        self.sent_at, self.positions, self.rejected_payloads, self.successors, self.holders = {}, {}, set(), {}, {}
         self.lease_spans, self.tails, self.skipped = (collections.defaultdict(list) for _ in range(3))
 
     def record_event(self, now, event, **facts):
@@ -52,16 +52,16 @@ class Ledger:
         known, payload = self.logs[log].setdefault(ordinal, entry), entry[1]
         require(known == entry, 'two entries at one ordinal', log, ordinal, known, entry)
         require(payload in self.sent_at, 'a record that nobody sent', log, ordinal, payload)
-        require(payload not in self.rejected, 'a refused record is in the log', log, ordinal, payload)
+        require(payload not in self.rejected_payloads, 'a rejected record is in the log', log, ordinal, payload)
         require(self.positions.setdefault(payload, (log, ordinal)) == (log, ordinal), 'a record is in the log twice', log, ordinal, payload)
         require(ordinal > self.committed[log].before(self.sent_at[payload]), 'an ordinal was committed before its record was sent', log, ordinal)
 
     def sent(self, payload):
         self.sent_at[payload] = self.now
 
-    def refused(self, payload):
-        require(payload not in self.positions, 'a refused record is in the log', self.positions.get(payload), payload)
-        self.rejected.add(payload)
+    def rejected(self, payload):
+        require(payload not in self.positions, 'a rejected record is in the log', self.positions.get(payload), payload)
+        self.rejected_payloads.add(payload)
 
     def acked(self, log, ordinal, entry, fence=None):
         begun = self.sent_at[entry[1]]
@@ -168,7 +168,7 @@ def falsify(history, **settings):
     cases = [
         ('two entries at one ordinal', changed('tailed', lambda a, b: [{**b, 'entry': (b['entry'][0] + 1, b['entry'][1])}], in_log_0)),
         ('a record is in the log twice', changed('tailed', lambda a, b: [b, {**b, 'ordinal': 1 << 60}], in_log_0)),
-        ('a refused record is in the log', changed('acked', lambda a, b: [extra('refused', payload=b['entry'][1])], in_log_0)),
+        ('a rejected record is in the log', changed('acked', lambda a, b: [extra('rejected', payload=b['entry'][1])], in_log_0)),
         ('an ordinal does not rise', changed('put', lambda a, b: [{**b, 'version': a['version']}])),
         ('an ordinal does not rise', changed('acked', lambda a, b: [b, extra('sent', payload=b['entry'][1]), dict(b)])),
         ('two entries at one ordinal', changed('read', reread_with(payload=None), with_payload)),

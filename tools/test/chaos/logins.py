@@ -125,7 +125,7 @@ class Logins:
         return code == 0 and word in out.split(), out + err
 
     def audited(self, *texts):
-        return sum(all(text in line for text in ('audit', 'refused', *texts)) for line in self.rig.lines())
+        return sum(all(text in line for text in ('audit', 'rejected', *texts)) for line in self.rig.lines())
 
     async def expect_accepted(self, *login):
         has_worked, output = await self.run_client(*login)

@@ -17,7 +17,7 @@ FULL_RUN_SECONDS = 900
 CHANGES = ['add', 'add again', 'drain', 'undrain', 'remove', 'remove a lost node', 'replace', 'new address', 'all new addresses', 'move', 'cancel']
 FAULTS = ['kill', 'SIGTERM', 'SIGSTOP', 'one-way cut', 'power cut of one', 'power cut of several', 'power cut of all']
 OTHERS = ['command killed', 'fault during a command', 'packet dropped', 'torn write found', 'snapshot of the core', 'replica shortened by retention']
-OPERATIONS = ['append', 'append in a session', 'append with a fence', 'append refused', 'append unknown', 'stale fence refused', 'read']
+OPERATIONS = ['append', 'append in a session', 'append with a fence', 'append rejected', 'append unknown', 'stale fence rejected', 'read']
 OPERATIONS += ['record tailed', 'replica compared', 'key put', 'key conflict', 'key read', 'change watched', 'lease granted', 'lease kept']
 SETTINGS = {'wal.sync': 'fdatasync', 'wal.budget': '64MiB', 'wal.checkpoint_every': '1MiB', 'replication.balance_after': '10s'}
 SETTINGS |= {'snapshot.interval': '20s', 'retention.age': f'{RETENTION}s', 'retention.follower_bytes': '16KiB', 'retention.removed_age': '30s'}
@@ -227,14 +227,14 @@ class Run:
         for node in self.status:
             for replica in node['partitions']:
                 replicas[replica['partition']][node['node']] = replica
-                if replica['barred'] or replica['contradicted'] or replica['lost']:
+                if replica['excluded'] or replica['contradicted'] or replica['lost']:
                     raise Failure(f'no disk went back in time, but node {node["node"]} shows {replica}')
         for node in self.status:
             if node['waiting'] or node['waits'] or set(node['connected']) != members - {node['node']}:
                 return f'node {node["node"]}: connected to {node["connected"]}, {node["waiting"]} {node["waits"]}'
         placements = {placement['partition']: placement for placement in await self.rig.commands.placements()}
         for p in [*range(PARTITIONS), CORE]:
-            views = {(r['leader'], tuple(r['voters']), tuple(r['learners']), bool(r.get('outgoing') or r['damaged'])) for r in replicas[p].values()}
+            views = {(r['leader'], tuple(r['voters']), tuple(r['learners']), bool(r.get('outgoing') or r['corrupt_entries'])) for r in replicas[p].values()}
             if len(views) != 1:
                 return f'the replicas {list(replicas[p])} of partition {p} differ: {views}'
             leader, voters, learners, unfinished = views.pop()

@@ -236,9 +236,9 @@ async def node_hangs(drill, node):
     threads = Path(f'/proc/{node.process.pid}/task').iterdir()
     shard = max(int(thread.name) for thread in threads if (thread / 'comm').read_text().startswith('tidelog-shard'))
     for request in PTRACE_SEIZE, PTRACE_INTERRUPT:
-        require(ctypes.CDLL(None).ptrace(request, shard, None, None) == 0, 'ptrace is refused')
+        require(ctypes.CDLL(None).ptrace(request, shard, None, None) == 0, 'ptrace is denied')
     os.waitpid(shard, WAIT_ALL)
-    yield Expected('shard_silent', [node], unready={node: 'shards'})
+    yield Expected('shard_unresponsive', [node], unready={node: 'shards'})
     await asyncio.gather(node.end(), asyncio.to_thread(os.waitpid, shard, WAIT_ALL))
     node.start()
 
@@ -290,16 +290,16 @@ async def clock_skew(drill, node):
 
 
 @fault
-async def damage(drill, node):
+async def corruption(drill, node):
     """One byte of a committed record changes on the disk."""
-    mark = b'this record will be damaged'
+    mark = b'this record will be corrupted'
     await drill.rig.commands.append([mark, *[b'a later record'] * 10], in_flight=1)
     for path in Path(node.data).glob('shard-*/**/*'):
         if path.is_file() and (at := path.read_bytes().find(mark)) >= 0:
             with open(path, 'r+b') as segment:
                 os.pwrite(segment.fileno(), b'T', at)
                 os.fsync(segment)
-    yield Expected('damage', [node])
+    yield Expected('corruption', [node])
     await node.wipe()
     node.start()
 

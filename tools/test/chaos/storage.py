@@ -46,7 +46,7 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
 
     async def reads(node):
         """The bytes that a node has read from disk, excluding segment rewrites."""
-        return io_bytes(node, 'read_bytes') - (await report(node))['storage']['pass_read_bytes']
+        return io_bytes(node, 'read_bytes') - (await report(node))['storage']['rewrite_read_bytes']
 
     async def leads_all():
         await tidelog.run(*commands.line('partition', 'transfer-leader', '--all', to=first.id))

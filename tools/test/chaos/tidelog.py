@@ -131,7 +131,7 @@ def parse_line(line):
 
 
 def parse_outcome(line):
-    """Parses a line of `append`. Its `code` is `acked`, `refused` or `unknown`."""
+    """Parses a line of `append`. Its `code` is `acked`, `rejected` or `unknown`."""
     parsed = json.loads(line)
     fields = {name: parsed.get(name) for name in ('sequence', 'index', 'generation', 'error')}
     return Response(code=parsed['outcome'], ordinal=parsed['offset'] + 1 if 'offset' in parsed else None, conflict='end' in parsed, **fields)
@@ -384,9 +384,9 @@ def decode_get(response):
 def result(response):
     """The result of a command of the core, as a name and numbers."""
     if response.code != 'appended' or not response.extra:
-        return ('unknown',) if response.code in ('appended', 'unknown') else ('refused',)
+        return ('unknown',) if response.code in ('appended', 'unknown') else ('rejected',)
     kind, a, b = decode(response.extra, 'nnn')
-    return {0: ('put', a), 2: ('conflict',), 3: ('granted', a, b), 5: ('refused',) if a else ('kept',)}.get(kind, ('refused',))
+    return {0: ('put', a), 2: ('conflict',), 3: ('granted', a, b), 5: ('rejected',) if a else ('kept',)}.get(kind, ('rejected',))
 
 
 class Connection:

@@ -66,7 +66,7 @@ class Run:
         command = (commands or self.rig.commands).line(*line.split())
         code, out, err = await run('env', '-i', *command, *(identity.options() if identity else ()))
         require(code and text in out + err, 'a command must fail, and say why', identity, line, text, code, out, err)
-        self.counts['command refused'] += 1
+        self.counts['command rejected'] += 1
 
     def logged(self, *texts):
         return [line for line in self.rig.lines() if all(text in line for text in texts)]
@@ -76,14 +76,14 @@ class Run:
         # TLS tells the other end only the kind of its alert.
         require(response.code == code and (b'ALERT' if code == 'closed' else reason.encode()) in response.extra, 'a wrong answer', who, request, response)
         require(b'send this' not in response.extra, 'the node does not understand a hand-made request', request)
-        line = 'refused', f'who="{who}"', f'from={source} ', reason
+        line = 'rejected', f'principal="{who}"', f'from={source} ', reason
         await until(f'the audit line {line}', lambda: self.logged(*line), 10)
-        self.counts['request refused and audited'] += 1
+        self.counts['request rejected and audited'] += 1
 
     async def expect_served(self, identity, directory_key=None):
         for address in self.ports:
             _, response = await attempt(address, identity, tidelog.get(b'other'), directory_key)
-            require(response.code in ('answer', 'notleader', 'unavailable', 'busy'), 'a rightful client is refused', identity, address, response)
+            require(response.code in ('answer', 'notleader', 'unavailable', 'busy'), 'a rightful client is rejected', identity, address, response)
 
     async def restart_all(self, **security):
         self.rig.settings = {key: value for key, value in self.rig.settings.items() if not key.startswith('security.')}
@@ -135,9 +135,9 @@ class Run:
 
         async def is_reported():
             health = await self.rig.commands.health()
-            return not health['healthy'] and any(it['kind'] == 'accepts_plain' for it in health['findings'])
+            return not health['healthy'] and any(it['kind'] == 'accepts_plaintext' for it in health['findings'])
 
-        await until('the finding accepts_plain', is_reported)
+        await until('the finding accepts_plaintext', is_reported)
         for role in ROLES:
             permission, _, subject = role.partition('-')
             await self.run_json(f'acl grant {role} {permission} ' + (subject and f'--{subject}='))
@@ -158,7 +158,7 @@ class Run:
         await self.run_json('node remove 4 --timeout 60s')
         await self.settle()
         node.start()
-        await until('the refusal of the removed node', lambda: self.logged('refused', 'who="node 4"', 'is not a known member'))
+        await until('the rejection of the removed node', lambda: self.logged('rejected', 'principal="node 4"', 'is not a known member'))
         await node.end()
 
     async def settle(self):
@@ -178,7 +178,7 @@ class Run:
         before = await self.state()
         yield
         after = await self.state()
-        require(before == after, 'a refused request has had an effect', *[(key, before[key], after[key]) for key in before if before[key] != after[key]])
+        require(before == after, 'a rejected request has had an effect', *[(key, before[key], after[key]) for key in before if before[key] != after[key]])
 
     async def hijack_partition(self):
         """An attacker starts a node, and tries to make it the only replica of a partition."""
@@ -189,7 +189,7 @@ class Run:
         steps = f'node add 66 --address {node.address}', f'partition reconfigure 0 --expect {members} --voters 66', 'read --partition 0'
         steps = 'partition balance off', *(f'{step} --timeout 3s' for step in steps)
         async with self.unchanged():
-            await until("the refusal of the stranger's node", lambda: self.logged('refused', 'anonymous', 'accepts only TLS'))
+            await until("the rejection of the stranger's node", lambda: self.logged('rejected', 'anonymous', 'accepts only TLS'))
             attackers = (None, 'accepts only TLS'), (self.issue('observe'), 'missing permission'), (self.issue(66), 'only be used by the running member')
             await asyncio.gather(*(self.expect_failure(identity, step, text) for identity, text in attackers for step in steps))
         rogue_node.cancel()
@@ -214,7 +214,7 @@ class Run:
             request = tidelog.append(self.p, [b'own'], session.extra, 1 + shard)
             async with self.unchanged():
                 require((response := await call_until_served(attacker, request)).code == 'denied', "a client has used another's session", response)
-            await until('its audit line', lambda: len(self.logged('refused', 'who="client append-logs"', 'session')) == 1 + shard, 10)
+            await until('its audit line', lambda: len(self.logged('rejected', 'principal="client append-logs"', 'session')) == 1 + shard, 10)
             require((response := await call_until_served(owner, request)).code == 'appended', 'the owner cannot use its session', response)
             owner.close(), attacker.close()
         require(self.counts['redirect before a hop'], 'no request has hopped, so the run proves nothing')
@@ -246,18 +246,18 @@ class Run:
         for request, roles in table:
             for role in sorted(roles - {'admin'}):
                 _, response = await attempt(self.nodes[leaders[self.p if request[1] == self.p else CORE]].address, self.issue(role), request)
-                require(response.code not in ('denied', 'shut out', 'refused', 'closed'), 'a right does not count', role, request, response)
+                require(response.code not in ('denied', 'shut out', 'rejected', 'closed'), 'a right does not count', role, request, response)
                 self.counts['request allowed'] += 1
-        await until('the audit line of an act', lambda: self.logged('allowed', 'who="client own-logs"', f'delete a log ({NAME})'), 10)
+        await until('the audit line of an act', lambda: self.logged('allowed', 'principal="client own-logs"', f'delete a log ({NAME})'), 10)
 
     async def flood_audit_log(self):
         def counted():
-            others = [int(re.search(r'count=(\d+)', line)[1]) for line in self.logged('who="client noisy"', 'not listed')]
-            return others and sum(others) + len(self.logged('who="client noisy"', 'what=')) == len(responses)
+            others = [int(re.search(r'count=(\d+)', line)[1]) for line in self.logged('principal="client noisy"', 'not listed')]
+            return others and sum(others) + len(self.logged('principal="client noisy"', 'action=')) == len(responses)
 
         connection = await Connection.open(self.ports[0], 10, self.issue('noisy').context())
         responses = await asyncio.gather(*(connection.call(self.read) for _ in range(10 * AUDIT_LINES_A_SECOND)))
-        await until('the number of the refusals that have no line', counted, 10)
+        await until('the number of the rejections that have no line', counted, 10)
         connection.close()
 
     async def revoke(self):
@@ -367,7 +367,7 @@ class Run:
                 if is_served:
                     require((await tidelog.read_frame(process.stdout))[0] == tidelog.SERVER_HELLO, 'the node does not greet s_client')
                 _, err = await process.communicate(bytes(64))
-            require(is_served or b'alert protocol version' in err, 'TLS 1.2 is not refused', err)
+            require(is_served or b'alert protocol version' in err, 'TLS 1.2 is not rejected', err)
 
     async def check_file_modes(self):
         await self.run_json('snapshot take core')

@@ -134,7 +134,7 @@ impl UringIo {
     pub fn open(options: &IoOptions) -> Result<UringIo, BackEndError> {
         let io = UringIo::open_without_logging(options)?;
         for feature in &io.capabilities.disabled_features {
-            tracing::info!(what = feature.name, why = %feature.reason, "io_uring: feature is unavailable");
+            tracing::info!(feature = feature.name, reason = %feature.reason, "io_uring: feature is unavailable");
         }
         Ok(io)
     }

@@ -23,7 +23,7 @@ pub fn rereplication_states_after(
     map: &PartitionMap,
     absent: &[NodeId],
 ) -> Vec<(NodeId, RereplicationState)> {
-    let is_enabled = map.settings().heal_after_ms > 0;
+    let is_enabled = map.settings().rereplicate_after_ms > 0;
     let absent: BTreeSet<NodeId> =
         absent.iter().copied().filter(|node| is_enabled && !map.has_left(*node)).collect();
     let registered_nodes = map.registry().iter().filter(|(_, entry)| !entry.has_left).map(|(node, _)| node);
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn nothing_is_rereplicated_while_balancing_or_rereplication_is_off() {
         let disable_rereplication =
-            Command::SetClusterSettings { heal_after_ms: Some(0), disk_high_percent: None };
+            Command::SetClusterSettings { rereplicate_after_ms: Some(0), disk_high_percent: None };
         for command in [Command::Freeze(true), disable_rereplication] {
             let mut map = map();
             assert_eq!(advance(&mut map, 15, &[1]), [1]);

@@ -40,7 +40,7 @@ impl PartitionMap {
     }
 
     fn should_rereplicate(&self, entry: &NodeEntry) -> bool {
-        entry.rereplication.is_timed_out() && !self.frozen && self.settings.heal_after_ms > 0
+        entry.rereplication.is_timed_out() && !self.frozen && self.settings.rereplicate_after_ms > 0
     }
 
     /// Whether the node may get replicas and votes: it is not drained, and has not failed recently.
@@ -130,11 +130,11 @@ impl PartitionMap {
 
     pub(super) fn set_cluster_settings(
         &mut self,
-        heal_after_ms: Option<u64>,
+        rereplicate_after_ms: Option<u64>,
         high_percent: Option<u8>,
     ) -> Result<bool, Outcome> {
         let settings = ClusterSettings {
-            heal_after_ms: heal_after_ms.unwrap_or(self.settings.heal_after_ms),
+            rereplicate_after_ms: rereplicate_after_ms.unwrap_or(self.settings.rereplicate_after_ms),
             disk_high_percent: high_percent.unwrap_or(self.settings.disk_high_percent),
         };
         settings.check().map_err(Outcome::Rejected)?;

@@ -66,7 +66,7 @@ impl StallTracker {
             // Each status says what the change waits for, and suggests a CLI command to the operator.
             let (kind, waits_for, command) = match *stall {
                 Stall::NoTarget(node) => (
-                    "no_place",
+                    "no_target",
                     format!(
                         "another node that is up and has room for the replicas of node {node}, on a host that does \
                          not already hold them{}",
@@ -79,7 +79,7 @@ impl StallTracker {
                     remedy_command(node),
                 ),
                 Stall::NoStateMachine(node) => (
-                    "no_machine",
+                    "no_state_machine",
                     format!("another node that runs the state machines of the replicas on node {node}"),
                     remedy_command(node),
                 ),
@@ -94,7 +94,7 @@ impl StallTracker {
                     "tidelog partition balance on".into(),
                 ),
                 Stall::Offline(node) => {
-                    ("node_away", format!("node {node} to start"), format!("tidelog node remove {node}"))
+                    ("node_offline", format!("node {node} to start"), format!("tidelog node remove {node}"))
                 }
                 Stall::DiskFull(node) => {
                     ("node_full", format!("disk space on node {node}"), format!("tidelog node drain {node}"))
@@ -108,7 +108,7 @@ impl StallTracker {
                         }
                     };
                     (
-                        "healing_held",
+                        "rereplication_on_hold",
                         format!("node {node} to start, or for {event}"),
                         format!("tidelog node drain {node}"),
                     )

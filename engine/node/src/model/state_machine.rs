@@ -222,7 +222,7 @@ pub enum Stored {
 /// fn stored(row: Option<&[u8]>) -> Result<Stored> {
 ///     Ok(row.map(Applied::from_bytes).transpose()?.map_or(Stored::Empty, Stored::At))
 /// }
-/// assert!(stored(Some(b"damaged")).is_err());
+/// assert!(stored(Some(b"corrupt")).is_err());
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]

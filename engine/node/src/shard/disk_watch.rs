@@ -55,7 +55,7 @@ impl DiskWatch {
             Some(DiskChange::Recovered { stalled_for, deprioritized_for }) => {
                 tracing::warn!(
                     stalled_ms = stalled_for.as_millis() as u64,
-                    ranks_behind_ms = deprioritized_for.as_millis() as u64,
+                    deprioritized_ms = deprioritized_for.as_millis() as u64,
                     "the disk is completing writes again"
                 );
                 events.publish(crate::mailbox::events::Event::DiskSteady { stalled: stalled_for });

@@ -377,7 +377,7 @@ fn stop_partition_error_leaves_other_partitions_running() {
     let mut node = SimNode::open_with(World::new(9), options.clone(), store.factory());
     store.shared().fail_next = Some(("apply", MachineError::StopPartition("its disk is gone".into())));
     assert_eq!(node.run(node.log().append("committed")).unwrap().result, Err(tidelog::NoResult::NotApplied));
-    let rejected = node.run(node.log().append("refused")).unwrap_err();
+    let rejected = node.run(node.log().append("rejected")).unwrap_err();
     assert!(
         matches!(&rejected, Error::Rejected(RequestError::Unavailable { message: reason, .. }) if reason.contains("disk is gone"))
     );

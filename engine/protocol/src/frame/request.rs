@@ -477,14 +477,14 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
         }
         FrameKind::Query if field3 == 0 => {
             // `field2` holds the codes of the consistency level and the wait, and `field4` the checksum of the query.
-            let invalid = WireError::Field("question");
+            let invalid = WireError::Field("query");
             let encoded_policy = payload.get(..WAIT_POLICY_BYTES).ok_or(invalid)?;
             let (consistency, wait_policy, recovery_epoch) = decode_wait_policy(field2, encoded_policy)?;
             // Copy the query, because a query that waits for a long time (a watch) must not keep the entire receive
             // buffer alive.
             let query = Bytes::copy_from_slice(&payload.slice(WAIT_POLICY_BYTES..));
             if u64::from(tidelog_types::checksum(&query)) != field4 || recovery_epoch.0 != 0 {
-                return Err(WireError::Field("question"));
+                return Err(WireError::Field("query"));
             }
             Request::Read(Read::Query { partition, consistency, wait_policy, query })
         }
@@ -493,7 +493,7 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
             let admission = AdmissionId(u128::from(field4) << 64 | u128::from(field3));
             match envelope::decode::<Admin>(ADMIN_VERSION, &payload)? {
                 (admin, []) if admin.is_valid() => Request::Admin(with_admission(admin, admission)?),
-                _ => return Err(WireError::Field("order")),
+                _ => return Err(WireError::Field("admin request")),
             }
         }
         // The guards above did not match, so a field that must be 0 for this kind is set.

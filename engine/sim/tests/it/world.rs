@@ -196,9 +196,15 @@ fn seed_determines_run() {
 #[test]
 #[ignore = "a search: `.ci/long` runs it"]
 fn many_seeds_trigger_every_random_fault() {
-    // These faults happen only when they are injected explicitly. Corruption is counted as "damage".
-    let explicit_only =
-        ["misdirected write", "damage", "disk hang", "slow flush", "packet on a shaped path", "packet lost"];
+    // These faults happen only when they are injected explicitly.
+    let explicit_only = [
+        "misdirected write",
+        "corruption",
+        "disk hang",
+        "slow flush",
+        "packet on a shaped path",
+        "packet lost",
+    ];
     let mut fault_totals: BTreeMap<&str, u64> = BTreeMap::new();
     let mut recoveries = 0;
     for seed in 0..100 {

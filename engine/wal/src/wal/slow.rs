@@ -57,11 +57,11 @@ impl SlowCause {
     pub const fn name(self) -> &'static str {
         match self {
             Self::NoSegment => "no_segment",
-            Self::LongTick => "long_turn",
+            Self::LongTick => "long_tick",
             Self::ZeroFill => "zero_fill",
             Self::Roll => "roll",
             Self::Checkpoint => "checkpoint",
-            Self::Rewrite => "sorting",
+            Self::Rewrite => "rewrite",
             Self::Scrub => "scrub",
             Self::Read => "read",
             Self::Device => "device",
@@ -204,7 +204,7 @@ mod tests {
             slow.record_tick(slow.last_completed_at, slow.last_completed_at.after(MS * 5));
             run_batch(slow, 0, 11);
         });
-        assert_eq!(slow_counts, [("no_segment", 1, 30), ("long_turn", 1, 9)]);
+        assert_eq!(slow_counts, [("no_segment", 1, 30), ("long_tick", 1, 9)]);
     }
 
     #[test]

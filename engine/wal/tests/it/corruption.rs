@@ -203,7 +203,7 @@ fn corrupt_entry_is_identified_in_report() {
     assert_eq!((finding.spans[0].partition, finding.spans[0].index), (PartitionId(0), Index(3)));
     let text = finding.to_string();
     for word in
-        ["damaged", file, &format!("byte {offset}"), "partition 0 index 3..=3", "partition 1 index 3..=3"]
+        ["corrupt", file, &format!("byte {offset}"), "partition 0 index 3..=3", "partition 1 index 3..=3"]
     {
         assert!(text.contains(word), "`{text}` does not contain `{word}`");
     }

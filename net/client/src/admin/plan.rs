@@ -38,7 +38,6 @@ pub enum RecoveryOutlook {
     Undecidable,
     /// Every surviving replica has lost entries that it knows to be committed. A replica can continue only if it [skips
     /// them](PartitionPlan::skips_corrupt_entries).
-    #[serde(rename = "damaged")]
     Corrupt,
     /// No replica responds.
     #[default]
@@ -168,7 +167,6 @@ pub struct PartitionPlan {
     /// Nodes that must respond or be declared lost before a recovery changes the partition. They may include
     /// non-members.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
-    #[serde(rename = "silent")]
     pub unreachable: Nodes,
     /// The leader, or the node that is chosen to continue the partition.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -195,7 +193,6 @@ pub struct PartitionPlan {
     pub skips_corrupt_entries: bool,
     /// The first corrupt entry in the newest log that has any, if the partition has no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "damaged")]
     pub corrupt_entry: Option<CorruptEntry>,
     /// Nodes that still run with replicas from before a recovery that left them out.
     #[serde(skip_serializing_if = "Nodes::is_empty")]

@@ -79,7 +79,7 @@ pub(crate) enum Limit {
 }
 
 /// The metric label of each `Limit`, in the order of its variants.
-const LIMIT_LABELS: [&str; 7] = ["connections", "memory", "places", "work", "writes", "rate", "audit"];
+const LIMIT_LABELS: [&str; 7] = ["connections", "memory", "slots", "cpu_time", "writes", "rate", "audit"];
 
 /// The reason why a request has to wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

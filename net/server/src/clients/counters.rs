@@ -8,7 +8,7 @@ use tidelog_types::{Monotonic, filled};
 const REQUEST_LABELS: [&str; 9] =
     ["append", "read", "query", "session", "operation", "core_command", "routes", "status", "administration"];
 const ERROR_LABELS: [&str; 9] =
-    ["not_leader", "disk_full", "busy", "unavailable", "unknown", "fenced", "limit", "invalid", "refused"];
+    ["not_leader", "disk_full", "busy", "unavailable", "unknown", "fenced", "limit", "invalid", "rejected"];
 
 /// The counters of one shard's clients.
 #[derive(Debug, Default)]

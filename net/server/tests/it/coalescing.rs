@@ -60,7 +60,7 @@ fn coalescing_preserves_order_despite_dropped_or_corrupt_appends() {
         log.append(Batch::from_iter(["333", "4444"])),
         log.append("55555"),
     ]);
-    let mut corrupt_request = ClientRequest::append(log.id(), "damaged");
+    let mut corrupt_request = ClientRequest::append(log.id(), "corrupt");
     if let Request::Write(Write::Append { payload_crc, .. }) = &mut corrupt_request.request {
         *payload_crc ^= 1;
     }

@@ -38,7 +38,7 @@ fn replica_at(client: &Client, id: u64) -> Partition {
 /// Returns the number of reads that are waiting for a record at node 1.
 fn parked_reads(cluster: &mut TestCluster) -> u64 {
     let status = cluster.run(cluster.client().status(Target::Node(NodeId(1)))).unwrap();
-    status.bounds.into_iter().find(|bound| bound.name == "parked_reads").unwrap().used
+    status.queues.into_iter().find(|queue| queue.name == "parked_reads").unwrap().used
 }
 
 /// Each consistency level is tested with a newly appended record. Otherwise the read at one level would bring the

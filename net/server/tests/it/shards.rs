@@ -187,7 +187,7 @@ fn reads_waiting_at_wrong_shard_do_not_block_others() {
     let other_client = connect();
     let all_parked = (0..1_000_000).any(|_| {
         let status = other_client.status(Target::Address(address.into())).wait().unwrap();
-        status.bounds.iter().any(|queue| queue.name == "parked_reads" && queue.used == READS as u64)
+        status.queues.iter().any(|queue| queue.name == "parked_reads" && queue.used == READS as u64)
     });
     assert!(all_parked, "not all reads are waiting for the next record");
     other_client.partition_by_id(partition).append("after").wait().unwrap();

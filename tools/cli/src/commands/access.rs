@@ -288,7 +288,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
         AclCommand::List(args) => {
             args.list("with permissions or a revocation", |Account { name, revoked, grants, .. }| {
                 let grants_json = grants.iter().map(
-                    |grant| json!({ "right": grant.permission, (if grant.is_exact { "name" } else { "prefix" }): grant.name }),
+                    |grant| json!({ "permission": grant.permission, (if grant.is_exact { "name" } else { "prefix" }): grant.name }),
                 );
                 let json = json!({ "name": name, "revoked": revoked, "grants": Vec::from_iter(grants_json) });
                 (json, if *revoked { "revoked".into() } else { comma_separated(grants) })

@@ -49,7 +49,7 @@ where they keep their order. Create LOG first with `tidelog log create`, and rea
 `tidelog read LOG`.
 
 Each record has one of three outcomes. It is acknowledged once it is durable on a quorum of replicas. It is rejected \
-(\"refused\" in JSON) if it is certainly not in the log. Its outcome is unknown if no response arrived within \
+if it is certainly not in the log. Its outcome is unknown if no response arrived within \
 --timeout, so it may or may not be in the log. The exit code is 0 only if every record was acknowledged.
 
 To make retries idempotent, use --session. If you repeat the command with the same input, --session, \
@@ -88,9 +88,9 @@ pub(crate) struct Args {
     #[arg(long, requires = "session", help_heading = "Advanced")]
     pub(crate) close_session: bool,
     /// Append only if the first record gets this offset (compare-and-append). Each further record must directly follow
-    /// the previous one, so the first failure stops the rest. ERA is the recovery epoch in which you saw the offset;
+    /// the previous one, so the first failure stops the rest. EPOCH is the recovery epoch in which you saw the offset;
     /// it changes when `tidelog recover` may have discarded records
-    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch, help_heading = "Advanced")]
+    #[arg(long, value_name = "OFFSET[@EPOCH]", value_parser = flag::offset_and_epoch, help_heading = "Advanced")]
     pub(crate) expect: Option<OffsetAndEpoch>,
     /// Append under this fencing token, so that the records are rejected if the partition has seen a higher token for
     /// the resource. RESOURCE is a name from `tidelog lease grant`, a number that you choose, or `@writer` for the
@@ -112,7 +112,7 @@ const READ_AHEAD_BATCHES: usize = 16;
 #[derive(Serialize, Default)]
 struct AppendLine {
     sequence: u64,
-    /// `acked`, `unknown`, or `refused` for a rejection.
+    /// `acked`, `rejected` or `unknown`.
     outcome: &'static str,
     log: LogName,
     partition: u64,
@@ -146,7 +146,7 @@ struct AppendLine {
 
 impl AppendLine {
     fn rejected(error: String) -> AppendLine {
-        AppendLine { outcome: "refused", error: Some(error), ..AppendLine::default() }
+        AppendLine { outcome: "rejected", error: Some(error), ..AppendLine::default() }
     }
 
     /// Returns the line for a record that was not appended because it had to follow the failed record `predecessor`.
@@ -629,8 +629,7 @@ impl OutcomePrinter {
                 }
                 (Output::Text, error) => {
                     let noun = if record_count == 1 { "record" } else { "batch" };
-                    let outcome = if line.outcome == "refused" { "rejected" } else { line.outcome };
-                    let reason = error.as_ref().map(|error| format!("{outcome}: {error}"));
+                    let reason = error.as_ref().map(|error| format!("{}: {error}", line.outcome));
                     let lines = self
                         .failures
                         .record(reason.map(|reason| (format!("{noun} {}", line.sequence), reason)));

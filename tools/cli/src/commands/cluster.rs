@@ -82,7 +82,6 @@ struct FeatureLevelLine {
     /// The feature level that the node uses.
     level: u32,
     /// The highest level that the node's binary supports.
-    #[serde(rename = "spoken")]
     supported: u32,
 }
 

@@ -68,7 +68,7 @@ pub(crate) struct SetArgs {
     #[command(flatten)]
     cursor: NameArgs,
     /// The offset of the first record that the cursor retains. Add @EPOCH, the recovery epoch in which you read the
-    /// offset (`era` in JSON output), to have the request rejected if a disaster recovery has since replaced records
+    /// offset, to have the request rejected if a disaster recovery has since replaced records
     /// before it
     #[arg(long, value_name = "OFFSET[@EPOCH]", value_parser = flag::offset_and_epoch)]
     offset: OffsetAndEpoch,

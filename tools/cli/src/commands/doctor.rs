@@ -44,13 +44,11 @@ struct Diagnosis {
     /// Why `preflight` is missing.
     not_measured: Option<String>,
     /// The reasons why the node would not start.
-    #[serde(rename = "refusals")]
     rejections: Vec<String>,
     /// The combined resource needs of all nodes given with `--config`. Only the last diagnosis includes them.
     #[serde(skip_serializing_if = "Option::is_none")]
     host: Option<HostRequirements>,
-    /// `ok`, or `refused` if there are `rejections`.
-    #[serde(rename = "verdict")]
+    /// `ok`, or `rejected` if there are `rejections`.
     result: &'static str,
 }
 
@@ -97,7 +95,7 @@ fn diagnose(config: &Config, dir: &Path, is_new: bool) -> Result<Diagnosis, Fail
         // Not an error, because an existing node starts even on a full disk.
         Err(error) => (None, Some(error.to_string())),
     };
-    let result = if rejections.is_empty() { "ok" } else { "refused" };
+    let result = if rejections.is_empty() { "ok" } else { "rejected" };
     Ok(Diagnosis { preflight, not_measured, rejections, host: None, result })
 }
 

@@ -48,7 +48,7 @@ For a compare-and-swap, read the key's version with `tidelog kv get KEY --output
 pass it with --if-version. If the key has a different version by then, nothing is changed and the command exits with \
 1.
 
-With --output json, `outcome` is \"done\", \"conflict\" (the version did not match), \"refused\" (nothing was \
+With --output json, `outcome` is \"done\", \"conflict\" (the version did not match), \"rejected\" (nothing was \
 changed) or \"unknown\" (the key may or may not have been changed).";
 const DELETE_EXAMPLES: &str = "Examples:
   tidelog kv delete jobs/owner --cluster 127.0.0.1:7101
@@ -405,7 +405,7 @@ fn classify_outcome(result: &Result<Result<u64, Conflict>, Error>) -> (&'static 
         Ok(Ok(version)) => ("done", Some(*version)),
         Ok(Err(conflict)) => ("conflict", Some(conflict.version)),
         Err(error) if error.outcome() == Outcome::Unknown => ("unknown", None),
-        Err(_) => ("refused", None),
+        Err(_) => ("rejected", None),
     }
 }
 
@@ -476,6 +476,6 @@ mod tests {
     #[test]
     fn unknown_outcome_is_not_reported_as_rejected() {
         assert_eq!(classify_outcome(&Err(unknown())), ("unknown", None));
-        assert_eq!(classify_outcome(&Err(unavailable())), ("refused", None));
+        assert_eq!(classify_outcome(&Err(unavailable())), ("rejected", None));
     }
 }

@@ -40,7 +40,7 @@ The command prints the lease's id, which is also its fencing token, and exits. T
 automatically: run `tidelog lease renew` before the TTL ends, or use `tidelog lease run` instead.
 
 Exits with 1 if another client holds the resource. With --output json, `outcome` is \"granted\", \"held\" (by \
-another client), \"refused\" (the request failed) or \"unknown\" (the lease may or may not have been granted).";
+another client), \"rejected\" (the request failed) or \"unknown\" (the lease may or may not have been granted).";
 const RENEW_EXAMPLES: &str = "Examples:
   LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
   tidelog lease renew $LEASE --cluster 127.0.0.1:7101
@@ -64,8 +64,8 @@ with one task: its holder is the leader.";
 const JOIN_EXAMPLES: &str = "Example:
   tidelog task join index --tasks 16 --cluster 127.0.0.1:7101 --output json
 
-The command prints \"got\" for each task that is assigned to this member, with the value for `tidelog append \
---fence`. When the cluster wants to move a task to another member, the command prints \"gave_back\" and releases the \
+The command prints \"assigned\" for each task that is assigned to this member, with the value for `tidelog append \
+--fence`. When the cluster wants to move a task to another member, the command prints \"released\" and releases the \
 task immediately.
 
 It runs until it is interrupted, and then leaves the group. It exits with 1 if the member's lease ends, because \
@@ -215,7 +215,6 @@ struct NotGrantedLine {
 #[derive(Serialize)]
 struct RenewalLine {
     lease: u64,
-    #[serde(rename = "kept")]
     renewed: bool,
 }
 
@@ -247,7 +246,6 @@ struct TaskLine {
     /// The lease that holds the task, or null if none does.
     lease: Option<u64>,
     fence: String,
-    #[serde(rename = "asked_back")]
     release_requested: bool,
 }
 
@@ -362,7 +360,7 @@ fn print_rejection(grant_result: &Result<Result<Fence, ResourceHeld>, Error>) ->
             NotGrantedLine { outcome: "held", holder: Some(conflict.holder.clone()), error: None }
         }
         Err(error) => {
-            let outcome = if error.outcome() == Outcome::Unknown { "unknown" } else { "refused" };
+            let outcome = if error.outcome() == Outcome::Unknown { "unknown" } else { "rejected" };
             NotGrantedLine { outcome, holder: None, error: Some(error.to_string()) }
         }
     };
@@ -526,9 +524,9 @@ fn join(args: &JoinArgs) -> Result<Exit, Failure> {
     };
     loop {
         match membership.next_event().wait().map_err(to_failure)? {
-            TaskEvent::Assigned(task) => print_event("got", Some(task))?,
+            TaskEvent::Assigned(task) => print_event("assigned", Some(task))?,
             TaskEvent::ReleaseRequested(task) => {
-                print_event("gave_back", Some(task))?;
+                print_event("released", Some(task))?;
                 membership.release_task(task).wait().map_err(to_failure)?;
             }
             _ => {

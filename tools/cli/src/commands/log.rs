@@ -290,7 +290,7 @@ pub(crate) struct TrimArgs {
     #[arg(long, value_name = "PARTITION")]
     partition: Option<u64>,
     /// Remove the records before this offset, and retain the record at it. Add @EPOCH, the recovery epoch in which you
-    /// read the offset (`era` in JSON output), to have the request rejected if a disaster recovery has since replaced
+    /// read the offset, to have the request rejected if a disaster recovery has since replaced
     /// records before it
     #[arg(long, value_name = "OFFSET[@EPOCH]", value_parser = flag::offset_and_epoch)]
     before: OffsetAndEpoch,
@@ -348,7 +348,6 @@ struct PartitionState {
     start: u64,
     end: u64,
     /// Increases when a disaster recovery may have replaced records, so that an offset can be qualified with it.
-    #[serde(rename = "era")]
     recovery_epoch: u64,
     sealed: bool,
     bytes: u64,

@@ -164,15 +164,12 @@ struct DrainLine {
     node: u64,
     drained: bool,
     /// The number of partitions that the node leads.
-    #[serde(rename = "leads")]
     leaderships: u64,
     /// The number of its replicas that other nodes can take. `None` with `--keep-replicas`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "holds")]
     movable_replicas: Option<u64>,
     /// The number of its replicas that no other node can take.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "keeps")]
     unmovable_replicas: Option<u64>,
 }
 
@@ -201,7 +198,6 @@ struct AdoptionLine {
     in_place: bool,
     adopted: bool,
     /// Whether an excluded directory, or one with an older WAL, was allowed to take part in replication again.
-    #[serde(rename = "lifted")]
     exclusion_lifted: bool,
     /// The location in the file system (not a time) at which the identity file says that it was written.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -210,7 +206,6 @@ struct AdoptionLine {
     found_at: String,
     /// Why the node is excluded, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "barred")]
     excluded: Option<String>,
 }
 

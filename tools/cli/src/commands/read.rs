@@ -67,7 +67,7 @@ pub(crate) struct StartArgs {
     /// - 10min: a time ago
     /// - 2026-03-01T12:00:00Z or 2026-03-01: a time, or a date in UTC
     /// - @1760000000000: Unix time in milliseconds
-    /// - 17@2: offset 17 in recovery epoch 2 (`era` in JSON output),
+    /// - 17@2: offset 17 in recovery epoch 2,
     ///   which increases when a recovery may have replaced records
     #[arg(long, value_name = "OFFSET|first|now|TIME", value_parser = flag::start, verbatim_doc_comment)]
     from: Option<Start>,
@@ -206,7 +206,6 @@ pub(super) struct InPartition<T> {
 struct RecordLine {
     offset: u64,
     /// Increases when a disaster recovery may have replaced records, so it tells apart records with the same offset.
-    #[serde(rename = "era")]
     recovery_epoch: u64,
     /// The Raft index of the entry that contains the record.
     index: u64,

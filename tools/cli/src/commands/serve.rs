@@ -34,7 +34,7 @@ does not create it, because the drive might not be mounted; run `tidelog init --
 
 The node prints a JSON line with \"event\":\"ready\" on stdout when it starts serving. While it waits, for example \
 because the cluster is not bootstrapped yet or the other nodes reject it, it prints the reason: \
-{\"event\":\"waiting\",\"why\":...}. Logs go to stderr.";
+{\"event\":\"waiting\",\"reason\":...}. Logs go to stderr.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -84,7 +84,6 @@ struct ReadyLine {
 struct WaitingLine<'a> {
     event: &'static str,
     node: u64,
-    #[serde(rename = "why")]
     reason: &'a str,
 }
 

@@ -154,8 +154,8 @@ impl SnapshotNode {
             Some(Ok(Reply::Status(status))) if !status.waiting.is_empty() => {
                 format!("{address} is not serving: {}", status.waiting)
             }
-            Some(Ok(Reply::Status(status))) if !status.disk_trouble.is_empty() => {
-                format!("{address} is up, but its disk is {}", status.disk_trouble)
+            Some(Ok(Reply::Status(status))) if !status.disk_shortfall.is_empty() => {
+                format!("{address} is up, but its disk is {}", status.disk_shortfall)
             }
             Some(Ok(_)) => format!("{address} is up, and has not finished the snapshot yet"),
             Some(Err(_)) => format!("{address} cannot be reached"),

@@ -105,7 +105,7 @@ fn add_lag(reports: &mut [NodeReport]) {
 fn print_queue_usage(out: &mut Printer, status: &NodeStatus) -> std::io::Result<()> {
     out.line(format!("node {} at {}:", status.node, status.address))?;
     out.line(format!("  {:<22} {:>12} {:>12}  fullest shard", "queue", "used", "limit"))?;
-    for queue in &status.bounds {
+    for queue in &status.queues {
         out.line(format!("  {:<22} {:>12} {:>12}  {}", queue.name, queue.used, queue.limit, queue.shard))?;
     }
     Ok(())
@@ -160,16 +160,19 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
         ))?;
     }
     if let Some(free) = status.disk_free_bytes {
-        let problem =
-            if status.disk_trouble.is_empty() { String::new() } else { format!("; {}", status.disk_trouble) };
+        let problem = if status.disk_shortfall.is_empty() {
+            String::new()
+        } else {
+            format!("; {}", status.disk_shortfall)
+        };
         out.line(format!(
             "  disk: {} free, the WAL uses {}, the configuration needs {}{problem}",
             format_rounded_size(free),
             format_rounded_size(status.disk_log_bytes),
             format_rounded_size(status.disk_needed_bytes)
         ))?;
-    } else if !status.disk_trouble.is_empty() {
-        out.line(format!("  disk: {}", status.disk_trouble))?;
+    } else if !status.disk_shortfall.is_empty() {
+        out.line(format!("  disk: {}", status.disk_shortfall))?;
     }
     // Scrubbing reads the WAL in the background to find corruption.
     for (shard, scrub) in status.scrub.iter().enumerate() {

@@ -41,10 +41,10 @@ pub(crate) enum Command {
     #[command(after_help = "Examples:
   tidelog wal dump data/n1
   tidelog wal dump data/n1 --partition 0 --from 100 --to 120 --payload hex
-  tidelog wal dump data/n1 --kind promise --kind cut --output json
+  tidelog wal dump data/n1 --kind hard_state --kind truncate --output json
 
-The node may be running. Records are shown as they were written, including entries that a later `cut` record (a Raft \
-log truncation) removed. A `promise` record stores a replica's generation (Raft's term) and vote.
+The node may be running. Records are shown as they were written, including entries that a later `truncate` record \
+removed. A `hard_state` record stores a replica's generation (Raft's term) and vote.
 
 With a filter, only the segments and batches that contain a matching record are shown. --from and --to select the \
 entries in a range of Raft indexes, and the control records that affect that range. Partitions are identified by \
@@ -337,15 +337,15 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::SessionOpen => "session_open",
         RecordKind::LogStart => "log_start",
         RecordKind::Configuration => "configuration",
-        RecordKind::AcquireWriter => "take_over",
+        RecordKind::AcquireWriter => "acquire_writer",
         RecordKind::Seal => "seal",
         RecordKind::Import => "import",
         RecordKind::Carried => "carried",
         RecordKind::Delete => "delete",
         RecordKind::Settings => "settings",
         RecordKind::Cursor => "cursor",
-        RecordKind::HardState => "promise",
-        RecordKind::Truncate => "cut",
+        RecordKind::HardState => "hard_state",
+        RecordKind::Truncate => "truncate",
         RecordKind::HighWater => "high_water",
         RecordKind::LowWater => "low_water",
         RecordKind::SnapshotMark => "snapshot_mark",
@@ -361,8 +361,8 @@ fn kind_name(kind: RecordKind) -> &'static str {
         RecordKind::Joined => "joined",
         RecordKind::Removed => "removed",
         RecordKind::Left => "left",
-        RecordKind::SnapshotPoint => "base",
-        RecordKind::KnownSnapshotPoint => "known_base",
+        RecordKind::SnapshotPoint => "snapshot_point",
+        RecordKind::KnownSnapshotPoint => "known_snapshot_point",
         RecordKind::Forget => "forget",
         RecordKind::CatalogMark => "catalog_mark",
         RecordKind::Created => "created",

@@ -44,7 +44,7 @@ fn append_rejected(cluster: &Cluster, lines: &str, flags: &str) -> String {
     let output = cluster.append(lines, &words(flags));
     let outcomes = output.json();
     assert_eq!((output.code, outcomes.len()), (1, lines.lines().count()), "{flags}: {}", output.stderr);
-    assert!(outcomes.iter().all(|line| line["outcome"] == "refused"), "{outcomes:?}");
+    assert!(outcomes.iter().all(|line| line["outcome"] == "rejected"), "{outcomes:?}");
     outcomes[0]["error"].to_string()
 }
 
@@ -327,11 +327,15 @@ fn admin_commands_accept_partition_by_log_name() {
     assert!(is_wide_partition_1(&replica) && replica["start"] == 0 && replica["end"] == 2, "{replica}");
 
     // Draining a node moves its replicas away. The only replica of a partition can move, but three replicas on three
-    // nodes cannot. In the output, `holds` counts the movable replicas that remain, and `keeps` the immovable ones.
+    // nodes cannot.
     let node = run_ok(&cluster, "partition members solo/0")[0]["leader"].clone();
     cluster.append_acked("kept\n", &["solo"]);
     let drained = run_ok(&cluster, &format!("node drain {node}")).remove(0);
-    assert_eq!((&drained["holds"], &drained["keeps"]), (&json!(0), &json!(3)), "{drained}");
+    assert_eq!(
+        (&drained["movable_replicas"], &drained["unmovable_replicas"]),
+        (&json!(0), &json!(3)),
+        "{drained}"
+    );
     assert_eq!(read(&cluster, "solo"), "kept");
 }
 

@@ -53,11 +53,10 @@ fn admin_port_and_monitoring_commands_report_node_state() {
         "expected the host description of benchmark reports, {host:#}, but got: {page}"
     );
 
-    // Alarms are called `symptom` in metrics and logs.
     wait_for_metric("tidelog_symptom", "\"cursor_behind\"} 1.0");
     let health = cluster.command(&["health", "--wait", "60s"]);
     assert!(health.code == 0 && health.stdout.contains("on node 1, cursor reader prevents"), "{health:?}");
-    assert_eq!(cluster.run_ok(&["node", "list"])[0]["leads"], 102);
+    assert_eq!(cluster.run_ok(&["node", "list"])[0]["leaderships"], 102);
     assert_eq!(cluster.run_ok(&["top", "--count", "1"])[0]["logs"].as_array().map(Vec::len), Some(2));
 
     let bundle_path = cluster.paths(1).config.with_file_name("bundle.tar.gz");
@@ -76,7 +75,7 @@ fn admin_port_and_monitoring_commands_report_node_state() {
     for part in ["node-1/status.json", "tidelog_live", "segment_size", "\"kernel\""] {
         assert!(bundle.contains(part), "the bundle is missing {part}");
     }
-    assert_eq!(bundle.matches("symptom=\"cursor_behind\"").count(), 1, "the alarm must be logged once");
+    assert_eq!(bundle.matches("alarm=\"cursor_behind\"").count(), 1, "the alarm must be logged once");
     assert!(!bundle.contains(&"r".repeat(100)), "the bundle must contain no record");
     cluster.stop();
 }

@@ -56,11 +56,11 @@ fn records_round_trip_through_three_nodes() {
         let output = cluster.subcommand("read", &["--partition", "1", "--node", &node.to_string()]);
         assert_eq!((output.code, output.stderr.as_str()), (0, ""));
         let lines = output.json();
-        // JSON output has the payloads in base64. `era` is the recovery epoch, which advances when a log loses records.
+        // JSON output has the payloads in base64.
         for (payload, (ack, line)) in ["b25l", "", "dGhyZWUgw7w="].into_iter().zip(acks.iter().zip(&lines)) {
             assert_eq!(
                 sorted_keys(line),
-                ["era", "generation", "index", "offset", "partition", "payload", "timestamp_ms"]
+                ["generation", "index", "offset", "partition", "payload", "recovery_epoch", "timestamp_ms"]
             );
             assert_eq!((&line["payload"], &line["index"]), (&json!(payload), &ack["index"]), "node {node}");
             assert_eq!((&line["offset"], &line["generation"]), (&ack["offset"], &ack["generation"]));
@@ -108,7 +108,7 @@ fn records_round_trip_through_three_nodes() {
                 "applied",
                 "voters",
                 "learners",
-                "damaged",
+                "corrupt_entries",
             ] {
                 assert!(partition.get(key).is_some(), "{key}: {partition}");
             }
@@ -165,7 +165,7 @@ fn session_deduplicates_retried_appends() {
     let skipped_sequence = cluster.append("x\n", &session_args("9"));
     assert_eq!(
         (skipped_sequence.code, &skipped_sequence.json()[0]["outcome"]),
-        (1, &json!("refused")),
+        (1, &json!("rejected")),
         "{skipped_sequence:?}"
     );
     assert!(
@@ -253,7 +253,7 @@ fn demo_replicates_input_file_across_leader_kill() {
     let result = &output.json()[0];
     // The input has 3,000 lines of text, 3,000 empty lines, and a last line without a newline.
     assert_eq!(
-        (&result["verdict"], &result["reports"][0]["records"]),
+        (&result["result"], &result["reports"][0]["records"]),
         (&json!("ok"), &json!(6001)),
         "{result}"
     );
@@ -289,7 +289,7 @@ fn demo_succeeds_with_very_short_input_file() {
         let output =
             tidelog(&["demo", "--input", &input, "--dir", &data, "--report", &report, "--output", "json"]);
         assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{line_count} lines: {output:?}");
-        assert_eq!(output.json()[0]["verdict"], json!("ok"), "{line_count} lines: {output:?}");
+        assert_eq!(output.json()[0]["result"], json!("ok"), "{line_count} lines: {output:?}");
     }
 }
 

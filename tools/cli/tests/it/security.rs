@@ -102,7 +102,10 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     assert_output(&run_as("shop", "read"), 0, "record");
     assert_output(&run_as("shop", "log seal default"), 1, "may not seal");
     // The audit log records both allowed and denied requests.
-    node.wait_logged(&["allowed who=\"client admin\" from=127.", "refused who=\"client shop\" from=127."]);
+    node.wait_logged(&[
+        "allowed principal=\"client admin\" from=127.",
+        "rejected principal=\"client shop\" from=127.",
+    ]);
     assert_output(&run_as("shop", "partition members"), 1, "missing permission observe");
     assert_output(&run_as("admin", "acl grant shop observe --wait 60s"), 0, "has observe");
     assert_output(&run_as("shop", "cluster accept-time"), 1, "missing permission admin");
@@ -112,9 +115,12 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
         let (file, mut bundle) =
             (std::fs::File::open(dir.path().join(format!("{name}.gz"))).unwrap(), String::new());
         flate2::read::GzDecoder::new(file).read_to_string(&mut bundle).unwrap();
-        assert_eq!((bundle.contains("tidelog_live"), bundle.contains("allowed who=")), (true, sees_log));
+        assert_eq!(
+            (bundle.contains("tidelog_live"), bundle.contains("allowed principal=")),
+            (true, sees_log)
+        );
     }
-    node.wait_logged(&["what=\"the admin port: /debug/log\""]);
+    node.wait_logged(&["action=\"the admin port: /debug/log\""]);
     assert_output(&run_as("admin", "acl list"), 0, "shop");
     node.wait_logged(&["list permissions and quotas"]);
     // A certificate for `admin` from another CA is rejected.

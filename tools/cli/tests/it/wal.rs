@@ -6,8 +6,7 @@
 //! that it was once durable. Otherwise it may just be *torn* by a crash. A *generation* is Raft's term, and the
 //! *high-water mark* is the commit index.
 //!
-//! The commands print `damaged` for corrupt, `promise` for a hard state (generation and vote), and `cut` for a
-//! truncation. They exit with 1 if they find a problem, and with 2 for invalid usage.
+//! The commands exit with 1 if they find a problem, and with 2 for invalid usage.
 
 use crate::cli::{exit_code, tidelog};
 use crate::cluster::{Cluster, ClusterSpec};
@@ -212,7 +211,7 @@ fn intact_wal_dumps_and_verifies() {
     assert_eq!((&lines[0]["node"], &lines[0]["store"]), (&1.into(), &"0000000000000007".into()));
     let records: Vec<&Value> = lines.iter().filter(|l| l["event"] == "record").collect();
     let kinds: Vec<&str> = records.iter().filter_map(|l| l["kind"].as_str()).collect();
-    assert_eq!(kinds[..7], ["promise", "data", "data", "promise", "data", "data", "cut"]);
+    assert_eq!(kinds[..7], ["hard_state", "data", "data", "hard_state", "data", "data", "truncate"]);
     // This is `one` in base64.
     assert_eq!(records[1]["payload"], "b25l");
     assert_eq!((&records[2]["index"], &records[2]["payload_bytes"]), (&2.into(), &5000.into()));
@@ -238,9 +237,8 @@ fn intact_wal_dumps_and_verifies() {
     let report = assert_outcome(verify(dir.path()), 0, "ok");
     assert_eq!(report["findings"], serde_json::json!([]));
     let partition = &report["partitions"][0];
-    // `promised` is the generation in the hard state.
     assert_eq!(
-        (&partition["first"], &partition["last"], &partition["promised"]),
+        (&partition["first"], &partition["last"], &partition["hard_state_generation"]),
         (&1.into(), &2.into(), &1.into())
     );
 
@@ -258,9 +256,13 @@ fn verify_locates_mid_log_corruption_and_exits_1() {
     // Corrupt the first batch. The later batches show that it was durable.
     overwrite(&file, offset + 1000, b"?");
 
-    let report = assert_outcome(verify(dir.path()), 1, "damaged");
+    let report = assert_outcome(verify(dir.path()), 1, "corrupt");
     let finding = &report["findings"][0];
-    assert_eq!((&finding["verdict"], &finding["offset"]), (&"damaged".into(), &offset.into()), "{report}");
+    assert_eq!(
+        (&finding["classification"], &finding["offset"]),
+        (&"corrupt".into(), &offset.into()),
+        "{report}"
+    );
     assert_eq!(finding["file"], path_str(&file));
     // The spans list the records that were in the bad batch.
     let entries = finding["spans"].as_array().expect("spans").iter().find(|s| s["kind"] == "entries");
@@ -273,9 +275,9 @@ fn verify_locates_mid_log_corruption_and_exits_1() {
     let (code, text, stderr) = tidelog(&["wal", "verify", path_str(dir.path())]);
     assert_eq!((code, stderr.as_str()), (1, ""));
     for part in [
-        "damaged: epoch",
+        "corrupt: epoch",
         path_str(&file),
-        &format!("damaged batch at byte {offset}"),
+        &format!("corrupt batch at byte {offset}"),
         "partition 0 index 1..=2",
     ] {
         assert!(text.contains(part), "{part}: {text}");
@@ -294,7 +296,7 @@ fn torn_tail_is_not_corruption() {
     let report = assert_outcome(verify(dir.path()), 0, "ok");
     assert_eq!(report["partitions"][0]["last"], 2, "the torn batch does not count: {report}");
     let has_corruption =
-        report["findings"].as_array().expect("findings").iter().any(|f| f["verdict"] == "damaged");
+        report["findings"].as_array().expect("findings").iter().any(|f| f["classification"] == "corrupt");
     assert!(!has_corruption, "{report}");
 }
 
@@ -306,7 +308,7 @@ fn verify_and_repair_report_erased_end_after_clean_close() {
     let (file, offset, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
     overwrite(&file, offset, &[0; 64 << 10]);
     for report in [verify(dir.path()), repair(dir.path(), &[])] {
-        let text = assert_outcome(report, 1, "damaged").to_string();
+        let text = assert_outcome(report, 1, "corrupt").to_string();
         assert!(text.contains("has lost its end") && text.contains("--lift-exclusion"), "{text}");
     }
 }
@@ -317,9 +319,11 @@ fn verify_exits_1_on_corrupt_segment_header() {
     let (file, _, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
     // Overwrite both copies of the segment header, which fill the first two pages.
     overwrite(&file, 0, &[0x55; 8192]);
-    let report = assert_outcome(verify(dir.path()), 1, "damaged");
-    // `stopped` gives the reason why the scan could not continue.
-    assert!(report["stopped"].as_str().is_some_and(|reason| reason.contains(path_str(&file))), "{report}");
+    let report = assert_outcome(verify(dir.path()), 1, "corrupt");
+    assert!(
+        report["startup_error"].as_str().is_some_and(|reason| reason.contains(path_str(&file))),
+        "{report}"
+    );
 }
 
 #[test]
@@ -354,29 +358,30 @@ fn dump_applies_filters_and_payload_encodings() {
     assert_eq!(dumped_records(&["--kind", "data", "--from", "2"]), [data(0, 2), data(0, 3)]);
     assert_eq!(dumped_records(&["--kind", "entry", "--to", "1"]), [data(0, 1), data(1, 1)]);
     assert_eq!(dumped_records(&["--partition", "1", "--partition", "0", "--kind", "data"]).len(), 4);
-    let truncation = ("cut".to_owned(), 0, 2);
-    assert_eq!(dumped_records(&["--kind", "cut"]), std::slice::from_ref(&truncation));
+    let truncation = ("truncate".to_owned(), 0, 2);
+    assert_eq!(dumped_records(&["--kind", "truncate"]), std::slice::from_ref(&truncation));
     assert_eq!(
         dumped_records(&["--from", "3", "--to", "3"]),
         [data(0, 3), truncation],
         "a truncation to an index below the range is shown"
     );
     assert_eq!(
-        dumped_records(&["--from", "1", "--to", "2", "--kind", "cut"]),
+        dumped_records(&["--from", "1", "--to", "2", "--kind", "truncate"]),
         [],
         "a truncation that retains the entire range is not shown"
     );
 
-    let control_lines = dump(dir.path(), &["--kind", "promise", "--kind", "cut", "--kind", "high_water"]);
+    let control_lines =
+        dump(dir.path(), &["--kind", "hard_state", "--kind", "truncate", "--kind", "high_water"]);
     let record_of_kind = |kind: &str| {
         control_lines.iter().find(|l| l["kind"] == kind).expect("the dump has a record of this kind").clone()
     };
     assert_eq!(
-        (&record_of_kind("promise")["promised_generation"], &record_of_kind("promise")["vote_for"]),
+        (&record_of_kind("hard_state")["hard_state_generation"], &record_of_kind("hard_state")["vote_for"]),
         (&1.into(), &1.into())
     );
     assert_eq!(
-        (&record_of_kind("cut")["keeps_index"], &record_of_kind("cut")["keeps_generation"]),
+        (&record_of_kind("truncate")["keeps_index"], &record_of_kind("truncate")["keeps_generation"]),
         (&2.into(), &1.into())
     );
     assert_eq!(record_of_kind("high_water")["high_water"], 2);
@@ -470,7 +475,7 @@ fn diff_treats_prefix_as_same_log() {
 fn diff_fails_only_if_committed_entries_diverge() {
     let [(a_dir, mut a_writer), (b_dir, mut b_writer)] = two_equal_wals();
     // Node A was an isolated leader of generation 1. Node B continued with the others in generation 2. The outcome
-    // `parted` means that the logs have diverged in a way that Raft allows.
+    // `diverged` means that the logs have diverged in a way that Raft allows.
     a_writer.append_entry(0, b"never committed");
     a_writer.flush_batch();
     b_writer.generation = [2; 2];
@@ -480,7 +485,7 @@ fn diff_fails_only_if_committed_entries_diverge() {
     b_writer.record_high_water(0, 4);
     b_writer.flush_batch();
     b_writer.close();
-    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 0, "parted");
+    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 0, "diverged");
     let differing = &report["partitions"][0]["first_differing"];
     assert_eq!((&differing["index"], &differing["committed_in"]), (&3.into(), &"b".into()), "{report}");
     assert_eq!(differing["offset"], 2, "{report}");
@@ -510,7 +515,7 @@ fn diff_reports_conflicting_payloads_and_corruption() {
     b_writer.append_entry(0, b"that");
     b_writer.flush_batch();
     let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 1, "contradiction");
-    let reason = report["partitions"][0]["why"].as_str().expect("a reason");
+    let reason = report["partitions"][0]["reason"].as_str().expect("a reason");
     assert!(reason.contains("have different contents"), "{reason}");
 
     let [(a_dir, a_writer), (b_dir, mut b_writer)] = two_equal_wals();
@@ -521,8 +526,11 @@ fn diff_reports_conflicting_payloads_and_corruption() {
     // Corrupt the second of B's three batches.
     let (file, offset, _) = batches(&dump(b_dir.path(), &[]))[1].clone();
     overwrite(&file, offset + 200, b"?");
-    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 1, "damaged");
-    assert!(report["b_damaged"].as_str().is_some_and(|reason| reason.contains(path_str(&file))), "{report}");
+    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 1, "corrupt");
+    assert!(
+        report["b_corruption"].as_str().is_some_and(|reason| reason.contains(path_str(&file))),
+        "{report}"
+    );
     drop(a_writer);
 }
 
@@ -611,20 +619,20 @@ fn repair_plans_backs_up_and_leaves_torn_tail() {
     let (code, second_run) = repair(dir.path(), &["--apply"]);
     assert_eq!(
         (code, &second_run["outcome"], &second_run["backup"]),
-        (0, &"sound".into(), &Value::Null),
+        (0, &"intact".into(), &Value::Null),
         "{second_run}"
     );
 }
 
 /// A voter of a replicated partition may have voted or acknowledged entries based on its tail. Only the node itself can
-/// decide what to do with the tail, at startup and together with its peers. So `repair` reports `sound`, which means
+/// decide what to do with the tail, at startup and together with its peers. So `repair` reports `intact`, which means
 /// that it has nothing to do.
 #[test]
 fn repair_leaves_torn_tail_of_replicated_voter() {
     let dir = crashed_wal();
     write_identity(dir.path(), 3);
     tear_last_batch(dir.path());
-    assert_outcome(repair(dir.path(), &["--apply"]), 0, "sound");
+    assert_outcome(repair(dir.path(), &["--apply"]), 0, "intact");
 }
 
 /// Regression: once a node's startup has marked an entry as suspect (torn, but possibly acknowledged), no bad batch
@@ -640,8 +648,7 @@ fn verify_and_repair_report_entry_marked_suspect_earlier() {
     write_identity(dir.path(), 3);
     let ((verify_code, report), (repair_code, plan)) = (verify(dir.path()), repair(dir.path(), &[]));
     assert_eq!((verify_code, repair_code), (1, 1), "{report} {plan}");
-    // `left` lists the problems that the repair leaves unresolved.
-    for message in [&report["notes"][0], &plan["left"][0]["what"]] {
+    for message in [&report["notes"][0], &plan["unrepaired"][0]["description"]] {
         assert!(
             message.as_str().is_some_and(|message| message.contains("partition 0, starting at entry 3")),
             "{report} {plan}"
@@ -661,19 +668,21 @@ fn repair_never_drops_possibly_committed_entries() {
         std::fs::write(file.with_file_name("free-9.tmp"), vec![0; 8192]).expect("a file");
         let files_before = read_files(dir.path());
         let (code, plan) = repair(dir.path(), &["--apply"]);
-        assert_eq!((code, &plan["outcome"], steps(&plan).len()), (1, &"damaged".into(), 0), "{plan}");
-        let unrepaired = &plan["left"][0];
+        assert_eq!((code, &plan["outcome"], steps(&plan).len()), (1, &"corrupt".into(), 0), "{plan}");
+        let unrepaired = &plan["unrepaired"][0];
         assert!(
-            unrepaired["what"].as_str().is_some_and(|description| description.contains(path_str(&file))),
+            unrepaired["description"]
+                .as_str()
+                .is_some_and(|description| description.contains(path_str(&file))),
             "{plan}"
         );
         assert!(
-            unrepaired["what"]
+            unrepaired["description"]
                 .as_str()
                 .is_some_and(|description| description.contains("partition 0 index 1..=2")),
             "{plan}"
         );
-        assert!(unrepaired["next"].as_str().is_some_and(|hint| hint.contains(expected_hint)), "{plan}");
+        assert!(unrepaired["advice"].as_str().is_some_and(|hint| hint.contains(expected_hint)), "{plan}");
         let files_after: std::collections::BTreeMap<_, _> =
             read_files(dir.path()).into_iter().filter(|(path, _)| !path.ends_with("LOCK")).collect();
         assert!(files_after == files_before, "nothing is changed");
@@ -684,7 +693,7 @@ fn repair_never_drops_possibly_committed_entries() {
 fn repair_requires_identity_and_stopped_node() {
     let dir = crashed_wal();
     let (code, plan) = repair(dir.path(), &[]);
-    assert_eq!((code, &plan["left"][0]["verdict"]), (1, &"identity".into()), "{plan}");
+    assert_eq!((code, &plan["unrepaired"][0]["classification"]), (1, &"identity".into()), "{plan}");
     write_identity(dir.path(), 1);
     let lock = tidelog_io::lock_directory(dir.path()).expect("the directory is not locked");
     let (code, stdout, stderr) = tidelog(&["wal", "repair", path_str(dir.path()), "--apply"]);
@@ -707,14 +716,14 @@ fn repair_reports_losses_and_salvages_local_log() {
     let (mut options, mut batch) = (Options::new(&dir), Batch::new());
     options.segment_bytes = 256 << 10;
     // Three entries in group 1 and one in group 2, each from index 0.
-    batch.append(1, 0, ["first", "<damaged>", "third"]).append(2, 0, ["whole"]);
+    batch.append(1, 0, ["first", "<corrupt>", "third"]).append(2, 0, ["whole"]);
     LocalLog::open(options).wait().and_then(|log| log.write(batch)?.wait()).expect("a write");
     let (_, report) = repair(&dir, &[]);
-    assert_eq!(report["outcome"], "sound");
+    assert_eq!(report["outcome"], "intact");
 
     let segment = dir.join("0000000000000000.wal");
     let mut bytes = std::fs::read(&segment).expect("a segment");
-    let entry_offset = bytes.windows(9).position(|window| window == b"<damaged>").expect("the entry");
+    let entry_offset = bytes.windows(9).position(|window| window == b"<corrupt>").expect("the entry");
     bytes[entry_offset] ^= 1;
     std::fs::write(&segment, bytes).expect("a segment");
     let (code, stdout, _) = tidelog(&["wal", "repair", path_str(&dir)]);

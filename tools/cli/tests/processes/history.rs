@@ -20,7 +20,7 @@ use std::thread::JoinHandle;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ReportedRecord {
     pub(crate) payload: String,
-    /// `acked`, `refused` (definitely not appended), or `unknown`.
+    /// `acked`, `rejected` (definitely not appended), or `unknown`.
     pub(crate) outcome: String,
     pub(crate) offset: Option<u64>,
     pub(crate) index: Option<u64>,
@@ -224,7 +224,7 @@ pub(crate) fn check_log(log: &[Record], history: &[ReportedRecord]) -> usize {
                     "{reported:?}"
                 );
             }
-            ("unknown", [] | [_]) | ("refused", []) => {}
+            ("unknown", [] | [_]) | ("rejected", []) => {}
             (_, copies) => panic!("{reported:?} is in the log {} times: {copies:?}", copies.len()),
         }
     }

@@ -160,7 +160,7 @@ fn rejected_report_leaves_no_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path_of = |file: &str| dir.path().join(file).to_str().expect("UTF-8").to_owned();
     let (valid, truncated, page, text) =
-        (path_of("good"), path_of("damaged"), path_of("page.html"), third_party_results().to_string());
+        (path_of("good"), path_of("corrupt"), path_of("page.html"), third_party_results().to_string());
     std::fs::write(&valid, &text).expect("a file");
     std::fs::write(&truncated, &text[..text.len() / 2]).expect("a file");
     let report = |args: &[&str]| tidelog(&[&["bench", "report", &valid], args].concat());

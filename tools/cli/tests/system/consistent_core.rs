@@ -102,11 +102,14 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     assert!(!nodes.contains(&json!(2)), "node 2 has been removed: {nodes:?}");
 
     // With three nodes left, no other node could hold the replicas, so only the leaderships move. In the output,
-    // `leads` counts the remaining leaderships, `holds` the remaining movable replicas, and `keeps` the immovable ones.
     assert_eq!(dry_run(&cluster, &["node", "drain", "4"])["replicas_kept"], 8);
     let drain_report = &cluster.run_ok(&["node", "drain", "4"])[0];
     assert_eq!(
-        (&drain_report["leads"], &drain_report["holds"], &drain_report["keeps"]),
+        (
+            &drain_report["leaderships"],
+            &drain_report["movable_replicas"],
+            &drain_report["unmovable_replicas"]
+        ),
         (&json!(0), &json!(0), &json!(8)),
         "{drain_report}"
     );

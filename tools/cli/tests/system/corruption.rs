@@ -3,8 +3,7 @@
 //!
 //! The WAL's segment files hold *batches*: a header, records, and a footer that lists the records of this batch and of
 //! the previous one. The *scrubber* reads the WAL in the background to find corruption. A *checkpoint* is the saved
-//! state of the WAL from which recovery starts, and each start of a node begins a new *WAL epoch*. The commands print
-//! `damaged` for corrupt.
+//! state of the WAL from which recovery starts, and each start of a node begins a new *WAL epoch*.
 //!
 //! The helpers of `Cluster` take node and partition numbers, the node first. For example, `wait_high_water(node,
 //! partition, index)` waits until a node knows that the index is committed.
@@ -88,7 +87,7 @@ fn flip_payload_bits(batch: &BatchLocation, mask: u8) {
 
 /// Returns the number of corrupt entries of partition 0 that a node's status reports.
 fn corrupt_entries(cluster: &Cluster, node: u64) -> Option<u64> {
-    cluster.partition_status(node, 0)?["damaged"].as_u64()
+    cluster.partition_status(node, 0)?["corrupt_entries"].as_u64()
 }
 
 fn wait_repaired(cluster: &Cluster, node: u64) {
@@ -117,7 +116,7 @@ fn mid_log_bit_flip_is_reported_and_repaired() {
     flip_payload_bits(&batch, 0x10);
     let file = batch.file.to_str().expect("UTF-8");
     let location_parts =
-        [file, &batch.offset.to_string(), "partition 0", &format!("index {corrupt_index}"), "damaged"];
+        [file, &batch.offset.to_string(), "partition 0", &format!("index {corrupt_index}"), "corrupt"];
     let verify_output = cluster.verify(2);
     assert_eq!(verify_output.code, 1);
     for part in location_parts {
@@ -363,14 +362,14 @@ fn node_survives_two_hundred_bit_flips() {
     let verify_output = tidelog(&["wal", "verify", "--output", "json", cluster.paths(2).data_str()]);
     let report = &verify_output.json()[0];
     assert!(
-        report["stopped"].is_null() && report["headers_bad"].as_array().is_some_and(Vec::is_empty),
+        report["startup_error"].is_null() && report["headers_bad"].as_array().is_some_and(Vec::is_empty),
         "{report}"
     );
     let mut unknown_count = 0;
     for finding in report["findings"].as_array().expect("findings") {
         let (file, offset) =
             (PathBuf::from(finding["file"].as_str().expect("a path")), finding["offset"].as_u64());
-        match finding["verdict"].as_str().expect("a result") {
+        match finding["classification"].as_str().expect("a result") {
             "superseded" => {}
             "unknown" => {
                 let end = corrupt_batch_ends

@@ -162,7 +162,7 @@ fn scan(data_dir: &Path) -> Option<Targets> {
                         add_target(Kind::RecordHeader, file(), header, reported_offset);
                         add_target(Kind::Payload, file(), payload, reported_offset);
                     }
-                    "promise" => add_target(Kind::HardState, file(), header, reported_offset),
+                    "hard_state" => add_target(Kind::HardState, file(), header, reported_offset),
                     "noop" => add_target(Kind::NoOp, file(), header, reported_offset),
                     "high_water" => add_target(Kind::HighWater, file(), header, reported_offset),
                     "summary" => add_target(Kind::Summary, file(), payload, reported_offset),

@@ -326,7 +326,7 @@ fn corrupt_missing_or_foreign_identity_is_rejected() {
     let verify_output = tidelog(&["wal", "verify", "--output", "json", cluster.paths(1).data_str()]);
     assert_eq!(
         (verify_output.code, &verify_output.json()[0]["outcome"]),
-        (1, &"damaged".into()),
+        (1, &"corrupt".into()),
         "{verify_output:?}"
     );
     let reason = verify_output.json()[0]["identity"].as_str().map(str::to_owned);

@@ -98,7 +98,7 @@ fn fill_and_free(disk: &Disk) {
     let count =
         |outcomes: &[Value], outcome: &str| outcomes.iter().filter(|line| line["outcome"] == outcome).count();
     assert!(count(&outcomes, "acked") > 50, "many records are acknowledged before the disk is full");
-    let rejected = outcomes.iter().find(|line| line["outcome"] == "refused").expect("the disk is full");
+    let rejected = outcomes.iter().find(|line| line["outcome"] == "rejected").expect("the disk is full");
     assert!(
         rejected["error"].as_str().is_some_and(|reason| reason.contains("busy: the disk is full")),
         "{rejected}"

@@ -31,7 +31,7 @@ fn doctor_rejects_what_serve_rejects() {
     assert_both_reject(&config, ":", "in use by another process");
     cluster.stop();
     let healthy = doctor();
-    assert_eq!((healthy.code, &healthy.json()[0]["verdict"]), (0, &"ok".into()), "{healthy:?}");
+    assert_eq!((healthy.code, &healthy.json()[0]["result"]), (0, &"ok".into()), "{healthy:?}");
 
     let missing_dir_setup =
         format!("export TIDELOG_NODE_CREATE=false TIDELOG_NODE_DATA_DIR={}/absent", data.display());
@@ -53,7 +53,7 @@ fn doctor_rejects_what_serve_rejects() {
     // WAL must be. `doctor` reports both problems at once.
     std::fs::remove_file(data.join(tidelog::internal::identity::file_name(tidelog_types::ShardId(1))))
         .expect("the identity of shard 1");
-    assert_eq!(doctor().json()[0]["refusals"].as_array().map(Vec::len), Some(2));
+    assert_eq!(doctor().json()[0]["rejections"].as_array().map(Vec::len), Some(2));
     drop(listener);
     assert_both_reject(&config, ":", "the WAL of shard 1 is up to date");
 }

@@ -176,7 +176,7 @@ impl FlipTest {
         let passes_before = wait_for("the scrubber's passes", passes);
         wait_for("two more scrub passes", || (passes()? >= passes_before + 2).then_some(()));
         wait_for("the node to repair its corrupt entries", || {
-            (self.cluster.partition_status(VICTIM, 0)?["damaged"] == 0).then_some(())
+            (self.cluster.partition_status(VICTIM, 0)?["corrupt_entries"] == 0).then_some(())
         });
     }
 

@@ -75,7 +75,7 @@ pub(crate) fn append_until_rejected(cluster: &Cluster, name: &str, history: &mut
         let outcomes = append(cluster, &format!("{name}:{attempt}"), 4, 500_000);
         history.extend(outcomes.iter().map(|(record, _)| record.clone()));
         // On a slow host, the timeout may expire before the request even reaches the node.
-        outcomes.into_iter().find(|(record, reason)| record.outcome == "refused" && reason.contains("busy"))
+        outcomes.into_iter().find(|(record, reason)| record.outcome == "rejected" && reason.contains("busy"))
     });
     let (_, reason) = rejected.expect("the disk gets full");
     assert!(reason.contains("busy: the disk is full"), "{reason}");
@@ -91,7 +91,7 @@ pub(crate) fn rejection_reason(cluster: &Cluster, lines: &str) -> String {
         let first_outcome = output.json().remove(0);
         assert!(output.code == 1 && first_outcome["outcome"] != "acked", "{output:?}");
         let reason = first_outcome["error"].as_str().expect("a reason");
-        (first_outcome["outcome"] == "refused" && reason.contains("busy")).then(|| reason.to_owned())
+        (first_outcome["outcome"] == "rejected" && reason.contains("busy")).then(|| reason.to_owned())
     })
 }
 
@@ -258,7 +258,7 @@ fn nodes_with_full_disks_vote() {
 /// have freed the disk.
 #[test]
 fn node_with_full_disk_repairs_its_consistent_core() {
-    const VALUE: &str = "the entry that is damaged";
+    const VALUE: &str = "the entry that is corrupt";
     let (disk, mut cluster) =
         (Disk::new(170 << 20).expect(NEEDS_ROOT), Cluster::prepare(&ClusterSpec::default()));
     cluster.set_data_dir(3, disk.mount_point.join("data"));

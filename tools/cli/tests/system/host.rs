@@ -207,7 +207,7 @@ fn unreadable_wal_is_not_reported_as_corrupt() {
         1,
         &["cannot be read, so its state is unknown", "Permission denied", "as the user that runs the node"],
     );
-    assert!(!output.stdout.contains("damaged") && !output.stderr.contains("damaged"), "{output:?}");
+    assert!(!output.stdout.contains("corrupt") && !output.stderr.contains("corrupt"), "{output:?}");
     files().for_each(|file| chmod(&file, 0o644));
     // A node creates its identity file readable only by its own user.
     verify().assert_failure(1, &["identity", "cannot be read, so its state is unknown", "Permission denied"]);

@@ -152,7 +152,7 @@ fn only_oversized_record_is_rejected() {
     assert_eq!(output.code, 1, "{:.300}", output.stderr);
     let lines = output.json();
     let outcomes: Vec<&str> = lines.iter().filter_map(|line| line["outcome"].as_str()).collect();
-    assert_eq!(outcomes, ["acked", "refused", "acked", "acked"]);
+    assert_eq!(outcomes, ["acked", "rejected", "acked", "acked"]);
     let error = lines[1]["error"].as_str().expect("a reason");
     assert!(error.contains("2097153 bytes") && error.contains("limit of 2097152"), "{error}");
     let log = crate::history::read_local(&cluster, 1);

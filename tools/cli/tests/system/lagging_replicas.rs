@@ -28,7 +28,7 @@ fn wait_removed(cluster: &Cluster, last_index: u64) {
 }
 
 /// Returns the last index of a node's log while the node is down. A log that has just been reset may contain no entry
-/// yet. The result is then the index after which the log starts (`begins_behind_index`).
+/// yet. The result is then the index after which the log starts (`begins_after_index`).
 fn last_index_on_disk(cluster: &Cluster, node: u64) -> u64 {
     let output =
         tidelog(&["wal", "dump", "--output", "json", cluster.paths(node).data_str()]).assert_success();
@@ -36,7 +36,7 @@ fn last_index_on_disk(cluster: &Cluster, node: u64) -> u64 {
     let partition_lines = lines.iter().filter(|line| line["partition"] == 0);
     let indexes = partition_lines.filter_map(|line| match line["kind"] == "data" {
         true => line["index"].as_u64(),
-        false => line["begins_behind_index"].as_u64(),
+        false => line["begins_after_index"].as_u64(),
     });
     indexes.max().expect("the dump has an entry or the start of a reset log")
 }

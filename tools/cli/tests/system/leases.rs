@@ -55,7 +55,7 @@ fn leases_are_granted_renewed_listed_and_revoked() {
     cluster.run_ok(&["kv", "put", "printers/a", "ready", "--lease", &lease_id]);
     assert_eq!(
         cluster.run_ok(&["lease", "renew", &lease_id]),
-        [json!({ "lease": first_lease["lease"], "kept": true })]
+        [json!({ "lease": first_lease["lease"], "renewed": true })]
     );
     let expected_listing = json!({ "lease": first_lease["lease"], "resource": "printer", "holder": "a", "ttl_ms": 3_600_000, "keys": 1 });
     assert_eq!(cluster.run_ok(&["lease", "list"]), [expected_listing]);
@@ -68,7 +68,7 @@ fn leases_are_granted_renewed_listed_and_revoked() {
     let renewal = cluster.command(&["lease", "renew", &lease_id]);
     assert_eq!(
         (renewal.code, renewal.json()),
-        (1, vec![json!({ "lease": first_lease["lease"], "kept": false })])
+        (1, vec![json!({ "lease": first_lease["lease"], "renewed": false })])
     );
     assert_eq!(append_with_fence(&cluster, &second_lease["fence"]).code, 0);
     let stale_append = append_with_fence(&cluster, &first_lease["fence"]);
@@ -145,7 +145,7 @@ fn lease_run_kills_command_before_lease_becomes_free() {
         "-o",
         "json",
     ]);
-    assert_eq!(renewer.next_line()["kept"], true);
+    assert_eq!(renewer.next_line()["renewed"], true);
     // These two runs stop renewing. Each resource is named after the signal that its `lease run` process receives.
     let killed = start("SIGKILL", "");
     killed.0.signal(Signal::SIGKILL);
@@ -175,11 +175,11 @@ fn task_member_leaves_when_its_stdout_is_closed() {
     let join =
         ["task", "join", "jobs", "--tasks", "1", "--ttl", "1h", "--cluster", &contact, "--output", "json"];
     let mut first_member = BackgroundCommand::start(&join);
-    assert_eq!(first_member.next_line()["event"], "got");
+    assert_eq!(first_member.next_line()["event"], "assigned");
     let mut second_member = BackgroundCommand::start(&join);
     assert_eq!(first_member.stop_reading(), Some(0));
     let assignment = second_member.next_line();
-    assert_eq!(assignment["event"], "got");
+    assert_eq!(assignment["event"], "assigned");
     let tasks = cluster.run_ok(&["task", "list", "jobs"]);
     assert!(tasks[0]["lease"].is_u64() && tasks[0]["fence"] == assignment["fence"], "{tasks:?}");
     cluster.stop();

@@ -144,8 +144,8 @@ fn single_peer_cannot_make_node_delete_its_replica() {
         let status = cluster.status(offline_node)?;
         let replica = &status["partitions"][0];
         assert!(replica["last"].as_u64() >= Some(indexes[1]), "its records are still there: {status}");
-        // `dismissed_by` lists the peers that have told the replica of its removal.
-        (replica["dismissed_by"] == json!([remaining_node])).then_some(())
+        // `removal_reported_by` lists the peers that have told the replica of its removal.
+        (replica["removal_reported_by"] == json!([remaining_node])).then_some(())
     });
     assert_eq!(forget(offline_node).code, 0);
     wait_for("the replica to be deleted", || (!has_replica(&cluster, offline_node)?).then_some(()));

@@ -100,7 +100,7 @@ fn status_shows_each_bound_for_its_fullest_shard() {
     load.wait_acked(2000);
     cluster.wait_high_water(3, PARTITION, last_acked(&load.finish()));
     let bounds = |node| {
-        cluster.status(node).expect("the node responds")["bounds"].as_array().cloned().expect("a list")
+        cluster.status(node).expect("the node responds")["queues"].as_array().cloned().expect("a list")
     };
     let find_bound =
         |node, name: &str| bounds(node).into_iter().find(|bound| bound["name"] == name).expect(name);

@@ -76,7 +76,7 @@ fn check_stalled_leader(backend: &str) {
     let recovered_status =
         wait_for("the disk to recover", || cluster.status(leader).filter(|status| status["stalled_ms"] == 0));
     assert!(
-        status_field(Some(recovered_status), "ranks_behind_ms") > 0,
+        status_field(Some(recovered_status), "deprioritized_ms") > 0,
         "the node has a lower election priority for a while"
     );
     load.wait_acked(1000);

@@ -51,7 +51,7 @@ fn fill_and_free(file_system: FileSystem, rounds: u64) {
     let bounds = |log: &Partition| log.describe().wait().expect("a node with a full disk responds").bounds;
     let is_full = |nodes: &crate::cluster::Cluster| {
         nodes.status(1).is_some_and(|status| {
-            status["disk_trouble"].as_str().is_some_and(|reason| reason.starts_with("full"))
+            status["disk_shortfall"].as_str().is_some_and(|reason| reason.starts_with("full"))
         })
     };
     for round in 0..rounds {

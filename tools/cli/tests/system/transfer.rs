@@ -45,7 +45,7 @@ fn drained_node_leads_again_after_undrain() {
     let extra_config = "[replication]\nbalance_after = \"500ms\"\n";
     let cluster = Cluster::start(&ClusterSpec { partitions: 3, extra_config, ..ClusterSpec::default() });
     cluster.make_leader(2, 0);
-    assert_eq!(cluster.run_ok(&["node", "drain", "2"])[0]["leads"], 0);
+    assert_eq!(cluster.run_ok(&["node", "drain", "2"])[0]["leaderships"], 0);
     assert_eq!(wait_for("the status of node 2", || cluster.status(2))["drained"], true);
     assert_eq!(cluster.run_ok(&["node", "undrain", "2"])[0]["drained"], false);
     wait_for("node 2 to lead again", || (0..3).any(|p| cluster.wait_leader(p) == 2).then_some(()));

@@ -56,7 +56,7 @@ fn large_append_without_quorum_fails_in_bounded_time() {
     let lines = output.json();
     assert_eq!(lines.len(), RECORDS, "each record has an outcome");
     for (sequence, line) in (1..).zip(&lines) {
-        assert_eq!((&line["sequence"], &line["outcome"]), (&sequence.into(), &"refused".into()), "{line}");
+        assert_eq!((&line["sequence"], &line["outcome"]), (&sequence.into(), &"rejected".into()), "{line}");
     }
     let last_error = lines.last().expect("a line")["error"].to_string();
     assert!(last_error.contains("not sent, because the cluster has not responded"), "{last_error}");

@@ -43,7 +43,7 @@ struct Args {
     seconds: u64,
     /// Corrupt stored bytes in every seed, not only in some. One intact copy of each entry always remains
     #[arg(long)]
-    damage: bool,
+    corruption: bool,
     /// Number of seeds that run in parallel. Default: the number of CPU cores
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
@@ -128,8 +128,12 @@ fn run(args: Args) -> std::io::Result<bool> {
         (None, None) => 0..=0,
     };
     let trace_lines = args.trace_lines.unwrap_or(if args.seed.is_some() { TRACE_LINES } else { 0 });
-    let options =
-        SimOptions { seconds: args.seconds, corruption: args.damage, trace_lines, ..SimOptions::default() };
+    let options = SimOptions {
+        seconds: args.seconds,
+        corruption: args.corruption,
+        trace_lines,
+        ..SimOptions::default()
+    };
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let threads = args.threads.map_or(cores, usize::from);
     let mut write_error = None;

@@ -456,7 +456,7 @@ impl Cluster {
                 status.connected,
                 status.disk_free_bytes,
                 status.disk_needed_bytes,
-                status.disk_trouble,
+                status.disk_shortfall,
                 status.waiting_bytes,
                 status.stalled_ms,
                 process.shard().wal().map(|wal| wal.stats())

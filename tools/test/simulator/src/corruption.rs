@@ -64,13 +64,13 @@ pub(crate) enum CorruptionKind {
 }
 
 const KIND_NAMES: [(CorruptionKind, &str); 7] = [
-    (CorruptionKind::Header, "damage: batch header"),
-    (CorruptionKind::Record, "damage: records"),
-    (CorruptionKind::Footer, "damage: footer"),
-    (CorruptionKind::Unreadable, "damage: unreadable page"),
-    (CorruptionKind::LostWrite, "damage: lost write"),
-    (CorruptionKind::Misdirected, "damage: misdirected write"),
-    (CorruptionKind::SegmentHeader, "damage: segment header copy"),
+    (CorruptionKind::Header, "corruption: batch header"),
+    (CorruptionKind::Record, "corruption: records"),
+    (CorruptionKind::Footer, "corruption: footer"),
+    (CorruptionKind::Unreadable, "corruption: unreadable page"),
+    (CorruptionKind::LostWrite, "corruption: lost write"),
+    (CorruptionKind::Misdirected, "corruption: misdirected write"),
+    (CorruptionKind::SegmentHeader, "corruption: segment header copy"),
 ];
 
 /// The part of a record that is corrupted.
@@ -90,8 +90,8 @@ enum BatchContents {
 }
 
 const CONTENTS_NAMES: [(BatchContents, &str); 2] = [
-    (BatchContents::Moved, "damage to moved entries"),
-    (BatchContents::Checkpoint, "damage to a checkpoint"),
+    (BatchContents::Moved, "corruption of moved entries"),
+    (BatchContents::Checkpoint, "corruption of a checkpoint"),
 ];
 
 impl BatchContents {
@@ -104,8 +104,8 @@ impl BatchContents {
 }
 
 /// The name in reports for corruption of the last batch of a WAL.
-pub(crate) const TAIL_CORRUPTED: &str = "damage: unproven tail";
-const SEGMENT_MISSING: &str = "damage: old segment missing";
+pub(crate) const TAIL_CORRUPTED: &str = "corruption: unproven tail";
+const SEGMENT_MISSING: &str = "corruption: old segment missing";
 
 /// Returns the names in reports of all kinds and targets of corruption.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {

@@ -98,7 +98,7 @@ const FAULT_NAMES: [(InjectedFault, &str); 27] = [
     (InjectedFault::SlowDisk, "driver: disk crawls"),
     (InjectedFault::Stop, "driver: clean stop"),
     (InjectedFault::CrashAtOperation, "driver: crash at an operation"),
-    (InjectedFault::Corruption, "driver: damage"),
+    (InjectedFault::Corruption, "driver: corruption"),
     (InjectedFault::LoneTail, "driver: a tail that few have"),
     (InjectedFault::RestartWhileFull, "driver: restart on a full disk"),
     (InjectedFault::CrashInRecovery, "driver: crash in opening"),

@@ -75,7 +75,7 @@ impl Default for SimOptions {
 impl SimOptions {
     /// Returns the command that reproduces this run.
     fn replay_command(&self) -> String {
-        let corruption = if self.corruption { " --damage" } else { "" };
+        let corruption = if self.corruption { " --corruption" } else { "" };
         format!("tidelog-simulator --seed {} --seconds {}{corruption}", self.seed, self.seconds)
     }
 }

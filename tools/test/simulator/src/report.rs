@@ -85,7 +85,6 @@ pub(crate) struct SeedReport {
     /// Appends whose outcome the client never learned.
     pub(crate) unknown: u64,
     /// Appends rejected.
-    #[serde(rename = "refused")]
     pub(crate) rejected: u64,
     /// Reads that got a response.
     pub(crate) reads: u64,

@@ -283,7 +283,7 @@ impl StateMachine for RecordingStateMachine {
         self.check_not_stopped()?;
         self.maybe_request_retry(200)?;
         let (mut journal, mut state, mut result) = (self.journal.lock(), self.state, Vec::new());
-        if self.on_disk && journal.loses_state && journal.draw_fault("states: found damaged", 2_000) {
+        if self.on_disk && journal.loses_state && journal.draw_fault("states: found corrupt", 2_000) {
             return Err(MachineError::Rebuild("as drawn".into()));
         }
         for entry in batch {

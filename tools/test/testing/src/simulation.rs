@@ -316,7 +316,7 @@ impl<'a, S: Subject> Run<'a, S> {
     }
 
     fn corrupt_file(&mut self, node: NodeId) -> CheckResult {
-        self.count_fault("damaged files");
+        self.count_fault("corrupt files");
         let mut files = self.cluster.world.files(node.0);
         let is_data_file =
             |path: &str| [".snap", ".wal", ".sorted"].iter().any(|extension| path.ends_with(extension));

@@ -243,7 +243,7 @@ impl<'f, 'io> SnapshotReader<'f, 'io> {
             ChunkKind::State => self.state.push_back(read.slice_ref(payload)),
         })?;
         if self.meta_bytes.len() > META_BYTES_MAX {
-            return Err(FormatError::Inconsistent { offset, part: "base" }.into());
+            return Err(FormatError::Inconsistent { offset, part: "snapshot point" }.into());
         } else if self.is_at_end && self.verifier.offset() != self.file_bytes {
             return Err(FormatError::Length {
                 bytes: self.file_bytes,

@@ -113,7 +113,7 @@ pub(in crate::shard) struct NodeRequest {
 impl Siblings {
     /// The number of forwarded requests that await a response, with its limit.
     pub(in crate::shard) fn queue_level(&self) -> QueueLevel {
-        QueueLevel::new("hop_requests", self.in_flight.len(), FORWARDED_MAX)
+        QueueLevel::new("forwarded_requests", self.in_flight.len(), FORWARDED_MAX)
     }
 
     pub(in crate::shard) fn new(shared_view: Arc<SharedView>, waker: tidelog_io::Waker) -> Siblings {

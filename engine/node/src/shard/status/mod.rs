@@ -199,7 +199,7 @@ impl<'a> StatusView<'a> {
             disk_free_bytes: self.disk.space.last_report().map(|space| space.free_bytes),
             disk_needed_bytes: SpaceRequirement::for_shard(self.options).bytes(),
             disk_log_bytes: self.state.wal_bytes(),
-            disk_trouble: self.describe_space_shortage().unwrap_or_default(),
+            disk_shortfall: self.describe_space_shortage().unwrap_or_default(),
             slow_batches: self
                 .state
                 .as_open()
@@ -217,7 +217,7 @@ impl<'a> StatusView<'a> {
         });
         // Only the first page has the parts that do not belong to any partition.
         if first == PartitionId(0) {
-            status.bounds = self.queue_statuses(
+            status.queues = self.queue_statuses(
                 self.shard_queues().into_iter().chain(self.uncommitted_entries_level()).chain(self.queues()),
             );
             status.alarms.clone_from(&self.monitor.last_report().alarms);
@@ -326,7 +326,7 @@ impl<'a> StatusView<'a> {
             let [disk_reads, queued_reads] = open.reads.queues();
             [
                 QueueLevel { name: "peer_messages", used: open.replicas.message_count(), limit: None },
-                QueueLevel { name: "held_answers", used: deferred_responses, limit: None },
+                QueueLevel { name: "deferred_responses", used: deferred_responses, limit: None },
                 disk_reads,
                 queued_reads,
                 QueueLevel::new("unconfirmed_reads", unconfirmed_reads, READS_WAITING_MAX),
@@ -487,11 +487,11 @@ fn merge_status(merged: &mut NodeStatus, other: NodeStatus) {
     merged.disk_free_bytes = merged.disk_free_bytes.or(other.disk_free_bytes);
     merged.disk_needed_bytes += other.disk_needed_bytes;
     merged.disk_log_bytes += other.disk_log_bytes;
-    if merged.disk_trouble.is_empty() {
-        merged.disk_trouble = other.disk_trouble;
+    if merged.disk_shortfall.is_empty() {
+        merged.disk_shortfall = other.disk_shortfall;
     }
     merge_slow_batches(&mut merged.slow_batches, other.slow_batches);
-    merge_queues(&mut merged.bounds, other.bounds);
+    merge_queues(&mut merged.queues, other.queues);
     for wait in other.waits {
         // Each shard has its own steady clock, but the node reports a wait for the clock only once.
         if wait.kind != "time" || merged.waits.iter().all(|existing| existing.kind != wait.kind) {
@@ -557,9 +557,9 @@ mod tests {
             clock,
         };
         let status = view.page(PartitionId(0), 10);
-        assert!(status.disk_trouble.ends_with("no segment"));
+        assert!(status.disk_shortfall.ends_with("no segment"));
         assert!(status.waits.iter().any(|wait| wait.kind == "space" && wait.waited_ms == 2000));
-        assert!(status.bounds.iter().any(|queue| queue.name == "inbox_requests" && queue.used == 3));
+        assert!(status.queues.iter().any(|queue| queue.name == "inbox_requests" && queue.used == 3));
     }
 
     #[test]

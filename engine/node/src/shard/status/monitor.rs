@@ -231,7 +231,7 @@ impl Monitor {
                     alarm.for_ms =
                         previous.for_ms + report.uptime_ms.saturating_sub(self.last_report.uptime_ms)
                 }
-                None => tracing::warn!(shard, symptom = alarm.kind.name(), "{}", alarm.text),
+                None => tracing::warn!(shard, alarm = alarm.kind.name(), "{}", alarm.text),
             }
         }
         for cleared in self
@@ -241,7 +241,7 @@ impl Monitor {
             .filter(|previous| !report.alarms.iter().any(|alarm| is_same(previous, alarm)))
         {
             let (alarm, peer) = (cleared.kind.name(), cleared.peer.map(NodeId::get));
-            tracing::info!(shard, symptom = alarm, peer, lasted_ms = cleared.for_ms, "the alarm has cleared");
+            tracing::info!(shard, alarm, peer, lasted_ms = cleared.for_ms, "the alarm has cleared");
         }
     }
 

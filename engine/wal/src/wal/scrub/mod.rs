@@ -497,7 +497,7 @@ impl Scrubber {
     fn record_corruption(&mut self, core: &WalCore, base: Lsn, lsn: Lsn, to: Lsn, description: &str) {
         let file = core.path_of(base).display().to_string();
         self.stats.last_corruption = format!("{file}: byte {}: {description}", lsn.0 - base.0);
-        tracing::warn!(place = self.stats.last_corruption, "scrubber found a corrupt range");
+        tracing::warn!(location = self.stats.last_corruption, "scrubber found a corrupt range");
         self.corruption_end = self.corruption_end.max(to);
     }
 

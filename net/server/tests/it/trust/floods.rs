@@ -100,7 +100,7 @@ impl HostileClient {
 
 /// Returns the current usage of one of the bounded resources that node 1 lists in its status.
 fn resource_usage(cluster: &Cluster, resource: &str) -> u64 {
-    cluster.status(1).bounds.iter().find(|it| it.name == resource).unwrap().used
+    cluster.status(1).queues.iter().find(|it| it.name == resource).unwrap().used
 }
 
 /// A single node with small limits, and the clients `hostile` and `shop`.

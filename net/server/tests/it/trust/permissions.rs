@@ -327,7 +327,7 @@ fn revocation_closes_connections_and_survives_restart() {
         .at(Target::Address(cluster.world.address(3, PORT).into()));
     cluster.connect_with_grants(&pki, "shop", &[ReadLogs, AppendLogs], "");
     let connection_count =
-        |c: &Cluster| c.status(3).bounds.iter().find(|it| it.name == "client_connections").unwrap().used;
+        |c: &Cluster| c.status(3).queues.iter().find(|it| it.name == "client_connections").unwrap().used;
     for change in [AccountChange::Withdraw(grants(&[AppendLogs], "")), AccountChange::Revoke] {
         cluster.request(read.clone()).unwrap();
         let connections_before = connection_count(&cluster);

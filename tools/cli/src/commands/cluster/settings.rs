@@ -38,10 +38,10 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     // A non-zero time becomes at least 1 ms, because 0 means "never".
     let to_millis =
         |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max((!time.is_zero()).into());
-    let heal_after_ms = args.heal_after.map_or(defaults.heal_after_ms, to_millis);
+    let rereplicate_after_ms = args.heal_after.map_or(defaults.rereplicate_after_ms, to_millis);
     // Validate the flags before connecting. The defaults only stand in for flags that were not given.
     let requested = ClusterSettings {
-        heal_after_ms,
+        rereplicate_after_ms,
         disk_high_percent: args.disk_high.unwrap_or(defaults.disk_high_percent),
     };
     requested.check().map_err(Failure::usage)?;
@@ -50,7 +50,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         core.update_settings(args.heal_after, args.disk_high).wait().map_err(Failure::failed)?;
     }
     let settings = core.settings().wait().map_err(Failure::failed)?;
-    let rereplication = match Duration::from_millis(settings.heal_after_ms) {
+    let rereplication = match Duration::from_millis(settings.rereplicate_after_ms) {
         Duration::ZERO => {
             "0s: the replicas of an offline node are not re-replicated until you drain it".to_owned()
         }

@@ -75,12 +75,10 @@ pub(crate) struct Findings {
     /// Records at a different offset than the acknowledged one, and corrupt or foreign records.
     pub(crate) changed: u64,
     /// Duplicates: requests that appear at more than one offset.
-    #[serde(rename = "doubled")]
     pub(crate) duplicated: u64,
     /// Records that follow a record that was sent later, and offsets that are not consecutive.
     pub(crate) out_of_order: u64,
     /// Rejected records that are nevertheless in the log.
-    #[serde(rename = "refused_but_present")]
     pub(crate) rejected_but_present: u64,
     /// Records with an unknown outcome that are in the log, which is allowed.
     pub(crate) unknown_and_present: u64,

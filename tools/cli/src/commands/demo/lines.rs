@@ -157,7 +157,7 @@ pub(super) fn run(
                         let since_kill =
                             now.since(started_at).saturating_sub(Duration::from_millis(kill.at_ms));
                         if since_kill >= latency {
-                            kill.fail_over_ms
+                            kill.failover_ms
                                 .get_or_insert(u64::try_from(since_kill.as_millis()).unwrap_or(u64::MAX));
                         }
                     }
@@ -173,7 +173,7 @@ pub(super) fn run(
             let at_ms = u64::try_from(clock::now().since(started_at).as_millis()).unwrap_or(u64::MAX);
             cluster.take(node).kill();
             progress.println(format!("        node {node}, the leader, killed at line {acked}"));
-            kill = Some(Kill { node, partitions: vec![0], at_ms, fail_over_ms: None, restart_ms: None });
+            kill = Some(Kill { node, partitions: vec![0], at_ms, failover_ms: None, restart_ms: None });
         }
         let second = clock::now().since(started_at).as_secs();
         if second > last_reported_second {
@@ -195,7 +195,7 @@ pub(super) fn run(
             Some(u64::try_from(clock::now().since(restarted_at).as_millis()).unwrap_or(u64::MAX));
         // If every line was acknowledged before the kill, the failover delayed nothing.
         if acked == lines {
-            kill.fail_over_ms.get_or_insert(0);
+            kill.failover_ms.get_or_insert(0);
         }
     }
 
@@ -233,7 +233,7 @@ pub(super) fn run(
         });
     }
     Ok(Outcome {
-        acked_outside_fail_over_percent: 100.0 * acked as f64 / lines.max(1) as f64,
+        acked_outside_failover_percent: 100.0 * acked as f64 / lines.max(1) as f64,
         kill,
         disk_hang: None,
         copies,

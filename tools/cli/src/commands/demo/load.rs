@@ -114,7 +114,7 @@ pub(super) fn run(
             node,
             partitions: led_partitions,
             at_ms: millis(killed_at),
-            fail_over_ms: None,
+            failover_ms: None,
             restart_ms,
         });
     }
@@ -131,7 +131,7 @@ pub(super) fn run(
             .collect();
         // The failover ends when each partition that the killed node led has acknowledged a new record.
         let recovered_at = first_acks.and_then(|times| times.into_iter().max());
-        kill.fail_over_ms = recovered_at.map(|recovered_at| millis(recovered_at.saturating_sub(killed_at)));
+        kill.failover_ms = recovered_at.map(|recovered_at| millis(recovered_at.saturating_sub(killed_at)));
         // Records that were in flight at the time of the kill also count towards the failover.
         (failover_start, failover_end) =
             (killed_at.saturating_sub(Duration::from_millis(100)), recovered_at.unwrap_or(Duration::MAX));
@@ -154,7 +154,7 @@ pub(super) fn run(
         copies.push(ReplicaCopy { node, source: "files", findings, sha256: None });
     }
     Ok(Outcome {
-        acked_outside_fail_over_percent: 100.0 * acked as f64 / sent.max(1) as f64,
+        acked_outside_failover_percent: 100.0 * acked as f64 / sent.max(1) as f64,
         kill,
         disk_hang: hang.map(|(node, partitions, period)| DiskHang::new(node, partitions, &period, ledger)),
         copies,

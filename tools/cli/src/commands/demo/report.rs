@@ -26,7 +26,7 @@ pub(super) struct Kill {
     /// The time of the kill, measured from the start of the load.
     pub(super) at_ms: u64,
     /// The time until each of these partitions had acknowledged a record sent after the kill; null if one never did.
-    pub(super) fail_over_ms: Option<u64>,
+    pub(super) failover_ms: Option<u64>,
     /// The time from the start of the restarted process until it was ready.
     pub(super) restart_ms: Option<u64>,
 }
@@ -50,7 +50,7 @@ pub(super) struct ReplicaCopy {
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Outcome {
     /// The percentage of the records sent outside the failover that were acknowledged.
-    pub(super) acked_outside_fail_over_percent: f64,
+    pub(super) acked_outside_failover_percent: f64,
     pub(super) kill: Option<Kill>,
     /// Present only with `--hang-disk`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -72,8 +72,8 @@ impl Outcome {
     pub(super) fn is_ok(&self) -> bool {
         self.are_copies_ok()
             && self.measurements.acked > 0
-            && self.acked_outside_fail_over_percent >= ACKED_PERCENT_MIN
-            && self.kill.as_ref().is_none_or(|kill| kill.fail_over_ms.is_some() && kill.restart_ms.is_some())
+            && self.acked_outside_failover_percent >= ACKED_PERCENT_MIN
+            && self.kill.as_ref().is_none_or(|kill| kill.failover_ms.is_some() && kill.restart_ms.is_some())
     }
 
     fn are_copies_ok(&self) -> bool {
@@ -88,7 +88,7 @@ impl Outcome {
             label: format!(
                 "leader (node {}) killed; failover: {}",
                 kill.node,
-                format_millis(kill.fail_over_ms)
+                format_millis(kill.failover_ms)
             ),
         });
         let (sync_method, latency) = preflight.faster_sync();
@@ -115,7 +115,7 @@ impl Outcome {
                 kill.node,
                 kill.at_ms as f64 / 1000.0,
                 kill.partitions,
-                format_millis(kill.fail_over_ms),
+                format_millis(kill.failover_ms),
                 format_millis(kill.restart_ms)
             );
             ("failover", text)
@@ -127,7 +127,7 @@ impl Outcome {
             acked + errors.total(),
             errors.unknown,
             errors.rejected,
-            self.acked_outside_fail_over_percent,
+            self.acked_outside_failover_percent,
             *acked as f64 / usage.elapsed.as_secs_f64()
         );
         lines.push(("clients", clients));
@@ -184,7 +184,6 @@ struct ReportJson<'a> {
     /// Always `demo`.
     event: &'static str,
     /// `ok` or `failed`.
-    #[serde(rename = "verdict")]
     result: &'static str,
     #[serde(flatten)]
     outcome: &'a Outcome,

@@ -170,7 +170,7 @@ pub(super) fn run(
     let Load { measurements, marks, .. } = load;
     Ok(Outcome {
         // The tour does not exempt its failovers, so all records that were offered count.
-        acked_outside_fail_over_percent: 100.0 * measurements.acked as f64 / measurements.due.max(1) as f64,
+        acked_outside_failover_percent: 100.0 * measurements.acked as f64 / measurements.due.max(1) as f64,
         kill: None,
         disk_hang: None,
         copies,

@@ -289,7 +289,6 @@ struct PlacementLine {
     state_machine: bool,
     /// The log-only nodes: those that are known not to run that state machine.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    #[serde(rename = "plain")]
     log_only_nodes: Nodes,
     #[serde(skip_serializing_if = "Option::is_none")]
     moves: Option<Move>,
@@ -308,11 +307,9 @@ struct Move {
     bytes: u64,
     /// The bytes that remain to be copied to the new replica, once the copy has started.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "left_bytes")]
     remaining_bytes: Option<u64>,
     /// The estimated time to copy those bytes at the current rate, if the copy is making progress.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "left_ms")]
     remaining_ms: Option<u64>,
 }
 

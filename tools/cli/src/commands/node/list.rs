@@ -44,7 +44,7 @@ struct NodeDetails<'a> {
     shards: u32,
     replicas: usize,
     /// The number of partitions that the node leads.
-    leads: usize,
+    leaderships: usize,
     /// The size of the node's WAL.
     disk_log_bytes: u64,
     disk_free_bytes: Option<u64>,
@@ -72,7 +72,11 @@ fn row(NodeReport { reachable, status, .. }: &NodeReport) -> Row<'_> {
             uptime_ms: status.uptime_ms,
             shards: status.shards,
             replicas: status.partitions.len(),
-            leads: status.partitions.iter().filter(|replica| replica.role == ReplicaRole::Leader).count(),
+            leaderships: status
+                .partitions
+                .iter()
+                .filter(|replica| replica.role == ReplicaRole::Leader)
+                .count(),
             disk_log_bytes: status.disk_log_bytes,
             disk_free_bytes: status.disk_free_bytes,
             disk_used_percent: status.disk_used_percent,
@@ -94,8 +98,8 @@ pub(crate) fn print(out: &mut Printer, reports: &[NodeReport]) -> std::io::Resul
         cells.extend(details.into_iter().flat_map(|details: NodeDetails<'_>| {
             let [host, zone] =
                 [details.host, details.zone].map(|name| if name.is_empty() { "-" } else { name });
-            let [shards, replicas, leads] =
-                [details.shards as usize, details.replicas, details.leads].map(|count| count.to_string());
+            let [shards, replicas, leads] = [details.shards as usize, details.replicas, details.leaderships]
+                .map(|count| count.to_string());
             [
                 host.into(),
                 zone.into(),

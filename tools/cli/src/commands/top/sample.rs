@@ -35,7 +35,7 @@ pub(super) struct NodeRow {
 #[derive(Default, Serialize)]
 pub(super) struct Load {
     /// The number of partitions that these shards lead.
-    pub(super) leads: u64,
+    pub(super) leaderships: u64,
     pub(super) appends_per_s: f64,
     pub(super) written_bytes_per_s: f64,
     pub(super) append_p50_us: Option<u64>,
@@ -157,7 +157,7 @@ fn compute_load(reports: &[ShardReport], previous_reports: &[ShardReport], lag_e
     let (mut load, [mut append_latencies, mut write_latencies]) =
         (Load { lag_entries, ..Load::default() }, [Histogram::default(); 2]);
     for current in reports {
-        load.leads += current.replicas.leaders;
+        load.leaderships += current.replicas.leaders;
         load.wal_bytes += current.metrics.disk_bytes;
         // After a restart the counters have been reset, so there is no earlier report to compare with.
         let Some(previous) = previous_reports

@@ -54,7 +54,7 @@ impl View {
 fn load_cells(name: String, load: &Load) -> Vec<String> {
     vec![
         name,
-        format_compact(load.leads as f64),
+        format_compact(load.leaderships as f64),
         format_compact(load.appends_per_s),
         format_micros(load.append_p50_us),
         format_micros(load.append_p99_us),

@@ -47,8 +47,8 @@ pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
     let is_corrupt = a.corruption.is_some() || b.corruption.is_some();
     let outcome = match () {
         () if partitions.iter().any(|diff| diff.outcome == "contradiction") => "contradiction",
-        () if is_corrupt => "damaged",
-        () if partitions.iter().any(|diff| diff.outcome == "parted") => "parted",
+        () if is_corrupt => "corrupt",
+        () if partitions.iter().any(|diff| diff.outcome == "diverged") => "diverged",
         () => "same",
     };
     let output = DiffOutput {
@@ -69,7 +69,7 @@ pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
         }
     }
     printer.flush()?;
-    Ok(if matches!(outcome, "contradiction" | "damaged") { Exit::Failed } else { Exit::Success })
+    Ok(if matches!(outcome, "contradiction" | "corrupt") { Exit::Failed } else { Exit::Success })
 }
 
 /// The maximum number of attempts to read a WAL that changes while it is being read.
@@ -148,15 +148,13 @@ fn read_shard(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
 struct DiffOutput {
     /// The overall result:
     /// - `"same"`: one log is a prefix of the other.
-    /// - `"parted"`: the logs have diverged, but only where that is allowed.
+    /// - `"diverged"`: the logs have diverged, but only where that is allowed.
     /// - `"contradiction"`: the logs differ where they must not.
-    /// - `"damaged"`: corruption prevented a complete comparison, and the rest has no contradiction.
+    /// - `"corrupt"`: corruption prevented a complete comparison, and the rest has no contradiction.
     outcome: &'static str,
     a: String,
     b: String,
-    #[serde(rename = "a_damaged")]
     a_corruption: Option<String>,
-    #[serde(rename = "b_damaged")]
     b_corruption: Option<String>,
     partitions: Vec<PartitionDiff>,
 }
@@ -165,13 +163,12 @@ struct DiffOutput {
 #[derive(Serialize)]
 struct PartitionDiff {
     partition: u64,
-    /// `"same"`, `"parted"` or `"contradiction"` as in `DiffOutput`, or `"one_sided"` if only one node has entries.
+    /// `"same"`, `"diverged"` or `"contradiction"` as in `DiffOutput`, or `"one_sided"` if only one node has entries.
     outcome: &'static str,
     /// The number of entries that are identical on both nodes.
     same_entries: u64,
     first_differing: Option<FirstDifference>,
     /// The reason for a contradiction.
-    #[serde(rename = "why")]
     reason: Option<&'static str>,
     a: LogExtent,
     b: LogExtent,
@@ -270,7 +267,7 @@ impl PartitionDiff {
         let is_empty = |entries: &Entries| entries.first() == Index::ZERO;
         let outcome = match (reason, &first_differing) {
             (Some(_), _) => "contradiction",
-            (None, Some(_)) => "parted",
+            (None, Some(_)) => "diverged",
             (None, None) if is_empty(a) != is_empty(b) => "one_sided",
             (None, None) => "same",
         };

@@ -102,7 +102,6 @@ enum DumpLine {
         epoch: u64,
     },
     /// A file into which the live entries of old segments were rewritten.
-    #[serde(rename = "sorted_file")]
     SortedSegment {
         file: String,
         base_lsn: u64,
@@ -170,7 +169,7 @@ enum DumpLine {
 #[serde(untagged)]
 enum Control {
     HardState {
-        promised_generation: u64,
+        hard_state_generation: u64,
         vote_for: Option<u64>,
     },
     Truncate {
@@ -195,11 +194,8 @@ enum Control {
         added_by_index: u64,
         added_by_generation: u64,
     },
-    #[serde(rename = "Base")]
     SnapshotPoint {
-        #[serde(rename = "begins_behind_index")]
         begins_after_index: u64,
-        #[serde(rename = "begins_behind_generation")]
         begins_after_generation: u64,
     },
     /// How far the shard has applied the catalog, the cluster's list of logs. This record belongs to no partition.
@@ -213,7 +209,7 @@ impl Control {
         let (index, generation) = (header.index.get(), header.generation.get());
         Some(match header.kind {
             RecordKind::HardState => Control::HardState {
-                promised_generation: generation,
+                hard_state_generation: generation,
                 vote_for: (index != 0).then_some(index),
             },
             RecordKind::Truncate => Control::Truncate { keeps_index: index, keeps_generation: generation },
@@ -249,7 +245,6 @@ enum StateChange {
     ClearAlarm {
         cleared_alarm: &'static str,
     },
-    #[serde(rename = "TakeOver")]
     AcquireWriter {
         writer_token: u64,
     },
@@ -344,11 +339,11 @@ impl std::fmt::Display for Control {
                     "the log starts after index {begins_after_index} of generation {begins_after_generation}"
                 )
             }
-            Control::HardState { promised_generation, vote_for: None } => {
-                write!(f, "generation {promised_generation}, no vote")
+            Control::HardState { hard_state_generation, vote_for: None } => {
+                write!(f, "generation {hard_state_generation}, no vote")
             }
-            Control::HardState { promised_generation, vote_for: Some(node) } => {
-                write!(f, "generation {promised_generation}, {}", super::describe_vote(*node))
+            Control::HardState { hard_state_generation, vote_for: Some(node) } => {
+                write!(f, "generation {hard_state_generation}, {}", super::describe_vote(*node))
             }
             Control::Truncate { keeps_index, keeps_generation } => {
                 write!(f, "truncates the log after index {keeps_index} of generation {keeps_generation}")

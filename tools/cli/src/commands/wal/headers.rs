@@ -16,7 +16,6 @@ pub(super) struct CorruptHeaderCopy {
     pub(super) file: PathBuf,
     /// The byte offset of the corrupt copy, which is either the first or the second page.
     pub(super) offset: u64,
-    #[serde(rename = "why")]
     pub(super) reason: String,
     /// The header from the intact copy.
     #[serde(skip)]

@@ -99,12 +99,11 @@ fn backup_failure(error: IoError) -> Failure {
 #[derive(Serialize)]
 struct RepairPlan {
     dir: String,
-    /// `"sound"` if there is nothing to do, `"planned"` or `"applied"` if there are steps, and `"damaged"`
+    /// `"intact"` if there is nothing to do, `"planned"` or `"applied"` if there are steps, and `"corrupt"`
     /// if a problem remains that this command cannot repair.
     outcome: &'static str,
     steps: Vec<RepairStep>,
     /// The problems that are not repaired.
-    #[serde(rename = "left")]
     unrepaired: Vec<UnrepairedProblem>,
     /// The backup directory with the original files, or null if nothing was changed.
     backup: Option<String>,
@@ -117,21 +116,14 @@ enum RepairStep {
     /// Rewrites a corrupt copy of a segment header from the intact copy.
     RewriteHeader { copy: CorruptHeaderCopy },
     /// Removes a file that is not part of the WAL.
-    RemoveFile {
-        file: String,
-        #[serde(rename = "why")]
-        reason: &'static str,
-    },
+    RemoveFile { file: String, reason: &'static str },
 }
 
 /// A problem that this command does not repair.
 #[derive(Serialize)]
 struct UnrepairedProblem {
-    #[serde(rename = "verdict")]
     classification: String,
-    #[serde(rename = "what")]
     description: String,
-    #[serde(rename = "next")]
     advice: &'static str,
 }
 
@@ -165,7 +157,7 @@ impl RepairPlan {
         }
         let mut plan = RepairPlan {
             dir: dir.display().to_string(),
-            outcome: "sound",
+            outcome: "intact",
             steps: Vec::new(),
             unrepaired: Vec::new(),
             backup: None,
@@ -194,7 +186,7 @@ impl RepairPlan {
             plan.add_unrepaired(&finding.classification.to_string(), finding.to_string(), advice);
         }
         if let Some(description) = inspection.earlier_losses() {
-            plan.add_unrepaired("damaged", description, CORRUPT_ENTRIES_ADVICE);
+            plan.add_unrepaired("corrupt", description, CORRUPT_ENTRIES_ADVICE);
         }
         for error in inspection.rejections() {
             let advice = match error {
@@ -217,7 +209,7 @@ impl RepairPlan {
             }
             if let Some(rejection) = dry_run_report.rejection {
                 plan.add_unrepaired("rejected", rejection.to_string(), REJECTED_ADVICE);
-                return Ok(RepairPlan { outcome: "damaged", ..plan });
+                return Ok(RepairPlan { outcome: "corrupt", ..plan });
             }
         }
         // Which files belong to the WAL is known only if the entire WAL is intact.
@@ -225,9 +217,9 @@ impl RepairPlan {
             plan.add_cleanup_steps(io, dir, &inspection)?;
         }
         plan.outcome = match (plan.unrepaired.is_empty(), plan.steps.is_empty()) {
-            (false, _) => "damaged",
+            (false, _) => "corrupt",
             (true, false) => "planned",
-            (true, true) => "sound",
+            (true, true) => "intact",
         };
         Ok(plan)
     }
@@ -298,14 +290,14 @@ impl RepairPlan {
         if self.outcome == "planned" && self.unrepaired.is_empty() {
             self.outcome = "applied";
         } else {
-            self.outcome = "damaged";
+            self.outcome = "corrupt";
         }
         Ok(())
     }
 
     fn lines(&self) -> Vec<String> {
         let mut lines = vec![match self.outcome {
-            "sound" => format!("{}: no corruption found, nothing to do", self.dir),
+            "intact" => format!("{}: no corruption found, nothing to do", self.dir),
             "planned" => {
                 format!(
                     "{}: can be repaired. Nothing was changed yet; stop the node and run again with --apply",

@@ -40,20 +40,19 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
         Output::Text => output.lines().into_iter().try_for_each(|line| printer.line(line))?,
     }
     printer.flush()?;
-    Ok(if output.outcome == "damaged" { Exit::Failed } else { Exit::Success })
+    Ok(if output.outcome == "corrupt" { Exit::Failed } else { Exit::Success })
 }
 
 /// The printed form of a [`Report`].
 #[derive(Serialize)]
 struct SalvageOutput {
     dir: String,
-    /// `"sound"`, `"damaged"` or `"salvaged"`.
+    /// `"intact"`, `"corrupt"` or `"salvaged"`.
     outcome: &'static str,
     /// The directory of the new log, or null if nothing was copied.
     into: Option<String>,
     lossless: bool,
     /// The reason why the old log does not open, or null if it opens.
-    #[serde(rename = "refusal")]
     rejection: Option<String>,
     /// Whether writes with unknown content may be lost, so that any group may be in an older state than reported.
     may_be_outdated: bool,
@@ -80,8 +79,8 @@ impl SalvageOutput {
             dir: args.dir.display().to_string(),
             outcome: match args.into {
                 Some(_) => "salvaged",
-                None if lossless && report.rejection.is_none() => "sound",
-                None => "damaged",
+                None if lossless && report.rejection.is_none() => "intact",
+                None => "corrupt",
             },
             into: args.into.as_ref().map(|into| into.display().to_string()),
             lossless,
@@ -92,7 +91,7 @@ impl SalvageOutput {
     }
 
     fn lines(&self) -> Vec<String> {
-        if self.outcome == "sound" {
+        if self.outcome == "intact" {
             return vec![format!("{}: the log can be opened, and salvaging it would lose nothing", self.dir)];
         }
         let mut lines = vec![format!("{}: {}", self.dir, self.outcome)];

@@ -37,7 +37,7 @@ enum Kind {
     /// New first offset of a partition, set by a trim or by retention
     LogStart,
     /// A client becomes the only writer of a partition, which fences the previous writer
-    TakeOver,
+    AcquireWriter,
     /// Sealing of a partition, after which it accepts no more records
     Seal,
     /// Deletion of a partition
@@ -51,10 +51,8 @@ enum Kind {
     /// Copies of the records that have survived a compaction
     Carried,
     /// Raft hard state: the replica's current generation (Raft's term) and its vote
-    #[value(name = "promise")]
     HardState,
     /// Truncation of the entries after an index, because they conflict with the leader's log
-    #[value(name = "cut")]
     Truncate,
     /// High-water mark (Raft's commit index) at the time of writing
     HighWater,
@@ -77,9 +75,9 @@ enum Kind {
     /// Deletion of the entries of a removed replica
     Left,
     /// Snapshot point: the log restarts after entries that the leader had removed
-    Base,
+    SnapshotPoint,
     /// Snapshot point that replaces corrupt entries. The entries after it are retained
-    KnownBase,
+    KnownSnapshotPoint,
     /// Start of one of the initial replicas of a new partition
     Created,
     /// Removal of all data of a deleted partition
@@ -108,10 +106,10 @@ impl Kind {
             Kind::Joined => kind == RecordKind::Joined,
             Kind::Removed => kind == RecordKind::Removed,
             Kind::Left => kind == RecordKind::Left,
-            Kind::Base => kind == RecordKind::SnapshotPoint,
-            Kind::KnownBase => kind == RecordKind::KnownSnapshotPoint,
+            Kind::SnapshotPoint => kind == RecordKind::SnapshotPoint,
+            Kind::KnownSnapshotPoint => kind == RecordKind::KnownSnapshotPoint,
             Kind::LogStart => kind == RecordKind::LogStart,
-            Kind::TakeOver => kind == RecordKind::AcquireWriter,
+            Kind::AcquireWriter => kind == RecordKind::AcquireWriter,
             Kind::Import => kind == RecordKind::Import,
             Kind::Carried => kind == RecordKind::Carried,
             Kind::Seal => kind == RecordKind::Seal,

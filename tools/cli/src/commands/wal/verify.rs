@@ -50,7 +50,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
             None => is_in_data_dir(&args.dirs, dir).then(|| NO_IDENTITY.to_owned()),
         };
         let output = VerifyOutput::new(dir, &inspection, corrupt_headers, identity_problem, startup);
-        any_corrupt |= output.outcome == "damaged";
+        any_corrupt |= output.outcome == "corrupt";
         // Continue if the reader has closed the pipe, so that the exit code still covers all WALs.
         let write_result = match args.output.output {
             Output::Json => printer.object(&output),
@@ -79,7 +79,7 @@ fn check_missing_shards(io: &mut dyn Io, data_dir: &Path, wal_dirs: &[PathBuf]) 
 #[derive(Serialize)]
 struct VerifyOutput {
     dir: String,
-    /// `"ok"` or `"damaged"`.
+    /// `"ok"` or `"corrupt"`.
     outcome: &'static str,
     /// The newest WAL epoch whose recovery completed. Each open of the WAL begins an epoch.
     epoch: u64,
@@ -98,7 +98,6 @@ struct VerifyOutput {
     /// The corrupt copies of segment headers whose other copy is intact.
     headers_bad: Vec<CorruptHeaderCopy>,
     /// The reason why the next startup would reject the WAL, apart from the findings; null if there is none.
-    #[serde(rename = "stopped")]
     startup_error: Option<String>,
     /// The problem with the data directory's identity file; null if there is none or the file was not checked.
     identity: Option<String>,
@@ -111,7 +110,6 @@ struct VerifyOutput {
 #[derive(Serialize)]
 struct CorruptFileLine {
     file: String,
-    #[serde(rename = "why")]
     reason: String,
     /// Whether the file is required, because nothing else in the directory has its content.
     needed: bool,
@@ -128,7 +126,7 @@ struct VerifiedPartition {
     /// The generation of the last entry.
     generation: u64,
     /// The generation in the replica's hard state.
-    promised: u64,
+    hard_state_generation: u64,
     vote: Option<u64>,
     high_water: u64,
 }
@@ -136,14 +134,12 @@ struct VerifiedPartition {
 /// A batch that failed validation.
 #[derive(Serialize)]
 pub(super) struct InvalidBatch {
-    #[serde(rename = "verdict")]
     classification: String,
     file: String,
     offset: u64,
     lsn: u64,
     epoch: u64,
     bytes: u64,
-    #[serde(rename = "why")]
     reason: String,
     /// The ranges of records that the batch contained; empty if they are unknown.
     spans: Vec<Span>,
@@ -231,7 +227,7 @@ impl VerifyOutput {
             .collect();
         VerifyOutput {
             dir: dir.display().to_string(),
-            outcome: if corrupt { "damaged" } else { "ok" },
+            outcome: if corrupt { "corrupt" } else { "ok" },
             epoch: report.epoch,
             segments: report.segments,
             batches: report.batches,
@@ -248,7 +244,7 @@ impl VerifyOutput {
                     last: end.last.index.get(),
                     end_offset: inspection.end_offset(*partition).map(|offset| offset.get()),
                     generation: end.last.generation.get(),
-                    promised: end.generation.get(),
+                    hard_state_generation: end.generation.get(),
                     vote: end.vote.map(|node| node.get()),
                     high_water: end.high_water.get(),
                 })
@@ -298,7 +294,7 @@ impl VerifyOutput {
             lines.push(format!(
                 "  partition {}: {entries}, current generation {}{vote}, high-water mark at least {}",
                 tidelog_types::PartitionId(partition.partition),
-                partition.promised,
+                partition.hard_state_generation,
                 partition.high_water
             ));
         }
@@ -356,7 +352,7 @@ fn explain_findings(findings: &[Finding], corrupt: bool, has_redundant_corruptio
     );
     add_note(
         corrupt,
-        "damaged: do not change or delete this directory; run `tidelog wal repair DIR` to see how to repair the \
+        "corrupt: do not change or delete this directory; run `tidelog wal repair DIR` to see how to repair the \
          corruption",
     );
     notes

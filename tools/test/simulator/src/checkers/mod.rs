@@ -132,14 +132,14 @@ pub(crate) struct Checkers {
 }
 
 /// The maximum lengths of a node's queues, from `docs/reference/limits.md`, "Queues". At most (WAL writes in flight) ×
-/// (members of a partition) responses wait for the disk (`held_answers`), because only the newest of each kind is
+/// (members of a partition) responses wait for the disk (`deferred_responses`), because only the newest of each kind is
 /// retained.
 const QUEUE_LIMITS: [(&str, usize); 8] = [
     ("peer_messages", 0),
     ("disk_reads", 64),
     ("queued_reads", 16_384),
     ("snapshot_requests", 64),
-    ("held_answers", 256),
+    ("deferred_responses", 256),
     ("unconfirmed_reads", 4_096),
     ("parked_reads", 16_384),
     ("transfer_requests", 64),
@@ -358,8 +358,8 @@ impl Checkers {
         let sum = |count: fn(&DiskChecker) -> u64| self.disks.values().map(count).sum();
         [
             ("sorting: passes", sum(|disk| disk.sorted.rewrites)),
-            ("sorting: sorted files", sum(|disk| disk.sorted.written)),
-            ("sorting: a sorted file is sorted again", sum(|disk| disk.sorted.rewritten_again)),
+            ("sorting: sorted segments", sum(|disk| disk.sorted.written)),
+            ("sorting: a sorted segment is sorted again", sum(|disk| disk.sorted.rewritten_again)),
         ]
     }
 

@@ -80,7 +80,7 @@ fn draw_command(random: &mut Random, partition: PartitionId, nodes: &[u64]) -> C
         2 | 3 => Command::Drain { node, drained: false },
         4 => Command::CancelMove(partition),
         5 => Command::Freeze(random.below(3) == 0),
-        6 => Command::SetClusterSettings { heal_after_ms: Some(15_000), disk_high_percent: None },
+        6 => Command::SetClusterSettings { rereplicate_after_ms: Some(15_000), disk_high_percent: None },
         7 => Command::SetMaintenance { nodes: vec![node], duration_ms: random.below(10_000) },
         _ => {
             let to = NodeId(random.pick(nodes).copied().unwrap_or(1));

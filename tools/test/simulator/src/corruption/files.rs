@@ -55,17 +55,17 @@ impl FileCorruption {
 
 /// The names of the faults in reports, in the order of [`FileCorruption`].
 pub(super) const SORTED_FAULT_NAMES: [&str; 4] = [
-    "damage: byte of a sorted file",
-    "damage: page of a sorted file",
-    "damage: sorted file missing",
-    "damage: sorted file of another cluster",
+    "corruption: byte of a sorted segment",
+    "corruption: page of a sorted segment",
+    "corruption: sorted segment missing",
+    "corruption: sorted segment of another cluster",
 ];
 pub(super) const SUMMARY_FAULT_NAMES: [&str; 5] = [
-    "damage: byte of a summary",
-    "damage: page of a summary",
-    "damage: summary missing",
-    "damage: summary of another cluster",
-    "damage: summary cannot be opened",
+    "corruption: byte of a summary",
+    "corruption: page of a summary",
+    "corruption: summary missing",
+    "corruption: summary of another cluster",
+    "corruption: summary cannot be opened",
 ];
 
 /// Tracks the files that have been corrupted.

@@ -111,9 +111,11 @@ impl Run {
         // Restore the default re-replication delay, because later trials keep a node offline on purpose.
         let defaults = ClusterSettings::default();
         if map.settings() != defaults {
-            let heal_after_ms = Some(defaults.heal_after_ms);
-            self.workload
-                .send_core_command(&Command::SetClusterSettings { heal_after_ms, disk_high_percent: None });
+            let rereplicate_after_ms = Some(defaults.rereplicate_after_ms);
+            self.workload.send_core_command(&Command::SetClusterSettings {
+                rereplicate_after_ms,
+                disk_high_percent: None,
+            });
         }
         if !unavailable_nodes.is_empty() || map.is_frozen() || map.settings() != defaults {
             return Err(format!(

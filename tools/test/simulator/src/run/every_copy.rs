@@ -10,7 +10,7 @@ use tidelog_types::PartitionId;
 const STEP_MAX_NS: u64 = 60 * SECOND;
 /// The number of candidate entries, counting back from the newest that all replicas know to be committed.
 const CANDIDATES_MAX: usize = 64;
-const FAULT_NAME: &str = "damage: every copy of a record";
+const FAULT_NAME: &str = "corruption: every copy of a record";
 
 impl Run {
     /// Runs the trial. It is skipped if partitions have state machines, because a state machine that is rebuilt from

@@ -662,7 +662,7 @@ fn lagging_replica_with_full_disk_receives_log_start() {
     script.run.world.set_capacity(full_node, Some(script.run.world.disk_used(full_node)));
     let is_full = |script: &ScriptedRun| {
         let process = script.run.cluster.nodes[&full_node].process.as_ref();
-        process.is_some_and(|process| process.node().status().disk_trouble.contains("full"))
+        process.is_some_and(|process| process.node().status().disk_shortfall.contains("full"))
     };
     let lag = |script: &ScriptedRun| {
         script

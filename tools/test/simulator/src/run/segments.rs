@@ -38,9 +38,9 @@ impl SegmentLossCounts {
     /// Returns the counters by their report names.
     pub(super) fn counts(self) -> [(&'static str, u64); 3] {
         [
-            ("segment lost or cut: start refused", self.start_failed),
+            ("segment lost or cut: start rejected", self.start_failed),
             ("segment lost or cut: nothing wanted was in it", self.nothing_lost),
-            ("segment lost or cut: damage named", self.corruption_reported),
+            ("segment lost or cut: corruption named", self.corruption_reported),
         ]
     }
 }

@@ -207,7 +207,7 @@ fn sum_on(cluster: &mut TestCluster, node: u64) -> String {
 /// The cluster is idle, so the peers' snapshots end at the same entry as the node's own watermark.
 #[test]
 fn lost_or_corrupt_state_is_rebuilt_in_idle_cluster() {
-    for content in ["", "a sum and a damaged position"] {
+    for content in ["", "a sum and a corrupt position"] {
         let root = tempfile::tempdir().unwrap();
         let mut cluster = sum_cluster(root.path(), 3, 1);
         append_and_flush(&mut cluster, &[1, 2, 3], 10);

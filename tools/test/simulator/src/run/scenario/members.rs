@@ -409,7 +409,7 @@ fn going_below_replication_factor_requires_force() {
 
         s.wait(core.remove(NodeId(3))).unwrap();
         s.run_for(secs(10));
-        assert!(find_wait_status(s, "no_place").waited_ms >= 9_000);
+        assert!(find_wait_status(s, "no_target").waited_ms >= 9_000);
         assert_eq!((s.voters(P0), s.voters(CORE)), (vec![1, 2, 3], vec![1, 2, 3]));
         s.wait(core.remove_by_force(NodeId(3))).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the node has left", || s.map_satisfies(|map| map.has_left(NodeId(3))));
@@ -435,7 +435,7 @@ fn status_suggests_command_for_blocked_move_and_replacement() {
         request_replacement(s, old_voters[0]);
         s.kill(old_voters[0]);
         assert_eq!(
-            find_wait_status(s, "node_away").command,
+            find_wait_status(s, "node_offline").command,
             format!("tidelog node remove {}", old_voters[0])
         );
         s.remove(old_voters[0]);

@@ -162,7 +162,7 @@ fn tails_never_block_appends_and_are_cancelled_on_drop() {
         let log_end = Start::from(s.wait(client.append(P0)).unwrap().offsets.end);
         // The number of reads that wait on the leader for new records.
         let parked_reads = || {
-            let bounds = s.status(leader).bounds;
+            let bounds = s.status(leader).queues;
             bounds
                 .into_iter()
                 .find(|bound| bound.name == "parked_reads")

@@ -136,7 +136,9 @@ fn isolated_zone_and_maintenance_move_no_data() {
         s.assert_throughout(REREPLICATE_AFTER + DETECTION_TIME, "a zone is not re-replicated", || {
             move_count(s) == moves_before
         });
-        assert!(find_wait_status(s, "healing_held").waits_for.contains("too many nodes are offline"));
+        assert!(
+            find_wait_status(s, "rereplication_on_hold").waits_for.contains("too many nodes are offline")
+        );
         s.heal();
         s.wait(core.set_maintenance(vec![NodeId(4)], secs(40))).unwrap();
         s.stop(4);

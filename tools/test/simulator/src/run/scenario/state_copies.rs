@@ -111,7 +111,7 @@ fn log_only_node_gets_state_only_once_it_runs_state_machine() {
         let error = s.wait(core.move_replica(ids[0], NodeId(1), NodeId(4))).unwrap_err().to_string();
         assert!(error.contains("a state machine that node 4 does not run"), "{error}");
         s.wait(core.remove(NodeId(1))).unwrap();
-        assert!(find_wait_status(s, "no_machine").waits_for.contains("node 1"));
+        assert!(find_wait_status(s, "no_state_machine").waits_for.contains("node 1"));
         ids.iter().for_each(|id| assert_has_state(s, 1, *id));
 
         restart_with_log_only_from(s, 4, 5);
