@@ -46,16 +46,16 @@ fn list(words: &str) -> Result<Vec<u64>, String> {
 fn format_change_result(result: &Result<Position, ChangeRejected>) -> String {
     match result {
         Ok(position) => format!("at {}", position.index),
-        Err(ChangeRejected::NotLeader { .. }) => "refused not-leader".into(),
-        Err(ChangeRejected::LeaderNotReady) => "refused too-early".into(),
-        Err(ChangeRejected::InProgress { index }) => format!("refused underway {index}"),
-        Err(ChangeRejected::Transferring) => "refused handing-over".into(),
-        Err(ChangeRejected::ConfigurationMismatch { current, .. }) => format!("refused other {current}"),
-        Err(ChangeRejected::Invalid(_)) => "refused invalid".into(),
-        Err(ChangeRejected::NotCaughtUp { node, .. }) => format!("refused behind {node}"),
-        Err(ChangeRejected::NoMajority) => "refused no-majority".into(),
-        Err(ChangeRejected::Corrupt) => "refused damaged".into(),
-        Err(ChangeRejected::TooFewStateCopies { .. }) => "refused copies".into(),
+        Err(ChangeRejected::NotLeader { .. }) => "rejected not-leader".into(),
+        Err(ChangeRejected::LeaderNotReady) => "rejected too-early".into(),
+        Err(ChangeRejected::InProgress { index }) => format!("rejected in-progress {index}"),
+        Err(ChangeRejected::Transferring) => "rejected transferring".into(),
+        Err(ChangeRejected::ConfigurationMismatch { current, .. }) => format!("rejected other {current}"),
+        Err(ChangeRejected::Invalid(_)) => "rejected invalid".into(),
+        Err(ChangeRejected::NotCaughtUp { node, .. }) => format!("rejected behind {node}"),
+        Err(ChangeRejected::NoMajority) => "rejected no-majority".into(),
+        Err(ChangeRejected::Corrupt) => "rejected corrupt".into(),
+        Err(ChangeRejected::TooFewStateCopies { .. }) => "rejected copies".into(),
     }
 }
 
@@ -90,7 +90,7 @@ fn format_rejection(rejection: &Rejection) -> String {
         Rejection::NotLeader { hint: Some(node) } => format!("not-leader {node}"),
         Rejection::NotLeader { hint: None } => "not-leader".into(),
         Rejection::Busy => "busy".into(),
-        Rejection::Transferring => "handing-over".into(),
+        Rejection::Transferring => "transferring".into(),
         Rejection::SessionExpired => "session-expired".into(),
         Rejection::SequenceGap { expected } => format!("sequence-gap {expected}"),
         Rejection::SequenceTooOld => "sequence-too-old".into(),
@@ -155,11 +155,19 @@ impl Interpreter {
                 ) {
                     Some(Ok(true)) => "done",
                     Some(Ok(false)) => "busy",
-                    _ => "refused",
+                    _ => "rejected",
                 };
                 expect_eq("answer", expected, outcome)?;
             }
-            ["go-on-alone", node, "from", prepared_generation, "keeps", retained_nodes, rejected @ ..] => {
+            [
+                "finish-recovery",
+                node,
+                "from",
+                prepared_generation,
+                "keeps",
+                retained_nodes,
+                rejected @ ..,
+            ] => {
                 match (
                     self.world.recover_alone(
                         number(node)?,
@@ -168,7 +176,7 @@ impl Interpreter {
                     ),
                     rejected,
                 ) {
-                    (Some(Ok(_)), []) | (Some(Err(_)), ["refused"]) => {}
+                    (Some(Ok(_)), []) | (Some(Err(_)), ["rejected"]) => {}
                     (other, _) => return Err(format!("unexpected result: {other:?}")),
                 }
             }
@@ -226,7 +234,7 @@ impl Interpreter {
                 self.world
                     .crash(node, number::<usize>(steps)?.min(self.world.node(node).disk.pending_count()));
             }
-            ["power-loss", damage @ ("torn" | "rotten"), victims @ ..] => {
+            ["power-loss", fault @ ("torn" | "corrupt"), victims @ ..] => {
                 self.world.checker.on_power_loss();
                 for victim in victims {
                     let (node, pattern) = victim.split_once(':').ok_or("a victim is NODE:PATTERN")?;
@@ -234,7 +242,7 @@ impl Interpreter {
                         number(node)?,
                         usize::MAX,
                         bit_pattern(pattern)?,
-                        *damage == "rotten",
+                        *fault == "corrupt",
                     );
                 }
             }
@@ -254,7 +262,7 @@ impl Interpreter {
                 self.world.snapshot(number(node)?, Index(number(covered_index)?)),
                 "the sessions as of that index are not known",
             )?,
-            ["snapshot", node, covered_index, "refused"] => ensure(
+            ["snapshot", node, covered_index, "rejected"] => ensure(
                 !self.world.snapshot(number(node)?, Index(number(covered_index)?)),
                 "the snapshot was accepted",
             )?,
@@ -296,7 +304,7 @@ impl Interpreter {
                 self.world.crash_torn(number(node)?, 1, u64::MAX, false);
             }
             ["repair", node] => self.world.poll_repairs(number(node)?),
-            ["rot", node, index] => ensure(
+            ["corrupt", node, index] => ensure(
                 self.world.corrupt_entry(number(node)?, number(index)?),
                 "there is no entry to corrupt",
             )?,
@@ -310,11 +318,11 @@ impl Interpreter {
                     "no entry from that index on needs repair",
                 )?;
             }
-            ["fetch-base", node, peer] => ensure(
+            ["fetch-snapshot-point", node, peer] => ensure(
                 self.world.fetch_snapshot_point(number(node)?, number(peer)?),
                 "no snapshot point is needed",
             )?,
-            ["rot-base", node] => {
+            ["corrupt-snapshot-point", node] => {
                 ensure(self.world.corrupt_snapshot_point(number(node)?), "there is no snapshot point")?
             }
             ["disk", node, health] => self.set_disk_health(node, health, 0)?,
@@ -328,7 +336,7 @@ impl Interpreter {
             ["pause", node] => self.world.report_pause(number(node)?),
             ["ended", node, peer] => self.world.report_process_exit(number(node)?, number(peer)?),
             ["beat", node, peer] => self.world.shard_heartbeat_with_mark(number(node)?, number(peer)?),
-            ["pledge", node, peer, time] => {
+            ["lease-promise", node, peer, time] => {
                 self.world.promise_lease(number(node)?, number(peer)?, duration(time)?);
             }
             ["beats-end", node, peer] => self.world.end_shard_heartbeats(number(node)?, number(peer)?),
@@ -357,7 +365,7 @@ impl Interpreter {
                 };
                 self.world.propose(number(node)?, payload, Some(session), None);
             }
-            ["propose", node, payload, "behind", end] => {
+            ["propose", node, payload, "at", end] => {
                 let (offset, recovery_epoch) = end
                     .split_once('@')
                     .map_or((*end, None), |(offset, recovery_epoch)| (offset, Some(recovery_epoch)));
@@ -388,12 +396,12 @@ impl Interpreter {
             }
             ["transfer", node] => _ = self.world.transfer(number(node)?, None),
             ["transfer", node, "to", to] => _ = self.world.transfer(number(node)?, Some(number(to)?)),
-            [verb @ ("read" | "ask"), node, name] => {
+            [verb @ ("read" | "read-anywhere"), node, name] => {
                 let id = self.reads.len() as u64 + 1;
                 self.reads.insert((*name).into(), id);
                 let node = number(node)?;
                 let result = match *verb {
-                    "ask" => self.world.read_anywhere(node, id),
+                    "read-anywhere" => self.world.read_anywhere(node, id),
                     _ => self.world.read(node, id),
                 };
                 if let Some(Err(rejected)) = result {
@@ -410,7 +418,7 @@ impl Interpreter {
     fn set_disk_health(&mut self, node: &str, health: &str, oldest_write_age_ms: u64) -> LineResult {
         let health = match health {
             "steady" => DiskHealth::Steady,
-            "behind" => DiskHealth::Deprioritized,
+            "deprioritized" => DiskHealth::Deprioritized,
             "stalled" => DiskHealth::Stalled,
             _ => return Err(format!("{health:?} is not a disk health state")),
         };
@@ -453,7 +461,7 @@ impl Interpreter {
             }
             ["read", name, outcome @ ..] => {
                 let found = match (self.rejected_reads.get(*name), self.reads.get(*name)) {
-                    (Some(rejected), _) => format!("refused {}", format_rejection(rejected)),
+                    (Some(rejected), _) => format!("rejected {}", format_rejection(rejected)),
                     (None, Some(id)) => match self.world.reads.get(id).and_then(|(_, outcome)| *outcome) {
                         None => "waiting".into(),
                         Some(ReadOutcome::At(index)) => format!("at {index}"),
@@ -472,7 +480,7 @@ impl Interpreter {
                     Some(Outcome::Waiting) => "waiting".into(),
                     Some(Outcome::Acked(index)) => format!("acked {index}"),
                     Some(Outcome::Unknown) => "unknown".into(),
-                    Some(Outcome::Rejected(rejected)) => format!("refused {}", format_rejection(rejected)),
+                    Some(Outcome::Rejected(rejected)) => format!("rejected {}", format_rejection(rejected)),
                 };
                 expect_eq("outcome", &outcome.join(" "), &found)
             }
@@ -494,8 +502,8 @@ impl Interpreter {
             "quiet" => replica.is_quiet(),
             "leased" => replica.lease().and_then(|lease| lease.read_index(self.world.now)).is_some(),
             "fresh" => replica.fresh_since(self.world.clock(id)).is_some(),
-            "vouched" => replica.status().quiesced,
-            "barred" => replica.status().excluded,
+            "quiesced" => replica.status().quiesced,
+            "excluded" => replica.status().excluded,
             _ => return None,
         })
     }
@@ -528,7 +536,7 @@ impl Interpreter {
             ["added", expected] => {
                 expect_eq("entry that added the replica", expected, node.replica().member().added_at.index)
             }
-            ["damaged", expected] => expect_eq("damaged", expected, node.replica().log().corrupt_entries()),
+            ["corrupt", expected] => expect_eq("corrupt", expected, node.replica().log().corrupt_entries()),
             ["suspect", expected] => expect_eq("suspect", expected, node.replica().log().suspect_entries()),
             ["applied", expected] => expect_eq(
                 "applied",
@@ -551,7 +559,7 @@ impl Interpreter {
             ),
             ["log-start", expected] => expect_eq("log-start", expected, node.replica().log_start()),
             ["snapshot", expected] => expect_eq("snapshot", expected, node.replica().log().snapshot().index),
-            [property @ ("short" | "lost"), peers @ ..] => {
+            [property @ ("needs-snapshot" | "lost"), peers @ ..] => {
                 let followers = node.replica().followers();
                 let found = followers
                     .filter(|peer| if *property == "lost" { peer.lost_entries } else { peer.needs_snapshot });

@@ -245,7 +245,7 @@ impl Scenario {
                 };
                 let has_lease = dice.percent(50);
                 let line = |peer: &u64| match has_lease {
-                    true => format!("pledge {leader} {peer} 100ms"),
+                    true => format!("lease-promise {leader} {peer} 100ms"),
                     false => format!("beat {leader} {peer}"),
                 };
                 group.iter().filter(follows).map(line).collect()
@@ -272,18 +272,22 @@ impl Scenario {
             Kind::Hints if dice.percent(50) => vec!["hints none".to_owned()],
             Kind::Hints => vec![format!("hints {node} {}", dice.pick(&["none", "all"]))],
             Kind::Checkpoint => vec![format!("checkpoint {node}")],
-            Kind::DiskHealth => vec![format!("disk {node} {}", dice.pick(&["steady", "behind", "stalled"]))],
-            Kind::Corrupt if dice.percent(20) => vec![format!("rot-base {}", self.unreliable_node)],
+            Kind::DiskHealth => {
+                vec![format!("disk {node} {}", dice.pick(&["steady", "deprioritized", "stalled"]))]
+            }
+            Kind::Corrupt if dice.percent(20) => {
+                vec![format!("corrupt-snapshot-point {}", self.unreliable_node)]
+            }
             Kind::Corrupt => {
                 let length = world.node(self.unreliable_node).disk.durable.len() as u64;
-                vec![format!("rot {} {}", self.unreliable_node, 1 + dice.below(length))]
+                vec![format!("corrupt {} {}", self.unreliable_node, 1 + dice.below(length))]
             }
             Kind::CorruptAnywhere => {
                 let index = (world.node(node).disk.durable.len() as u64).saturating_sub(dice.below(5)).max(1);
                 let chance = dice.pick(&[30, 100]);
                 dice.subset(&self.nodes, chance)
                     .iter()
-                    .map(|victim| format!("rot {victim} {index}"))
+                    .map(|victim| format!("corrupt {victim} {index}"))
                     .collect()
             }
             Kind::LoseState if world.kind.has_state_machine() && self.nodes.len() > 1 => {
@@ -314,7 +318,7 @@ impl Scenario {
                 let others = group.iter().filter(|other| **other != peer && group.contains(&peer));
                 others.map(|other| format!("fetch-snapshot {other} {peer}")).collect()
             }
-            Kind::Read => vec![format!("ask {node} {}", self.next_name())],
+            Kind::Read => vec![format!("read-anywhere {node} {}", self.next_name())],
             Kind::Recover if dice.percent(30) => {
                 vec![format!("recover among {}", join(&dice.subset(&self.nodes, 45), " "))]
             }
@@ -343,7 +347,7 @@ impl Scenario {
         let patterns =
             victims.iter().map(|victim| format!("{victim}:{}", dice.pick(&["x", "x", "x.", ".x", "."])));
         let patterns = Vec::from_iter(patterns).join(" ");
-        lines.push(format!("power-loss {} {patterns}", if is_rotten { "rotten" } else { "torn" }));
+        lines.push(format!("power-loss {} {patterns}", if is_rotten { "corrupt" } else { "torn" }));
         lines.push("drop-all".to_owned());
         lines.extend(dice.subset(&victims, 85).iter().map(|victim| format!("start {victim}")));
         lines

@@ -237,7 +237,7 @@ impl World {
             self.input(id, &[], |replica, clock, effects| replica.transfer(clock, to.map(NodeId), effects))?;
         self.transfer_outcome = match &result {
             Ok(to) => format!("to {to}"),
-            Err(reason) => format!("refused {}", show_transfer_error(reason)),
+            Err(reason) => format!("rejected {}", show_transfer_error(reason)),
         };
         Some(result)
     }

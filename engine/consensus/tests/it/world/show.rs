@@ -1,7 +1,7 @@
 //! Formats messages as text, in the form that the transcripts (the scripted scenarios in `tests/testdata`) expect.
 //!
-//! `g3` is generation 3, `7@3` is the entry at index 7 of generation 3, and `high` is the high-water mark. `base A told
-//! B` is a snapshot point at which the log starts after the entry A, and whose metadata covers the entries up to B.
+//! `g3` is generation 3, `7@3` is the entry at index 7 of generation 3, and `high` is the high-water mark. In
+//! `snapshot-point A covers B`, the log starts after the entry A, and the metadata covers the entries up to B.
 
 use super::disk::{StoredEntry, show_configuration};
 use super::{Body, Packet};
@@ -26,7 +26,7 @@ pub fn show_transfer_error(reason: &TransferError) -> String {
         TransferError::Behind { node, entries } => format!("behind {node} {entries}"),
         TransferError::TooSlow(node) => format!("too-slow {node}"),
         TransferError::TimedOut(node) => format!("timed-out {node}"),
-        TransferError::Rejected(node) => format!("refused {node}"),
+        TransferError::Rejected(node) => format!("rejected {node}"),
         TransferError::Disconnected(node) => format!("lost {node}"),
     }
 }
@@ -59,7 +59,7 @@ pub fn show(packet: &Packet) -> String {
                 };
                 let members = snapshot_point.configuration().map_or("unknown".to_owned(), show_configuration);
                 format!(
-                    "base g{generation} {} told {} of {members}",
+                    "snapshot-point g{generation} {} covers {} of {members}",
                     position(snapshot_point.start()),
                     position(snapshot_point.covered_to())
                 )
@@ -77,22 +77,22 @@ pub fn show(packet: &Packet) -> String {
                 format!("read-index-reply {number} g{generation} at {index}")
             }
             ImmediateMessage::TransferLeadership { generation, transfer: 0 } => {
-                format!("hand-over g{generation}")
+                format!("transfer-leadership g{generation}")
             }
             ImmediateMessage::TransferLeadership { generation, transfer } => {
-                format!("hand-over g{generation} transfer {transfer}")
+                format!("transfer-leadership g{generation} transfer {transfer}")
             }
             ImmediateMessage::TransferRejected { generation, transfer } => {
-                format!("hand-over-refused g{generation} transfer {transfer}")
+                format!("transfer-rejected g{generation} transfer {transfer}")
             }
         },
         Body::Repair(message) => match message {
-            RepairMessage::FetchSnapshotPoint { removed } => format!("fetch-base {removed}"),
+            RepairMessage::FetchSnapshotPoint { removed } => format!("fetch-snapshot-point {removed}"),
             RepairMessage::SnapshotPoint => {
                 let snapshot_point =
                     packet.snapshot_point.as_ref().expect("the packet carries the snapshot point");
                 format!(
-                    "base {} told {}",
+                    "snapshot-point {} covers {}",
                     position(snapshot_point.start()),
                     position(snapshot_point.covered_to())
                 )
@@ -108,14 +108,14 @@ pub fn show(packet: &Packet) -> String {
                 let suffix = match reason {
                     MissingReason::Absent => "",
                     MissingReason::Torn => " torn",
-                    MissingReason::Unusable => " damaged",
+                    MissingReason::Unusable => " corrupt",
                 };
                 format!("missing {}{suffix} g{durable_generation}", position(*entry))
             }
         },
         Body::Raft(Message::Asserting(message)) => match message {
             AssertingMessage::Vote { generation, last, by_transfer } => {
-                let transfer_suffix = if *by_transfer { " handed-over" } else { "" };
+                let transfer_suffix = if *by_transfer { " by-transfer" } else { "" };
                 format!("vote g{generation} last {}{transfer_suffix}", position(*last))
             }
             AssertingMessage::VoteReply { generation, granted, .. } => {
@@ -125,13 +125,13 @@ pub fn show(packet: &Packet) -> String {
                 format!("append-reply g{generation} matched {matched}")
             }
             AssertingMessage::AppendRejected { generation, prev, hint, corrupt, .. } => {
-                let reason = if *corrupt { " damaged" } else { "" };
-                format!("append-refused g{generation} prev {prev} hint {}{reason}", position(*hint))
+                let reason = if *corrupt { " corrupt" } else { "" };
+                format!("append-rejected g{generation} prev {prev} hint {}{reason}", position(*hint))
             }
             AssertingMessage::HeartbeatReply { generation, matched, disk, .. } => {
                 let health = match disk.health {
                     DiskHealth::Steady => "",
-                    DiskHealth::Deprioritized => " behind",
+                    DiskHealth::Deprioritized => " deprioritized",
                     DiskHealth::Stalled => " stalled",
                 };
                 format!("heartbeat-reply g{generation} matched {matched}{health}")
