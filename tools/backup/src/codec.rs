@@ -75,14 +75,11 @@ impl Identities {
         self.0.is_empty()
     }
 
-    /// Decrypts and decompresses the `bytes` of `file`, as far as the file's name says that this is necessary.
-    pub(crate) fn decode(&self, file: &BackupFile, bytes: Bytes) -> Result<Bytes, DecodeError> {
-        if !file.is_compressed() {
-            return Ok(bytes);
-        }
-        let mut frame: Box<dyn Read> = Box::new(&bytes[..]);
+    /// Decompresses the `bytes` of `file`, after decrypting them if the file's name says that they are encrypted.
+    pub(crate) fn decode(&self, file: &BackupFile, bytes: &[u8]) -> Result<Bytes, DecodeError> {
+        let mut frame: Box<dyn Read> = Box::new(bytes);
         if file.is_encrypted() {
-            frame = match encryption::decrypt(&bytes, &self.0) {
+            frame = match encryption::decrypt(bytes, &self.0) {
                 Ok(decrypted) => decrypted.ok_or(DecodeError::NoKey)?,
                 Err(_) => return Err(DecodeError::Malformed),
             };

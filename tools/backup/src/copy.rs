@@ -93,10 +93,8 @@ impl<'a> PartitionCopy<'a> {
             if copy.link_before(last_backup.bounds.end) == last_backup.last
                 && last_backup.last != Link::default()
             {
-                copy.saved.state = last_backup
-                    .state
-                    .clone()
-                    .filter(|it| it.chunk_files.iter().all(|file| files.contains(file)));
+                copy.saved.state =
+                    last_backup.state.clone().filter(|it| it.chunks.iter().all(|file| files.contains(file)));
             }
             // The last backup's final entry may have been trimmed by now, so take its link from that backup's manifest.
             // Only a point-in-time restore follows this link.
@@ -196,7 +194,7 @@ impl<'a> PartitionCopy<'a> {
         };
         self.saved.state = match remote.retry_snapshot(copy_snapshot).await {
             // Every chunk of a snapshot carries the same offset: the end of the records that the snapshot covers.
-            Ok((ends, files)) => Some(SavedState { end: ends[0], chunk_files: files }),
+            Ok((ends, files)) => Some(SavedState { end: ends[0], chunks: files }),
             Err(error) if !error.is_invalid(InvalidReason::NoStateMachine) => return Err(error),
             Err(_) if has_state_machine => {
                 let reason = "has a state machine that its leader does not run: run the backup again";

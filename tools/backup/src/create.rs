@@ -70,7 +70,7 @@ pub struct BackupOutcome {
     /// The total size of the files that this call wrote, excluding the manifest.
     pub new_bytes: u64,
     /// The logs that are not in the backup, because they were skipped or were being created, deleted or restored.
-    pub left_out: Vec<String>,
+    pub skipped_logs: Vec<String>,
     /// The ranges of records that were removed since the last backup, and are therefore in no backup.
     pub gaps: Vec<Gap>,
     /// Warnings for the operator.
@@ -222,7 +222,7 @@ impl BackupAttempt<'_> {
             .run_step(COPIES_MAX, async |copy| copy.copy_state(has_state_machine(copy.remote.id)).await)
             .await?;
         // The time by which everything except the end offsets had been read.
-        let fixed_ms = self.nodes.now_ms();
+        let metadata_read_ms = self.nodes.now_ms();
         let read_end = async |copy: &mut PartitionCopy<'_>| {
             copy.read_end().await?;
             if !copy.has_missing_records() {
@@ -233,8 +233,8 @@ impl BackupAttempt<'_> {
         self.copies.run_step(REQUESTS_MAX, read_end).await?;
         self.copies.run_step(COPIES_MAX, async |copy| copy.copy_records(holds).await).await?;
 
-        let (logs, left_out) = self.saved_logs(&core, &cluster);
-        let kind = match left_out.iter().any(|name| self.options.skip.contains(name)) {
+        let (logs, skipped_logs) = self.saved_logs(&core, &cluster);
+        let kind = match skipped_logs.iter().any(|name| self.options.skip.contains(name)) {
             _ if self.options.stale => BackupKind::Stale,
             true => BackupKind::Partial,
             false => BackupKind::Complete,
@@ -245,14 +245,14 @@ impl BackupAttempt<'_> {
             after_prune: 0,
             kind,
             keys: self.save_core(&core, &cluster).await?,
-            has_users: core.map().access().users().iter().next().is_some(),
             cluster,
             cluster_name: self.nodes.cluster_name(),
             began_ms,
-            fixed_ms,
+            metadata_read_ms,
             recipients: self.uploader.public_keys(),
             recovery_epoch: snapshot_header.generation.recovery_epoch(),
             logs,
+            is_version_0_3: false,
         };
         if !publish(&mut self.history, &mut manifest).await? {
             return Ok(None);
@@ -288,11 +288,12 @@ impl BackupAttempt<'_> {
   _ => {}
  }
         }
-        Ok(Some(BackupOutcome { summary, new_bytes, left_out, gaps, warnings: self.warnings }))
+        Ok(Some(BackupOutcome { summary, new_bytes, skipped_logs, gaps, warnings: self.warnings }))
     }
 
     /// Checks that the destination can accept this backup, and reads the earlier manifests.
     async fn read_destination(&mut self, cluster: &str) -> Result<()> {
+        self.history.check_writable()?;
         let store = self.history.store;
         let reject =
             |reason: String| Err(Error::Rejected(format!("{} contains {reason}", store.destination())));
@@ -394,7 +395,7 @@ impl BackupAttempt<'_> {
 
     /// Returns the logs that were copied, and the names of the logs that were left out.
     fn saved_logs(&self, core: &Core, cluster: &str) -> (Vec<SavedLog>, Vec<String>) {
-        let (mut logs, mut left_out) = (Vec::new(), Vec::new());
+        let (mut logs, mut skipped_logs) = (Vec::new(), Vec::new());
         for log @ &LogInfo { owner, replicas, settings, .. } in core.map().logs() {
             // Partitions that were created too late to be copied are cut off. A partition of a deleted log yields
             // `None`, which leaves the entire log out.
@@ -419,10 +420,10 @@ impl BackupAttempt<'_> {
                     properties: log.properties.clone(),
                     partitions,
                 }),
-                None => left_out.push(log.name.clone()),
+                None => skipped_logs.push(log.name.clone()),
             }
         }
-        (logs, left_out)
+        (logs, skipped_logs)
     }
 
     /// Writes the file with the accounts, the users, and the metadata keys that are not attached to a lease. If the
@@ -504,7 +505,7 @@ async fn publish(history: &mut BackupHistory<'_>, manifest: &mut Manifest) -> Re
             return Err(Error::Rejected(
                 "the nodes returned inconsistent responses: run the backup again".into(),
             ));
-        } else if history.append(manifest.format(), manifest).await? {
+        } else if history.append(manifest).await? {
             return Ok(true);
         }
         // Another backup or a prune took the number, and `history` now includes it. After a prune, try the next number,

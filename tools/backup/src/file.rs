@@ -48,25 +48,20 @@ impl BackupFile {
         self.0.ends_with(".lz4.age")
     }
 
-    /// Whether the file is compressed. Files written by version 0.1 are not.
-    pub(crate) fn is_compressed(&self) -> bool {
-        self.is_encrypted() || self.0.ends_with(".lz4")
-    }
-
     /// The size of the file according to its name.
     pub(crate) fn bytes(&self) -> u64 {
         self.name_field(1, 10).unwrap_or(0).min(FILE_BYTES_MAX)
     }
 
-    /// The size of the decoded content according to the file's name. For an uncompressed file, this is the file's size.
+    /// The size of the decoded content according to the file's name.
     pub(crate) fn content_bytes(&self) -> u64 {
-        self.name_field(1 + usize::from(self.is_compressed()), 10).unwrap_or(0).min(FILE_BYTES_MAX)
+        self.name_field(2, 10).unwrap_or(0).min(FILE_BYTES_MAX)
     }
 
     /// The number that the backup which wrote this file expected to get; see [`Self::new`]. Returns `None` if the name
-    /// is not in this version's format.
+    /// is not that of a backup file.
     pub(crate) fn tentative_number(&self) -> Option<u64> {
-        self.name_field(4, 10).filter(|_| self.is_compressed())
+        self.name_field(4, 10).filter(|_| self.is_encrypted() || self.0.ends_with(".lz4"))
     }
 
     /// Whether `bytes` has the length and checksum that the name records.
@@ -177,8 +172,7 @@ impl Chunk {
         format!("{dir}/records-{start}-{end}-{recovery_epoch}-{time}-{}-{}", previous_link.0, last_link.0)
     }
 
-    /// Parses a file's name. Returns `None` if the file is not a chunk. In files written by version 0.1, the links are
-    /// meaningless.
+    /// Parses a file's name. Returns `None` if the file is not a chunk.
     pub(crate) fn parse(file: &BackupFile) -> Option<Chunk> {
         let mut fields = file.0.rsplit_once("/records-")?.1.split('-');
         let mut next_field = || fields.next()?.parse().ok();

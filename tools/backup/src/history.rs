@@ -12,16 +12,14 @@
 
 use crate::file::BackupFile;
 use crate::manifest::Manifest;
-use crate::{ATTEMPTS_MAX, Error, Result, Store};
+use crate::{ATTEMPTS_MAX, Error, Result, Store, version_0_3};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tidelog_types::checksum;
 
-/// The newest format of an entry.
-const FORMAT_MAX: u32 = 3;
-/// The format of a prune entry, which has not changed since version 0.2.
-pub(crate) const PRUNE_FORMAT: u32 = 2;
+/// The format of the entries that this version writes.
+const FORMAT: u32 = 4;
 const ENTRIES_DIR: &str = "backups";
 /// After each entry, an empty *receipt* file is written to this directory, so that the loss of the newest entry is
 /// detected.
@@ -43,9 +41,35 @@ pub(crate) struct PruneEntry {
     pub(crate) condemned: BTreeSet<u64>,
 }
 
-enum Entry {
+/// The content of an entry file.
+pub(crate) enum Entry {
     Backup(Manifest),
     Prune(PruneEntry),
+    /// A backup in a format that is too old to be read.
+    TooOld,
+}
+
+impl Entry {
+    /// Decodes the second line of an entry file. Returns `None` if it is neither a manifest nor a prune.
+    fn decode(format: u32, body: &[u8]) -> Option<Entry> {
+        if format == FORMAT {
+            let manifest = serde_json::from_slice(body).map(Entry::Backup);
+            manifest.or_else(|_| serde_json::from_slice(body).map(Entry::Prune)).ok()
+        } else if version_0_3::FORMATS.contains(&format) {
+            version_0_3::decode_entry(body)
+        } else {
+            Some(Entry::TooOld)
+        }
+    }
+
+    /// Whether the entry is consistent in itself, and with the `number` in its path.
+    fn is_valid(&self, number: u64) -> bool {
+        match self {
+            Entry::Backup(manifest) => manifest.number == number && manifest.is_valid(),
+            Entry::Prune(prune) => prune.number == number && prune.kept.last() < Some(&number),
+            Entry::TooOld => true,
+        }
+    }
 }
 
 /// The backups and the last prune of a destination, as of its newest entry.
@@ -59,6 +83,8 @@ pub(crate) struct BackupHistory<'a> {
     pub(crate) backups: BTreeSet<u64>,
     /// The cluster of the newest entry that can be read.
     pub(crate) cluster: Option<String>,
+    /// Whether an earlier version wrote that entry.
+    has_earlier_format: bool,
 }
 
 impl<'a> BackupHistory<'a> {
@@ -84,20 +110,26 @@ impl<'a> BackupHistory<'a> {
         listing: [BTreeSet<u64>; 2],
     ) -> Result<(BackupHistory<'a>, bool)> {
         let (mut prune, mut cluster, mut is_intact) = (PruneEntry::default(), None, true);
+        let mut has_earlier_format = false;
         let [entry_numbers, receipt_numbers] = &listing;
         let written_numbers = entry_numbers | receipt_numbers;
         // Find the newest readable entry. It is either the last prune, or a backup that has the number of that prune.
         for &number in written_numbers.iter().rev() {
-            match Error::catch_corruption(read_entry(store, number).await)? {
-                Ok(Entry::Prune(prune_entry)) => {
+            let Ok((format, entry)) = Error::catch_corruption(read_entry(store, number).await)? else {
+                is_intact = false;
+                continue;
+            };
+            has_earlier_format = format < FORMAT;
+            match entry {
+                Entry::Prune(prune_entry) => {
                     (cluster, prune) = (Some(prune_entry.cluster.clone()), prune_entry)
                 }
-                Ok(Entry::Backup(Manifest { after_prune: 0, cluster: entry_cluster, .. })) => {
+                Entry::Backup(Manifest { after_prune: 0, cluster: entry_cluster, .. }) => {
                     cluster = Some(entry_cluster)
                 }
-                Ok(Entry::Backup(Manifest { after_prune: prune_number, cluster: entry_cluster, .. })) => {
+                Entry::Backup(Manifest { after_prune: prune_number, cluster: entry_cluster, .. }) => {
                     cluster = Some(entry_cluster);
-                    if let Ok(Entry::Prune(prune_entry)) =
+                    if let Ok((_, Entry::Prune(prune_entry))) =
                         Error::catch_corruption(read_entry(store, prune_number).await)?
                     {
                         prune = prune_entry;
@@ -109,11 +141,9 @@ impl<'a> BackupHistory<'a> {
                         (prune, is_intact) = (PruneEntry { number: prune_number, kept, ..prune }, false);
                     }
                 }
-                Err(_) => is_intact = false,
+                Entry::TooOld => {}
             }
-            if cluster.is_some() {
-                break;
-            }
+            break;
         }
         // Every number after the last prune is a backup, including numbers whose entry and receipt are both lost.
         let (mut backups, mut previous_number) = (prune.kept.clone(), prune.number);
@@ -121,7 +151,15 @@ impl<'a> BackupHistory<'a> {
             backups.extend(number.saturating_sub(MISSING_ENTRIES_MAX).max(previous_number + 1)..=number);
             previous_number = number;
         }
-        Ok((BackupHistory { store, listing, last_prune: prune, backups, cluster }, is_intact))
+        Ok((
+            BackupHistory { store, listing, last_prune: prune, backups, cluster, has_earlier_format },
+            is_intact,
+        ))
+    }
+
+    /// Fails if the destination belongs to an earlier version, so that this version must not add or delete backups.
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        if self.has_earlier_format { Err(version_0_3::read_only_error(self.store)) } else { Ok(()) }
     }
 
     /// The number of the next entry.
@@ -142,15 +180,18 @@ impl<'a> BackupHistory<'a> {
         Err(Error::Rejected(format!("{} has no backup{advice}", self.store.destination())))
     }
 
-    /// Reads the manifest of a backup. The inner error means that the manifest is missing or corrupt.
+    /// Reads the manifest of a backup. The inner error means that the manifest is missing, corrupt or too old.
     pub(crate) async fn manifest(&self, number: u64) -> Result<Result<Manifest>> {
-        Ok(Error::catch_corruption(read_entry(self.store, number).await)?.and_then(|entry| match entry {
-            Entry::Backup(manifest) if self.cluster.as_ref() == Some(&manifest.cluster) => Ok(manifest),
-            // The entry is a prune, or belongs to another cluster.
-            _ => Err(self
-                .store
-                .corruption_error(&entry_path(number), "is not a backup manifest of this cluster")),
-        }))
+        Ok(Error::catch_corruption(read_entry(self.store, number).await)?.and_then(
+            |(_, entry)| match entry {
+                Entry::Backup(manifest) if self.cluster.as_ref() == Some(&manifest.cluster) => Ok(manifest),
+                Entry::TooOld => Err(version_0_3::too_old_error(self.store, number)),
+                // The entry is a prune, or belongs to another cluster.
+                _ => Err(self
+                    .store
+                    .corruption_error(&entry_path(number), "is not a backup manifest of this cluster")),
+            },
+        ))
     }
 
     /// Lists a directory. Returns the files that a backup may use, and the files that have the wrong size or are marked
@@ -180,11 +221,11 @@ impl<'a> BackupHistory<'a> {
 
     /// Writes the next entry, and reads the history again. Returns whether the entry took effect, which it does not if
     /// another writer got its number first.
-    pub(crate) async fn append(&mut self, format: u32, entry: &impl Serialize) -> Result<bool> {
+    pub(crate) async fn append(&mut self, entry: &impl Serialize) -> Result<bool> {
         let (store, number) = (self.store, self.next_number());
         let body =
             serde_json::to_string(entry).expect("an entry contains only numbers, strings and lists") + "\n";
-        let bytes = Bytes::from(header_line(format, body.as_bytes()) + &body);
+        let bytes = Bytes::from(header_line(FORMAT, body.as_bytes()) + &body);
         if bytes.len() as u64 > ENTRY_BYTES_MAX {
             return Err(store.corruption_error(&entry_path(number), "would exceed the maximum size"));
         }
@@ -223,22 +264,17 @@ fn header_line(format: u32, body: &[u8]) -> String {
     format!("{{\"format\":{format},\"crc32c\":\"{:08x}\"}}\n", checksum(body))
 }
 
-async fn read_entry(store: &Store, number: u64) -> Result<Entry> {
+/// Reads an entry, and returns it with its format.
+async fn read_entry(store: &Store, number: u64) -> Result<(u32, Entry)> {
     let path = entry_path(number);
     let bytes = store.read(&path, ENTRY_BYTES_MAX).await?;
     let (first_line, body) =
         bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1));
-    if !(1..=FORMAT_MAX).any(|format| first_line == header_line(format, body).as_bytes()) {
+    let Some(format) = (1..=FORMAT).find(|format| first_line == header_line(*format, body).as_bytes()) else {
         return Err(store.corruption_error(&path, "is corrupt, or was written by a newer version of Tidelog"));
-    }
-    let parse_prune = || {
-        let is_valid = |it: &PruneEntry| it.number == number && it.kept.last() < Some(&number);
-        serde_json::from_slice(body).ok().filter(is_valid).map(Entry::Prune)
     };
-    let manifest =
-        serde_json::from_slice(body).ok().filter(|it: &Manifest| it.number == number && it.is_valid());
-    manifest
-        .map(Entry::Backup)
-        .or_else(parse_prune)
-        .ok_or_else(|| store.corruption_error(&path, "has invalid or inconsistent contents"))
+    match Entry::decode(format, body) {
+        Some(entry) if entry.is_valid(number) => Ok((format, entry)),
+        _ => Err(store.corruption_error(&path, "has invalid or inconsistent contents")),
+    }
 }

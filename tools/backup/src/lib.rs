@@ -10,6 +10,7 @@
 //! | `carried`, `uploader` | copying the records that have survived compaction; writing files at a limited rate |
 //! | `inventory`, `prune` | listing and verifying backups; removing them |
 //! | `plan`, `preflight`, `restore` | the records that are restored; the checks before any change; the import |
+//! | `version_0_3` | reading the backups of version 0.3 |
 //!
 //! - **Guarantees.** A backup exists only once all of its files do, and a restore changes nothing until it has verified
 //!   those files. Every operation can be killed at any point, and resumes when it is run again.
@@ -43,6 +44,7 @@ mod requirements;
 mod restore;
 mod store;
 mod uploader;
+mod version_0_3;
 
 pub use codec::{Identities, Recipient};
 pub use create::{BackupOptions, BackupOutcome, create};

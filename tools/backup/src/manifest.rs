@@ -1,5 +1,4 @@
-//! The manifest, which describes one backup. `docs/internals/formats/backup.md` specifies the format. Fields with a
-//! serde default are absent from manifests written by version 0.1.
+//! The manifest, which describes one backup. `docs/internals/formats/backup.md` specifies the format.
 //!
 //! A partition's records are stored in *chunks*: files whose names chain each chunk to the one before it. The manifest
 //! identifies only the end of each chain, so its size does not depend on the number of chunks or of earlier backups.
@@ -9,8 +8,8 @@
 //! such as a device or a role.
 
 use crate::chain::Tip;
-use crate::file::{BackupFile, Chunk, Link, SetFile};
-use crate::{Result, Store};
+use crate::file::{BackupFile, Link, SetFile};
+use crate::{Result, Store, version_0_3};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{Account, DecoyKey, Properties, Verifier};
@@ -46,9 +45,7 @@ pub(crate) struct Manifest {
     /// The backup's number within its destination.
     pub(crate) number: u64,
     /// The number of the last prune (removal of old backups) before this backup, or 0 if there was none.
-    #[serde(default)]
     pub(crate) after_prune: u64,
-    #[serde(default)]
     pub(crate) kind: BackupKind,
     /// The tag (short id) of the cluster, in hexadecimal.
     pub(crate) cluster: String,
@@ -56,20 +53,17 @@ pub(crate) struct Manifest {
     /// The cluster time at which the backup began, in milliseconds since the Unix epoch.
     pub(crate) began_ms: u64,
     /// The time by which everything except the partitions' end offsets had been read.
-    #[serde(default)]
-    pub(crate) fixed_ms: u64,
+    pub(crate) metadata_read_ms: u64,
     /// The public keys for which the files are encrypted, sorted.
-    #[serde(default)]
     pub(crate) recipients: Vec<String>,
     /// The recovery epoch of the consistent core.
-    #[serde(rename = "era")]
     pub(crate) recovery_epoch: RecoveryEpoch,
     /// The file that contains the [`SavedCore`].
     pub(crate) keys: BackupFile,
-    /// Whether that file has users.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) has_users: bool,
     pub(crate) logs: Vec<SavedLog>,
+    /// Whether [`version_0_3`] has converted this manifest, and must also decode the file `keys`.
+    #[serde(skip)]
+    pub(crate) is_version_0_3: bool,
 }
 
 /// The saved state of the consistent core: the metadata keys that are not attached to a lease, each with its value and
@@ -78,8 +72,6 @@ pub(crate) struct Manifest {
 pub(crate) struct SavedCore {
     pub(crate) keys: BTreeMap<Vec<u8>, (Vec<u8>, PrincipalId)>,
     pub(crate) accounts: Vec<Account>,
-    /// Follows the other fields only if there are users, so that the file is otherwise the same as in version 0.2.
-    #[serde(skip)]
     pub(crate) users: SavedUsers,
 }
 
@@ -91,26 +83,13 @@ pub(crate) struct SavedUsers {
 
 impl SavedCore {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let encoded = if self.users.verifiers.is_empty() {
-            postcard::to_allocvec(self)
-        } else {
-            postcard::to_allocvec(&(self, &self.users))
-        };
-        encoded.expect("serializing into a vector cannot fail")
-    }
-
-    fn decode(content: &[u8]) -> postcard::Result<SavedCore> {
-        Ok(match postcard::take_from_bytes(content)? {
-            (core, []) => core,
-            (core, users) => SavedCore { users: postcard::from_bytes(users)?, ..core },
-        })
+        postcard::to_allocvec(self).expect("serializing into a vector cannot fail")
     }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedLog {
     pub(crate) name: String,
-    #[serde(default)]
     pub(crate) owner: PrincipalId,
     pub(crate) replicas: u32,
     pub(crate) settings: LogSettings,
@@ -129,10 +108,8 @@ pub(crate) struct SavedPartition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) carried: Option<SavedSet>,
     /// The link (fingerprint) of the last data entry.
-    #[serde(default)]
     pub(crate) last: Link,
     /// The total size of the chain of chunks that leads to the last entry.
-    #[serde(default)]
     pub(crate) chain_bytes: u64,
     /// The highest fencing token of each resource, including that of the partition's exclusive writer.
     pub(crate) tokens: Vec<Fence>,
@@ -141,19 +118,11 @@ pub(crate) struct SavedPartition {
     /// The fencing token of each cursor that has one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) cursor_tokens: BTreeMap<CursorName, u64>,
-    /// Only in manifests of version 0.1, which list the chunks instead of chaining them by name.
-    #[serde(default, skip_serializing)]
-    pub(crate) chunks: Vec<ListedChunk>,
     /// The snapshot of the partition's state machine, if it has one.
     pub(crate) state: Option<SavedState>,
     /// Whether a stale backup found no replica, and therefore saved the partition as empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lost: bool,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct ListedChunk {
-    file: BackupFile,
 }
 
 /// The carried set of a compacted log: the entries with the records that have survived its last round of compaction.
@@ -192,8 +161,7 @@ pub(crate) struct SavedState {
     /// The offset after the last record that the snapshot covers.
     pub(crate) end: Offset,
     /// The files that contain the snapshot's chunks, in order.
-    #[serde(rename = "pieces")]
-    pub(crate) chunk_files: Vec<BackupFile>,
+    pub(crate) chunks: Vec<BackupFile>,
 }
 
 /// The summary of a backup.
@@ -223,7 +191,7 @@ impl Manifest {
     /// The earliest time for which this backup can serve as the base of a point-in-time restore, that is, provide the
     /// start offsets, cursors and keys. All of those had been read by then.
     pub(crate) fn ended_ms(&self) -> u64 {
-        self.fixed_ms.max(self.began_ms)
+        self.metadata_read_ms.max(self.began_ms)
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = &SavedPartition> {
@@ -235,15 +203,6 @@ impl Manifest {
         self.logs
             .iter()
             .flat_map(|log| (0..).zip(&log.partitions).map(|(number, it)| (&*log.name, number, it)))
-    }
-
-    /// The oldest format that can describe this backup. Version 0.2 would restore neither a carried set nor users.
-    pub(crate) fn format(&self) -> u32 {
-        if self.has_users || self.partitions().any(|it| it.carried.is_some()) { 3 } else { 2 }
-    }
-
-    pub(crate) fn is_version_0_1(&self) -> bool {
-        !self.keys.is_compressed()
     }
 
     pub(crate) fn summary(&self) -> Summary {
@@ -287,17 +246,12 @@ impl Manifest {
     /// Reads and decodes the file with the metadata keys, accounts and users.
     pub(crate) async fn read_core(&self, store: &Store) -> Result<SavedCore> {
         let content = store.read_content(&self.keys).await?;
-        // Version 0.1 saved neither the owners of keys nor accounts.
-        let without_owners = |keys: Vec<_>| SavedCore {
-            keys: keys.into_iter().map(|(key, value)| (key, (value, PrincipalId::NONE))).collect(),
-            ..SavedCore::default()
-        };
-        let core = if self.is_version_0_1() {
-            postcard::from_bytes(&content).map(without_owners)
+        let core = if self.is_version_0_3 {
+            version_0_3::decode_core(&content)
         } else {
-            SavedCore::decode(&content)
+            postcard::from_bytes(&content).ok()
         };
-        core.map_err(|_| store.corruption_error(&self.keys.0, "is not a valid list of metadata keys"))
+        core.ok_or_else(|| store.corruption_error(&self.keys.0, "is not a valid list of metadata keys"))
     }
 }
 
@@ -317,31 +271,18 @@ impl SavedPartition {
         (self.bounds.end, self.last)
     }
 
-    /// The chunks that the manifest lists explicitly, which only manifests of version 0.1 do.
-    pub(crate) fn listed_chunks(&self) -> Vec<Chunk> {
-        self.chunks.iter().filter_map(|it| Chunk::parse(&it.file)).collect()
-    }
-
     /// The files whose paths appear in the manifest.
     pub(crate) fn listed_files(&self) -> impl Iterator<Item = &BackupFile> {
-        self.chunks
-            .iter()
-            .map(|it| &it.file)
-            .chain(self.state.iter().flat_map(|it| &it.chunk_files))
-            .chain(self.carried.iter().flat_map(|set| &set.files))
+        let snapshot_files = self.state.iter().flat_map(|state| &state.chunks);
+        snapshot_files.chain(self.carried.iter().flat_map(|set| &set.files))
     }
 
     fn is_valid(&self) -> bool {
-        let (Bounds { start, end, recovery_epoch, .. }, chunks) = (self.bounds, self.listed_chunks());
-        let first_offset = chunks.first().map_or(start, |chunk| chunk.offsets.start);
-        let is_valid_state = |it: &SavedState| {
-            (first_offset.max(Offset(1))..=end).contains(&it.end) && !it.chunk_files.is_empty()
-        };
-        [first_offset, start, end, OFFSET_MAX].is_sorted()
+        let Bounds { start, end, recovery_epoch, .. } = self.bounds;
+        let is_valid_state =
+            |it: &SavedState| (start.max(Offset(1))..=end).contains(&it.end) && !it.chunks.is_empty();
+        [start, end, OFFSET_MAX].is_sorted()
             && is_restorable_epoch(recovery_epoch)
-            && chunks.len() == self.chunks.len()
-            && chunks.is_sorted_by(|chunk, next| chunk.offsets.end == next.offsets.start)
-            && chunks.last().is_none_or(|last| last.offsets.end == end)
             && self.state.iter().all(is_valid_state)
             && self.carried.iter().all(|set| set.is_valid(start))
             && self.listed_files().all(|file| file.dir() == self.dir)

@@ -185,10 +185,6 @@ impl Plan {
                 "is the newest complete backup. Later backups are partial or stale; select one with --backup",
             ),
             (
-                manifest.is_version_0_1() && core.is_some(),
-                "was written by version 0.1, which did not save permissions, quotas or revocations",
-            ),
-            (
                 options.until.is_some() && base.is_none(),
                 "has no predecessor from before the --until time, so keys, cursors, trims and log deletions are \
                  restored as of this later backup",
@@ -391,15 +387,12 @@ impl Planner<'_> {
     async fn plan_as_saved(&self, saved: &SavedPartition, min_offset: Offset) -> Result<PartitionPlan> {
         let mut plan = PartitionPlan {
             saved: saved.clone(),
-            chunks: saved.listed_chunks(),
+            chunks: Vec::new(),
             needs_state_machine: saved.state.is_some(),
             gap_reason: None,
         };
-        let mut chains = Chains::new([]);
-        if plan.chunks.is_empty() && !self.manifest.is_version_0_1() {
-            chains = Chains::new(&self.history.list_files(&saved.dir).await?.0);
-            plan.follow_chain(&chains, min_offset);
-        }
+        let chains = Chains::new(&self.history.list_files(&saved.dir).await?.0);
+        plan.follow_chain(&chains, min_offset);
         let chain_start = plan.first_offset();
         if chain_start <= saved.bounds.start {
             return Ok(plan);
@@ -558,9 +551,6 @@ impl Planner<'_> {
             _ if end <= plan.first_offset() => {
                 end == Offset::ZERO || base_partition.bounds.recovery_epoch == plan.recovery_epoch()
             }
-            Some(chunk) if self.manifest.is_version_0_1() => {
-                base_partition.listed_files().any(|file| *file == chunk.file)
-            }
             // Otherwise, the chunk at the base's end must contain the base's last entry.
             Some(chunk) if chunk.last == base_partition.last => true,
             Some(chunk) => self
@@ -649,7 +639,7 @@ impl PartitionPlan {
     /// snapshot, and cover the trimmed offsets with gap entries.
     pub(crate) fn leading_entries(&self) -> impl Iterator<Item = Bytes> {
         let snapshot_start = |state: &SavedState| {
-            Control::Import(Import::SnapshotStart { end: state.end, chunks: state.chunk_files.len() as u64 })
+            Control::Import(Import::SnapshotStart { end: state.end, chunks: state.chunks.len() as u64 })
         };
         let announcements = self
             .saved
@@ -686,7 +676,7 @@ impl PartitionPlan {
             })
         };
         let snapshot_end = self.saved.state.as_ref().map_or(Offset::ZERO, |state| state.end);
-        let snapshot_chunks = self.saved.state.iter().flat_map(|state| &state.chunk_files);
+        let snapshot_chunks = self.saved.state.iter().flat_map(|state| &state.chunks);
         let snapshot_chunks = snapshot_chunks.map(move |file| ImportStep {
             file,
             offsets: Offsets::new(snapshot_end, 0),

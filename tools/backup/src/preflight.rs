@@ -25,7 +25,7 @@ pub struct NodeSpace {
     pub needed_bytes: u64,
     /// The bytes that the node can take before it reaches the `disk-high` watermark, or `None` if it has not reported
     /// its disk usage.
-    pub room_bytes: Option<u64>,
+    pub available_bytes: Option<u64>,
 }
 
 fn reject<T>(reason: String, advice: &str) -> Result<T> {
@@ -160,11 +160,13 @@ impl CorePreview {
         let spaces = bytes_per_node.into_iter().map(|(node, needed_bytes)| NodeSpace {
             node,
             needed_bytes,
-            room_bytes: available_bytes(node),
+            available_bytes: available_bytes(node),
         });
         let spaces = Vec::from_iter(spaces);
-        for &NodeSpace { node, needed_bytes, room_bytes } in spaces.iter().filter(|_| !options.ignore_space) {
-            if let Some(available) = room_bytes.filter(|available| *available < needed_bytes) {
+        for &NodeSpace { node, needed_bytes, available_bytes } in
+            spaces.iter().filter(|_| !options.ignore_space)
+        {
+            if let Some(available) = available_bytes.filter(|available| *available < needed_bytes) {
                 let (needed_mib, available_mib) = (needed_bytes.div_ceil(1 << 20), available >> 20);
                 return reject(
                     format!(
@@ -248,8 +250,8 @@ pub(crate) async fn check_files(store: &Store, plan: &Plan, progress: &dyn Progr
         let is_consistent = match (headers[0].control(), &saved.state) {
             // A part of a snapshot must have its place in the manifest's list, and only the last part may be short.
             (Control::Import(Import::SnapshotChunk { number }), Some(state)) => {
-                let is_last = state.chunk_files.last() == Some(step.file);
-                state.chunk_files.get(number as usize) == Some(step.file)
+                let is_last = state.chunks.last() == Some(step.file);
+                state.chunks.get(number as usize) == Some(step.file)
                     && headers[0].offset == state.end
                     && is_last == ((headers[0].payload_len as usize) < Import::CHUNK_BYTES)
             }

@@ -5,7 +5,7 @@
 //! deleted. [`crate::history`] explains why this is safe while other backups and prunes are running.
 
 use crate::file::BackupFile;
-use crate::history::{BackupHistory, PRUNE_FORMAT, PruneEntry};
+use crate::history::{BackupHistory, PruneEntry};
 use crate::manifest::BackupKind;
 use crate::requirements::{DirectoryListing, Requirements};
 use crate::{ATTEMPTS_MAX, Error, LISTINGS_MAX, Progress, Result, Store, run_concurrently};
@@ -47,9 +47,11 @@ pub struct PruneOutcome {
 ///
 /// # Errors
 /// Fails without changing anything if a manifest cannot be read, if the newest complete backup is missing a file, or if
-/// the destination contains files of another cluster. After an error from the store, the next call continues the work.
+/// the destination contains files of another cluster or of an earlier version. After an error from the store, the next
+/// call continues the work.
 pub async fn prune(store: &Store, options: &PruneOptions, progress: &dyn Progress) -> Result<PruneOutcome> {
     let mut history = BackupHistory::read(store).await?;
+    history.check_writable()?;
     for _ in 0..ATTEMPTS_MAX {
         let (entry, files) = match plan_prune(&history, options).await {
             Ok(plan) => plan,
@@ -68,7 +70,7 @@ pub async fn prune(store: &Store, options: &PruneOptions, progress: &dyn Progres
         if !options.dry_run {
             let has_changes =
                 !removed.is_empty() || !entry.condemned.is_subset(&history.last_prune.condemned);
-            if has_changes && !history.append(PRUNE_FORMAT, &entry).await? {
+            if has_changes && !history.append(&entry).await? {
                 continue;
             }
             progress.begin_stage("deleting", bytes);
@@ -113,12 +115,6 @@ async fn plan_prune(
         match history.manifest(number).await? {
             Err(_) if options.forget.contains(&number) => {}
             Err(corruption) => unreadable.push((number, corruption)),
-            Ok(manifest) if manifest.is_version_0_1() => {
-                return Err(reject(
-                    "these backups were written by version 0.1 and cannot be pruned".into(),
-                    "When you no longer need any of them, delete the entire destination",
-                ));
-            }
             Ok(manifest) => {
                 let window_start = *window_start_ms
                     .get_or_insert(options.now_ms.min(manifest.ended_ms()).saturating_sub(keep_ms));

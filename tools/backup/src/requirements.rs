@@ -21,7 +21,7 @@ pub(crate) struct Requirement {
     /// The number of the backup.
     backup: u64,
     /// The start offset and the tip of the chain that the backup requires. `None` if the manifest lists all files by
-    /// path, as it does for the metadata keys, and for chunks in the format of version 0.1.
+    /// path, as it does for the metadata keys.
     chain: Option<(Offset, Tip)>,
     /// The files that the manifest lists by path.
     listed_files: Vec<BackupFile>,
@@ -41,7 +41,7 @@ impl Requirements {
         for partition in manifest.partitions() {
             add_requirement(
                 &partition.dir,
-                partition.chunks.is_empty().then(|| (partition.bounds.start, partition.tip())),
+                Some((partition.bounds.start, partition.tip())),
                 partition.listed_files().cloned().collect(),
             );
         }

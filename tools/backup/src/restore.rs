@@ -58,7 +58,7 @@ pub struct RestoreOutcome {
     pub backup: u64,
     /// For a point-in-time restore, the earlier backup that provides the start offsets, the cursors (named offsets,
     /// like Kafka's consumer offsets) and the metadata keys.
-    pub base: Option<u64>,
+    pub base_backup: Option<u64>,
     /// The restored logs.
     pub logs: Vec<RestoredLog>,
     /// The number of metadata keys.
@@ -134,7 +134,7 @@ pub async fn restore(
     let SavedCore { keys, accounts, users } = plan.core.unwrap_or_default();
     Ok(RestoreOutcome {
         backup: plan.backup,
-        base: plan.base_backup,
+        base_backup: plan.base_backup,
         logs: logs.collect(),
         keys: keys.len() as u64,
         accounts: accounts.len() as u64,

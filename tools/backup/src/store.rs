@@ -248,7 +248,7 @@ impl Store {
 
     /// Reads a file, verifies its checksum, and returns its decrypted and decompressed content.
     pub(crate) async fn read_content(&self, file: &BackupFile) -> Result<Bytes> {
-        self.identities.decode(file, self.read_verified(file).await?).map_err(|error| match error {
+        self.identities.decode(file, &self.read_verified(file).await?).map_err(|error| match error {
             DecodeError::Malformed => self.corruption_error(&file.0, "cannot be decoded"),
             DecodeError::NoKey => Error::Rejected(format!(
                 "the backup in {} is encrypted, and no given key decrypts it: pass a file with all secret keys to \

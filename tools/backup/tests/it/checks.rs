@@ -23,7 +23,7 @@ fn patch_manifest(destination: &Destination, field: &str, value: Value) {
     let body = format!("{manifest}\n");
     destination.set_file(
         &path,
-        Some(format!("{{\"format\":2,\"crc32c\":\"{:08x}\"}}\n{body}", checksum(body.as_bytes())).into()),
+        Some(format!("{{\"format\":4,\"crc32c\":\"{:08x}\"}}\n{body}", checksum(body.as_bytes())).into()),
     );
 }
 
@@ -36,11 +36,10 @@ fn invalid_manifest_is_rejected_without_changes() {
     let (mut target, (path, original_manifest), out_of_range) =
         (start_cluster(1, 5, no_state_machines), destination.file(".json"), 1u64 << 62);
     let logs_before = target.run(target.client().cluster().list_logs());
-    // Each value is impossible, or contradicts the saved records 0..6. `era` is the recovery epoch, a counter of the
-    // recoveries that may have lost records. `last` is the hash of the last entry. `pieces` lists the files of a
-    // snapshot, and here names a file of records instead.
+    // Each value is impossible, or contradicts the saved records 0..6. `last` is the hash of the last entry. `chunks`
+    // lists the files of a snapshot, and here names a file of records instead.
     for (field, value) in [
-        ("/era", json!(out_of_range)),
+        ("/recovery_epoch", json!(out_of_range)),
         ("/logs/0/name", json!("a/b")),
         ("/logs/0/replicas", json!(0)),
         ("/logs/0/settings/record_bytes_max", json!(0)),
@@ -53,7 +52,7 @@ fn invalid_manifest_is_rejected_without_changes() {
         ("/logs/0/partitions/0/bounds/end", json!(5)),
         ("/logs/0/partitions/0/bounds/era", json!(40_000)),
         ("/logs/0/partitions/0/last", json!(1)),
-        ("/logs/0/partitions/0/state", json!({"end": 3, "pieces": [destination.file("records").0]})),
+        ("/logs/0/partitions/0/state", json!({"end": 3, "chunks": [destination.file("records").0]})),
     ] {
         patch_manifest(&destination, field, value);
         assert!(destination.restore(&mut target, RestoreOptions::default()).is_err(), "{field}");
@@ -83,7 +82,7 @@ fn restore_that_would_fill_disk_is_rejected() {
     patch_manifest(
         &destination,
         "/logs/0/partitions/0/state",
-        json!({"end": 3, "pieces": vec![chunk_path; 6000]}),
+        json!({"end": 3, "chunks": vec![chunk_path; 6000]}),
     );
     assert_fails_with(destination.restore(&mut source, single_log("default", "copy")), "--ignore-space");
 }
@@ -146,8 +145,6 @@ fn users_are_restored_with_their_verifiers_and_decoy_key() {
     source.run(core.change_user("shop", UserChange::Set(vec![verifier], DecoyKey([8; 32])))).unwrap();
     destination.back_up(&mut source);
     assert_eq!(destination.restore(&mut target, RestoreOptions::default()).unwrap().users, 1);
-    let has_format_3 = destination.files().iter().any(|(_, bytes)| bytes.starts_with(b"{\"format\":3"));
-    assert!(has_format_3, "version 0.2 must reject the backup, because it would drop the users");
     assert_eq!(target.run(target.client().consistent_core().users()), source.run(core.users()));
     // No query returns the secrets, but a backup of the restored cluster shows that they are the same.
     let second_destination = Destination::new();

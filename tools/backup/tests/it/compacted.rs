@@ -68,17 +68,10 @@ fn restore_recovers_the_set_and_the_records_after_it() {
             .map(|description| description.map(|it| (it.bounds.start, it.bounds.end)).unwrap());
         assert_eq!(actual, expected, "{name}");
     };
-    let has_format_3 = || {
-        let mut manifests =
-            destination.files().into_iter().filter_map(|(_, bytes)| String::from_utf8(bytes.into()).ok());
-        manifests.any(|text| text.replace(' ', "").contains("\"format\":3"))
-    };
 
     append_batches(&mut source, &log, 4, 10);
     let set = compact(&mut source, &log, Index::ZERO);
-    assert!(!has_format_3());
     check_backup(&mut source, "only-set", 4);
-    assert!(has_format_3());
 
     // The set has not changed, so its file is used again.
     append_batches(&mut source, &log, 2, 10);

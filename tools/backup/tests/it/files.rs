@@ -59,7 +59,7 @@ fn backup_survives_leader_loss_and_log_deletion() {
     let leader = source.leader(log.id());
     source.cut_power(leader);
     let outcome = source.run(call).unwrap();
-    assert_eq!((outcome.summary.records, outcome.left_out), (9, vec!["doomed".into()]));
+    assert_eq!((outcome.summary.records, outcome.skipped_logs), (9, vec!["doomed".into()]));
 }
 
 #[test]
@@ -206,7 +206,10 @@ fn partial_backup_is_restored_only_by_number() {
     let options = BackupOptions { skip: vec!["scratch".into()], ..Default::default() };
     let outcome = source.run(destination.backup_future_with(&source, options)).unwrap();
     assert!(!outcome.summary.cluster_name.is_empty());
-    assert_eq!((outcome.summary.logs, outcome.left_out), (vec!["default".into()], vec!["scratch".into()]));
+    assert_eq!(
+        (outcome.summary.logs, outcome.skipped_logs),
+        (vec!["default".into()], vec!["scratch".into()])
+    );
     assert_eq!(destination.prune(&[]).unwrap().kept, [1, 2].into());
     for (backup, expected_log_count, expected_warning) in
         [(None, 2, "select one with --backup"), (Some(2), 1, "is partial")]

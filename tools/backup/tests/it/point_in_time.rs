@@ -43,7 +43,7 @@ fn time_before_trim_restores_start_and_keys_from_base_backup() {
     );
     // Record 12 begins the third round. The base is backup 2, which starts at offset 6 and has the key of round 1.
     let restored = destination.restore(&mut target, options_until(all_records[12].timestamp)).unwrap();
-    assert_eq!((restored.base, restored.backup, restored.warnings), (Some(2), 3, vec![]));
+    assert_eq!((restored.base_backup, restored.backup, restored.warnings), (Some(2), 3, vec![]));
     let log = open_log(&mut target, "default");
     assert_eq!(log_content(&mut target, &log), all_records[6..15]);
     assert_eq!(target.run(target.client().consistent_core().get("round")).unwrap().unwrap().value, b"1");

@@ -343,7 +343,7 @@ fn restore_does_not_open_log_until_state_machine_runs() {
         first_destination.restore(&mut target, single_log("sums", "sums")),
         "no replica runs the state machine",
     );
-    assert_eq!(Destination::new().back_up(&mut target).left_out, ["sums"]);
+    assert_eq!(Destination::new().back_up(&mut target).skipped_logs, ["sums"]);
 
     target.kill(node);
     enable_state_machine.store(true, Ordering::Relaxed);

@@ -323,12 +323,12 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
             "  next: to prevent gaps, back up more often, or run `tidelog log alter NAME --wait-for-backup`",
         );
     }
-    for log in args.skip.iter().filter(|log| !outcome.left_out.contains(log)) {
+    for log in args.skip.iter().filter(|log| !outcome.skipped_logs.contains(log)) {
         crate::logging::eprint_line(&format!(
             "warning: --skip {log} has no effect, because the cluster has no such log"
         ));
     }
-    for log in &outcome.left_out {
+    for log in &outcome.skipped_logs {
         let reason =
             if args.skip.contains(log) { "" } else { ", because it was being created, deleted or restored" };
         args.output.print_summary(format!("log {log} was skipped{reason}"))?;
@@ -387,6 +387,9 @@ fn print_backups(
         }
         let description = if faults.is_empty() {
             describe(summary)
+        } else if summary.cluster.is_empty() {
+            // Without a readable manifest, the summary has only the backup's number.
+            format!("cannot be read: {}", abbreviate(faults, "\n  "))
         } else {
             format!("is corrupt:\n  {}", abbreviate(faults, "\n  "))
         };
@@ -564,14 +567,15 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
             if log.retention_suspended { &advice } else { "" }
         )
     });
-    let nodes =
-        restored.nodes.iter().filter(|_| *dry_run).map(|NodeSpace { node, needed_bytes, room_bytes }| {
-            let space = room_bytes.map_or("has not reported its space".into(), |bytes| {
+    let nodes = restored.nodes.iter().filter(|_| *dry_run).map(
+        |NodeSpace { node, needed_bytes, available_bytes }| {
+            let space = available_bytes.map_or("has not reported its space".into(), |bytes| {
                 format!("has space for {}", human_size(bytes))
             });
             format!("node {node} needs {}, and {space}\n", human_size(*needed_bytes))
-        });
-    let base_backup = restored.base.map(|base_backup| {
+        },
+    );
+    let base_backup = restored.base_backup.map(|base_backup| {
         format!("start offsets, cursors and metadata keys come from backup {base_backup}\n")
     });
     let mut counts = vec![
