@@ -38,6 +38,16 @@ pub enum Error {
         /// One of its files.
         name: String,
     },
+    /// The directory contains a local log that version 0.3 or an earlier one has written. It was not modified.
+    #[error(
+        "{} contains a local log of Tidelog 0.3 or earlier, whose format this version cannot read. Nothing was \
+         changed. Read its entries and keys with version 0.3, and write them to a new log with this version",
+        dir.display()
+    )]
+    OldVersion {
+        /// The directory.
+        dir: PathBuf,
+    },
     /// The directory contains an incomplete copy of a log, because a [salvage](crate::salvage::copy) (which copies the
     /// intact data out of a corrupt log) was interrupted.
     #[error("the salvage into {} was interrupted: run it again", dir.display())]

@@ -1,6 +1,6 @@
 //! The identity of a local log's directory, which is encoded in the name of an empty file in it.
 //!
-//! The name is `local-1-STORE-SEGMENT-EPOCH`: the format version, a random store id that every WAL batch repeats, the
+//! The name is `local-2-STORE-SEGMENT-EPOCH`: the format version, a random store id that every WAL batch repeats, the
 //! segment size, and the newest WAL epoch that the WAL is known to contain. The WAL epoch increases at every open.
 //!
 //! A file name is created and changed atomically, and needs no checksum. The identity distinguishes a new directory
@@ -15,7 +15,9 @@ use tidelog_io::{Foreground, Io, Op, OpenMode, Output};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Incarnation, NodeId, ShardId};
 
-const PREFIX: &str = "local-1-";
+const PREFIX: &str = "local-2-";
+/// The prefix in the local logs of Tidelog 0.3.
+const PREFIX_OF_0_3: &str = "local-1-";
 /// The file that marks the incomplete target of a salvage, which copies the intact data of a corrupt log into a new
 /// one.
 pub(crate) const UNFINISHED_SALVAGE: &str = "unfinished-salvage";
@@ -44,6 +46,7 @@ impl StoreIdentity {
     /// other directory does not have exactly one identity file.
     fn find(io: &mut dyn Io, dir: &Path) -> Result<Option<StoreIdentity>, Error> {
         let mut names = list_names(io, dir)?;
+        reject_version_0_3(dir, &names)?;
         if names.iter().any(|name| name == UNFINISHED_SALVAGE) {
             return Err(Error::UnfinishedSalvage { dir: dir.to_path_buf() });
         }
@@ -134,6 +137,23 @@ impl StoreIdentity {
         // Comparing with `file_name` rejects names with extra fields or non-canonical numbers.
         (identity.file_name() == name && is_valid_segment_size(identity.segment_bytes)).then_some(identity)
     }
+}
+
+/// Fails if `dir` contains a local log of Tidelog 0.3. This check precedes the directory lock, because taking the lock
+/// writes to the directory.
+///
+/// # Errors
+/// [`Error::OldVersion`].
+pub fn check_version(io: &mut dyn Io, dir: &Path) -> Result<(), Error> {
+    // If the directory cannot be listed, the steps that follow report that.
+    reject_version_0_3(dir, &list_names(io, dir).unwrap_or_default())
+}
+
+fn reject_version_0_3(dir: &Path, names: &[String]) -> Result<(), Error> {
+    if names.iter().any(|name| name.starts_with(PREFIX_OF_0_3)) {
+        return Err(Error::OldVersion { dir: dir.to_path_buf() });
+    }
+    Ok(())
 }
 
 /// Creates the directory if it is missing. The first open of the WAL makes its directory entry durable.

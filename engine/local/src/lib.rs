@@ -91,4 +91,5 @@ pub mod limits {
 pub mod internal {
     pub use crate::driver::Driver;
     pub use crate::handle::open_unlocked;
+    pub use crate::identity::check_version;
 }

@@ -106,7 +106,7 @@ fn checked_body(version: u32, bytes: &[u8]) -> Result<&[u8], EnvelopeError> {
     if stored_checksum != computed {
         return Err(EnvelopeError::Checksum { found: stored_checksum, computed });
     }
-    // Check the version before reading the length, because files written by release 0.1 have no length field.
+    // Check the version before reading the length, because another version may have another layout.
     let (stored_version, rest) = take_u32(checksummed_bytes)?;
     if stored_version != version {
         return Err(EnvelopeError::Version(stored_version));

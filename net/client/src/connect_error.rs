@@ -65,6 +65,8 @@ pub enum ConnectStatus {
     HostUnreachable,
     /// Something else listens at the address, such as a node's Kafka or metrics port.
     WrongProtocol,
+    /// The node runs a version of Tidelog whose protocol this client does not support.
+    WrongVersion,
     /// The node belongs to another cluster, or is not the node that the cluster has named for this address.
     WrongNode,
     /// Only one side uses TLS, a certificate was rejected, or the client's account was revoked.

@@ -361,6 +361,9 @@ impl Connections {
         error: &WireError,
     ) -> Option<u64> {
         let remote = self.get(key)?.remote;
+        if matches!(error, WireError::OldClient | WireError::OldNode) {
+            return self.reject_version_0_3(io, key, sender, &error.to_string());
+        }
         if self.tls.is_some() {
             self.audit_rejection(key, &format!("the {sender} violated the Tidelog protocol: {error}"));
         } else if self.is_new_warning(remote.ip().to_string(), &error.to_string()) {
@@ -368,6 +371,23 @@ impl Connections {
         }
         let reason = format!("{error}; this node uses protocol version {}", wire::VERSION);
         self.reject(io, key, RejectionCode::Protocol, &reason)
+    }
+
+    /// Rejects a client or a peer of version 0.3, in a frame that it can read.
+    fn reject_version_0_3(
+        &mut self,
+        io: &mut dyn Io,
+        key: SlabKey,
+        sender: &str,
+        reason: &str,
+    ) -> Option<u64> {
+        let remote = self.get(key)?.remote;
+        if self.is_new_warning(remote.ip().to_string(), reason) {
+            tracing::warn!(%remote, "{sender} rejected: {reason}");
+        }
+        let mut final_frames = Vec::new();
+        wire::put_rejection_for_0_3(&mut final_frames, reason);
+        self.linger(io, key, final_frames)
     }
 
     fn is_lingering(&self, key: SlabKey) -> bool {

@@ -18,6 +18,7 @@ mod health;
 mod local_nodes;
 mod logging;
 mod node_survey;
+mod old_directory;
 mod output;
 mod owner;
 mod possible_loss;

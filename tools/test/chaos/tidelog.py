@@ -222,7 +222,7 @@ def padded(data, unit=64):
 
 
 def frame(kind, fields=(0, 0, 0, 0, 0), meta=b'', payload=b''):
-    header = HEADER.pack(b'TIDW', 2, kind, 0, len(meta), crc(padded(meta)), len(payload), *fields)
+    header = HEADER.pack(b'TIDW', 3, kind, 0, len(meta), crc(padded(meta)), len(payload), *fields)
     return struct.pack('<I', crc(header)) + header + padded(meta) + padded(payload)
 
 

@@ -74,7 +74,8 @@ impl Opening {
     /// Blocks until the log is open.
     ///
     /// # Errors
-    /// [`Error::Options`], [`Error::Locked`], [`Error::Foreign`], [`Error::UnfinishedSalvage`] or [`Error::Io`].
+    /// [`Error::Options`], [`Error::Locked`], [`Error::Foreign`], [`Error::OldVersion`], [`Error::UnfinishedSalvage`]
+    /// or [`Error::Io`].
     /// After [`Error::Corrupt`], see [`salvage`](crate::salvage).
     pub fn wait(mut self) -> Result<LocalLog, Error> {
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx))
@@ -133,6 +134,7 @@ fn spawn(
 fn open_locked(options: &Options) -> Result<(DirectoryLock, Driver), Error> {
     let mut io = open_io(&options.dir)?;
     identity::create_directory(&mut *io, &options.dir)?;
+    identity::check_version(&mut *io, &options.dir)?;
     let lock = tidelog_io::lock_directory(&options.dir).map_err(Error::from_lock_error)?;
     Ok((lock, Driver::open(io, options)?))
 }

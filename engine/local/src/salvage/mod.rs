@@ -75,11 +75,13 @@ impl Report {
 /// about 100 bytes of memory per entry.
 ///
 /// # Errors
-/// [`Error::Locked`], [`Error::Foreign`] or [`Error::Io`]. [`Error::Options`] if `dir` is empty.
+/// [`Error::Locked`], [`Error::Foreign`], [`Error::OldVersion`] or [`Error::Io`]. [`Error::Options`] if `dir` is empty.
 pub fn survey(dir: impl AsRef<Path>) -> Result<Report, Error> {
     let dir = dir.as_ref();
+    let mut io = open_io(dir)?;
+    identity::check_version(&mut *io, dir)?;
     let _lock = lock_directory(dir).map_err(Error::from_lock_error)?;
-    CorruptLog::read(&mut *open_io(dir)?, dir).map(|log| log.report)
+    CorruptLog::read(&mut *io, dir).map(|log| log.report)
 }
 
 /// Copies what is left of the log in `dir` into a new log in `target_dir`, which must be missing or empty. The new log
@@ -89,8 +91,10 @@ pub fn survey(dir: impl AsRef<Path>) -> Result<Report, Error> {
 /// As [`survey`], plus the errors of a write to the new log. [`Error::Options`] if `target_dir` contains anything else.
 pub fn copy(dir: impl AsRef<Path>, target_dir: impl AsRef<Path>) -> Result<Report, Error> {
     let (dir, target_dir) = (dir.as_ref(), &std::path::absolute(target_dir).map_err(Error::io)?);
-    let _source_lock = lock_directory(dir).map_err(Error::from_lock_error)?;
     let mut io = open_io(target_dir)?;
+    identity::check_version(&mut *io, dir)?;
+    identity::check_version(&mut *io, target_dir)?;
+    let _source_lock = lock_directory(dir).map_err(Error::from_lock_error)?;
     identity::create_directory(&mut *io, target_dir)?;
     let _target_lock = lock_directory(target_dir).map_err(Error::from_lock_error)?;
     copy_unlocked(io, dir, target_dir)

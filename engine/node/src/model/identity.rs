@@ -16,7 +16,7 @@ use tidelog_types::limits::{PAGE_BYTES, PAYLOAD_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, PartitionId, Position};
 
 /// The format version of the entire data directory, which is incremented when any format in the directory changes.
-const VERSION: u32 = 9;
+const VERSION: u32 = 10;
 const FORMAT: FileFormat = FileFormat { magic: *b"TIDELOGI", version: VERSION };
 /// The maximum length of a cluster name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;

@@ -126,7 +126,7 @@ fn empty_directory_is_initialized_only_on_request() {
 
 #[test]
 fn directory_in_earlier_format_is_rejected_unmodified() {
-    for version in 1..=3 {
+    for version in [1, 9] {
         let world = initialized_world(1);
         let mut page = load_identity(&world).content.identity.encode();
         // The format version is at byte 12, after the checksum. The file has two copies of the page.
@@ -141,8 +141,7 @@ fn directory_in_earlier_format_is_rejected_unmodified() {
         let files_before = files();
         for joins in [false, true] {
             let message = start(&world, Options { joins, ..options() }).unwrap_err();
-            let parts =
-                [&format!("an older version of Tidelog in format {version}"), "Nothing was changed", DIR];
+            let parts = ["Tidelog 0.3 or earlier", "Nothing was changed", DIR];
             assert!(parts.iter().all(|part| message.contains(part)), "{message}");
         }
         assert!(adopt(&mut world.boot(NODE), Path::new(DIR), true, true).is_err());

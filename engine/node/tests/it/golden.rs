@@ -41,7 +41,7 @@ fn identity_file_matches_documented_example() {
     for page in [&file[..4096], &file[4096..]] {
         assert_eq!(&page[..8], b"TIDELOGI");
         assert_eq!(read_le(page, 8, 4), u64::from(crc(&page[12..])));
-        assert_eq!(read_le(page, 12, 4), 9, "version");
+        assert_eq!(read_le(page, 12, 4), 10, "version");
         let (body, padding) = page[20..].split_at(read_le(page, 16, 4) as usize);
         let varint = |bytes: &[u8]| bytes.iter().rev().fold(0, |sum, byte| sum << 7 | u64::from(byte & 127));
         let numbers: Vec<u64> = body.split_inclusive(|byte| *byte < 128).map(varint).collect();

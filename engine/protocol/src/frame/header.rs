@@ -4,6 +4,7 @@
 //! Frames travel between clients and nodes, and between the shards (the threads that own partitions) of peer nodes.
 
 use super::WireError;
+use super::version_0_3::version_error;
 use bytes::BufMut;
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::record::record_bytes;
@@ -15,12 +16,13 @@ pub(super) const WAIT_POLICY_BYTES: usize = 64;
 /// Length of the header. Frames and their parts are padded to a multiple of it.
 pub const HEADER_BYTES: usize = 64;
 /// The version of the wire format.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 const MAGIC: [u8; 4] = *b"TIDW";
 
 // Byte offsets within the header. The header's own checksum is in the first four bytes.
 const MAGIC_OFFSET: usize = 4;
-const VERSION_OFFSET: usize = 8;
+pub(super) const VERSION_OFFSET: usize = 8;
+pub(super) const KIND_OFFSET: usize = 9;
 const META_LEN_OFFSET: usize = 12;
 const META_CRC_OFFSET: usize = 16;
 const PAYLOAD_LEN_OFFSET: usize = 20;
@@ -253,7 +255,7 @@ impl FrameHeader {
         // Skip the checksum and the magic, which take four bytes each.
         let [_, _, _, _, _, _, _, _, version, code, flags @ ..] = raw;
         if *version != VERSION {
-            return Err(WireError::Version(*version));
+            return Err(version_error(raw));
         }
         let (found, computed) = (u32_at(raw, 0), header_checksum(raw));
         if found != computed {
@@ -294,7 +296,7 @@ impl FrameHeader {
 /// Computes the checksum of the header bytes after the checksum field. Instead of skipping that field, it substitutes
 /// four bytes that do not affect the CRC, because full, aligned words are checksummed fastest.
 #[inline]
-fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
+pub(super) fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
     #[repr(align(8))]
     struct Words([u8; HEADER_BYTES]);
     let mut words = Words(*header);

@@ -29,6 +29,7 @@ mod reason;
 mod request;
 mod response;
 mod routes;
+mod version_0_3;
 
 pub use header::{
     ACCEPTS_CARRIED, FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, STATUS_PARTITIONS_MAX, VERSION,
@@ -46,6 +47,7 @@ pub use response::{
     APPENDED_BYTES, DecodedResponse, RESPONSE_BYTES_MAX, decode_records, decode_responses, decode_status,
     encode_appended, encode_response, encode_status, records_head,
 };
+pub use version_0_3::put_rejection_for_0_3;
 
 /// The reason why bytes are not a frame, or why a frame does not hold what its kind requires.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -57,17 +59,17 @@ pub enum WireError {
     /// The frame has an unsupported version.
     #[error("unsupported frame version {0} (supported: {VERSION})")]
     Version(u8),
-    /// A peer runs a version of Tidelog whose format for frames between nodes (the peer format) is incompatible.
+    /// The frame is the hello of a client of version 0.3.
     #[error(
-        "nodes with peer protocol formats {found} and {local} are incompatible (version 0.1 has format 0). Run \
-         `tidelog backup create` with the older version, then `tidelog restore` into a new cluster of the newer one"
+        "the client is from Tidelog 0.3 or earlier, which nodes of 0.4 and later do not serve: upgrade the client"
     )]
-    PeerFormat {
-        /// The peer's format.
-        found: u64,
-        /// This node's format.
-        local: u64,
-    },
+    OldClient,
+    /// The frame comes from a node of version 0.3.
+    #[error(
+        "a node of Tidelog 0.3 or earlier cannot communicate with version 0.4 or later. To move its data, run \
+         `tidelog backup create` with version 0.3, then `tidelog restore` into a new cluster of the new version"
+    )]
+    OldNode,
     /// The frame has a kind that this version does not know.
     #[error("unknown frame kind {0}")]
     Kind(u8),

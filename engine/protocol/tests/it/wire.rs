@@ -34,8 +34,8 @@ fn append_request_matches_documented_example() {
     // The header's checksum, and the magic.
     assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
     assert_eq!(&bytes[4..8], b"TIDW");
-    // Version 2, kind 32 (`AppendRequest`), and no flags.
-    assert_eq!((bytes[8], bytes[9], &bytes[10..12]), (2, 32, &[0u8, 0][..]));
+    // Version 3, kind 32 (`AppendRequest`), and no flags.
+    assert_eq!((bytes[8], bytes[9], &bytes[10..12]), (3, 32, &[0u8, 0][..]));
     // The length and checksum of the absent metadata, and the length of the payload.
     assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (0, 0, 3));
     let fields: Vec<u64> = (0..5).map(|i| u64_at(&bytes, 24 + 8 * i)).collect();
@@ -83,7 +83,7 @@ fn header_decode_detects_every_bit_flip() {
 fn forged_header(kind: u8, meta_len: u32, payload_len: u32) -> [u8; 64] {
     let mut header = [0u8; 64];
     header[4..8].copy_from_slice(b"TIDW");
-    (header[8], header[9]) = (2, kind); // version and kind
+    (header[8], header[9]) = (3, kind); // version and kind
     header[12..16].copy_from_slice(&meta_len.to_le_bytes());
     header[20..24].copy_from_slice(&payload_len.to_le_bytes());
     let checksum = crc(&header[4..]);

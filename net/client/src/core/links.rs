@@ -136,6 +136,9 @@ impl ClientCore {
             WireError::Magic => {
                 LinkFailure::new(ConnectStatus::WrongProtocol, "the response is not in Tidelog's protocol")
             }
+            WireError::OldNode | WireError::Version(_) => {
+                LinkFailure::new(ConnectStatus::WrongVersion, error.to_string())
+            }
             _ => LinkFailure::new(ConnectStatus::WrongProtocol, error.to_string()),
         };
         while let Some(link) = self.links.get_mut(key) {

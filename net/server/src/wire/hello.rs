@@ -37,10 +37,8 @@ pub struct PeerHello {
 }
 
 const FEATURE_LEVEL_MAX: u32 = 0xffff;
-/// The format version of everything that peers send to each other.
+/// The version of the hello's envelope.
 const FORMAT_VERSION: u32 = 2;
-/// The header repeats the format version in the upper half of its last field. Tidelog 0.1 has 0 there, and no envelope.
-const HEADER_FIELDS: [u64; 5] = [0, 0, 0, 0, (FORMAT_VERSION as u64) << 32];
 
 impl PeerHello {
     /// Encodes the hello as a frame and appends it to `out`.
@@ -49,7 +47,7 @@ impl PeerHello {
     /// If the hello exceeds the frame's size limit. The configuration and the address book bound its parts.
     pub fn put(&self, out: &mut Vec<u8>) {
         assert!(self.known_nodes.len() <= KNOWN_NODES_MAX, "the address book bounds the number of nodes");
-        put_frame(out, FrameKind::Hello, HEADER_FIELDS, &envelope::encode(FORMAT_VERSION, self));
+        put_frame(out, FrameKind::Hello, [0; 5], &envelope::encode(FORMAT_VERSION, self));
     }
 
     /// Decodes and validates a hello frame.
@@ -57,11 +55,7 @@ impl PeerHello {
     /// # Errors
     /// If the frame is not a valid hello.
     pub fn decode(header: &FrameHeader, meta: &[u8]) -> Result<PeerHello, WireError> {
-        let (found, local) = (header.fields[4] >> 32, u64::from(FORMAT_VERSION));
-        if found != local {
-            return Err(WireError::PeerFormat { found, local });
-        }
-        require(header.fields == HEADER_FIELDS, "unused fields of a handshake")?;
+        require(header.fields == [0; 5], "unused fields of a handshake")?;
         let (hello, _tail) = envelope::decode::<PeerHello>(FORMAT_VERSION, meta)?;
         hello.validate().map(|()| hello)
     }

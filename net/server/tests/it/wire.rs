@@ -28,7 +28,7 @@ fn vote_request_matches_documented_example() {
     // The header has its own CRC, the version (2), the kind (4, messages), the length and CRC of the metadata, and the
     // length of the payload.
     assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
-    assert_eq!((bytes[8], bytes[9]), (2, 4));
+    assert_eq!((bytes[8], bytes[9]), (3, 4));
     assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (64, crc(&bytes[64..]), 0));
     assert_eq!(
         (u64_at(&bytes, 64), u64_at(&bytes, 72)),
@@ -123,7 +123,7 @@ fn rare_messages_match_documented_encoding() {
 /// Encodes a hello and decodes it as its receiver would.
 fn round_trip(hello: &PeerHello) -> Result<PeerHello, WireError> {
     // The last header field and the envelope both carry the format version, 2.
-    let header = FrameHeader::new(FrameKind::Hello, [0, 0, 0, 0, 2 << 32]);
+    let header = FrameHeader::new(FrameKind::Hello, [0; 5]);
     PeerHello::decode(&header, &tidelog_types::envelope::encode(2, hello))
 }
 

@@ -227,6 +227,7 @@ impl ClusterArgs {
                 "check that the node uses TLS on this port, and that the TLS files belong to its cluster"
             }
             () if has(ConnectStatus::WrongNode) => "check the addresses and the cluster name",
+            () if has(ConnectStatus::WrongVersion) => "use the same version of `tidelog` as the nodes",
             () if has(ConnectStatus::WrongProtocol) => {
                 "use the node's client port (7101 by default), not its Kafka or metrics port"
             }

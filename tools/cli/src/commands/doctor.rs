@@ -59,6 +59,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if configs.is_empty() {
         (configs, dirs) = (vec![new_node_config(&args.dir)?], vec![args.dir.clone()]);
     }
+    dirs.iter().try_for_each(|dir| crate::old_directory::reject(dir))?;
     // On an interrupt, remove the temporary files of the measurement.
     dirs.iter().cloned().try_for_each(signals::sweep_on_interrupt)?;
     let (mut printer, mut all_can_start) = (Printer::new(), true);

@@ -221,6 +221,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Undrain(args) => return drain(&args, false, false),
     };
     let dir = args.dir.as_path();
+    crate::old_directory::reject(dir)?;
     // Check this first, because taking the lock would create the directory.
     if !dir.join("identity").exists() {
         return Err(Failure::failed(format!(

@@ -173,13 +173,8 @@ fn find_wal_dirs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Fail
         let names = list_dir(io, dir)?;
         let is_shard_dir = names.iter().any(|name| name.ends_with(".wal"));
         let data_dir = dir.parent().filter(|_| is_shard_dir).unwrap_or(dir);
-        // Reject a directory in an earlier on-disk format first, with the reason that loading its identity gives.
-        if std::fs::read(data_dir.join("identity"))
-            .is_ok_and(|identity_file| IdentityFile::is_earlier_format(&identity_file))
-            && let Some(Err(reason)) = load_identity(io, data_dir)?
-        {
-            return Err(Failure::failed(reason));
-        }
+        // The segments are in the directory of a local log, but one level below the data directory of a node.
+        [dir.as_path(), data_dir].into_iter().try_for_each(crate::old_directory::reject)?;
         if is_shard_dir {
             wal_dirs.push(dir.clone());
             continue;

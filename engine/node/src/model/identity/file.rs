@@ -14,7 +14,7 @@
 //! The directory is rejected if neither copy is intact, if both are intact but differ, or if an intact copy has a
 //! format version that this binary does not know. Nothing is guessed.
 
-use super::{Identity, IdentityError, VERSION};
+use super::{Identity, IdentityError};
 use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
@@ -27,6 +27,8 @@ use tidelog_types::limits::PAGE_BYTES;
 pub(crate) const STEM: &str = "identity";
 /// The size of the file, in bytes.
 const FILE_BYTES: usize = 2 * PAGE_BYTES;
+/// The format version of the data directories of Tidelog 0.3.
+const FORMAT_OF_0_3: u32 = 9;
 
 /// One of the two copies in the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,7 +103,18 @@ pub enum FileError {
     },
 }
 
+impl FileError {
+    fn is_of_version_0_3(&self) -> bool {
+        matches!(self, FileError::Unsupported { reason: IdentityError::Version(..=FORMAT_OF_0_3), .. })
+    }
+}
+
 impl IdentityFile {
+    /// The reason why a data directory of version 0.3 is rejected.
+    pub const VERSION_0_3_REASON: &str = "it was written by Tidelog 0.3 or earlier, whose format this version cannot read. \
+        Nothing was changed. Run `tidelog backup create` with version 0.3, then `tidelog restore` into a new cluster \
+        of this version";
+
     /// Decodes an entire file from untrusted bytes.
     ///
     /// # Errors
@@ -111,12 +124,9 @@ impl IdentityFile {
         IdentityFile::from_copies(file.len() as u64, Identity::decode(first), Identity::decode(second))
     }
 
-    /// Whether an earlier version of Tidelog has written the file, in a format that this one does not read.
-    pub fn is_earlier_format(file: &[u8]) -> bool {
-        matches!(
-            IdentityFile::decode(file),
-            Err(FileError::Unsupported { reason: IdentityError::Version(..VERSION), .. })
-        )
+    /// Whether Tidelog 0.3 or an earlier version has written the file.
+    pub fn is_of_version_0_3(file: &[u8]) -> bool {
+        IdentityFile::decode(file).is_err_and(|error| error.is_of_version_0_3())
     }
 
     fn from_copies(
@@ -198,17 +208,12 @@ impl Identity {
         fg.run(Op::CloseFile { file })?;
         let file_identity = file_identity?;
         let content = IdentityFile::from_copies(bytes, first, second).map_err(|reason| {
+            if reason.is_of_version_0_3() {
+                return directory.rejection(IdentityFile::VERSION_0_3_REASON.into());
+            }
             let advice = match reason {
-                FileError::Unsupported { reason: IdentityError::Version(found_version @ ..VERSION), .. } => {
-                    let reason = format!(
-                        "it was written by an older version of Tidelog in format {found_version}, but this version \
-                         only reads format {VERSION}. Nothing was changed. Run `tidelog backup create` with the older \
-                         version, then `tidelog restore` into a new cluster of this version"
-                    );
-                    return directory.rejection(reason);
-                }
                 FileError::Unsupported { reason: IdentityError::Version(_), .. } => {
-                    "A newer version of Tidelog has used this directory: start the node with that version"
+                    "Another version of Tidelog has used this directory: start the node with that version"
                 }
                 _ => "Restore it from a backup of this directory. Do not create a new one: the other nodes would \
                      reject this node",
@@ -302,6 +307,7 @@ fn unexpected(operation: &'static str, path: &Path) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use super::super::VERSION;
     use super::super::tests::sample;
     use super::*;
     use tidelog_sim::{CrashPoint, DiskFault, World};

@@ -33,6 +33,7 @@ use tidelog_wal::{Classification, OpenError};
 pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
     let io = io.as_mut();
+    crate::old_directory::reject(&args.dir)?;
     if salvage::is_local_log(&super::list_dir(io, &args.dir)?) {
         return salvage::run(args);
     }

@@ -17,7 +17,7 @@ const REJOIN_WARNING: &str = "  a Raft member that has lost any data must rejoin
 /// file next to its segments.
 pub(super) fn is_local_log(names: &[String]) -> bool {
     let any_name = |predicate: fn(&String) -> bool| names.iter().any(predicate);
-    any_name(|name| name.starts_with("local-1-"))
+    any_name(|name| name.starts_with("local-"))
         || any_name(|name| name == "LOCK") && any_name(|name| name.ends_with(".wal"))
 }
 
