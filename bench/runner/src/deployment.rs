@@ -224,7 +224,7 @@ pub(crate) fn prepare_work_dir(
     run_config.node.shards = shard_count(config);
     run_config.cluster.partitions = requirements.partitions.into();
     // Segments have their full size from the start, as on a node that has been running for a while.
-    run_config.set("wal.start_small", "off")?;
+    run_config.wal.start_small = false;
     run_config.set("retention.age", "0s")?;
     run_config.set("retention.bytes", &format!("{}B", requirements.retention_bytes().unwrap_or(0)))?;
     let mut run_config = run_config.validated()?;

@@ -114,8 +114,8 @@ impl ConfigBuilder {
         for ((section, name), value) in &self.keys {
             // These keys take a string even if it consists only of digits, so their values must stay quoted.
             let takes_string = |key: &Key| {
-                use ValueKind::{Cores, File, Name, Path, Zone};
-                matches!(key.kind, Cores(_) | Name(_) | Zone(_) | Path(_) | File(_))
+                use ValueKind::{Cpus, File, Name, Path, Zone};
+                matches!(key.kind, Cpus(_) | Name(_) | Zone(_) | Path(_) | File(_))
             };
             let is_string = crate::table::find(&format!("{section}.{name}")).is_some_and(takes_string);
             let value = match value.parse::<u64>() {
@@ -163,12 +163,12 @@ mod tests {
         })
     }
 
-    /// Regression test: `config init` failed on a host that had one core for each drive, where `node.cores` is a single
+    /// Regression test: `config init` failed on a host that had one CPU for each drive, where `node.cpus` is a single
     /// number.
     #[test]
     fn string_value_may_consist_of_digits() {
-        let node = three_nodes().set("node.cores", 0).set("node.host", 17).build().unwrap().node;
-        assert_eq!((node.cores, node.host.as_str()), (vec![0], "17"));
+        let node = three_nodes().set("node.cpus", 0).set("node.host", 17).build().unwrap().node;
+        assert_eq!((node.cpus, node.host.as_str()), (vec![0], "17"));
     }
 
     #[test]

@@ -1,14 +1,13 @@
 //! Constraints between keys that every configuration must satisfy.
 
 use super::unit::format_duration;
-use super::{Config, KafkaListener, Switch, kafka};
+use super::{Config, KafkaListener, SecurityMode, Switch, kafka};
 use std::time::Duration;
 use tidelog_types::{Address, ShardId};
 
 /// A constraint that involves one or more keys.
 pub(super) struct Constraint {
-    /// The rule as `docs/reference/configuration.md` states it. It is empty if the text of another constraint covers
-    /// this one.
+    /// The rule as `docs/reference/configuration.md` states it.
     pub(super) rule: &'static str,
     /// The keys that the constraint involves. A diagnostic is reported for the first key.
     pub(super) keys: &'static [&'static str],
@@ -20,10 +19,6 @@ pub(super) struct Constraint {
 
 /// Minimum election timeout, in heartbeat intervals. A single lost message must not depose a leader.
 const ELECTION_HEARTBEATS_MIN: u32 = 3;
-/// Minimum timeout of a peer connection (`replication.channel_timeout`), in heartbeat intervals.
-const CHANNEL_HEARTBEATS_MIN: u32 = 3;
-/// Recommended minimum timeout of a peer connection, in heartbeat intervals (R7 in `docs/internals/requirements.md`).
-const CHANNEL_HEARTBEATS_RECOMMENDED: u32 = 10;
 /// Longest recommended heartbeat interval with lease reads. Each heartbeat renews the leader lease, which lasts at most
 /// 200 ms, so this bound tolerates one late heartbeat.
 const LEASE_HEARTBEAT_MAX: Duration = Duration::from_millis(100);
@@ -85,15 +80,15 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         },
     },
     Constraint {
-        rule: "node.cores has a core for each shard (a warning)",
-        keys: &["node.cores", "node.shards"],
+        rule: "node.cpus has a CPU for each shard (a warning)",
+        keys: &["node.cpus", "node.shards"],
         is_warning: true,
         check: |config| {
-            let (cores, shards) = (config.node.cores.len(), config.node.shards as usize);
-            (cores > 0 && shards > 0 && cores != shards).then(|| {
+            let (cpus, shards) = (config.node.cpus.len(), config.node.shards as usize);
+            (cpus > 0 && shards > 0 && cpus != shards).then(|| {
                 let consequence =
-                    if cores < shards { "some shards share a core" } else { "the last cores are not used" };
-                format!("has {cores} cores for {shards} shards: {consequence}")
+                    if cpus < shards { "some shards share a CPU" } else { "the last CPUs are not used" };
+                format!("has {cpus} CPUs for {shards} shards: {consequence}")
             })
         },
     },
@@ -268,50 +263,6 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         },
     },
     Constraint {
-        rule: "replication.channel_timeout is at least 3 x replication.heartbeat, and 10 x is recommended (less is a \
-               warning)",
-        keys: &["replication.channel_timeout", "replication.heartbeat"],
-        is_warning: false,
-        check: |config| {
-            let min_timeout = config.replication.heartbeat.saturating_mul(CHANNEL_HEARTBEATS_MIN);
-            (config.replication.channel_timeout < min_timeout).then(|| {
-                format!(
-                    "must be at least {CHANNEL_HEARTBEATS_MIN} x replication.heartbeat = {}",
-                    format_duration(min_timeout)
-                )
-            })
-        },
-    },
-    Constraint {
-        rule: "",
-        keys: &["replication.channel_timeout", "replication.heartbeat"],
-        is_warning: true,
-        check: |config| {
-            let (timeout, heartbeat) = (config.replication.channel_timeout, config.replication.heartbeat);
-            let is_short = timeout < heartbeat.saturating_mul(CHANNEL_HEARTBEATS_RECOMMENDED)
-                && timeout >= heartbeat.saturating_mul(CHANNEL_HEARTBEATS_MIN);
-            is_short.then(|| {
-                format!(
-                    "is below {CHANNEL_HEARTBEATS_RECOMMENDED} x replication.heartbeat = {}: a busy node may be \
-                     mistaken for a failed one",
-                    format_duration(heartbeat.saturating_mul(CHANNEL_HEARTBEATS_RECOMMENDED))
-                )
-            })
-        },
-    },
-    Constraint {
-        rule: "replication.stall_timeout is at least replication.election_timeout",
-        keys: &["replication.stall_timeout", "replication.election_timeout"],
-        is_warning: false,
-        check: |config| {
-            let (stall_timeout, min_timeout) =
-                (config.replication.stall_timeout, config.replication.election_timeout);
-            (stall_timeout < min_timeout).then(|| {
-                format!("must be at least replication.election_timeout = {}", format_duration(min_timeout))
-            })
-        },
-    },
-    Constraint {
         rule: "with replication.lease_reads, replication.heartbeat is at most 100ms (more is a warning)",
         keys: &["replication.heartbeat", "replication.lease_reads"],
         is_warning: true,
@@ -325,13 +276,13 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         },
     },
     Constraint {
-        rule: "in TLS mode, security.accept_plain is off (a warning)",
-        keys: &["security.accept_plain", "security.mode"],
+        rule: "security.mode is not \"prefer_tls\" (a warning)",
+        keys: &["security.mode"],
         is_warning: true,
         check: |config| {
-            (config.security.accept_plain && config.security.dials_tls()).then(|| {
-                "gives all permissions to anybody who connects without TLS: remove it once all nodes and clients use \
-                 TLS".into()
+            (config.security.mode == SecurityMode::PreferTls).then(|| {
+                "gives all permissions to anybody who connects without TLS: set it to \"tls\" once all nodes and \
+                 clients use TLS".into()
             })
         },
     },

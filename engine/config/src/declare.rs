@@ -4,11 +4,15 @@
 /// doc comment of a key (`$effect`) becomes both the documentation of its field and its help text.
 macro_rules! configuration {
     ($(
-        $(#[$attribute:meta])*
+        $(#[$attribute:meta])+
         $section:ident: $Section:ident {$(
             $(#[doc = $effect:literal])+
             $key:ident: $type:ty = $scope:ident, $kind:ident $(($($bound:expr),+))?, $default:expr;
         )+}
+        $(constants {$(
+            $(#[doc = $purpose:literal])+
+            $constant:ident: $constant_type:ty = $value:expr;
+        )+})?
     )+) => {
         /// The settings of a node. Sizes are in bytes.
         #[derive(Clone, Debug)]
@@ -27,6 +31,9 @@ macro_rules! configuration {
             /// Seed addresses from [`Config::join`]: running nodes of the cluster whose IDs are unknown. While
             /// some of its peers are not connected, the node queries the seeds for its peers.
             pub seeds: Vec<Address>,
+            /// A member that this node trusts based on its certificate alone ([`Config::trust_member`]). No key sets
+            /// this, because it applies to one start only.
+            pub trusted_member: Option<NodeId>,
             /// Whether the node may run without a network. See [`Config::needs_network`].
             pub(super) is_in_process: bool,
             /// For upgrade tests: the node reports a feature level (the version of the formats that it understands)
@@ -41,27 +48,35 @@ macro_rules! configuration {
         }
 
         $(
-            $(#[$attribute])*
+            $(#[$attribute])+
             #[derive(Clone, PartialEq, Eq, Debug)]
             #[non_exhaustive]
             pub struct $Section {
                 $($(#[doc = $effect])+ pub $key: $type,)+
+                $($($(#[doc = $purpose])+ #[doc(hidden)] pub $constant: $constant_type,)+)?
             }
         )+
 
         impl Config {
-            /// Returns a configuration of zeros and empty values. These are not the defaults of the keys.
+            /// Returns a configuration whose keys have zeros and empty values, which are not their defaults. The
+            /// constants have their values.
             pub(super) fn blank() -> Config {
                 Config {
                     profile: Vec::new(),
-                    $($section: $Section { $($key: Default::default(),)+ },)+
+                    $($section: $Section { $($key: Default::default(),)+ $($($constant: $value,)+)? },)+
                     joins: false,
                     seeds: Vec::new(),
+                    trusted_member: None,
                     is_in_process: false,
                     as_later_version: false,
                     origins: BTreeMap::new(),
                     warnings: Vec::new(),
                 }
+            }
+
+            /// Takes the constants of all sections from `other`.
+            pub(super) fn copy_constants_from(&mut self, other: &Config) {
+                $($($(self.$section.$constant = other.$section.$constant;)+)?)+
             }
         }
 

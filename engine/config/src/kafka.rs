@@ -121,6 +121,11 @@ impl KafkaSection {
     /// [`Self::connections`].
     pub const HANDSHAKES_MAX: usize = 256;
 
+    /// Returns the number of threads that serve the connections of a node with `shards` shards.
+    pub fn threads_for(shards: u32) -> usize {
+        (shards / 4).clamp(1, 8) as usize
+    }
+
     /// Returns the address at which clients reach `kafka.listen` of `node`, given the address of that node's first
     /// shard. Returns `None` if the gateway is disabled, if the pattern does not expand to an address, or if the node
     /// ID does not fit into the 31 bits of a Kafka broker ID.
@@ -249,7 +254,7 @@ mod tests {
             ("listen = 'db2:9094'", "needs a name"),
             ("name = 'a'", "needs listen"),
             ("name = 'default', listen = 'db2:9094'", "name of another"),
-            ("name = 'a', listen = 'db2:9094', threads = 2", "unknown key"),
+            ("name = 'a', listen = 'db2:9094', partitions = 2", "unknown key"),
         ] {
             let error =
                 parse(&format!("kafka = {{ listen = 'db2:9092', listeners = [{{ {keys} }}] }}")).unwrap_err();

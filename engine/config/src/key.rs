@@ -6,7 +6,7 @@ mod listeners;
 
 use super::kafka::{KafkaListener, KafkaProtocol, expand_pattern};
 use super::unit;
-use super::{BackEnd, Config, CopyCheck, InitialMember, SecurityMode, Switch, SyncMethod};
+use super::{BackEnd, Config, InitialMember, SecurityMode, Switch, SyncMethod};
 use initial_members::{format_initial_members, parse_initial_members};
 use listeners::{LISTENERS_MAX, format_listeners, parse_listeners};
 use std::ops::Range;
@@ -98,7 +98,7 @@ pub(super) enum ValueKind {
     },
     NodeId(Field<NodeId>),
     Shards(Field<u32>),
-    Cores(Field<Vec<u16>>),
+    Cpus(Field<Vec<u16>>),
     Name(Field<String>),
     /// An optional address. The string is the keyword that stands for `None`, such as "auto".
     Address(Field<Option<Address>>, &'static str),
@@ -114,7 +114,6 @@ pub(super) enum ValueKind {
     Security(Field<SecurityMode>),
     BackEnd(Field<BackEnd>),
     Sync(Field<SyncMethod>),
-    CopyCheck(Field<CopyCheck>),
     /// "on" or "off".
     Switch(Field<Switch>),
     /// `true` or `false`.
@@ -124,24 +123,26 @@ pub(super) enum ValueKind {
     Listeners(Field<Vec<KafkaListener>>),
 }
 
-/// The value of `node.shards = "auto"`: one shard for each core that the process may use when the data directory is
+/// The value of `node.shards = "auto"`: one shard for each CPU that the process may use when the data directory is
 /// created.
 const AUTO_SHARDS: u32 = 0;
-/// The keyword for an empty list of cores, which means that shards are not pinned.
-const ANY_CORE: &str = "any";
+/// The keyword for an empty list of CPUs, which means that shards are not pinned.
+const ANY_CPU: &str = "any";
 /// The keyword for an address that is derived from other keys.
 const AUTO_ADDRESS: &str = "auto";
 /// The keyword for a node without a zone.
 const NO_ZONE: &str = "none";
-/// The highest core number that fits into the system's CPU affinity mask (`cpu_set_t`).
-const CORE_MAX: u16 = 1023;
+/// The highest CPU number that fits into the system's CPU affinity mask (`cpu_set_t`).
+const CPU_MAX: u16 = 1023;
 
 const BACKENDS: [(&str, BackEnd); 3] =
     [("auto", BackEnd::Auto), ("uring", BackEnd::Uring), ("blocking", BackEnd::Blocking)];
-const COPY_CHECKS: [(&str, CopyCheck); 2] =
-    [("checked", CopyCheck::Checked), ("unchecked", CopyCheck::Unchecked)];
-const SECURITY_MODES: [(&str, SecurityMode); 3] =
-    [("auto", SecurityMode::Auto), ("tls", SecurityMode::Tls), ("open", SecurityMode::Plaintext)];
+const SECURITY_MODES: [(&str, SecurityMode); 4] = [
+    ("auto", SecurityMode::Auto),
+    ("tls", SecurityMode::Tls),
+    ("prefer_tls", SecurityMode::PreferTls),
+    ("plaintext", SecurityMode::Plaintext),
+];
 const KAFKA_PROTOCOLS: [(&str, KafkaProtocol); 6] = [
     ("auto", KafkaProtocol::Auto),
     ("plaintext", KafkaProtocol::Plaintext),
@@ -175,7 +176,7 @@ impl Key {
             ValueKind::Size { .. } => "a size with its unit, such as 16MiB or 1.5GB",
             ValueKind::Time { .. } => "a duration with its unit, such as 50ms, 1.5s or 7d",
             ValueKind::Shards(_) => "a whole number, or \"auto\"",
-            ValueKind::Cores(_) => "a list of cores such as \"0-3,8\", or \"any\"",
+            ValueKind::Cpus(_) => "a list of CPUs such as \"0-3,8\", or \"any\"",
             ValueKind::Name(_) => "a name: letters, digits, '-', '_' and '.'",
             ValueKind::Address(_, AUTO_ADDRESS) => "IP:port or host:port, or \"auto\"",
             ValueKind::Address(..) => "IP:port or host:port, or \"none\"",
@@ -187,7 +188,6 @@ impl Key {
             ValueKind::Flag(_) => "true or false",
             ValueKind::BackEnd(_)
             | ValueKind::Sync(_)
-            | ValueKind::CopyCheck(_)
             | ValueKind::Switch(_)
             | ValueKind::KafkaProtocol(_)
             | ValueKind::Security(_) => "a word",
@@ -215,7 +215,7 @@ impl Key {
             }
             ValueKind::NodeId(_) => format!("1 to {}", NodeId::MAX),
             ValueKind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
-            ValueKind::Cores(_) => format!("numbers up to {CORE_MAX}, without duplicates"),
+            ValueKind::Cpus(_) => format!("numbers up to {CPU_MAX}, without duplicates"),
             ValueKind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
             ValueKind::Pattern(_) | ValueKind::Address(..) => {
                 format!("at most {} characters", Address::TEXT_BYTES_MAX)
@@ -228,7 +228,6 @@ impl Key {
             ValueKind::Listeners(_) => format!("at most {LISTENERS_MAX} listeners"),
             ValueKind::BackEnd(_) => list_keywords(&BACKENDS),
             ValueKind::Sync(_) => list_keywords(&SYNC_METHODS),
-            ValueKind::CopyCheck(_) => list_keywords(&COPY_CHECKS),
             ValueKind::Switch(_) => list_keywords(&SWITCHES),
             ValueKind::Flag(_) => "false, true".into(),
             ValueKind::InitialMembers(_) => {
@@ -251,19 +250,12 @@ impl Key {
         matches!(self.default, KeyDefault::Required)
     }
 
-    /// Whether the key no longer has any effect. It is accepted with a warning, so that old configurations still work.
-    pub fn is_deprecated(&self) -> bool {
-        self.effect.starts_with("Deprecated")
-    }
-
     /// Whether the key affects only performance and resource usage. Profiles may set only tunable keys.
     pub fn is_tunable(&self) -> bool {
         match self.section() {
             "io" | "wal" | "snapshot" => true,
-            "node" => matches!(self.short_name(), "shards" | "cores"),
-            "replication" => {
-                !matches!(self.short_name(), "leader_first" | "lease_reads" | "clock_drift" | "time_step")
-            }
+            "node" => matches!(self.short_name(), "shards" | "cpus"),
+            "replication" => !matches!(self.short_name(), "leader_first" | "lease_reads"),
             "limits" => self.short_name() != "session_expiry",
             _ => false,
         }
@@ -280,7 +272,7 @@ impl Key {
                 &AUTO_SHARDS => toml_string("auto"),
                 shards => shards.to_string(),
             },
-            ValueKind::Cores(field) => toml_string(&format_cores((field.get)(config))),
+            ValueKind::Cpus(field) => toml_string(&format_cpus((field.get)(config))),
             ValueKind::Name(field) => toml_string((field.get)(config)),
             ValueKind::Address(field, none_keyword) => toml_string(
                 &(field.get)(config).as_ref().map_or(none_keyword.to_string(), Address::to_string),
@@ -300,7 +292,6 @@ impl Key {
             ValueKind::Listeners(field) => format_listeners((field.get)(config)),
             ValueKind::BackEnd(field) => toml_string(keyword_of(&BACKENDS, (field.get)(config))),
             ValueKind::Sync(field) => toml_string(keyword_of(&SYNC_METHODS, (field.get)(config))),
-            ValueKind::CopyCheck(field) => toml_string(keyword_of(&COPY_CHECKS, (field.get)(config))),
             ValueKind::Flag(field) => (field.get)(config).to_string(),
             ValueKind::Switch(field) => toml_string(keyword_of(&SWITCHES, (field.get)(config))),
             ValueKind::InitialMembers(field) => format_initial_members((field.get)(config)),
@@ -391,10 +382,10 @@ impl Key {
                 *(field.set)(config) = duration;
             }
             ValueKind::Shards(field) if text == "auto" => *(field.set)(config) = AUTO_SHARDS,
-            ValueKind::Cores(field) => {
-                let cores = if text == ANY_CORE { Some(Vec::new()) } else { parse_cores(text) };
+            ValueKind::Cpus(field) => {
+                let cpus = if text == ANY_CPU { Some(Vec::new()) } else { parse_cpus(text) };
                 let problem = || format!("must be {}; {}", self.type_description(), self.bounds());
-                *(field.set)(config) = cores.ok_or_else(problem)?;
+                *(field.set)(config) = cpus.ok_or_else(problem)?;
             }
             ValueKind::Name(field) => {
                 if !is_name(text) {
@@ -441,7 +432,6 @@ impl Key {
             }
             ValueKind::BackEnd(field) => *(field.set)(config) = parse_keyword(&BACKENDS, text)?,
             ValueKind::Sync(field) => *(field.set)(config) = parse_keyword(&SYNC_METHODS, text)?,
-            ValueKind::CopyCheck(field) => *(field.set)(config) = parse_keyword(&COPY_CHECKS, text)?,
             ValueKind::Flag(field) => {
                 *(field.set)(config) =
                     text.parse().map_err(|_| format!("must be one of {}", self.bounds()))?
@@ -462,32 +452,32 @@ impl Key {
     }
 }
 
-/// Parses a list of cores such as `0-3,8`, keeping its order. Returns `None` if it is malformed or has a duplicate.
-fn parse_cores(text: &str) -> Option<Vec<u16>> {
-    let parse_core = |text: &str| {
+/// Parses a list of CPUs such as `0-3,8`, keeping its order. Returns `None` if it is malformed or has a duplicate.
+fn parse_cpus(text: &str) -> Option<Vec<u16>> {
+    let parse_cpu = |text: &str| {
         let all_digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        text.parse().ok().filter(|core| all_digits && *core <= CORE_MAX)
+        text.parse().ok().filter(|cpu| all_digits && *cpu <= CPU_MAX)
     };
-    let mut cores = Vec::new();
+    let mut cpus = Vec::new();
     for part in text.split(',').map(str::trim) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (u16, u16) = (parse_core(first)?, parse_core(last)?);
-        for core in first..=last {
-            if cores.contains(&core) {
+        let (first, last): (u16, u16) = (parse_cpu(first)?, parse_cpu(last)?);
+        for cpu in first..=last {
+            if cpus.contains(&cpu) {
                 return None;
             }
-            cores.push(core);
+            cpus.push(cpu);
         }
         if first > last {
             return None;
         }
     }
-    Some(cores)
+    Some(cpus)
 }
 
-/// Formats cores as the shortest list that keeps their order.
-fn format_cores(cores: &[u16]) -> String {
-    let ranges = cores.chunk_by(|core, next| core.checked_add(1) == Some(*next));
+/// Formats CPUs as the shortest list that keeps their order.
+fn format_cpus(cpus: &[u16]) -> String {
+    let ranges = cpus.chunk_by(|cpu, next| cpu.checked_add(1) == Some(*next));
     let ranges: Vec<String> = ranges
         .filter_map(|range| match range {
             [only] => Some(only.to_string()),
@@ -495,7 +485,7 @@ fn format_cores(cores: &[u16]) -> String {
             [] => None,
         })
         .collect();
-    if ranges.is_empty() { ANY_CORE.into() } else { ranges.join(",") }
+    if ranges.is_empty() { ANY_CPU.into() } else { ranges.join(",") }
 }
 
 fn is_name(text: &str) -> bool {

@@ -33,6 +33,7 @@ mod profile;
 mod render;
 mod shards;
 mod table;
+mod test_hooks;
 #[cfg(test)]
 mod tests;
 pub mod unit;
@@ -51,22 +52,11 @@ use std::fmt;
 use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tidelog_types::{Address, NodeId, ShardId};
 
 /// Maximum size of a configuration file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// Whether a node rejects a data directory that was copied or restored (the key `node.place`). A copy is detected by
-/// the changed inode of its identity file, the file that records which node owns the directory.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
-pub enum CopyCheck {
-    /// A copied directory is rejected.
-    #[default]
-    Checked,
-    /// A copied directory is accepted. This is for file systems whose inode numbers change on every mount.
-    Unchecked,
-}
 
 /// An initial member of the cluster: one of the nodes in `cluster.nodes`, which bootstrap the cluster together.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -137,15 +127,33 @@ pub enum Switch {
     On,
 }
 
+impl ReplicationSection {
+    /// The time without any message after which a node closes the connection to a peer and reconnects. It is ten
+    /// heartbeat intervals, so that a busy peer is not mistaken for a failed one (R7 in
+    /// `docs/internals/requirements.md`).
+    pub fn channel_timeout(&self) -> Duration {
+        self.channel_timeout_override.unwrap_or(self.heartbeat.saturating_mul(10))
+    }
+
+    /// The age of the oldest pending write at which a disk counts as stalled. It is two election timeouts.
+    pub fn stall_timeout(&self) -> Duration {
+        self.stall_timeout_override.unwrap_or(self.election_timeout.saturating_mul(2))
+    }
+}
+
 impl SecuritySection {
     /// Whether the node uses TLS for its outgoing connections.
     pub fn dials_tls(&self) -> bool {
-        self.mode == SecurityMode::Tls || self.mode == SecurityMode::Auto && self.certificate.is_some()
+        match self.mode {
+            SecurityMode::Tls | SecurityMode::PreferTls => true,
+            SecurityMode::Auto => self.certificate.is_some(),
+            SecurityMode::Plaintext => false,
+        }
     }
 
     /// Whether the node accepts plaintext connections, so that anybody who can reach a port has all permissions.
     pub fn accepts_plaintext(&self) -> bool {
-        self.accept_plain || !self.dials_tls()
+        self.mode == SecurityMode::PreferTls || !self.dials_tls()
     }
 }
 
@@ -158,7 +166,10 @@ pub enum SecurityMode {
     Auto,
     /// Mutual TLS (mTLS), version 1.3.
     Tls,
-    /// No authentication and no encryption, for a trusted network. The configuration calls this mode "open".
+    /// As [`Self::Tls`], but the node still accepts plaintext connections, which have all permissions. A running
+    /// cluster passes through this mode when it changes between plaintext and TLS.
+    PreferTls,
+    /// No authentication and no encryption, for a trusted network.
     Plaintext,
 }
 
@@ -318,6 +329,13 @@ impl Config {
         Config { joins: true, seeds: seeds.into_iter().collect(), ..self }
     }
 
+    /// Makes the node trust `member` based on its certificate alone. A node that was offline learns of new members only
+    /// from a member that it already knows. If none of those is running, start the node once with a new member here.
+    #[must_use]
+    pub fn trust_member(self, member: NodeId) -> Config {
+        Config { trusted_member: Some(member), ..self }
+    }
+
     /// Applies a built-in profile, or a profile file relative to the working directory. The profile overrides keys that
     /// were set earlier. Among profiles, a file overrides the device profile, which in turn overrides the goal profile.
     ///
@@ -331,7 +349,7 @@ impl Config {
             .map_err(|problems| invalid_setting("profile", name, problems))?;
         updated.derive_defaults();
         *self = updated;
-        self.update_warnings();
+        profile::update_conflict_warnings(self);
         Ok(())
     }
 
@@ -353,7 +371,7 @@ impl Config {
         environment::set(definition, self, value).map_err(to_error)?;
         self.origins.insert(definition.name, Origin::Set);
         self.derive_defaults();
-        self.update_warnings();
+        profile::update_conflict_warnings(self);
         Ok(())
     }
 
@@ -384,8 +402,16 @@ impl Config {
     fn reparse(&self, environment: &Environment) -> Result<Config, ConfigError> {
         let mut parsed = load::parse(&self.to_toml(), "configuration", Path::new(""), None, environment)?;
         parsed.restore_fitted_origins(self);
-        let Config { joins, is_in_process, as_later_version, .. } = *self;
-        Ok(Config { joins, seeds: self.seeds.clone(), is_in_process, as_later_version, ..parsed })
+        parsed.copy_constants_from(self);
+        let Config { joins, trusted_member, is_in_process, as_later_version, .. } = *self;
+        Ok(Config {
+            joins,
+            seeds: self.seeds.clone(),
+            trusted_member,
+            is_in_process,
+            as_later_version,
+            ..parsed
+        })
     }
 
     /// Returns this configuration with the overrides from environment variables applied, and validates it.
@@ -410,9 +436,15 @@ impl Config {
     }
 
     /// Returns the effective configuration, with every key, as TOML that parses to the same values. The result does not
-    /// depend on any profile file. A deprecated key is included only if it was set.
+    /// depend on any profile file.
     pub fn to_toml(&self) -> String {
         render::effective_toml(self)
+    }
+
+    /// Like [`Config::to_toml`], but only with the keys that a document, a profile file, the environment or
+    /// [`Config::set`] has set. All other keys therefore keep following their defaults and the built-in profiles.
+    pub fn to_minimal_toml(&self) -> String {
+        render::minimal_toml(self)
     }
 
     /// Returns this node's entry in `cluster.nodes`, or `None` if it is not an initial member.
@@ -446,7 +478,7 @@ impl Config {
     }
 
     /// Formats each warning as one line for the user. A warning about a value in the document begins with its position,
-    /// such as `node.toml:13:21`. If a deprecated key was set somewhere else, its warning ends with that [`Origin`].
+    /// such as `node.toml:13:21`.
     pub fn warning_lines(&self) -> Vec<String> {
         let document_name = self.origins.values().find_map(|origin| match origin {
             Origin::Document { source_name, .. } => Some(source_name),
@@ -474,26 +506,6 @@ impl Config {
             }
         }
         config
-    }
-
-    /// Recomputes the warnings that depend on where values came from: those about conflicting profiles, and one for
-    /// each deprecated key that is set.
-    fn update_warnings(&mut self) {
-        profile::update_conflict_warnings(self);
-        for key in keys().iter().filter(|key| key.is_deprecated()) {
-            self.warnings.retain(|warning| warning.key != key.name);
-            let mut problem = String::from("is deprecated and has no effect: remove it");
-            let at = match self.origin(key.name) {
-                Origin::Default => continue,
-                Origin::Document { at, .. } => Some(*at),
-                origin => {
-                    problem = format!("{problem} ({origin})");
-                    None
-                }
-            };
-            let value = key.value(self).unwrap_or_default();
-            self.warnings.push(Diagnostic { at, key: key.name.into(), value, problem });
-        }
     }
 
     /// Whether nothing has set the key. An application may also have assigned the field, which leaves no origin.

@@ -30,7 +30,7 @@ pub(super) fn parse(
     config.derive_defaults();
     config.node.listen = listen.or(config.node.listen);
     parser.check_constraints(&mut config);
-    config.update_warnings();
+    profile::update_conflict_warnings(&mut config);
     parser.finish().map(|()| config)
 }
 

@@ -6,6 +6,7 @@
 //! profile. No profile changes durability (R12 in `docs/internals/requirements.md`), because profiles set only
 //! [tunable](crate::Key::is_tunable) keys, which affect nothing but performance and resource usage.
 
+use super::table::IN_FLIGHT_BYTES_MIN;
 use super::{Config, ConfigError, Diagnostic, Origin, document, table};
 use std::path::Path;
 
@@ -82,7 +83,7 @@ pub static PROFILES: &[Profile] = &[
         name: "latency",
         kind: ProfileKind::Goal,
         summary: "The lowest append latency, and fast failover. Shards and callers busy-poll instead of sleeping, \
-                  which needs idle cores. The timeouts need a quiet network; the Raft paper recommends 150 to 300 ms.",
+                  which needs idle CPUs. The timeouts need a quiet network; the Raft paper recommends 150 to 300 ms.",
         settings: &[
             ("io.spin", "500us"),
             ("replication.heartbeat", "20ms"),
@@ -99,22 +100,14 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "tiny",
         kind: ProfileKind::Goal,
-        summary: "For tests. Every limit is as low as is sensible, so that events that are rare elsewhere (a full \
-                  queue, a new segment, a read from disk) happen all the time.",
+        summary: "For tests. Every limit is as low as is sensible, including those of the queues that have no key, so \
+                  that events that are rare elsewhere (a full queue, a new segment, a read from disk) happen all the \
+                  time.",
         settings: &[
-            ("io.ring_entries", "64"),
             ("wal.segment_size", "16MiB"),
             ("wal.spare_segments", "1"),
             ("wal.cache", "8MiB"),
-            ("replication.in_flight_messages", "4"),
-            ("replication.in_flight_bytes", "4MiB"),
-            ("replication.uncommitted_entries", "256"),
-            ("replication.uncommitted_bytes", "4MiB"),
-            ("limits.peer_bytes", "4MiB"),
             ("limits.client_connections", "32"),
-            ("limits.requests_in_flight", "64"),
-            ("limits.request_bytes_in_flight", "4MiB"),
-            ("limits.inbox", "256"),
             ("snapshot.every", "1MiB"),
         ],
     },
@@ -200,7 +193,23 @@ fn apply_built_in(config: &mut Config, name: &str) -> Result<(), String> {
             config.origins.insert(key.name, Origin::Profile(profile.name));
         }
     }
+    if profile.name == "tiny" {
+        shorten_queues(config);
+    }
     Ok(())
+}
+
+/// Lowers the limits that are constants, for the profile `tiny`.
+fn shorten_queues(config: &mut Config) {
+    config.io.ring_entries = 64;
+    config.replication.in_flight_messages = 4;
+    config.replication.in_flight_bytes = IN_FLIGHT_BYTES_MIN;
+    config.replication.uncommitted_entries = 256;
+    config.replication.uncommitted_bytes = IN_FLIGHT_BYTES_MIN;
+    config.limits.peer_bytes = IN_FLIGHT_BYTES_MIN as usize;
+    config.limits.requests_in_flight = 64;
+    config.limits.request_bytes_in_flight = IN_FLIGHT_BYTES_MIN as usize;
+    config.limits.inbox = 256;
 }
 
 fn applied_profile(config: &Config, kind: ProfileKind) -> Option<&'static Profile> {

@@ -61,6 +61,24 @@ impl fmt::Display for Explanation<'_> {
 
 /// Formats all keys with their values as TOML, each with a comment that says where the value came from.
 pub(super) fn effective_toml(config: &Config) -> String {
+    format_keys(config, keys().iter(), |key| format!(" # {}", one_line(&config.origin(key.name).to_string())))
+}
+
+/// Formats the keys whose values come neither from a default nor from a built-in profile as TOML.
+pub(super) fn minimal_toml(config: &Config) -> String {
+    let is_chosen = |key: &&Key| {
+        key.is_required()
+            || !matches!(config.origin(key.name), Origin::Default | Origin::Derived(_) | Origin::Profile(_))
+    };
+    format_keys(config, keys().iter().filter(is_chosen), |_| String::new())
+}
+
+/// Formats the built-in profiles and `keys` as TOML. `comment` returns the text that follows a key's value.
+fn format_keys(
+    config: &Config,
+    keys: impl Iterator<Item = &'static Key>,
+    comment: impl Fn(&Key) -> String,
+) -> String {
     let mut text = String::new();
     // Only built-in profiles are named. The values from profile files are written out below, so the result stays valid
     // on a host that does not have those files.
@@ -70,19 +88,13 @@ pub(super) fn effective_toml(config: &Config) -> String {
         let _ = writeln!(text, "profile = [{}]", names.join(", "));
     }
     let mut section = ""; // The section whose header was written last.
-    for key in keys().iter().filter(|key| !key.is_deprecated() || *config.origin(key.name) != Origin::Default)
-    {
+    for key in keys {
         let Some(value) = key.value(config) else { continue };
         if key.section() != section {
             section = key.section();
             let _ = writeln!(text, "\n[{section}]");
         }
-        let _ = writeln!(
-            text,
-            "{} = {value} # {}",
-            key.short_name(),
-            one_line(&config.origin(key.name).to_string())
-        );
+        let _ = writeln!(text, "{} = {value}{}", key.short_name(), comment(key));
     }
     text
 }
@@ -114,7 +126,7 @@ pub fn reference() -> String {
             let _ = writeln!(page, "\n## [{section}]");
         }
         let is_essential = ESSENTIAL_KEYS.iter().any(|(name, _)| *name == key.name);
-        let mark = if is_essential || key.is_deprecated() { "" } else { "*Advanced.* " };
+        let mark = if is_essential { "" } else { "*Advanced.* " };
         let _ = writeln!(page, "\n### `{}`\n{mark}{}\n", key.name, key.effect);
         let _ = writeln!(page, "- Takes: {}; {}.", key.type_description(), key.bounds());
         let _ = writeln!(page, "- Default: {}.", key.default_text());
@@ -126,21 +138,31 @@ pub fn reference() -> String {
     page.push_str(
         "\n## Constraints between keys\nThese constraints are checked whenever a configuration is read:\n\n",
     );
-    for constraint in CONSTRAINTS.iter().filter(|constraint| !constraint.rule.is_empty()) {
+    for constraint in CONSTRAINTS {
         let _ = writeln!(page, "- {}", constraint.rule);
     }
     page
 }
 
-/// The keys that most installations set, each with its purpose. The reference marks all others as advanced.
-const ESSENTIAL_KEYS: [(&str, &str); 10] = [
+/// The keys that an operator needs, each with its purpose. The reference marks all others as advanced.
+const ESSENTIAL_KEYS: [(&str, &str); 20] = [
     ("node.id", "The number that identifies this node in the cluster"),
     ("node.data_dir", "The directory for the node's data"),
-    ("node.shards", "The number of threads, and so of CPU cores, that the node uses"),
+    ("node.listen", "The address on which the node listens for peers and clients"),
+    ("node.advertise", "The address at which peers and clients reach the node"),
+    ("node.zone", "The node's failure domain, such as a rack or an availability zone"),
+    ("node.host", "The name of the machine, if it runs one node for each of its drives"),
+    ("node.shards", "The number of threads, and so of CPUs, that the node uses"),
     ("cluster.name", "The name of the cluster, which is the same on all its nodes"),
     ("cluster.nodes", "The ids and addresses of the nodes that form the new cluster"),
     ("cluster.partitions", "The number of partitions of the log `default`"),
+    ("wal.cache", "The memory in which each shard caches recent entries"),
+    ("replication.election_timeout", "How long the replicas wait for a lost leader before they fail over"),
+    ("limits.client_connections", "The number of client connections that each shard accepts"),
     ("admin.listen", "The HTTP port for Prometheus metrics and health probes"),
+    ("kafka.listen", "The port for Kafka clients"),
+    ("kafka.protocol", "How Kafka clients encrypt their connections and authenticate"),
+    ("security.mode", "Whether the node requires mTLS or allows plaintext"),
     ("security.ca", "The certificate authority for mTLS"),
     ("security.certificate", "This node's certificate"),
     ("security.key", "This node's private key"),
@@ -152,9 +174,9 @@ const OPENING: &str = r#"# Configuration
 
 One TOML file configures a node, and `tidelog config init` writes it for you. This page describes every setting.
 
-## The ten settings that matter
-Most installations set only these keys, and choose a [profile](#profiles) for their disk. All other keys are marked as *advanced*: leave
-them at their defaults until a measurement or a guide, such as the one for Kafka clients or for security, gives you a reason to change them.
+## The settings that operators need
+Most installations set only some of these keys, and choose a [profile](#profiles) for their disk. All other keys are marked as *advanced*:
+leave them at their defaults until a measurement, a guide or a runbook gives you a reason to change them.
 
 | Key | Purpose | Default |
 |---|---|---|
@@ -166,7 +188,7 @@ A node validates its configuration before it opens any data. It rejects unknown 
 settings that contradict each other, and reports all problems at once with their lines. These commands work without a running node:
 
 ```bash
-tidelog config init node.toml                     # write a new file, with comments
+tidelog config init node.toml                     # write a new file
 tidelog config check node.toml                    # print all errors and warnings
 tidelog config show node.toml                     # print each value, and where it was set
 tidelog config explain node.toml wal.segment_size # describe one setting
@@ -192,19 +214,8 @@ nodes = [
 partitions = 8
 replication = 3
 
-[io]
-backend = "auto"
-
-[wal]
-segment_size = "16MiB"
-sync = "auto"
-
-[replication]
-heartbeat = "50ms"
-election_timeout = "500ms"
-
-[snapshot]
-every = "64MiB"
+[admin]
+listen = "127.0.0.1:7180"
 ```
 
 Durations take `us` or `µs`, `ms`, `s`, `min` or `m`, `h`, `d` and `w`. Sizes take `B`, `KiB` to `TiB` (powers of 1024), and `kB` to `TB`
@@ -237,8 +248,7 @@ mod tests {
     fn reference_opens_with_essential_keys_and_marks_the_others() {
         let page = reference();
         let opening = page.split("\n## ").nth(1).unwrap();
-        assert!(page.contains("### `io.registered_memory`\nDeprecated: "));
-        for key in keys().iter().filter(|key| !key.is_deprecated()) {
+        for key in keys() {
             let is_listed = opening.contains(&format!("[`{}`]", key.name));
             assert_ne!(is_listed, page.contains(&format!("### `{}`\n*Advanced.*", key.name)), "{}", key.name);
             assert!(is_listed || !key.is_required(), "{} is required, so it cannot be advanced", key.name);

@@ -3,14 +3,14 @@
 //! Parsing never looks at the host, so it derives these defaults as if such a node had one shard.
 
 use super::key::{Key, KeyDefault};
-use super::{Config, table};
+use super::{Config, KafkaSection, table};
 
 /// The keys whose defaults are derived from `node.shards`.
-const DEPENDENT_KEYS: [&str; 2] = ["replication.catch_up_rate", "kafka.threads"];
+const DEPENDENT_KEYS: [&str; 1] = ["replication.catch_up_rate"];
 
 impl Config {
-    /// Derives the defaults that depend on the number of shards again, for a node with `shards` shards. A key that was
-    /// set stays as it is, and so does `node.shards`.
+    /// Derives the values that depend on the number of shards, for a node with `shards` shards. A key that was set
+    /// stays as it is, and so does `node.shards`.
     ///
     /// `tidelog::open` calls this with the number of shards of the data directory, or with the number that a new
     /// directory would get.
@@ -23,6 +23,7 @@ impl Config {
             }
         }
         self.node.shards = configured_shards;
+        self.kafka.threads = KafkaSection::threads_for(shards);
     }
 }
 
@@ -54,7 +55,9 @@ mod tests {
             ("nvme", "7", (1, 73)),
             ("nvme", "64", (8, 32)),
         ] {
-            assert_eq!(threads_and_rate_in_mib(&config(profile, shards)), expected, "{profile}, {shards}");
+            let mut config = config(profile, shards);
+            config.fit_to_shards(config.node.shards);
+            assert_eq!(threads_and_rate_in_mib(&config), expected, "{profile}, {shards}");
         }
     }
 
@@ -65,9 +68,8 @@ mod tests {
         defaults.fit_to_shards(8);
         assert_eq!((threads_and_rate_in_mib(&defaults), defaults.node.shards), ((2, 64), 0));
 
-        explicit.set("kafka.threads", "1").unwrap();
         explicit.replication.catch_up_rate = 100 << 20;
         explicit.fit_to_shards(8);
-        assert_eq!(threads_and_rate_in_mib(&explicit), (1, 100));
+        assert_eq!(threads_and_rate_in_mib(&explicit), (2, 100));
     }
 }

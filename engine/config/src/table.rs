@@ -6,14 +6,17 @@
 //!
 //! The scope ([`Scope`]) says which nodes must agree on the value. The kind is a variant of `ValueKind`, and determines
 //! how the value is parsed. The default is `Required` (there is none), a `Literal`, or `Derived` from other keys.
-//! A key whose help text begins with "Deprecated" is still accepted, with a warning ([`Key::is_deprecated`]).
+//!
+//! The `constants` of a section are declared as `name: type = value;`. They are fields but not keys, so no file, flag
+//! or environment override can set them. They are fields so that tests, the simulator and the profile `tiny` can make
+//! rare events frequent. `docs/internals/design/tuning.md` says which values deserve a key.
 
 use super::declare::{configuration, kind};
 use super::key::KeyDefault::{Derived, Literal, Required};
 use super::key::{Field, INITIAL_MEMBERS_MAX, Key, Number, Scope, ValueKind};
 use super::{
-    BackEnd, CopyCheck, Diagnostic, InitialMember, KafkaListener, KafkaProtocol, Origin, SecurityMode,
-    Switch, SyncMethod,
+    BackEnd, Diagnostic, InitialMember, KafkaListener, KafkaProtocol, Origin, SecurityMode, Switch,
+    SyncMethod,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,18 +31,17 @@ const PAGE: u64 = PAGE_BYTES as u64;
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
+const DAY_SECONDS: u64 = 24 * 3600;
 /// The longest configurable duration: ten years.
-const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * DAY_SECONDS);
 
 /// Lower bound of every limit on bytes in flight, so that the largest message always fits.
-const IN_FLIGHT_BYTES_MIN: u64 = 4 * MIB;
-/// Lower bound of `wal.batch_max`. A follower's WAL batch must be able to hold any append message, and a leader's batch
-/// any record. The additional 256 KiB are headroom above the largest append message.
-const BATCH_BYTES_MIN: u64 = APPEND_BYTES_MAX as u64 + 256 * KIB;
+pub(super) const IN_FLIGHT_BYTES_MIN: u64 = 4 * MIB;
 
 const _: () =
     assert!(IN_FLIGHT_BYTES_MIN >= APPEND_BYTES_MAX as u64 && IN_FLIGHT_BYTES_MIN > PAYLOAD_BYTES_MAX as u64);
-const _: () = assert!(BATCH_BYTES_MIN <= BATCH_BYTES_MAX as u64);
+// A follower's WAL batch must be able to hold any append message, with some headroom.
+const _: () = assert!(APPEND_BYTES_MAX as u64 + 256 * KIB <= BATCH_BYTES_MAX as u64);
 const _: () = assert!(SEGMENT_BYTES_MIN.is_multiple_of(MIB) && SEGMENT_BYTES_MAX.is_multiple_of(MIB));
 const _: () = assert!(INITIAL_MEMBERS_MAX >= VOTERS_MAX);
 
@@ -98,24 +100,23 @@ configuration! {
         /// no other node.
         host: String = Node, Zone, Literal("none");
 
-        /// Number of shards, which is the number of cores that this node uses. Each shard has its own thread, io_uring
+        /// Number of shards, which is the number of CPUs that this node uses. Each shard has its own thread, io_uring
         /// ring, WAL and port. The number is fixed when the data directory is created, and may differ between the nodes
-        /// of a cluster. "auto" counts the cores that the process may use, within the CPU quota of its cgroup, when it
+        /// of a cluster. "auto" counts the CPUs that the process may use, within the CPU quota of its cgroup, when it
         /// creates the directory; an existing directory keeps its number.
         shards: u32 = Node, Shards, Literal("1");
 
-        /// The cores to which the shards are pinned: shard 0 to the first core of the list, shard 1 to the second, and
-        /// so on. If there are more shards than cores, the list wraps around. The node does not keep other threads off
-        /// these cores, and its own background work may run on any core. With "any", the operating system schedules the
-        /// shards on all cores that the process may use. With a list, node.shards = "auto" counts the cores of the
-        /// list.
-        cores: Vec<u16> = Node, Cores, Literal("any");
+        /// The CPUs to which the shards are pinned: shard 0 to the first CPU of the list, shard 1 to the second, and so
+        /// on. If there are more shards than CPUs, the list wraps around. The node does not keep other threads off
+        /// these CPUs, and its own background work may run on any CPU. With "any", the operating system schedules the
+        /// shards on all CPUs that the process may use. With a list, node.shards = "auto" counts the CPUs of the list.
+        cpus: Vec<u16> = Node, Cpus, Literal("any");
 
         /// Whether the node rejects a data directory that was copied or restored. The identity file records its own
-        /// inode and birth time, which differ in a copy. Use "unchecked" on file systems that assign new inode numbers
-        /// at each mount. Copies then go undetected, and an old copy is missing everything that the node has
+        /// inode and birth time, which differ in a copy. Turn this off on file systems that assign new inode numbers at
+        /// each mount. Copies then go undetected, and an old copy is missing everything that the node has
         /// acknowledged since.
-        place: CopyCheck = Node, CopyCheck, Literal("checked");
+        reject_copied_dir: bool = Node, Flag, Literal("true");
     }
 
     /// The cluster that the node belongs to.
@@ -161,46 +162,29 @@ configuration! {
 
         /// Longest time for which a shard busy-polls for a request before it sleeps. It polls only while that pays off.
         /// Above 50us it also busy-polls for the disk and the network, and so do embedded callers that wait for a
-        /// response; this needs idle cores.
+        /// response; this needs idle CPUs.
         spin: Duration = Node, Time(ms(0), ms(10)), Literal("50us");
 
         /// Whether a shard polls the device for the completion of durable writes. This needs io_uring, dsync, ext4 or
         /// XFS, and a device with poll queues; otherwise the node warns and uses interrupts.
         polled: bool = Node, Flag, Literal("false");
-
-        /// Deprecated: this key has no effect, and setting it causes a warning. Buffers are no longer registered with
-        /// io_uring, because that made no measurable difference.
-        registered_memory: usize = Node, Size(0, 16 * GIB, PAGE), Literal("0B");
-
+    } constants {
         /// Maximum number of disk operations in flight; further operations wait. Sockets have their own ring entries,
-        /// bounded by limits.client_connections. Both bounds together fit into the largest ring that the kernel
+        /// bounded by `limits.client_connections`. Both bounds together fit into the largest ring that the kernel
         /// supports.
-        ring_entries: u32 = Node, Count(64, 4_096), Literal("256");
+        ring_entries: u32 = 256;
     }
 
     /// The WAL of each shard.
     wal: WalSection {
-        /// Size of a segment, which is one file of the WAL. New segments are preallocated before they are used
-        /// (wal.allocate_from); freed segments are recycled as they are. Space is freed in whole segments. The disk
-        /// needs room for at least four segments for each shard.
+        /// Size of a segment, which is one file of the WAL. New segments are preallocated before they are used, and
+        /// freed segments are recycled as they are. Space is freed in whole segments. The disk needs room for at least
+        /// four segments for each shard.
         segment_size: u64 = Node, Size(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX, MIB), Literal("64MiB");
-
-        /// Mean batch size at or above which a new segment is only allocated (fallocate) instead of zero-filled. A
-        /// growing WAL then writes each byte once, but each fsync also updates the file system's metadata. With smaller
-        /// batches, and before the first segment is full, a new segment is filled with zeros in advance, unless batches
-        /// would have to wait for that. 0B never writes zeros. The key has no effect where the device can zero blocks
-        /// by itself (FALLOC_FL_WRITE_ZEROES), or where the file system cannot reserve space. All methods are equally
-        /// durable.
-        allocate_from: u64 = Node, Size(0, BATCH_BYTES_MAX as u64, PAGE), Literal("512KiB");
 
         /// How a batch reaches stable storage: by a write followed by fdatasync, or by one write with RWF_DSYNC. Both
         /// are equally durable; which is faster depends on the device. With "auto", the I/O backend chooses.
         sync: SyncMethod = Node, Sync, Literal("auto");
-
-        /// Maximum size of a batch, which one fsync makes durable. A Raft vote never waits for a larger write than
-        /// this. Once a batch reaches 2MiB, it accepts no further requests from this process, so the value matters only
-        /// for large records and for a follower that catches up.
-        batch_max: usize = Node, Size(BATCH_BYTES_MIN, BATCH_BYTES_MAX as u64, PAGE), Literal("4MiB");
 
         /// Longest time for which a batch waits for writers that were just acknowledged, so that their next records
         /// share one fsync (group commit). A batch waits only while such writers have been sending their next records
@@ -231,26 +215,12 @@ configuration! {
         /// zero-filled.
         spare_segments: usize = Node, Count(1, 16), Literal("2");
 
-        /// With "on", the first segments of a new WAL are only 1.5 times the size of the largest batch (wal.batch_max),
-        /// so that an empty node starts quickly and takes little space. Segments of wal.segment_size follow as the WAL
-        /// grows. The key has no effect if wal.segment_size is less than four small segments. `tidelog bench` turns it
-        /// off, because it measures a WAL that has grown.
-        start_small: Switch = Node, Switch, Literal("on");
-
-        /// Minimum bytes of WAL between two checkpoints. WAL recovery reads about twice as much. A large checkpoint is
-        /// written less often, so that checkpoints are at most a sixteenth of everything that is written.
-        checkpoint_every: u64 = Node, Size(MIB, 64 * GIB, PAGE), Literal("64MiB");
-
         /// Bytes of segments in which each shard retains its partitions' entries in arrival order. Above this budget,
         /// the oldest half is rewritten into sorted segments. Entries that are removed before half the budget has been
         /// written after them are not rewritten, unless they are the last ones in a nearly empty segment. A larger
         /// budget takes more memory, and more space under load. Above twice the budget, appends wait for the segment
         /// rewrite.
         budget: u64 = Node, Size(64 * MIB, 1024 * GIB, PAGE), Literal("4GiB");
-
-        /// Idle time after which one empty batch is written. It proves to a later recovery that the last records were
-        /// durable. With a short time, even a busy WAL writes empty batches between the others.
-        marker_after: Duration = Node, Time(ms(1), ms(10_000)), Literal("50ms");
 
         /// Maximum bytes of recent entries that each shard caches in memory. Followers and readers near the end of the
         /// log are served from this cache, and all others from disk. While clients read old records, up to a quarter
@@ -262,36 +232,40 @@ configuration! {
                 config.wal.cache = if config.cluster.nodes.len() == 1 { 8 << 20 } else { 64 << 20 }
             },
         };
+    } constants {
+        /// Mean batch size at or above which a new segment is only allocated (fallocate) instead of zero-filled. A
+        /// growing WAL then writes each byte once, but each fsync also updates the file system's metadata. With 0,
+        /// zeros are never written.
+        allocate_from: u64 = 512 * KIB;
+
+        /// Maximum size of a batch, which one fsync makes durable. A Raft vote never waits for a larger write than
+        /// this.
+        batch_max: usize = BATCH_BYTES_MAX;
+
+        /// Whether the first segments of a new WAL are only 1.5 times the size of the largest batch, so that an empty
+        /// node starts quickly and takes little space. `tidelog bench` turns this off, because it measures a WAL that
+        /// has grown.
+        start_small: bool = true;
+
+        /// Minimum bytes of WAL between two checkpoints. WAL recovery reads about twice as much.
+        checkpoint_every: u64 = 64 * MIB;
+
+        /// Idle time after which one empty batch, the sync marker, is written. It proves to a later recovery that the
+        /// last records were durable.
+        marker_after: Duration = ms(50);
     }
 
     /// Replication between nodes.
     replication: ReplicationSection {
-        /// Heartbeat interval of a leader, and of a connection between nodes. Should be the same on all nodes.
+        /// Heartbeat interval of a leader, and of a connection between nodes. A node reconnects to a peer that has been
+        /// silent for ten intervals. Should be the same on all nodes.
         heartbeat: Duration = Node, Time(ms(5), ms(10_000)), Literal("50ms");
 
         /// Minimum time without a leader after which a replica starts an election. The actual time is random, between
         /// this value and twice this value. A failover takes about this long if the leader's host is down or cut off,
-        /// and a fraction of it if only its process has exited. Should be the same on all nodes.
+        /// and a fraction of it if only its process has exited. A disk counts as stalled when a write takes twice this
+        /// long, and the node then transfers its leaderships. Should be the same on all nodes.
         election_timeout: Duration = Node, Time(ms(20), ms(100_000)), Literal("500ms");
-
-        /// Time without any message after which a node closes the connection to a peer and reconnects.
-        channel_timeout: Duration = Node, Time(ms(20), ms(100_000)), Derived {
-            rule: "10 x replication.heartbeat",
-            derive: |config| {
-                config.replication.channel_timeout = config.replication.heartbeat.saturating_mul(10);
-            },
-        };
-
-        /// A disk counts as stalled when the oldest record that waits for it is older than this, even if the disk
-        /// reports no error. A node with a stalled disk still votes, but starts an election only after all other nodes
-        /// have had their turn. It transfers the leadership of each partition in which the other replicas with
-        /// responsive disks form a majority. Should be longer than any write takes on a healthy disk.
-        stall_timeout: Duration = Node, Time(ms(20), ms(1_000_000)), Derived {
-            rule: "2 x replication.election_timeout",
-            derive: |config| {
-                config.replication.stall_timeout = config.replication.election_timeout.saturating_mul(2);
-            },
-        };
 
         /// When no partition has changed its leader for this time, nodes transfer leaderships until each voter leads
         /// about as many partitions as the others. During a transfer, clients retry appends to the partition for some
@@ -304,32 +278,14 @@ configuration! {
         leader_first: Switch = Node, Switch, Literal("off");
 
         /// With "on", leaders serve reads at the consistency level "lease" from their own state, without contacting the
-        /// other nodes first. That relies on replication.clock_drift: if clocks drift more, such a read can miss
-        /// records. Each node that has this on promises its leaders not to elect others for up to 200 ms, so a failover
-        /// can take that much longer. A leader holds a lease while a majority of the replicas promise that, so the
-        /// value may differ between nodes, for example while it is being changed. With "off", lease reads are served as
-        /// linearizable reads.
+        /// other nodes first. Such a read can miss records if a clock drifts by more than a millisecond per second,
+        /// which clocks that are disciplined by NTP do not. The clock that counts is CLOCK_BOOTTIME, which keeps
+        /// running while a host is suspended. Do not use lease reads in virtual machines whose clocks stop while they
+        /// are paused or migrated. Each node that has this on promises its leaders not to elect others for up to 200
+        /// ms, so a failover can take that much longer. A leader holds a lease while a majority of the replicas promise
+        /// that, so the value may differ between nodes, for example while it is being changed. With "off", lease reads
+        /// are served as linearizable reads.
         lease_reads: Switch = Node, Switch, Literal("off");
-
-        /// Maximum clock drift of any node, in parts per million (ppm): 1000 means one millisecond per second. Leases
-        /// end that much earlier. Clocks that are disciplined by NTP drift by at most 500 ppm plus the error of their
-        /// oscillator, which is mostly below 100 ppm. The clock that counts is CLOCK_BOOTTIME, which keeps running
-        /// while a host is suspended. Do not use lease reads in virtual machines whose clocks stop while they are
-        /// paused or migrated.
-        clock_drift: u32 = Node, Count(1, 100_000), Literal("1000");
-
-        /// Largest step (jump) of the wall clock that the node adopts automatically for timestamps, retention and
-        /// session expiry. At startup the node adopts a step immediately; while it runs, it slews its time by at most
-        /// 50 ms per second. Downtime counts as a step. A larger step is ignored until `tidelog cluster accept-time`
-        /// confirms it, and `tidelog status` reports the ignored step.
-        time_step: Duration = Node, Time(ms(10_000), TEN_YEARS), Literal("7d");
-
-        /// Maximum number of unacknowledged append messages, for each partition and peer.
-        in_flight_messages: usize = Node, Count(1, 4096), Literal("256");
-
-        /// Maximum bytes of unacknowledged records, for each partition and peer. A slower peer is served from disk
-        /// later.
-        in_flight_bytes: u64 = Node, Size(IN_FLIGHT_BYTES_MIN, 4 * GIB, 1), Literal("16MiB");
 
         /// Bytes of entries per second that a shard reads from its disk for each lagging peer, while clients append.
         /// The effective rate is at least twice the WAL's write rate, so that every peer catches up in any case. The
@@ -343,14 +299,35 @@ configuration! {
                 config.replication.catch_up_rate = share_mib.max(32) * MIB;
             },
         };
+    } constants {
+        /// Replaces the result of [`Self::channel_timeout`].
+        channel_timeout_override: Option<Duration> = None;
+
+        /// Replaces the result of [`Self::stall_timeout`].
+        stall_timeout_override: Option<Duration> = None;
+
+        /// Maximum clock drift of any node, in parts per million (ppm). Leader leases end that much earlier. Clocks
+        /// that are disciplined by NTP drift by at most 500 ppm plus the error of their oscillator, which is mostly
+        /// below 100 ppm.
+        clock_drift: u32 = 1000;
+
+        /// Largest step (jump) of the wall clock that the node adopts without `tidelog cluster accept-time`. Downtime
+        /// counts as a step.
+        time_step: Duration = Duration::from_secs(7 * DAY_SECONDS);
+
+        /// Maximum number of unacknowledged append messages, for each partition and peer.
+        in_flight_messages: usize = 256;
+
+        /// Maximum bytes of unacknowledged records, for each partition and peer. A slower peer is served from disk
+        /// later.
+        in_flight_bytes: u64 = 16 * MIB;
 
         /// Maximum number of records of a partition that the leader has accepted but that are not on a majority yet.
         /// Further appends are rejected as busy.
-        uncommitted_entries: u64 = Node, Count(16, 1 << 24), Literal("65536");
+        uncommitted_entries: u64 = 65_536;
 
-        /// Maximum bytes of records of a partition that the leader has accepted but that are not on a majority yet.
-        /// Further appends are rejected as busy.
-        uncommitted_bytes: u64 = Node, Size(IN_FLIGHT_BYTES_MIN, 16 * GIB, 1), Literal("64MiB");
+        /// Maximum bytes of these records.
+        uncommitted_bytes: u64 = 64 * MIB;
     }
 
     /// Limits for clients and peers.
@@ -363,48 +340,40 @@ configuration! {
         /// process.
         client_connections: usize = Node, Count(1, 5_000), Literal("1024");
 
-        /// Maximum number of requests in flight on one client connection. Above it, the node applies backpressure: it
-        /// stops reading from the connection until responses have been sent.
-        requests_in_flight: usize = Node, Count(1, 1 << 20), Literal("4096");
-
-        /// Maximum payload bytes of the requests in flight on one client connection. Above it, the node stops reading
-        /// from the connection until responses have been sent.
-        request_bytes_in_flight: usize = Node, Size(IN_FLIGHT_BYTES_MIN, 4 * GIB, 1), Literal("16MiB");
-
-        /// Maximum memory for all client connections together, divided evenly among the shards. It covers requests in
-        /// flight, unsent responses, and partially received large requests. Above it, the node stops reading from
-        /// clients until responses have been sent. With TLS, each client gets a fair share. Partially received requests
-        /// hold at most a quarter of it, and reads with their responses at most half.
-        /// The default is lowered if the host or the cgroup has little memory.
-        client_bytes: usize = Node, Size(IN_FLIGHT_BYTES_MIN, 64 * GIB, 1), Literal("256MiB");
-
-        /// Maximum number of connections that have not yet identified themselves as a client or a peer, divided evenly
-        /// among the shards. When another connection arrives, the node rejects the oldest unidentified connection of
-        /// the host that has the most. Each connection takes a file descriptor.
-        unspoken_connections: usize = Node, Count(16, 5_000), Literal("512");
-
-        /// Maximum number of sessions that one client connection can open in one partition within
-        /// limits.session_expiry. Further sessions are rejected. Acquiring the writer does not count, nor do closed
-        /// sessions. A partition has at most 4096 sessions, and this limit keeps one connection from taking all of
-        /// them. It does not limit a client with many connections.
-        sessions_per_connection: usize = Node, Count(1, 1 << 20), Literal("256");
-
         /// Time without an append after which a session expires. From then on its requests are rejected, including
         /// retries, and its slot is free. Expiry uses replicated time (the source of record timestamps), so all
         /// replicas agree on it. The value is written into the log when a session is opened, and applies for the
         /// lifetime of that session. While a partition has more than 2048 sessions that cannot be evicted, new sessions
         /// get a shorter time, down to a minute. Should be the same on all nodes, because the leader's value counts.
         session_expiry: Duration = Node, Time(ms(1_000), TEN_YEARS), Literal("1h");
+    } constants {
+        /// Maximum number of requests in flight on one client connection. Above it, the node applies backpressure: it
+        /// stops reading from the connection until responses have been sent.
+        requests_in_flight: usize = 4096;
 
-        /// Maximum bytes of records from peers that a shard buffers while its WAL has no room for them, because the
-        /// disk is slow or hangs. Further records are dropped, and the leader resends them later. The limit does not
-        /// apply to heartbeats and votes.
-        /// The default is lowered if the host or the cgroup has little memory.
-        peer_bytes: usize = Node, Size(IN_FLIGHT_BYTES_MIN, 64 * GIB, 1), Literal("64MiB");
+        /// Maximum payload bytes of these requests.
+        request_bytes_in_flight: usize = 16 << 20;
+
+        /// Maximum memory for the requests and responses of all client connections, divided evenly among the shards.
+        /// [`Config::fit_to_memory`] lowers it.
+        client_bytes: usize = 256 << 20;
+
+        /// Maximum number of connections that have not yet identified themselves as a client or a peer, divided evenly
+        /// among the shards. The node lowers it if file descriptors are scarce.
+        unidentified_connections: usize = 512;
+
+        /// Maximum number of sessions that one client connection can open in one partition within
+        /// `limits.session_expiry`, so that one connection cannot take all 4096 sessions of the partition. Acquiring
+        /// the writer does not count, nor do closed sessions.
+        sessions_per_connection: usize = 256;
+
+        /// Maximum bytes of records from peers that a shard buffers while its WAL has no room for them. Further records
+        /// are dropped, and the leader resends them later. [`Config::fit_to_memory`] lowers it.
+        peer_bytes: usize = 64 << 20;
 
         /// Maximum number of requests from the embedding application that are queued for a shard. Further requests are
         /// rejected as busy.
-        inbox: usize = Node, Count(16, 1 << 20), Literal("16384");
+        inbox: usize = 16_384;
     }
 
     /// Snapshots of state machines.
@@ -412,10 +381,10 @@ configuration! {
         /// Number of bytes appended to a partition's log after which its state machine takes a snapshot, or flushes if
         /// it keeps its state on disk. A partition without a state machine has no snapshots.
         every: u64 = Node, Size(MIB, 1 << 40, 1), Literal("64MiB");
-
-        /// Time after which a state machine takes a snapshot, if it has applied anything since the last one. With 0s,
-        /// only snapshot.every triggers snapshots.
-        interval: Duration = Node, Time(ms(0), TEN_YEARS), Literal("0s");
+    } constants {
+        /// Time after which a state machine takes a snapshot, if it has applied anything since the last one. Tests set
+        /// it to get snapshots from few records.
+        interval: Option<Duration> = None;
     }
 
     /// Retention of logs.
@@ -435,22 +404,22 @@ configuration! {
         /// Maximum bytes of a partition's log that are retained for a lagging replica, even though a snapshot, a trim
         /// or retention would otherwise free them. A follower retains the same amount, in case it is elected, until its
         /// leader reports that all replicas have the entries. A replica that lags further discards its log and
-        /// continues after the removed records; if it has a state machine, it needs a snapshot. These entries are freed
-        /// when the disk is short of space, so you need not provision space for them.
+        /// continues after the removed records; if it has a state machine, it needs a snapshot. While it catches up
+        /// from that snapshot, at least 1GiB is retained for it. Nothing is retained for a replica that has made no
+        /// progress for an hour. These entries are freed when the disk is short of space, so you need not provision
+        /// space for them.
         follower_bytes: u64 = Node, Size(0, 1 << 50, 1), Literal("64MiB");
+    } constants {
+        /// Time without a new acknowledgement from a lagging replica after which nothing is retained for it.
+        follower_age: Duration = Duration::from_secs(3600);
 
-        /// Longest time for which entries are retained for a lagging replica. After this time without a new
-        /// acknowledgement from the replica, nothing is retained for it. On a full disk, this time is at most 10s.
-        follower_age: Duration = Node, Time(ms(0), TEN_YEARS), Literal("1h");
-
-        /// Maximum bytes of a partition's log that this node retains for a replica that catches up from a snapshot. The
-        /// value must exceed the bytes that are appended while a snapshot is taken, sent and installed.
-        fetcher_bytes: u64 = Node, Size(0, 1 << 50, 1), Literal("1GiB");
+        /// Maximum bytes of a partition's log that are retained for a replica that catches up from a snapshot, unless
+        /// `retention.follower_bytes` is larger.
+        fetcher_bytes: u64 = GIB;
 
         /// Time for which a node retains the log of a replica that was removed from its partition, counted from the
-        /// removal or from the node's last start. Only `tidelog wal` reads that log. It is deleted sooner if the disk
-        /// is short of space, so you need not provision space for it.
-        removed_age: Duration = Node, Time(ms(0), TEN_YEARS), Literal("1d");
+        /// removal or from the node's last start.
+        removed_age: Duration = Duration::from_secs(DAY_SECONDS);
     }
 
     /// Scrubbing: the background search for corruption in the data directory.
@@ -458,12 +427,13 @@ configuration! {
         /// Bytes per second that a shard reads from its WAL to find corruption. Corrupt records are repaired from the
         /// other replicas while those still have them. The reads wait for moments without a write, so a busy WAL is
         /// scrubbed more slowly. The shard's snapshots and small files are read alongside the WAL, at up to the same
-        /// rate. With 0B, corruption is found only by other reads.
+        /// rate. A scrub starts when the node starts, and then at most once a day. With 0B, corruption is found only by
+        /// other reads.
         rate: u64 = Node, Size(0, 64 * GIB, 1), Literal("16MiB");
-
+    } constants {
         /// Minimum time from the start of one scrub to the start of the next. The first scrub starts when the WAL is
         /// opened.
-        every: Duration = Node, Time(ms(100), TEN_YEARS), Literal("1d");
+        every: Duration = Duration::from_secs(DAY_SECONDS);
     }
 
     /// The HTTP port for operators, and the thresholds of alarms.
@@ -529,12 +499,6 @@ configuration! {
         /// nodes. Here, advertise is the address of this node, which the other nodes learn from it.
         listeners: Vec<KafkaListener> = Node, Listeners, Literal("[]");
 
-        /// Number of threads that serve connections. They validate and copy every batch.
-        threads: usize = Node, Count(1, 64), Derived {
-            rule: "one for every four shards, at least 1 and at most 8",
-            derive: |config| config.kafka.threads = (config.node.shards / 4).clamp(1, 8) as usize,
-        };
-
         /// Maximum number of connections. A client that is not an admin may hold only as many connections as remain
         /// free, so a single client can use about half of them.
         connections: usize = Node, Count(2, 100_000), Literal("1024");
@@ -553,21 +517,25 @@ configuration! {
         /// Time for which a new consumer group waits for another member before it rebalances.
         rebalance_delay: Duration = Node, Time(ms(0), TEN_YEARS), Literal("3s");
 
-        /// Bytes per second that this node reads and appends in order to compact the topics that it leads. To keep up,
-        /// it must be at least twice the rate at which these topics receive records.
-        compaction_rate: u64 = Node, Size(1 << 20, 64 * GIB, 1), Literal("128MiB");
-
         /// Time after which the committed offsets of a consumer group expire, if the group has had no members and no
         /// commits.
         offsets_retention: Duration = Node, Time(ms(1000), TEN_YEARS), Literal("168h");
+    } constants {
+        /// Number of threads that serve connections. [`Config::fit_to_shards`] derives it from the number of shards.
+        threads: usize = 1;
+
+        /// Bytes per second that this node reads and appends in order to compact the topics that it leads.
+        compaction_rate: u64 = 128 * MIB;
     }
 
     /// The settings that control who may connect to the node. `docs/operations/security.md` describes the modes.
     #[derive(Default)]
     security: SecuritySection {
-        /// With "tls", every connection uses TLS 1.3 with certificates on both sides (mTLS). With "open" (plaintext
-        /// mode), anybody who can reach a port has all permissions. "auto" means "tls" if the node has a certificate,
-        /// and otherwise "open", but only on a loopback address.
+        /// With "tls", every connection uses TLS 1.3 with certificates on both sides (mTLS). With "plaintext",
+        /// anybody who can reach a port has all permissions. "auto" means "tls" if the node has a certificate, and
+        /// otherwise "plaintext", but only on a loopback address. With "prefer_tls", the node connects to its peers
+        /// with TLS, but still accepts plaintext connections, which have all permissions. Use that value only while a
+        /// running cluster changes its mode.
         mode: SecurityMode = Node, Security, Literal("auto");
 
         /// The PEM file of the certificate authorities that the node trusts. The node reloads this file,
@@ -584,14 +552,5 @@ configuration! {
         /// The clients that have all permissions and no quota, even while the consistent core is unavailable. Use the
         /// same value on all nodes.
         admins: Vec<String> = Node, Clients, Literal("admin");
-
-        /// The ID of a member that this node trusts based on its certificate alone, or 0. A node that was offline
-        /// learns of new members only from a member that it already knows. If none of those is running, start the node
-        /// once with this key set to the ID of a new member.
-        vouch_for: u64 = Node, Count(0, NodeId::MAX.0), Literal("0");
-
-        /// Whether a node in the mode "tls" still accepts plaintext connections, which have all permissions. Use this
-        /// only while a running cluster changes its mode.
-        accept_plain: bool = Node, Flag, Literal("false");
     }
 }

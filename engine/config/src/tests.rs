@@ -114,7 +114,7 @@ fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
             }
             ValueKind::NodeId(_) => vec!["0".into(), "-1".into()],
             ValueKind::Shards(_) => vec!["0".into(), "65".into(), "-1".into()],
-            ValueKind::Cores(_) => vec!["\"1024\"".into(), "\"0,0\"".into()],
+            ValueKind::Cpus(_) => vec!["\"1024\"".into(), "\"0,0\"".into()],
             ValueKind::Name(_) => vec!["\"\"".into(), format!("\"{}\"", "n".repeat(65)), "\"a b\"".into()],
             ValueKind::Zone(_) => vec!["\"\"".into(), format!("\"{}\"", "z".repeat(65))],
             ValueKind::Pattern(_) | ValueKind::Address(..) => {
@@ -131,7 +131,6 @@ fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
             }
             ValueKind::BackEnd(_)
             | ValueKind::Sync(_)
-            | ValueKind::CopyCheck(_)
             | ValueKind::Switch(_)
             | ValueKind::KafkaProtocol(_)
             | ValueKind::Security(_) => {
@@ -181,7 +180,7 @@ fn unknown_names_are_rejected_with_suggestion() {
         ("[wal]\nsegmentsize = \"16MiB\"\n", 2, 1, "did you mean \"segment_size\"?"),
         ("[wal]\nheartbeat = \"50ms\"\n", 2, 1, "it belongs in [replication]"),
         ("[wal]\nfsync = \"off\"\n", 2, 1, "did you mean \"sync\"?"),
-        ("[wal]\nwhatever = 1\n", 2, 1, "valid keys: segment_size, allocate_from, sync"),
+        ("[wal]\nwhatever = 1\n", 2, 1, "valid keys: segment_size, sync"),
         // Nothing implements this section, so accepting it would mislead.
         ("[trust]\nmode = \"tls\"\n", 1, 2, "valid sections: admin, cluster, io"),
         ("[wall]\n", 1, 2, "did you mean [wal]?"),
@@ -306,20 +305,6 @@ fn constraints_between_keys_are_enforced() {
             "at least 3 x replication.heartbeat = 600ms",
         ),
         (
-            "",
-            "",
-            "[replication]\nchannel_timeout = \"100ms\"\n",
-            "replication.channel_timeout",
-            "at least 3 x replication.heartbeat = 150ms",
-        ),
-        (
-            "",
-            "",
-            "[replication]\nstall_timeout = \"400ms\"\n",
-            "replication.stall_timeout",
-            "at least replication.election_timeout = 500ms",
-        ),
-        (
             "{ id = 1, address = \"127.0.0.1:7101\" }",
             "{ id = 1, addresses = [\"127.0.0.1:1\", \"127.0.0.1:2\"] }",
             "",
@@ -342,7 +327,11 @@ fn constraints_between_keys_are_enforced() {
 fn questionable_values_are_accepted_with_warning() {
     for (extra_toml, key, expected) in [
         ("replication = 2\n", "cluster.replication", "no more node failures than 1"),
-        ("[replication]\nchannel_timeout = \"400ms\"\n", "replication.channel_timeout", "busy node"),
+        (
+            "[security]\nmode = 'prefer_tls'\nca = 'a'\ncertificate = 'c'\nkey = 'k'\n",
+            "security.mode",
+            "without TLS",
+        ),
     ] {
         let config = Config::parse(&config_text(extra_toml), "node.toml").unwrap();
         assert_eq!(config.warnings.len(), 1, "{:?}", config.warnings);
@@ -352,41 +341,25 @@ fn questionable_values_are_accepted_with_warning() {
 }
 
 #[test]
-fn deprecated_key_is_accepted_with_one_warning() {
-    let (key, section) = ("io.registered_memory", "[io]\nregistered_memory = \"0B\"\n");
-    let mut config = Config::parse(&config_text(""), "node.toml").unwrap();
-    assert!(config.validated().unwrap().warnings.is_empty());
-    assert!(!config.to_toml().contains("registered_memory"));
-
-    let from_file = Config::parse(&config_text(section), "node.toml").unwrap();
-    let from_profile = load_with_files("\"p.toml\"", "", &[("p.toml", section)]).unwrap();
-    let environment = Environment::from_vars([("TIDELOG_IO_REGISTERED_MEMORY".into(), "4MiB".into())]);
-    let from_environment = config.reparse(&environment).unwrap();
-    config.set(key, "4MiB").unwrap();
-    config.set(key, "8MiB").unwrap();
-    for config in [from_file, from_profile, from_environment, config] {
-        for warnings in [config.validated().unwrap().warnings, config.warnings] {
-            assert_eq!(warnings.len(), 1, "{warnings:?}");
-            assert!(warnings[0].key == key && warnings[0].problem.contains("deprecated"), "{warnings:?}");
-        }
-    }
+fn warning_begins_with_its_position() {
+    let config = Config::parse(&config_text("replication = 2\n"), "node.toml").unwrap();
+    let lines = config.warning_lines();
+    assert!(lines[0].starts_with("node.toml:12:15: cluster.replication = 2: is even"), "{lines:?}");
 }
 
 #[test]
-fn warning_about_deprecated_key_names_its_source() {
-    const WARNING: &str = "io.registered_memory = \"4MiB\": is deprecated and has no effect: remove it";
-    let from_file = Config::parse(&config_text("[io]\nregistered_memory = \"4MiB\"\n"), "node.toml").unwrap();
-    assert_eq!(from_file.warning_lines(), [format!("node.toml:13:21: {WARNING}")]);
-
-    let mut config = Config::parse(&config_text(""), "node.toml").unwrap();
-    let environment = Environment::from_vars([("TIDELOG_IO_REGISTERED_MEMORY".into(), "4MiB".into())]);
-    assert_eq!(
-        config.reparse(&environment).unwrap().warning_lines(),
-        [format!("{WARNING} (environment TIDELOG_IO_REGISTERED_MEMORY)")]
-    );
-
-    config.set("io.registered_memory", "4MiB").unwrap();
-    assert_eq!(config.warning_lines(), [format!("{WARNING} (set by a flag or by the application)")]);
+fn security_mode_decides_on_outgoing_and_incoming_connections() {
+    for (mode, dials_tls, accepts_plaintext) in
+        [("plaintext", false, true), ("prefer_tls", true, true), ("tls", true, false), ("auto", true, false)]
+    {
+        let section = format!("[security]\nmode = '{mode}'\nca = 'a'\ncertificate = 'c'\nkey = 'k'\n");
+        let security = Config::parse(&config_text(&section), "node.toml").unwrap().security;
+        assert_eq!(
+            (security.dials_tls(), security.accepts_plaintext()),
+            (dials_tls, accepts_plaintext),
+            "{mode}"
+        );
+    }
 }
 
 #[test]
@@ -400,18 +373,19 @@ fn keys_override_profiles() {
     assert_eq!(config.wal.segment_size, 256 << 20, "the device profile overrides the goal profile");
     assert_eq!(config.wal.spare_segments, 7, "the key overrides both profiles");
     assert_eq!(config.origin("wal.segment_size").to_string(), "profile nvme");
-    assert_eq!(config.origin("limits.inbox").to_string(), "profile tiny");
+    assert_eq!(config.origin("limits.client_connections").to_string(), "profile tiny");
+    assert_eq!(config.limits.inbox, 256, "the profile also lowers constants");
     assert_eq!(config.origin("wal.spare_segments").to_string(), "node.toml:14:18");
-    assert_eq!(config.origin("wal.marker_after").to_string(), "default");
+    assert_eq!(config.origin("wal.budget").to_string(), "default");
     assert_eq!(
-        config.origin("replication.channel_timeout").to_string(),
-        "default, 10 x replication.heartbeat"
+        config.origin("cluster.replication").to_string(),
+        "default, 3, or the number of nodes if there are fewer"
     );
 
-    // Derived defaults also follow a key that a profile sets.
+    // Derived values also follow a key that a profile sets.
     let config = Config::parse(&format!("profile = \"latency\"\n{}", config_text("")), "node.toml").unwrap();
-    assert_eq!(config.replication.channel_timeout, Duration::from_millis(200));
-    assert_eq!(config.replication.stall_timeout, Duration::from_millis(400));
+    assert_eq!(config.replication.channel_timeout(), Duration::from_millis(200));
+    assert_eq!(config.replication.stall_timeout(), Duration::from_millis(400));
     assert_eq!(config.cluster.replication, 3);
 }
 
@@ -523,7 +497,7 @@ fn profile_files_override_built_in_profiles_and_earlier_files() {
 fn profile_file_accepts_only_valid_tunable_keys() {
     for (content, expected) in [
         ("[node]\nid = 2\n", "p.toml:2:1: node.id: cannot be set in a profile"),
-        ("[node]\nplace = \"unchecked\"\n", "cannot be set in a profile"),
+        ("[node]\nreject_copied_dir = false\n", "cannot be set in a profile"),
         ("[retention]\nbytes = \"1GiB\"\n", "cannot be set in a profile"),
         ("[replication]\nlease_reads = \"on\"\n", "cannot be set in a profile"),
         ("profile = \"p.toml\"\n", "cannot include other profiles"),
@@ -557,7 +531,7 @@ fn keys_are_set_and_read_by_name() {
     assert!(config.set("wal.in_flight", "5").unwrap_err().to_string().contains("1 to 4"));
     assert_same(&config, &original_config);
     config.set("replication.heartbeat", "20ms").unwrap();
-    assert_eq!(config.get("replication.channel_timeout").unwrap(), "200ms");
+    assert_eq!(config.replication.channel_timeout(), Duration::from_millis(200));
     assert_eq!(config.changed_tunables(), [("replication.heartbeat", "20ms".to_owned())]);
 }
 
@@ -575,11 +549,34 @@ fn assert_same(a: &Config, b: &Config) {
 fn effective_config_lists_every_key_with_its_origin() {
     let config = Config::parse(&config_text("[snapshot]\nevery = \"128MiB\"\n"), "a\n\"b\".toml").unwrap();
     let effective = config.to_toml();
-    for key in keys().iter().filter(|key| !key.is_deprecated()) {
+    for key in keys() {
         assert!(effective.contains(&format!("\n{} = ", key.short_name())), "{}", key.name);
     }
     assert!(effective.contains("segment_size = \"64MiB\" # default\n"), "{effective}");
     assert_same(&config, &Config::parse(&effective, "again").unwrap());
+}
+
+#[test]
+fn minimal_config_lists_only_keys_that_were_set() {
+    let files = [("p.toml", "[wal]\nin_flight = 2\n")];
+    let config = load_with_files(r#"["nvme", "p.toml"]"#, "[scrub]\nrate = \"16MiB\"\n", &files).unwrap();
+    let minimal = config.to_minimal_toml();
+    let written = Config::parse(&minimal, "again").unwrap();
+    let is_written = |name: &&str| matches!(written.origin(name), Origin::Document { .. });
+    let written_keys: Vec<&str> = keys().iter().map(|key| key.name).filter(is_written).collect();
+    assert_eq!(
+        written_keys,
+        [
+            "node.id",
+            "node.data_dir",
+            "cluster.name",
+            "cluster.nodes",
+            "cluster.partitions",
+            "wal.in_flight",
+            "scrub.rate"
+        ]
+    );
+    assert!(keys().iter().all(|key| key.value(&written) == key.value(&config)), "{minimal}");
 }
 
 #[test]
@@ -588,7 +585,7 @@ fn config_modified_in_code_is_validated() {
     assert_same(&config, &config.validated().unwrap());
     config.apply_profile("hdd").unwrap();
     config.apply_profile("latency").unwrap();
-    assert_eq!(config.replication.channel_timeout, Duration::from_secs(2));
+    assert_eq!(config.replication.channel_timeout(), Duration::from_secs(2));
     assert!(config.apply_profile("laptop").unwrap_err().to_string().contains("second device profile"));
     assert_eq!(config.profile, ["hdd", "latency"]);
     assert!(config.apply_profile("turbo").unwrap_err().to_string().contains("turbo"));
@@ -641,22 +638,21 @@ fn shard_ports_must_not_collide_or_overflow() {
 }
 
 #[test]
-fn core_list_is_parsed_and_validated() {
-    let with_cores = |cores: &str| {
-        config_text("").replacen("[node]\n", &format!("[node]\nshards = 4\ncores = {cores}\n"), 1)
-    };
-    let with_spaced_ports = |cores: &str| with_cores(cores).replace("7102", "7201").replace("7103", "7301");
-    let parsed = |cores: &str| Config::parse(&with_spaced_ports(cores), "node.toml").unwrap();
-    for (input, cores, formatted) in [
+fn cpu_list_is_parsed_and_validated() {
+    let with_cpus =
+        |cpus: &str| config_text("").replacen("[node]\n", &format!("[node]\nshards = 4\ncpus = {cpus}\n"), 1);
+    let with_spaced_ports = |cpus: &str| with_cpus(cpus).replace("7102", "7201").replace("7103", "7301");
+    let parsed = |cpus: &str| Config::parse(&with_spaced_ports(cpus), "node.toml").unwrap();
+    for (input, cpus, formatted) in [
         ("\"any\"", vec![], "any"),
         ("\"8, 0-2\"", vec![8, 0, 1, 2], "8,0-2"),
         ("\"5,4,3,2\"", vec![5, 4, 3, 2], "5,4,3,2"),
     ] {
         let config = parsed(input);
-        assert_eq!((&config.node.cores, config.warnings.len()), (&cores, 0));
-        assert!(config.to_toml().contains(&format!("cores = \"{formatted}\"")), "{}", config.to_toml());
+        assert_eq!((&config.node.cpus, config.warnings.len()), (&cpus, 0));
+        assert!(config.to_toml().contains(&format!("cpus = \"{formatted}\"")), "{}", config.to_toml());
     }
-    assert!(parsed("\"0\"").warnings[0].problem.contains("some shards share a core"));
+    assert!(parsed("\"0\"").warnings[0].problem.contains("some shards share a CPU"));
     assert!(parsed("\"0-7\"").warnings[0].problem.contains("not used"));
     for invalid in [
         "\"\"",
@@ -670,7 +666,7 @@ fn core_list_is_parsed_and_validated() {
         "\"all\"",
         "2",
     ] {
-        assert_eq!(diagnostics(&with_spaced_ports(invalid))[0].key, "node.cores", "{invalid}");
+        assert_eq!(diagnostics(&with_spaced_ports(invalid))[0].key, "node.cpus", "{invalid}");
     }
 }
 

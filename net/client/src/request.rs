@@ -319,7 +319,7 @@ impl ClientRequest {
     }
 
     /// Confirms that a node's wall clock is correct. The smoothed clock that the node uses for timestamps then jumps to
-    /// the wall clock, even by more than the configuration key `replication.time_step` allows.
+    /// the wall clock, even by more than the week that it accepts by itself.
     pub fn accept_time(node: NodeId) -> ClientRequest {
         ClientRequest::new(Request::Admin(Admin::AcceptTime)).at(Target::Node(node))
     }

@@ -38,7 +38,7 @@ fn key_of(listener: &KafkaListener) -> &'static str {
 fn bind_rejection(config: &Config, listener: &KafkaListener, address: SocketAddr) -> Option<&'static str> {
     let may_expose = config.security.certificate.is_some() || config.security.mode == SecurityMode::Plaintext;
     (listener.is_open(&config.security) && !may_expose && !address.ip().to_canonical().is_loopback()).then_some(
-        "without authentication, only loopback addresses are allowed. Set up TLS or SASL, or set security.mode = \"open\"",
+        "without authentication, only loopback addresses are allowed. Set up TLS or SASL, or set security.mode = \"plaintext\"",
     )
 }
 

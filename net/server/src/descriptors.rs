@@ -4,7 +4,7 @@
 //! descriptors for the WAL is therefore rejected before anything is opened. The check also leaves headroom for the
 //! process's other descriptors, which it cannot count.
 
-use crate::options::Limits;
+use crate::options::{CONNECTIONS_MIN, Limits};
 use tidelog_io::Limit;
 use tidelog_node::EngineError;
 use tidelog_node::config::{Config, KafkaSection, Origin};
@@ -24,7 +24,7 @@ const CLIENTS_MIN: u64 = 128;
 struct DescriptorBudget {
     shards: u64,
     clients: u64,
-    /// For accepted connections whose first frame has not arrived (`limits.unspoken_connections`).
+    /// For accepted connections whose first frame has not arrived.
     unidentified: u64,
     /// For peer connections, and for rejected connections that stay open to deliver the rejection.
     peers: u64,
@@ -35,10 +35,13 @@ struct DescriptorBudget {
 impl DescriptorBudget {
     fn from_config(config: &Config) -> DescriptorBudget {
         let shard_count = resolve_shard_count(config);
-        let limits =
-            Limits { unidentified_connections_max: config.limits.unspoken_connections, ..Limits::default() };
+        let limits = Limits {
+            unidentified_connections_max: config.limits.unidentified_connections,
+            ..Limits::default()
+        };
         let (limits, shards) = (limits.per_shard(shard_count), u64::from(shard_count));
         let segments = config.wal.budget.div_ceil(config.wal.segment_size.max(1)).min(SEGMENTS_MAX);
+        let kafka_threads = KafkaSection::threads_for(shard_count);
         DescriptorBudget {
             shards,
             clients: config.limits.client_connections as u64 * shards,
@@ -50,8 +53,8 @@ impl DescriptorBudget {
                 + config.kafka.listen.as_ref().map_or(0, |_| {
                     config.kafka.connections
                         + KafkaSection::HANDSHAKES_MAX
-                        + 24 * config.kafka.threads
-                        + config.kafka.listeners.len() * (3 + config.kafka.threads)
+                        + 24 * kafka_threads
+                        + config.kafka.listeners.len() * (3 + kafka_threads)
                 }) as u64,
         }
     }
@@ -66,32 +69,50 @@ pub fn descriptors_max(config: &Config) -> u64 {
     DescriptorBudget::from_config(config).total()
 }
 
-/// Checks that the configuration fits within the process's descriptor limit. Returns the number of clients per shard,
-/// which is lower than the default if the default does not fit.
+/// The limits on connections that fit the process's descriptor limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ConnectionLimits {
+    /// The number of clients of each shard.
+    pub(crate) clients: usize,
+    /// The number of unidentified connections of all shards together.
+    pub(crate) unidentified: usize,
+}
+
+/// Checks that the configuration fits within the process's descriptor limit. If the number of clients is at its
+/// default, it is lowered to fit. Otherwise the number of unidentified connections is lowered, to no less than a
+/// quarter of the clients.
 ///
 /// # Errors
 /// If the configuration does not fit. The error says what to change.
-pub(crate) fn check(config: &Config, limit: Limit) -> Result<usize, EngineError> {
+pub(crate) fn check(config: &Config, limit: Limit) -> Result<ConnectionLimits, EngineError> {
     let (budget @ DescriptorBudget { shards, clients, unidentified, peers, wal, others }, available) =
         (DescriptorBudget::from_config(config), limit.soft.max(limit.hard));
     let total = budget.total();
     let clients_per_shard = available.saturating_sub(total - clients) / shards;
+    let configured = ConnectionLimits {
+        clients: config.limits.client_connections,
+        unidentified: config.limits.unidentified_connections,
+    };
     if total <= available {
-        return Ok(config.limits.client_connections);
+        return Ok(configured);
     } else if clients_per_shard >= CLIENTS_MIN
         && *config.origin("limits.client_connections") == Origin::Default
     {
-        return Ok(clients_per_shard as usize); // the operator has not set the limit, so lower the default
+        // The operator has not set the limit, so lower the default.
+        return Ok(ConnectionLimits { clients: clients_per_shard as usize, ..configured });
     }
     let connection_descriptors = available.saturating_sub(total - clients - unidentified);
+    let unidentified_available = connection_descriptors.saturating_sub(clients);
+    if unidentified_available >= (clients / 4).max(CONNECTIONS_MIN as u64 * shards) {
+        return Ok(ConnectionLimits { unidentified: unidentified_available as usize, ..configured });
+    }
     let suggestion = match connection_descriptors / shards {
-        // Suggest limits only if each shard can have at least 64 connections. Clients get three quarters of them.
+        // Suggest a limit only if each shard can have at least 64 connections. Clients get three quarters of them.
         64.. => format!(
-            "set [limits] client_connections = {} and unspoken_connections = {}, or",
-            (connection_descriptors - connection_descriptors / 4) / shards,
-            connection_descriptors / 4
+            "set [limits] client_connections = {}, or",
+            (connection_descriptors - connection_descriptors / 4) / shards
         ),
-        _ => "lowering the connection limits is not enough, so".to_owned(),
+        _ => "lowering limits.client_connections is not enough, so".to_owned(),
     };
     let reason = format!(
         "this configuration needs {total} file descriptors, but the process limit is {available}: {suggestion} raise \
@@ -117,8 +138,14 @@ mod tests {
         let (mut config, limit) =
             (Config::single("data"), |hard_limit| Limit { soft: 256, hard: hard_limit });
         config.node.shards = 32;
-        assert_eq!(check(&config, limit(524_288)).ok(), Some(1024));
-        assert_eq!(check(&config, limit(20_000)).ok(), Some(284));
+        assert_eq!(
+            check(&config, limit(524_288)).ok(),
+            Some(ConnectionLimits { clients: 1024, unidentified: 512 })
+        );
+        assert_eq!(
+            check(&config, limit(20_000)).ok(),
+            Some(ConnectionLimits { clients: 284, unidentified: 512 })
+        );
         config.set("limits.client_connections", "1000").unwrap();
         assert!(check(&config, limit(20_000)).is_err());
     }
@@ -126,17 +153,18 @@ mod tests {
     #[test]
     fn rejection_suggests_configuration_that_fits() {
         let mut config = Config::single("data");
-        (config.limits.client_connections, config.limits.unspoken_connections) = (1024, 512);
         assert_eq!(rejection_reason(&config, 4096), None);
         let reason = rejection_reason(&config, 1024).expect("1024 clients do not fit 1024 descriptors");
         let number = |key: &str| -> usize {
             let text_after_key = reason.split(key).nth(1).unwrap_or_else(|| panic!("{key} in {reason}"));
             text_after_key.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
         };
-        config.limits.client_connections = number("client_connections = ");
-        config.limits.unspoken_connections = number("unspoken_connections = ");
+        config.set("limits.client_connections", &number("client_connections = ").to_string()).unwrap();
         assert!(config.limits.client_connections > 100);
-        assert_eq!(rejection_reason(&config, 1024), None, "the suggested values fit");
+        let fitted = check(&config, Limit { soft: 256, hard: 1024 }).expect("the suggested value fits");
+        config.limits.unidentified_connections = fitted.unidentified;
+        assert_eq!(fitted.clients, config.limits.client_connections);
+        assert!(descriptors_max(&config) <= 1024, "{fitted:?}");
         assert!(rejection_reason(&config, 256).is_some_and(|reason| reason.contains("is not enough")));
     }
 }

@@ -109,9 +109,7 @@ impl Listener {
             .filter_map(|keys| Some((keys.len(), cx.connections.get(keys[0])?.age(now), keys[0])));
         let Some((.., key)) = oldest_per_host.max() else { return };
         let max = self.unidentified_max;
-        let reason = format!(
-            "too many connections have not completed their handshake (limits.unspoken_connections = {max})"
-        );
+        let reason = format!("too many connections have not completed their handshake (the limit is {max})");
         self.untrack(cx.connections, key);
         match cx.connections.tls {
             // A plaintext rejection would confuse a TLS client, and an encrypted one would need a handshake first.

@@ -1,6 +1,6 @@
 //! Opens a cluster node: the engine, connected to this crate's network transport.
 
-use crate::descriptors;
+use crate::descriptors::{self, ConnectionLimits};
 use crate::options::{Limits, NetOptions, Security, Tls};
 use crate::transport::{NetTransport, insecure_address_error};
 use std::sync::Arc;
@@ -24,7 +24,8 @@ const URGENT_MESSAGES_PER_PARTITION: usize = 4;
 /// If the data directory or the certificates cannot be used, the address is in use or not allowed by `security.mode`,
 /// or the process's file descriptor limit is too low for the WAL, the peers and the configured connections.
 pub fn prepare(mut config: Config, machines: MachineFactory) -> Result<Prepared, EngineError> {
-    let clients = descriptors::check(&config, descriptor_limit())?;
+    let ConnectionLimits { clients, unidentified } = descriptors::check(&config, descriptor_limit())?;
+    config.limits.unidentified_connections = unidentified;
     // Apply the number of clients per shard that fits the descriptor limit, and warn if that lowers the setting.
     if clients < std::mem::replace(&mut config.limits.client_connections, clients) {
         tracing::warn!(
@@ -132,7 +133,7 @@ fn load_security(config: &Config) -> Result<Security, EngineError> {
         dials_with_tls: config.security.dials_tls(),
         is_required: !config.security.accepts_plaintext(),
         admins: config.security.admins.clone(),
-        vouch_for: Some(config.security.vouch_for).filter(|id| *id != 0).map(tidelog_types::NodeId),
+        trusted_member: config.trusted_member,
     });
     Ok(Security { loopback_only: tls.is_none() && config.security.mode != SecurityMode::Plaintext, tls })
 }
@@ -146,12 +147,12 @@ fn transport_factory(config: &Config, security: Security) -> MakeTransport {
         requests_in_flight_max: config.limits.requests_in_flight,
         request_bytes_in_flight_max: config.limits.request_bytes_in_flight,
         client_bytes_max: config.limits.client_bytes,
-        unidentified_connections_max: config.limits.unspoken_connections,
+        unidentified_connections_max: config.limits.unidentified_connections,
         sessions_per_connection_max: config.limits.sessions_per_connection,
         session_expiry: config.limits.session_expiry,
         ..defaults
     };
-    let channel_timeout = config.replication.channel_timeout;
+    let channel_timeout = config.replication.channel_timeout();
     let node_config = config.clone();
     Box::new(move |options| {
         let default_options =

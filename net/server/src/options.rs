@@ -51,7 +51,7 @@ pub struct Limits {
 }
 
 /// The lower bound of each shard's limits on rejected and on unidentified connections.
-const CONNECTIONS_MIN: usize = 16;
+pub(crate) const CONNECTIONS_MIN: usize = 16;
 /// The lower bound of each shard's memory for clients. The largest request fits into it.
 const CLIENT_BYTES_MIN: usize = 16 << 20;
 
@@ -116,7 +116,7 @@ pub struct Tls {
     pub admins: Vec<String>,
     /// A node that is trusted on its certificate alone, even if it does not match the peer allowlist, which lists the
     /// members and the keys of their data directories.
-    pub vouch_for: Option<NodeId>,
+    pub trusted_member: Option<NodeId>,
 }
 
 /// Settings of a [`NetTransport`](crate::internal::NetTransport).

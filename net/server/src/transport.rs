@@ -55,7 +55,7 @@ pub struct NetTransport {
 /// Returns the error for a non-loopback listen address on a node without TLS.
 pub(crate) fn insecure_address_error(address: &Address) -> EngineError {
     let reason = "the node has no TLS certificate, so anyone who can reach this address would have full control of \
-         the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"open\" if the network is trusted";
+         the cluster. Set up TLS (`tidelog pki`), or set security.mode = \"plaintext\" if the network is trusted";
     EngineError::Listen { address: address.to_string(), reason: reason.into() }
 }
 

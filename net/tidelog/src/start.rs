@@ -2,6 +2,7 @@
 
 use crate::embedded::{MachineFactory, Opening, no_machines};
 use crate::hosting::UnstartedShard;
+use crate::internal::Options;
 use crate::internal::engine::{Prepared, fit_to_host, prepare_without_network};
 use crate::seeds::SeedsFile;
 use crate::{Config, EngineError};
@@ -48,13 +49,13 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Opening {
 ///
 /// # Errors
 /// As [`open`], except that errors during recovery are reported through the [`Opening`]. The application decides where
-/// its threads run and how they wait, so `node.cores`, `io.polled` and an `io.spin` above the default are errors too.
+/// its threads run and how they wait, so `node.cpus`, `io.polled` and an `io.spin` above the default are errors too.
 pub fn hosted(
     config: Config,
     machines: MachineFactory,
 ) -> Result<(Opening, Vec<UnstartedShard>), EngineError> {
     let thread_settings = [
-        ("node.cores", !config.node.cores.is_empty()),
+        ("node.cpus", !config.node.cpus.is_empty()),
         ("io.polled", config.io.polled),
         ("io.spin", config.io.spin > Config::single("").io.spin),
     ];
@@ -106,6 +107,11 @@ fn check_features(config: &Config, ports: [(&str, bool); 2]) -> Result<(), Engin
 fn prepare(mut config: Config, machines: MachineFactory) -> Result<Prepared, EngineError> {
     check_features(&config, OPTIONAL_PORTS)?;
     config.warning_lines().iter().for_each(|warning| tracing::warn!("{warning}"));
+    if Options::HAS_TEST_HOOKS
+        && let Ok(hooks) = std::env::var("TIDELOG_TEST_HOOKS")
+    {
+        config.apply_test_hooks(&hooks).map_err(|reason| EngineError::Config { reason })?;
+    }
     fit_to_host(&mut config);
     let seeds_file = SeedsFile::of(&config);
     let stored_seeds = seeds_file.read();

@@ -48,6 +48,8 @@ pub struct LocalCluster {
     /// The address of shard 0 of each node: first the initial members, then the nodes that were added later.
     addresses: Vec<SocketAddr>,
     running: BTreeMap<u64, Process>,
+    /// Additional environment variables of the nodes.
+    environment: BTreeMap<String, String>,
 }
 
 /// The reason why a node did not start or stop as expected.
@@ -67,7 +69,13 @@ impl LocalCluster {
     pub fn prepare(dir: &Path, spec: ClusterSpec) -> Result<LocalCluster, ClusterError> {
         fs::create_dir_all(dir).map_err(io_error(dir))?;
         let addresses = spec.addresses.clone();
-        let cluster = LocalCluster { dir: dir.into(), spec, addresses, running: BTreeMap::new() };
+        let cluster = LocalCluster {
+            dir: dir.into(),
+            spec,
+            addresses,
+            running: BTreeMap::new(),
+            environment: BTreeMap::new(),
+        };
         cluster.nodes().try_for_each(|node| cluster.write_config(node))?;
         Ok(cluster)
     }
@@ -83,6 +91,11 @@ impl LocalCluster {
     pub fn add_section(&self, node: u64, text: &str) -> Result<(), ClusterError> {
         let path = self.config_path(node);
         write!(append_to(&path)?, "\n{text}").map_err(io_error(&path))
+    }
+
+    /// Sets an environment variable for all nodes that start from now on.
+    pub fn set_env(&mut self, name: &str, value: &str) {
+        self.environment.insert(name.into(), value.into());
     }
 
     /// Starts all nodes that are not running, and waits until they are ready.
@@ -112,6 +125,7 @@ impl LocalCluster {
         if joins {
             command.arg("--join").arg(self.join_addresses(self.nodes().filter(|other| *other != node)));
         }
+        command.envs(&self.environment);
         (self.spec.customize_command)(&mut command);
         self.running.insert(node, Process::spawn(&mut command).map_err(io_error(&self.spec.program))?);
         Ok(())

@@ -13,7 +13,8 @@ TOPIC, VALUE_BYTES, STEPS = 'accounts', 600, 15
 # Kafka never compacts its newest segment, so the segments are as small as it allows. The dirty ratio keeps its default.
 TOPIC_SETTINGS = {'cleanup.policy': 'compact', 'segment.bytes': str(MIB), 'delete.retention.ms': '60000'}
 # At this rate, a round takes several seconds, so that a fault can hit it.
-SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB', 'kafka.compaction_rate': '16MiB'}
+SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB'}
+HOOKS = {'kafka.compaction_rate': '16MiB'}
 # Twice the WAL's budget, and four segments that are being written or are spare. A million updates have three times as much.
 DISK_BYTES_MAX = (2 * 64 + 4 * 16) * MIB
 FAULTS = 'kill of the leader', 'kill of all', 'power cut of the leader', 'power cut of all', 'replacement of the leader'
@@ -155,7 +156,7 @@ async def compaction(rig, system: System = 'tidelog', updates=1_000_000, keys=10
     per_step, updates = updates // STEPS + 1, Updates(rig, keys)
     control = await Apache(rig).start() if system == 'kafka' else None
     if not control:
-        await rig.start(settings=SETTINGS, disk=CachedDisk, environment=gateway)
+        await rig.start(settings=SETTINGS, disk=CachedDisk, environment=gateway, hooks=HOOKS)
     client = Client(control.address if control else brokers(rig))
     await client.create(TOPIC, settings=TOPIC_SETTINGS)
 
@@ -181,7 +182,7 @@ async def compaction(rig, system: System = 'tidelog', updates=1_000_000, keys=10
 
     await run_json(rig, 'backup', 'create', to=(backups := f'{rig.root}/backups'))
     await run_checked(tidelog.BIN, 'backup', 'verify', '--from', backups)
-    await rig.start(settings=SETTINGS, disk=CachedDisk, environment=gateway)
+    await rig.start(settings=SETTINGS, disk=CachedDisk, environment=gateway, hooks=HOOKS)
     await run_json(rig, 'restore', **{'from': backups})
     client = Client(brokers(rig))
     updates.check(records := await client.read(TOPIC))

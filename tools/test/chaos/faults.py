@@ -9,7 +9,7 @@ from rig import CLIENTS, Disk, run_checked, require, info, until
 from tidelog import now
 
 GAP_MAX = 5
-# The sum of the profile's `limits.client_bytes` and `limits.peer_bytes`, the WAL's batches and cache, two peers' lanes, and the binary.
+# The sum of the budgets for clients and for records from peers, the WAL's batches and cache, two peers' lanes, and the binary.
 RESIDENT_MIB_MAX = 420
 # The directions in which each network partition (cut) drops packets. L is the leader, and a and b are the followers.
 CUTS = {'deaf leader': 'aL bL', 'mute leader': 'La Lb', 'isolated leader': 'aL bL La Lb', 'bridge': 'La aL'}

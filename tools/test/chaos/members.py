@@ -19,8 +19,9 @@ FAULTS = ['kill', 'SIGTERM', 'SIGSTOP', 'one-way cut', 'power cut of one', 'powe
 OTHERS = ['command killed', 'fault during a command', 'packet dropped', 'torn write found', 'snapshot of the core', 'replica shortened by retention']
 OPERATIONS = ['append', 'append in a session', 'append with a fence', 'append rejected', 'append unknown', 'stale fence rejected', 'read']
 OPERATIONS += ['record tailed', 'replica compared', 'key put', 'key conflict', 'key read', 'change watched', 'lease granted', 'lease kept']
-SETTINGS = {'wal.sync': 'fdatasync', 'wal.budget': '64MiB', 'wal.checkpoint_every': '1MiB', 'replication.balance_after': '10s'}
-SETTINGS |= {'snapshot.interval': '20s', 'retention.age': f'{RETENTION}s', 'retention.follower_bytes': '16KiB', 'retention.removed_age': '30s'}
+SETTINGS = {'wal.sync': 'fdatasync', 'wal.budget': '64MiB', 'replication.balance_after': '10s'}
+SETTINGS |= {'retention.age': f'{RETENTION}s', 'retention.follower_bytes': '16KiB'}
+HOOKS = {'wal.checkpoint_every': '1MiB', 'snapshot.interval': '20s', 'retention.removed_age': '30s'}
 
 
 class Run:
@@ -322,7 +323,7 @@ class Run:
     async def main(self, seconds, aged):
         info('three zones' if self.zones else 'no zones')
         zone, clients = lambda id: f'zone-{id % 3}' if self.zones else 'none', self.clients
-        await self.rig.start(PARTITIONS, [SHARDS] * len(INITIAL_MEMBERS), SETTINGS, CachedDisk, cuts=True, zone=zone)
+        await self.rig.start(PARTITIONS, [SHARDS] * len(INITIAL_MEMBERS), SETTINGS, CachedDisk, cuts=True, zone=zone, hooks=HOOKS)
         clients.start(*(work(p) for p in range(PARTITIONS) for work in (clients.writer, clients.reader, clients.tail)))
         clients.start(*map(clients.session, range(0, PARTITIONS, 3)), clients.tail(KEYS), *(work() for work in [clients.keys, clients.leases] * 3))
         await self.converge()

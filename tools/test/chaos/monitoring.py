@@ -412,9 +412,9 @@ async def monitoring(rig, faults=','.join(FAULTS)):
     os.nice(-15)
     os.symlink(os.path.abspath(tidelog.BIN), f'{rig.root}/tidelog')
     timing = {'replication.heartbeat': '100ms', 'replication.election_timeout': '1s', 'replication.balance_after': '0s'}
-    settings = {**timing, 'admin.cursor_bytes': '1MiB', 'admin.backup_age': '25s', 'scrub.every': '10s', 'security.mode': 'open'}
+    settings = {**timing, 'admin.cursor_bytes': '1MiB', 'admin.backup_age': '25s', 'security.mode': 'plaintext'}
     rig.enable_certificates()
-    await rig.start(6, [2] * 5, settings, CachedDisk, cuts=True, environment=environment)
+    await rig.start(6, [2] * 5, settings, CachedDisk, cuts=True, environment=environment, hooks={'scrub.every': '10s'})
     drill = Drill(rig)
     await drill.prometheus.check_files()
     await drill.prometheus.check_dashboard()

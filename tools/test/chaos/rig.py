@@ -206,7 +206,7 @@ class Node:
     def start(self):
         self.configure()
         command, group = self.rig.serve(self), self.rig.network and GROUP + self.id
-        environment = os.environ | self.rig.environment(self)
+        environment = os.environ | tidelog.test_hooks(self.rig.hooks) | self.rig.environment(self)
         with open(self.log, 'a') as log:
             print('---', *command, file=log, flush=True)
             self.started_at = log.tell()
@@ -357,8 +357,9 @@ class Rig:
         await node.disk.create()
         return node
 
-    async def start(self, partitions=1, shards=(1, 1, 1), settings={}, disk=Folder, cuts=False, zone=lambda id: None, environment=lambda node: {}):
-        """Starts a new cluster, with one initial member for each number in `shards`. `cuts` needs root."""
+    async def start(self, partitions=1, shards=(1, 1, 1), settings={}, disk=Folder, cuts=False, zone=lambda id: None, environment=lambda node: {},
+                    hooks={}):
+        """Starts a new cluster, with one initial member for each number in `shards`. `cuts` needs root, and `hooks` a build with test hooks."""
         while self.nodes:
             _, node = self.nodes.popitem()
             if node.process:
@@ -366,6 +367,7 @@ class Rig:
             await node.disk.destroy()
             os.remove(node.log)
         self.partitions, self.disk, self.zone, self.environment = range(partitions), disk, zone, environment
+        self.hooks = hooks
         self.settings = {'cluster.partitions': partitions, 'cluster.replication': min(3, len(shards)), **settings}
         if cuts:
             self.network = Network()

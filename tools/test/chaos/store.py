@@ -6,7 +6,8 @@ from rig import require, info, until
 
 # The keys of `unique` are written once, so any lost write is detected. `wide` overwrites a few keys, and provides the data volume.
 TABLES, WIDE_GROUPS, WIDE_BYTES, BATCH = ('unique', 'wide'), 16, 4000, 4
-SETTINGS = {'wal.segment_size': '16MiB', 'wal.spare_segments': 1, 'wal.checkpoint_every': '4MiB', 'retention.follower_bytes': '4MiB'}
+SETTINGS = {'wal.segment_size': '16MiB', 'wal.spare_segments': 1, 'retention.follower_bytes': '4MiB'}
+HOOKS = {'wal.checkpoint_every': '4MiB'}
 # Nine segments: those that two checkpoints and lagging followers need, those of recent starts, and spares.
 # A log holds at most what the store writes over a few flushes.
 DISK_MIB_MAX, RECLAIM_SECONDS, LOG_BYTES_MAX = 144, 10, 1 << 20
@@ -162,7 +163,7 @@ async def remote_wal(rig, kills=100, megabytes=300):
 
     Every acknowledged write survives, batches are atomic, the fenced writer never appends again, and disk usage stays flat. The load
     continues after the kills until --megabytes are written. REMOTE_WAL names the example's binary."""
-    await rig.start(settings=SETTINGS)
+    await rig.start(settings=SETTINGS, hooks=HOOKS)
     run = Run(rig)
     await run.resume()
     for _ in range(kills):

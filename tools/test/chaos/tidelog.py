@@ -49,6 +49,11 @@ def configuration(node, initial_members, settings):
     return ''.join(f'{key} = {json.dumps(value)}\n' for key, value in keys.items() if value is not None) + f'cluster.nodes = [{nodes}]\n'
 
 
+def test_hooks(hooks):
+    """The environment that changes a node's constants. `hooks` maps dotted names to values."""
+    return {'TIDELOG_TEST_HOOKS': ','.join(f'{name}={value}' for name, value in hooks.items())}
+
+
 def options(**values):
     """`a_b=1` becomes `--a-b 1`. None is left out."""
     return [word for name, value in values.items() if value is not None for word in ('--' + name.replace('_', '-'), str(value))]

@@ -11,8 +11,9 @@ from tidelog import now
 from workload import NODE, PASSWORD, SASL_PORT, TIMEOUT_SECONDS, USER, Audit, CompactedTopic, KafkaClients, gateway_with_sasl, password_login, voters
 
 SHARDS, RETENTION = (1, 2, 1, 2, 1), 240
-SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB', 'kafka.memory': '32MiB', 'snapshot.interval': '20s',
+SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB', 'kafka.memory': '32MiB',
             'retention.age': f'{RETENTION}s', 'replication.leader_first': 'on'}
+HOOKS = {'snapshot.interval': '20s'}
 GRAY_FAULTS = 'shaped links', 'slow disk', 'hung disk'
 FAULTS = *GRAY_FAULTS, 'kill', 'cut', 'power cut of one', 'lost drive', 'power cut of all'
 # The counts that show that each feature was in use. A run may take `OVERTIME_SECONDS_MAX` longer until none of them, and no fault, is missing.
@@ -247,7 +248,7 @@ class Soak:
         for node in rig.nodes.values():
             shutil.copy(node.log, f'{node.log}.before-restore')
         backed_up, rig.network = now(), None
-        await rig.start(1, (2, 1, 1), SETTINGS, environment=rig.environment)
+        await rig.start(1, (2, 1, 1), SETTINGS, environment=rig.environment, hooks=HOOKS)
         await run_json(rig, 'restore', timeout='60s', **{'from': self.destination})
         restored = await until('a leader', lambda: self.commands.describe('digest'))
         require(restored['start'] > 0, 'the restored state does not depend on a snapshot', restored)
@@ -275,7 +276,7 @@ async def together(rig, seconds=300, plot=''):
     rig.enable_tls()
     rig.serve, shaper, accounts = lambda node: (NODE, node.config, *node.seeds), Shaper(rig), CompactedTopic(rig)
     cli = functools.partial(run_json, rig, timeout='60s')
-    await rig.start(3, SHARDS, SETTINGS, SlowCachedDisk, cuts=True, environment=gateway_with_sasl('sasl_ssl'))
+    await rig.start(3, SHARDS, SETTINGS, SlowCachedDisk, cuts=True, environment=gateway_with_sasl('sasl_ssl'), hooks=HOOKS)
     await run_json(rig, 'cluster', 'set', rereplicate_after='15s')
     await cli('log', 'create', 'events', partitions=4, retention_age=f'{RETENTION}s')
     await cli('log', 'create', 'digest', '--until-snapshotted')

@@ -129,8 +129,8 @@ class Run:
 
     async def change_to_tls(self):
         self.issue = self.rig.enable_certificates().issue
-        await self.restart_all(mode='open')
-        await self.restart_all(mode='tls', accept_plain=True)
+        await self.restart_all(mode='plaintext')
+        await self.restart_all(mode='prefer_tls')
         self.rig.enable_tls()
 
         async def is_reported():
@@ -183,7 +183,7 @@ class Run:
     async def hijack_partition(self):
         """An attacker starts a node, and tries to make it the only replica of a partition."""
         node = await self.rig.new_node(66)
-        Path(node.config).write_text(tidelog.configuration(node, self.rig.initial_members, self.rig.settings | {'security.mode': 'open'}))
+        Path(node.config).write_text(tidelog.configuration(node, self.rig.initial_members, self.rig.settings | {'security.mode': 'plaintext'}))
         rogue_node = self.rig.spawn(run(*tidelog.serve(node.config, self.rig.addresses())))
         members = next(it['configuration'] for it in (await self.run_json('status'))[0]['partitions'] if it['partition'] == 0)
         steps = f'node add 66 --address {node.address}', f'partition reconfigure 0 --expect {members} --voters 66', 'read --partition 0'
@@ -378,11 +378,11 @@ class Run:
         await self.expect_start_failure(self.issue(1)._replace(key=readable), 'accessible to other users')
 
     async def change_to_plaintext(self):
-        await self.restart_all(mode='tls', accept_plain=True)
+        await self.restart_all(mode='prefer_tls')
         for variable in self.issue('admin').environment():
             del os.environ[variable]
         self.rig.tls = None
-        await self.restart_all(mode='open')
+        await self.restart_all(mode='plaintext')
         self.rig.authority = None
         await self.restart_all()
 

@@ -16,7 +16,7 @@ const PARTITIONS_PER_SHARD: u32 = 4;
 /// The options of the workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Shards {
-    /// The highest number of shards. `None` means the length of `node.cores` if that is set, and otherwise half of the
+    /// The highest number of shards. `None` means the length of `node.cpus` if that is set, and otherwise half of the
     /// cores (at least 2), because the load generator needs the rest.
     pub shards_max: Option<u32>,
     /// Records in flight for each shard.
@@ -38,12 +38,12 @@ impl Shards {
             ));
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as u32;
-        let pinned_cores = base_config.node.cores.len() as u32;
+        let pinned_cores = base_config.node.cpus.len() as u32;
         let shards_max =
             self.shards_max.unwrap_or(if pinned_cores > 0 { pinned_cores } else { (cores / 2).max(2) });
         let measure = |shards: u32| {
             let mut config = base_config.clone();
-            config.node.cores.truncate(shards as usize);
+            config.node.cpus.truncate(shards as usize);
             config.set("node.shards", &shards.to_string())?;
             let deployment = match run.deployment {
                 DeploymentSpec::Processes { nodes, launcher, .. } => {

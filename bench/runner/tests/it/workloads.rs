@@ -31,14 +31,10 @@ const TAIL: Tail = Tail { per_second: 200.0, payload_bytes: 300, tails: 5, node:
 fn small_config() -> (TempDir, Config) {
     let dir = tempfile::tempdir().unwrap();
     let mut config = Config::single(dir.path());
-    for (key, value) in [
-        ("wal.segment_size", "16MiB"),
-        ("wal.spare_segments", "1"),
-        ("wal.cache", "8MiB"),
-        ("wal.allocate_from", "0B"),
-    ] {
+    for (key, value) in [("wal.segment_size", "16MiB"), ("wal.spare_segments", "1"), ("wal.cache", "8MiB")] {
         config.set(key, value).unwrap();
     }
+    config.wal.allocate_from = 0;
     (dir, config)
 }
 

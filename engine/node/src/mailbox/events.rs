@@ -57,7 +57,7 @@ pub enum Event {
     /// followers.
     Reopened,
     /// The disk has stalled: it reports no error, but the oldest write is still not durable after
-    /// `replication.stall_timeout`. Appends are blocked. This node transfers its leaderships to replicas whose disks
+    /// two election timeouts. Appends are blocked. This node transfers its leaderships to replicas whose disks
     /// are healthy.
     DiskStalled {
         /// How long the oldest write has been pending.

@@ -1,8 +1,8 @@
 //! The settings of a shard: entire sections of the configuration, and values derived from it.
 
 use crate::config::{
-    AdminSection, Config, CopyCheck, KafkaListener, LimitsSection, ReplicationSection, SHARDS_MAX,
-    ScrubSection, Switch, WalSection,
+    AdminSection, Config, KafkaListener, LimitsSection, ReplicationSection, SHARDS_MAX, ScrubSection, Switch,
+    WalSection,
 };
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
@@ -69,7 +69,7 @@ pub struct Options {
     pub scrub: ScrubSection,
     /// `[admin]`.
     pub admin: AdminSection,
-    /// Whether the first segments of a new WAL are short: `wal.start_small`, if the segments are large enough.
+    /// Whether the first segments of a new WAL are short. That needs segments that are large enough.
     pub starts_small: bool,
     /// The configuration keys that the node's status shows, with their values.
     pub settings: Arc<BTreeMap<String, String>>,
@@ -160,7 +160,7 @@ impl Options {
             return Ok(());
         }
         let reason = format!(
-            "node.cores lists CPU cores that are not available to this process: {unusable_cores:?} (available: \
+            "node.cpus lists CPU cores that are not available to this process: {unusable_cores:?} (available: \
              {usable_cores:?}). Correct the list, or set it to \"any\""
         );
         Err(Error::Host { reason })
@@ -206,10 +206,10 @@ impl From<&Config> for Options {
             node: config.node.id,
             shard: ShardId(0),
             shards: config.node.shards,
-            cores: config.node.cores.clone(),
+            cores: config.node.cpus.clone(),
             data_dir: DataDir::new(&config.node.data_dir),
             create_if_missing: config.node.create,
-            reject_copied_dir: config.node.place == CopyCheck::Checked,
+            reject_copied_dir: config.node.reject_copied_dir,
             cluster_name: config.cluster.name.clone(),
             nodes: nodes.into_iter().collect(),
             seeds: config.seeds.clone(),
@@ -226,7 +226,7 @@ impl From<&Config> for Options {
             limits: config.limits.clone(),
             scrub: config.scrub.clone(),
             admin: config.admin.clone(),
-            starts_small: wal.start_small == Switch::On
+            starts_small: wal.start_small
                 && wal.segment_size >= 4 * tidelog_wal::Options::small_segment_bytes(wal.batch_max),
             settings: Arc::new(
                 keys_shown_in_status
@@ -243,7 +243,7 @@ impl From<&Config> for Options {
             call_delay_max: Duration::ZERO,
             retention: RetentionOptions {
                 snapshot_every: config.snapshot.every,
-                snapshot_interval: non_zero(config.snapshot.interval),
+                snapshot_interval: config.snapshot.interval,
                 follower_bytes: retention.follower_bytes,
                 follower_age: retention.follower_age,
                 fetcher_bytes: retention.fetcher_bytes,
@@ -267,8 +267,7 @@ mod tests {
         let (log, retention) = (options("").default_log(), options("").retention);
         assert_eq!((log.settings, retention.snapshot_interval), (LogSettings::UNTIL_TRIMMED, None));
         assert_eq!((retention.snapshot_every, retention.follower_bytes), (64 << 20, 64 << 20));
-        let configured =
-            options("[snapshot]\ninterval = \"10min\"\n[retention]\nage = \"7h\"\nbytes = \"1GiB\"\n");
+        let configured = options("[retention]\nage = \"7h\"\nbytes = \"1GiB\"\n");
         assert_eq!(
             (
                 configured.default_log().settings.retention_age_ms,
@@ -276,7 +275,6 @@ mod tests {
             ),
             (NonZeroU64::new(7 * 3_600_000), NonZeroU64::new(1 << 30))
         );
-        assert_eq!(configured.retention.snapshot_interval, Some(Duration::from_secs(600)));
         assert!(
             Config::parse(&format!("{MINIMAL_CONFIG}[retention]\nage = \"200000h\"\n"), "node.toml").is_err()
         );

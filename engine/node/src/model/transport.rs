@@ -45,7 +45,10 @@ const PEER_CONNECTIONS_MAX: usize = tidelog_types::limits::CHANNELS_MAX * 3 / 2;
 /// rejected, and peer connections, which have reserved slots.
 pub fn connections_max(config: &Config) -> usize {
     let limits = &config.limits;
-    limits.client_connections + limits.unspoken_connections + REJECTED_CONNECTIONS_MAX + PEER_CONNECTIONS_MAX
+    limits.client_connections
+        + limits.unidentified_connections
+        + REJECTED_CONNECTIONS_MAX
+        + PEER_CONNECTIONS_MAX
 }
 
 /// The fill level of a queue.

@@ -26,7 +26,7 @@ pub struct DryRun {
     /// The files outside the WAL that are missing or corrupt.
     pub corrupt_files: Vec<CorruptFile>,
     /// Whether the directory is a copy, which startup rejects unless an operator has accepted it with
-    /// `tidelog node adopt`, or `node.place` is `unchecked`.
+    /// `tidelog node adopt`, or `node.reject_copied_dir` is false.
     pub is_copy: bool,
 }
 

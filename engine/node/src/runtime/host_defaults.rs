@@ -13,13 +13,14 @@ pub fn fit_to_host(config: &mut Config) {
     let shards = resolve_shard_count(config);
     config.fit_to_shards(shards);
     let memory_bytes = Machine::read().usable_memory_bytes();
-    let lowered_keys = config.fit_to_memory(memory_bytes, shards);
-    if !lowered_keys.is_empty() {
-        let settings = lowered_keys.iter().filter_map(|key| Some(format!("{key} = {}", config.get(key)?)));
+    let lowered_budgets = config.fit_to_memory(memory_bytes, shards);
+    if !lowered_budgets.is_empty() {
+        let budgets =
+            lowered_budgets.iter().map(|(name, bytes)| format!("{} for {name}", format_size(*bytes)));
         tracing::info!(
             "this process may use only {} of memory, so the default memory budgets are lowered: {}",
             format_size(memory_bytes),
-            Vec::from_iter(settings).join(", ")
+            Vec::from_iter(budgets).join(", ")
         );
     }
 }
@@ -49,7 +50,7 @@ mod tests {
             config
         };
         let mut config = config_with_shards("auto");
-        config.node.cores = vec![0];
+        config.node.cpus = vec![0];
         assert_eq!(resolve_shard_count(&config), 1, "a new directory gets one shard for each core");
 
         directory_checks::init(&config_with_shards("8")).unwrap();

@@ -26,7 +26,7 @@ pub(crate) struct DiskWatch {
 impl DiskWatch {
     pub(super) fn new(options: &Options, now: Monotonic) -> DiskWatch {
         let health =
-            DiskMonitor::new(options.replication.stall_timeout, options.replication.election_timeout, now);
+            DiskMonitor::new(options.replication.stall_timeout(), options.replication.election_timeout, now);
         DiskWatch { options: options.clone(), health, space: SpaceMonitor::default() }
     }
 

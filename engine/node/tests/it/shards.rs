@@ -191,11 +191,11 @@ fn shards_run_on_configured_cores() {
     let dir = tempfile::tempdir().unwrap();
     let open = |cores: Vec<u16>| {
         let mut config = config(dir.path(), 0);
-        config.node.cores = cores;
+        config.node.cpus = cores;
         tidelog::open(config).wait()
     };
     let error = open(vec![last_core, 1023]).unwrap_err().to_string();
-    assert!(error.contains("node.cores") && error.contains("[1023]"), "{error}");
+    assert!(error.contains("node.cpus") && error.contains("[1023]"), "{error}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was created");
 
     // A shard count of 0 means "auto", which uses one shard for each listed core.

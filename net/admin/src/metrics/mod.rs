@@ -35,7 +35,7 @@ const SHARD_METRICS: [MetricRow<ShardReport>; 32] = [
     ("wal_pass_written_bytes_total", Counter, "Bytes written by segment rewrites.", |r| r.storage.rewrite_written_bytes as f64),
     ("wal_failures_total", Counter, "Failed writes and fsyncs, after which the WAL was reopened.", |r| r.metrics.wal_failures as f64),
     ("disk_free_bytes", Gauge, "Free bytes of the file system, which all shards share.", |r| r.metrics.free_bytes as f64),
-    ("disk_stalls_total", Counter, "Writes that took longer than replication.stall_timeout.", |r| r.metrics.stalls as f64),
+    ("disk_stalls_total", Counter, "Writes that took longer than two election timeouts.", |r| r.metrics.stalls as f64),
     ("peer_sent_bytes_total", Counter, "Bytes sent to other nodes.", |r| r.traffic.peer_sent_bytes as f64),
     ("peer_received_bytes_total", Counter, "Bytes received from other nodes.", |r| r.traffic.peer_received_bytes as f64),
     ("denials_total", Counter, "Connections and requests rejected because of a missing certificate or permission, or a quota.", |r| r.traffic.denials as f64),

@@ -14,7 +14,8 @@ type Records = BTreeMap<u64, KeyValue>;
 
 /// Returns a cluster of three brokers whose topic is compacted as soon as it has records that are a second old.
 pub(crate) fn start(seed: u64) -> Harness {
-    let mut harness = Harness::new(seed, 3, &[("kafka.compaction_rate", "1MiB"), ("kafka.memory", "16MiB")]);
+    let mut harness =
+        Harness::new(seed, 3, &[("test_hooks", "kafka.compaction_rate=1MiB"), ("kafka.memory", "16MiB")]);
     let configs = [
         ("cleanup.policy", "compact"),
         ("segment.ms", "1000"),

@@ -111,7 +111,7 @@ fn idle_partitions_are_fetched_without_their_shard() {
 #[test]
 fn every_commit_wakes_all_waiting_consumers_while_metadata_stays_correct() {
     // The shard's inbox has no room for the reads of all consumers.
-    let harness = &mut broker_with_partitions(20, &[("limits.inbox", "16")]);
+    let harness = &mut broker_with_partitions(20, &[("test_hooks", "limits.inbox=16")]);
     let mut consumers = Vec::from_iter((0..40).map(|_| Consumer::open(harness, 1, 20)));
     for offset in 0..3 {
         consumers.iter_mut().for_each(|consumer| consumer.send(request(LONG_WAIT_MS, [(7, offset)])));

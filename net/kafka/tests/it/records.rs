@@ -206,7 +206,7 @@ fn rejected_first_batch_is_not_overtaken() {
 
 #[test]
 fn small_batch_does_not_overtake_backpressured_batch() {
-    let mut harness = Harness::new(1, 1, &[("replication.uncommitted_bytes", "4MiB")]);
+    let mut harness = Harness::new(1, 1, &[("test_hooks", "replication.uncommitted_bytes=4MiB")]);
     let (mut connection, large_value) = (harness.net.connect(1), "x".repeat(1500 << 10));
     // Three large batches exceed the limit on uncommitted bytes, so one must wait while the small batch would still
     // fit. The producer ID -1 is non-idempotent. The sequence numbers are chosen to equal the expected offsets.

@@ -36,7 +36,7 @@ pub enum Pool {
 }
 
 impl Pool {
-    /// Whether the pool counts against `limits.client_bytes`.
+    /// Whether the pool counts against `Limits::client_bytes_max`.
     pub(super) const fn is_memory(self) -> bool {
         matches!(self, Pool::Uploads | Pool::Responses | Pool::Requests)
     }
@@ -47,7 +47,7 @@ impl Pool {
 pub(crate) struct PoolUsage([usize; 6]);
 
 impl PoolUsage {
-    /// The bytes that count against `limits.client_bytes`.
+    /// The bytes that count against `Limits::client_bytes_max`.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
         self[Pool::Uploads].wrapping_add(self[Pool::Responses]).wrapping_add(self[Pool::Requests])

@@ -90,7 +90,7 @@ impl PeerNetwork {
     pub(crate) fn new(options: NetOptions) -> PeerNetwork {
         PeerNetwork {
             addresses: AddressBook::new(options.node, options.nodes.iter().cloned()),
-            trust: Trust::new(options.security.tls.as_ref().and_then(|tls| tls.vouch_for)),
+            trust: Trust::new(options.security.tls.as_ref().and_then(|tls| tls.trusted_member)),
             options,
             hello: None,
             peer_epochs: PeerEpochs::default(),

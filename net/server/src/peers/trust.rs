@@ -14,16 +14,16 @@ const INVITATION_TTL: Duration = Duration::from_secs(30);
 /// The exceptions to the peer allowlist. Each requires an action by an admin.
 #[derive(Debug)]
 pub(super) struct Trust {
-    /// The node named in `security.vouch_for`, which is trusted on its certificate alone.
-    vouched_node: Option<NodeId>,
+    /// The node named in `Config::trust_member`, which is trusted on its certificate alone.
+    trusted_member: Option<NodeId>,
     /// A former member that is being added again, and the expiry of its invitation. The consistent core admits such a
     /// node only once it is connected, so the node must be allowed to connect before it is on the allowlist.
     invited: Option<(VerifiedIdentity, Monotonic)>,
 }
 
 impl Trust {
-    pub(super) fn new(vouched_node: Option<NodeId>) -> Trust {
-        Trust { vouched_node, invited: None }
+    pub(super) fn new(trusted_member: Option<NodeId>) -> Trust {
+        Trust { trusted_member, invited: None }
     }
 
     pub(super) fn invite(&mut self, identity: VerifiedIdentity, now: Monotonic) {
@@ -42,7 +42,7 @@ impl Trust {
     pub(super) fn is_member(&self, allowlist: &PeerAllowlist, identity: &VerifiedIdentity) -> bool {
         identity.node().filter(|_| identity.key.is_some()).is_some_and(|node| {
             allowlist.members.is_empty()
-                || self.vouched_node == Some(node)
+                || self.trusted_member == Some(node)
                 || allowlist.directory(node, identity.key).is_some()
                 || self.invited.as_ref().is_some_and(|(invited, _)| invited == identity)
         })
@@ -59,7 +59,8 @@ impl Trust {
         let directory_matches = allowlist
             .directory(hello.node, identity.key)
             .is_none_or(|incarnation| incarnation == hello.incarnation);
-        if self.is_member(allowlist, identity) && (directory_matches || self.vouched_node == Some(hello.node))
+        if self.is_member(allowlist, identity)
+            && (directory_matches || self.trusted_member == Some(hello.node))
         {
             Ok(())
         } else {

@@ -174,7 +174,7 @@ fn only_intact_coalesced_request_within_limits_is_split() {
 
 #[test]
 fn each_coalesced_append_counts_against_uncommitted_limit() {
-    let limit = [("replication.uncommitted_entries", "16")];
+    let limit = [("test_hooks", "replication.uncommitted_entries=16")];
     let mut cluster = TestCluster::with(1, 3, &limit, |_| tidelog::embedded::no_machines());
     let log = cluster.client().partition_by_id(PARTITION);
     cluster.run(log.append("first")).unwrap();
@@ -221,7 +221,7 @@ fn coalesced_appends_keep_order_at_in_flight_limit() {
     // Without a quota, a coalesced request gets one response. With a quota, the leader splits it, so each append gets
     // its own response.
     for options in [LogOptions::until_trimmed(), LogOptions::until_trimmed().quota(1 << 30)] {
-        let mut cluster = TestCluster::with(1, 1, &[("limits.requests_in_flight", "20")], |_| {
+        let mut cluster = TestCluster::with(1, 1, &[("test_hooks", "limits.requests_in_flight=20")], |_| {
             tidelog::embedded::no_machines()
         });
         let log = cluster.run(cluster.client().cluster().create_log("runs", options)).unwrap().partition(0);

@@ -186,7 +186,7 @@ fn every_connection_in_burst_is_accepted_or_rejected() {
         match rejection(&cluster, n) {
             Some(frame) => {
                 assert_eq!(frame.code, Some(RejectionCode::TooManyConnections));
-                assert!(frame.reason.contains("limits.unspoken_connections"), "{}", frame.reason);
+                assert!(frame.reason.contains("have not completed their handshake"), "{}", frame.reason);
                 rejected += 1;
             }
             None => {

@@ -93,7 +93,7 @@ impl Nodes {
         let mut config = Config::single(self.dir.path().join(format!("n{id}")));
         config.apply_profile("tiny").unwrap();
         // A slow fsync on a busy host must not cause a leader change.
-        config.replication.stall_timeout = Duration::from_secs(10);
+        config.replication.stall_timeout_override = Some(Duration::from_secs(10));
         config.node.id = NodeId(id);
         config.cluster.name = "test".into();
         config.cluster.nodes = self.initial_members.clone();

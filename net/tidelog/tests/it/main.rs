@@ -28,7 +28,7 @@ fn three_configs(dir: &tempfile::TempDir, subnet: &str) -> [Config; 3] {
         let mut config = Config::parse(&format!("profile = [\"tiny\"]\n{text}"), "kv.toml").unwrap();
         config.node.data_dir = dir.path().join(id.to_string());
         // A slow fsync on a busy host must not cause a leader change.
-        config.replication.stall_timeout = Duration::from_secs(10);
+        config.replication.stall_timeout_override = Some(Duration::from_secs(10));
         config.snapshot.every = 1 << 20;
         config.retention.follower_bytes = 0;
         config

@@ -74,7 +74,7 @@ fn port_in_use_fails_start_and_releases_everything() {
 #[test]
 fn hosted_node_rejects_settings_for_its_own_threads() {
     let dir = tempfile::tempdir().unwrap();
-    for (key, value) in [("node.cores", "0"), ("io.polled", "true"), ("io.spin", "1ms")] {
+    for (key, value) in [("node.cpus", "0"), ("io.polled", "true"), ("io.spin", "1ms")] {
         let mut config = small_config(&dir);
         config.set(key, value).unwrap();
         let error = tidelog::hosted(config, no_machines()).unwrap_err().to_string();

@@ -113,7 +113,7 @@ fn main() -> Result<()> {
                     ("inline", _) => continue,
                     _ => {
                         let mut config = Config::single(dir.path());
-                        config.wal.start_small = tidelog::config::Switch::Off; // as `tidelog bench` does
+                        config.wal.start_small = false; // as `tidelog bench` does
                         run_round(host, config, writers, duration)
                     }
                 };

@@ -39,7 +39,7 @@ Each node has one TOML configuration file. To set up a cluster:
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Write a commented configuration file for a node, or one for each drive of a host
+    /// Write a configuration file for a node, or one for each drive of a host
     #[command(after_help = init::EXAMPLES)]
     Init(init::Args),
     /// Validate a configuration file and the node's data directory
@@ -167,8 +167,8 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
     let options = Options::from(&config);
     if let Err(error) = options.check_cores() {
         let problem = error.to_string();
-        let value = format!("{:?}", config.node.cores);
-        let diagnostics = vec![Diagnostic { at: None, key: "node.cores".into(), value, problem }];
+        let value = format!("{:?}", config.node.cpus);
+        let diagnostics = vec![Diagnostic { at: None, key: "node.cpus".into(), value, problem }];
         return Err(ConfigError::Invalid { source_name: file.display().to_string(), diagnostics });
     }
     let network_errors =

@@ -55,12 +55,19 @@ pub(crate) struct Args {
     /// by commas
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', requires = "config", value_parser = flag::address)]
     pub(crate) join: Vec<Address>,
+    /// Trust this member based on its certificate alone, for one start. A node that was offline needs this if none of
+    /// the members that it knows is running
+    #[arg(long, value_name = "ID", requires = "config", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Advanced")]
+    pub(crate) trust_member: Option<u64>,
     /// Also stop cleanly when standard input is closed, for a process that must not outlive its parent
     #[arg(long, hide = true)]
     pub(crate) until_stdin_closes: bool,
     /// Simulate a hung disk when standard input says so. Only for `tidelog demo --hang-disk`
     #[arg(long, hide = true, requires = "until_stdin_closes")]
     pub(crate) hang_disk_from_stdin: bool,
+    /// Give the first segments of a new WAL their full size. Only for `tidelog bench`
+    #[arg(long, hide = true)]
+    pub(crate) full_size_segments: bool,
     /// Claim one feature level more than this version has. Only for upgrade tests
     #[arg(long, hide = true)]
     pub(crate) as_later_version: bool,
@@ -132,6 +139,10 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if !args.join.is_empty() {
         config = config.join(args.join);
     }
+    if let Some(member) = args.trust_member {
+        config = config.trust_member(tidelog_types::NodeId(member));
+    }
+    config.wal.start_small = !args.full_size_segments;
     config.as_later_version = args.as_later_version;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
     tidelog_admin::set_log_source(logging::recent_lines);

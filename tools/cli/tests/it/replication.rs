@@ -6,7 +6,7 @@
 //! `wait_high_water(node, partition, index)`.
 
 use crate::clock::{Deadline, wait_for};
-use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG};
+use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG, STABLE_LEADER_HOOKS};
 use crate::command::{tidelog, tidelog_with_stdin};
 use crate::history::{Load, check_all_logs, read_local};
 use crate::node::ProcessExt;
@@ -332,7 +332,11 @@ fn read_without_quorum_fails_at_its_timeout() {
 fn retention_removes_entries_on_followers() {
     let extra_config =
         &format!("{STABLE_LEADER_CONFIG}[retention]\nbytes = \"64KiB\"\nfollower_bytes = \"64KiB\"\n");
-    let mut cluster = Cluster::prepare(&ClusterSpec { extra_config, ..ClusterSpec::default() });
+    let mut cluster = Cluster::prepare(&ClusterSpec {
+        extra_config,
+        test_hooks: STABLE_LEADER_HOOKS,
+        ..ClusterSpec::default()
+    });
     cluster.start_all();
     let leader = cluster.wait_leader(0);
     let lines: Vec<String> = (0..2000).map(|n| format!("{n}:{}", "r".repeat(500))).collect();

@@ -49,7 +49,7 @@ fn node_without_certificate_listens_only_on_loopback() {
     let output =
         run(&mut tidelog_command(dir.path(), "serve --dev --dir data --listen 0.0.0.0:0"), Vec::new());
     // The error names the setting that allows plaintext connections from other hosts.
-    assert_output(&output, 1, "security.mode = \"open\"");
+    assert_output(&output, 1, "security.mode = \"plaintext\"");
     assert!(!dir.path().join("data").exists());
 }
 

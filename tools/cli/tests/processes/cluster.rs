@@ -25,18 +25,21 @@ pub(crate) struct ClusterSpec<'a> {
     pub(crate) partitions: u64,
     /// Additional TOML that is appended to the configuration of every node.
     pub(crate) extra_config: &'a str,
+    /// The constants that the nodes change, as `Config::apply_test_hooks` takes them.
+    pub(crate) test_hooks: &'a str,
 }
 
 impl Default for ClusterSpec<'_> {
     fn default() -> Self {
-        ClusterSpec { name: "acceptance", nodes: 3, partitions: 1, extra_config: "" }
+        ClusterSpec { name: "acceptance", nodes: 3, partitions: 1, extra_config: "", test_hooks: "" }
     }
 }
 
 /// Long timeouts for tests that count elections or must not see one, so that a host that pauses for a second does not
 /// cause a leader change.
-pub(crate) const STABLE_LEADER_CONFIG: &str =
-    "[replication]\nelection_timeout = \"2s\"\nchannel_timeout = \"2s\"\nstall_timeout = \"5s\"\n";
+pub(crate) const STABLE_LEADER_CONFIG: &str = "[replication]\nelection_timeout = \"2s\"\n";
+/// The hooks that belong to [`STABLE_LEADER_CONFIG`].
+pub(crate) const STABLE_LEADER_HOOKS: &str = "replication.channel_timeout=2s,replication.stall_timeout=5s";
 
 /// Small WAL segments, and only one preallocated spare segment, because a node writes little in a test.
 const SMALL_WAL_CONFIG: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n";
@@ -62,7 +65,7 @@ impl Cluster {
     /// Like `prepare`, in an existing directory that is not deleted.
     pub(crate) fn prepare_in(dir: &Path, spec: &ClusterSpec<'_>) -> Cluster {
         let wal_config = if spec.extra_config.contains("[wal]") { "" } else { SMALL_WAL_CONFIG };
-        let spec = tidelog_launcher::ClusterSpec {
+        let launcher_spec = tidelog_launcher::ClusterSpec {
             program: TIDELOG_BIN.into(),
             customize_command: |_| (),
             name: spec.name.into(),
@@ -71,7 +74,8 @@ impl Cluster {
             node_lines: "create = true\n".into(),
             cluster_lines: format!("partitions = {}\n{wal_config}{}", spec.partitions, spec.extra_config),
         };
-        let local = LocalCluster::prepare(dir, spec).expect("the configurations");
+        let mut local = LocalCluster::prepare(dir, launcher_spec).expect("the configurations");
+        local.set_env("TIDELOG_TEST_HOOKS", spec.test_hooks);
         let node_paths = local
             .nodes()
             .map(|id| NodePaths { config: local.config_path(id), data: local.data_dir(id) })

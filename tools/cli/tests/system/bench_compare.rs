@@ -28,7 +28,7 @@ fn compare_alternates_profile_file_with_another_binary() {
     std::fs::write(dir.join("t.toml"), "[wal]\nin_flight = 2\n").expect("a profile");
     let workload = format!("append {COMMON_ARGS} --closed 4 --seconds 0.05 --warmup 0");
     // Side A is the profile file. Side B names a binary and changes one setting.
-    let sides = format!("DIR/t.toml program:{TIDELOG_BIN},wal.marker_after=70ms");
+    let sides = format!("DIR/t.toml program:{TIDELOG_BIN},wal.batch_target=256KiB");
     let output =
         run(&format!("bench compare {sides} --pairs 10 --output json -- {workload}"), dir).assert_success();
     let comparison = &output.json()[0];

@@ -146,8 +146,9 @@ fn mid_log_bit_flip_is_reported_and_repaired() {
 /// reports its location, and the node repairs it.
 #[test]
 fn scrubber_finds_and_repairs_unread_corruption() {
-    let extra_config = "[scrub]\nrate = \"4MiB\"\nevery = \"500ms\"\n";
-    let mut cluster = Cluster::start(&ClusterSpec { extra_config, ..ClusterSpec::default() });
+    let extra_config = "[scrub]\nrate = \"4MiB\"\n";
+    let test_hooks = "scrub.every=500ms";
+    let mut cluster = Cluster::start(&ClusterSpec { extra_config, test_hooks, ..ClusterSpec::default() });
     let lines: Vec<String> = (0..40).map(|i| format!("entry {i} {}", "x".repeat(i * 40))).collect();
     let mut indexes = Vec::new();
     for line in &lines {
@@ -264,9 +265,9 @@ fn different_corruption_on_every_node_is_repaired() {
 /// corrupted until there are newer ones.
 #[test]
 fn node_survives_two_hundred_bit_flips() {
-    let extra_config = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"1MiB\"\n\
-                 [scrub]\nrate = \"64MiB\"\nevery = \"300ms\"\n";
-    let mut cluster = Cluster::start(&ClusterSpec { extra_config, ..ClusterSpec::default() });
+    let extra_config = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n[scrub]\nrate = \"64MiB\"\n";
+    let test_hooks = "wal.checkpoint_every=1MiB,scrub.every=300ms";
+    let mut cluster = Cluster::start(&ClusterSpec { extra_config, test_hooks, ..ClusterSpec::default() });
     let lines: Vec<String> = (0..70).map(|i| format!("entry {i} {}", "x".repeat(i * 7))).collect();
     let mut last_index = 0;
     for line in &lines {

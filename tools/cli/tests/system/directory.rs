@@ -7,7 +7,7 @@
 //! operation, and 2 for an invalid configuration.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG};
+use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG, STABLE_LEADER_HOOKS};
 use crate::command::{ProgramOutput, TIDELOG_BIN, run, tidelog, tidelog_with_stdin};
 use crate::node::ProcessExt;
 use std::collections::BTreeMap;
@@ -188,8 +188,11 @@ fn config_check_rejects_unusable_data_directory() {
 #[test]
 fn directory_of_same_named_cluster_is_rejected() {
     let mut other_cluster = Cluster::prepare(&ClusterSpec::default());
-    let mut cluster =
-        Cluster::start(&ClusterSpec { extra_config: STABLE_LEADER_CONFIG, ..ClusterSpec::default() });
+    let mut cluster = Cluster::start(&ClusterSpec {
+        extra_config: STABLE_LEADER_CONFIG,
+        test_hooks: STABLE_LEADER_HOOKS,
+        ..ClusterSpec::default()
+    });
     let index = cluster.append_acked("here\n", &[])[0];
     other_cluster.start_and_wait_leader();
     other_cluster.stop();

@@ -37,7 +37,7 @@ fn doctor_rejects_what_serve_rejects() {
         format!("export TIDELOG_NODE_CREATE=false TIDELOG_NODE_DATA_DIR={}/absent", data.display());
     for (setup, reason) in [
         ("ulimit -n 1024", "file descriptors"),
-        ("export TIDELOG_NODE_CORES=1022-1023", "not available to this process"),
+        ("export TIDELOG_NODE_CPUS=1022-1023", "not available to this process"),
         ("export TIDELOG_CLUSTER_NAME=other", "belongs to cluster"),
         ("export TIDELOG_NODE_SHARDS=1", "created with [node] shards = 2"),
         ("export TIDELOG_NODE_LISTEN=192.0.2.1:7101", "192.0.2.1"),

@@ -28,9 +28,10 @@ use std::fmt::Write as _;
 /// The node whose files are corrupted.
 const VICTIM: u64 = 2;
 
-/// Settings with at least 1 MiB between two checkpoints, so that a few megabytes produce several.
-const EXTRA_CONFIG: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"1MiB\"\n\
-                     [scrub]\nrate = \"256MiB\"\nevery = \"300ms\"\n";
+const EXTRA_CONFIG: &str =
+    "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n[scrub]\nrate = \"256MiB\"\n";
+/// At least 1 MiB between two checkpoints, so that a few megabytes produce several.
+const TEST_HOOKS: &str = "wal.checkpoint_every=1MiB,scrub.every=300ms";
 
 /// The outcome of a flip.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -61,7 +62,11 @@ struct FlipTest {
 
 impl FlipTest {
     fn new() -> FlipTest {
-        let cluster = Cluster::start(&ClusterSpec { extra_config: EXTRA_CONFIG, ..ClusterSpec::default() });
+        let cluster = Cluster::start(&ClusterSpec {
+            extra_config: EXTRA_CONFIG,
+            test_hooks: TEST_HOOKS,
+            ..ClusterSpec::default()
+        });
         FlipTest {
             cluster,
             history: Vec::new(),

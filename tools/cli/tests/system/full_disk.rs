@@ -105,9 +105,12 @@ pub(crate) fn rejection_reason(cluster: &Cluster, lines: &str) -> String {
 #[test]
 fn appends_resume_after_each_of_ten_full_disks() {
     let disk = FaultyDisk::new(FileSystem::Ext4, 256 << 20).expect(NEEDS_ROOT);
-    let extra_config = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\ncheckpoint_every = \"4MiB\"\n";
-    let mut cluster =
-        prepare_with_data_on(&disk, &ClusterSpec { nodes: 1, extra_config, ..ClusterSpec::default() });
+    let extra_config = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n";
+    let test_hooks = "wal.checkpoint_every=4MiB";
+    let mut cluster = prepare_with_data_on(
+        &disk,
+        &ClusterSpec { nodes: 1, extra_config, test_hooks, ..ClusterSpec::default() },
+    );
     cluster.start_and_wait_leader();
     let filler = disk.mount_point.join("filler");
     let mut history: Vec<ReportedRecord> = Vec::new();

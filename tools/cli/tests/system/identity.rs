@@ -7,7 +7,7 @@
 //! operator replaces it.
 
 use crate::clock::wait_for;
-use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG};
+use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG, STABLE_LEADER_HOOKS};
 use crate::command::tidelog;
 use crate::faulty_disk::{FaultyDisk, FileSystem, NEEDS_ROOT};
 use crate::kernel::prepare_with_data_on;
@@ -264,8 +264,11 @@ fn peers_detect_loss_of_newest_segments() {
 /// Regression: two processes on two copies of one directory were both accepted, and both counted towards the quorum.
 #[test]
 fn second_process_on_copied_directory_is_rejected() {
-    let mut cluster =
-        Cluster::start(&ClusterSpec { extra_config: STABLE_LEADER_CONFIG, ..ClusterSpec::default() });
+    let mut cluster = Cluster::start(&ClusterSpec {
+        extra_config: STABLE_LEADER_CONFIG,
+        test_hooks: STABLE_LEADER_HOOKS,
+        ..ClusterSpec::default()
+    });
     cluster.append_acked("here\n", &[]);
     let leader = cluster.wait_leader(0);
     let victim = leader % 3 + 1;

@@ -113,7 +113,7 @@ fn initial_member_advertises_its_new_address() {
         "[node]\n",
         &format!("[node]\nlisten = \"0.0.0.0:{port}\"\nadvertise = \"{advertised}\"\n"),
     );
-    cluster.paths(1).edit_config("[cluster]\n", "[security]\nmode = \"open\"\n[cluster]\n");
+    cluster.paths(1).edit_config("[cluster]\n", "[security]\nmode = \"plaintext\"\n[cluster]\n");
     cluster.start_node(1);
     let node_2_address = cluster.address(2).to_string();
     wait_for("node 2 to report the new address", || {

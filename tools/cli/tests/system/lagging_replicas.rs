@@ -10,8 +10,8 @@ use crate::node::ProcessExt;
 use serde_json::{Value, json};
 
 /// A short retention, and an even shorter one for entries that only offline followers still need.
-const SHORT_RETENTION_CONFIG: &str =
-    "[retention]\nbytes = \"256KiB\"\nfollower_bytes = \"64KiB\"\nfollower_age = \"1s\"\n";
+const SHORT_RETENTION_CONFIG: &str = "[retention]\nbytes = \"256KiB\"\nfollower_bytes = \"64KiB\"\n";
+const SHORT_RETENTION_HOOKS: &str = "retention.follower_age=1s";
 
 fn u64_field(partition: &Value, field: &str) -> u64 {
     partition[field].as_u64().expect("a number")
@@ -45,8 +45,11 @@ fn last_index_on_disk(cluster: &Cluster, node: u64) -> u64 {
 /// next. In the end its log matches the leader's.
 #[test]
 fn lagging_follower_catches_up_despite_repeated_kills() {
-    let mut cluster =
-        Cluster::start(&ClusterSpec { extra_config: SHORT_RETENTION_CONFIG, ..ClusterSpec::default() });
+    let mut cluster = Cluster::start(&ClusterSpec {
+        extra_config: SHORT_RETENTION_CONFIG,
+        test_hooks: SHORT_RETENTION_HOOKS,
+        ..ClusterSpec::default()
+    });
     let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "20s"]);
     load.wait_acked(500);
     let leader = cluster.wait_leader(0);
@@ -113,6 +116,7 @@ fn new_replica_joins_after_log_prefix_was_removed() {
     let mut cluster = Cluster::prepare(&ClusterSpec {
         nodes: 4,
         extra_config: SHORT_RETENTION_CONFIG,
+        test_hooks: SHORT_RETENTION_HOOKS,
         ..ClusterSpec::default()
     });
     cluster.start_all();

@@ -7,7 +7,7 @@
 //! process that runs this test binary.
 
 use crate::clock::{Deadline, wait_for};
-use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG};
+use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG, STABLE_LEADER_HOOKS};
 use crate::command::{ProgramOutput, tidelog};
 use crate::node::{self, Process};
 use std::collections::BTreeMap;
@@ -358,11 +358,11 @@ fn every_state_matches_its_ledger() {
         |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let (duration, random) =
         (Duration::from_secs(env_number("STATES_SECONDS", 60)), env_number("STATES_SEED", 1));
-    let extra_config = format!(
-        "{STABLE_LEADER_CONFIG}[io]\nspin = \"0s\"\n[retention]\nfollower_bytes = \"0B\"\n[snapshot]\ninterval = \"2s\"\n"
-    );
+    let extra_config =
+        format!("{STABLE_LEADER_CONFIG}[io]\nspin = \"0s\"\n[retention]\nfollower_bytes = \"0B\"\n");
+    let test_hooks = &format!("{STABLE_LEADER_HOOKS},snapshot.interval=2s");
     let mut cluster =
-        Cluster::prepare(&ClusterSpec { extra_config: &extra_config, ..ClusterSpec::default() });
+        Cluster::prepare(&ClusterSpec { extra_config: &extra_config, test_hooks, ..ClusterSpec::default() });
     cluster.extend_timeout(duration);
     // Of the three initial members, nodes 1 and 2 have state machines.
     let (contact, min_copies, replicas) = (cluster.cluster_addresses(), [2; LOGS.len()], [3; LOGS.len()]);

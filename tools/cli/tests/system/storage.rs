@@ -38,9 +38,12 @@ fn append(large: &Partition, kept: &Partition) -> bool {
 /// node is killed meanwhile. No space is ever added to the disk.
 fn fill_and_free(file_system: FileSystem, rounds: u64) {
     let disk = FaultyDisk::new(file_system, 400 << 20).expect(NEEDS_ROOT);
-    let extra_config = "[wal]\nsegment_size = \"16MiB\"\nallocate_from = \"0B\"\n";
-    let mut nodes =
-        prepare_with_data_on(&disk, &ClusterSpec { nodes: 1, extra_config, ..ClusterSpec::default() });
+    let extra_config = "[wal]\nsegment_size = \"16MiB\"\n";
+    let test_hooks = "wal.allocate_from=0B";
+    let mut nodes = prepare_with_data_on(
+        &disk,
+        &ClusterSpec { nodes: 1, extra_config, test_hooks, ..ClusterSpec::default() },
+    );
     nodes.extend_timeout(Duration::from_secs(60 * rounds + 60));
     nodes.start_and_wait_leader();
     // `nodes` controls the node process, and `cluster` is the client's handle.

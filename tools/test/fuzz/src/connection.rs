@@ -135,14 +135,14 @@ pub fn client_connection(data: &[u8]) {
     (options.wal.segment_size, options.wal.batch_max) = (160 << 10, 64 << 10);
     // `PARTIES[0]` has the certificate of node 1, and `PARTIES[2]` has that of a client.
     let mut net = net_options(&options);
-    let (data_dir, dials_with_tls, is_required, admins, vouch_for) = Default::default();
+    let (data_dir, dials_with_tls, is_required, admins, trusted_member) = Default::default();
     net.security.tls = Some(Tls {
         layer_factory: PARTIES[0].0.clone(),
         data_dir,
         dials_with_tls,
         is_required,
         admins,
-        vouch_for,
+        trusted_member,
     });
     let mut node = SimProcess::server(Box::new(world.boot(1)), options, net).expect("the node starts");
     let mut tick = || Some(node.tick().expect("the node does not fail").expect("the node does not stop"));

@@ -22,7 +22,7 @@ pub(crate) fn security(node: NodeId) -> Security {
         dials_with_tls: true,
         is_required: false,
         admins: Vec::new(),
-        vouch_for: None,
+        trusted_member: None,
     };
     Security { tls: Some(tls), loopback_only: false }
 }

@@ -755,7 +755,6 @@ impl Profile {
         replication.catch_up_rate = self.catch_up_rate;
         replication.heartbeat = self.heartbeat;
         replication.election_timeout = self.election_timeout_of(node);
-        replication.stall_timeout = self.election_timeout_of(node) * 2;
         // Short enough to trigger within the brief periods without faults.
         replication.balance_after =
             if self.leader_transfers { self.election_timeout * 2 } else { Duration::ZERO };

@@ -84,6 +84,9 @@ impl TestCluster {
         state_machines: impl FnMut(NodeId) -> MachineFactory + 'static,
     ) -> TestCluster {
         let world = World::new(seed);
+        // Tidelog's own tests change constants through this entry, which is not a key.
+        let (hooks, keys): (Vec<_>, Vec<_>) =
+            settings.iter().copied().partition(|(name, _)| *name == "test_hooks");
         let config = |id| {
             let builder =
                 Config::builder("test").node(id, "/data/node").set("node.create", true).set("node.shards", 1);
@@ -91,8 +94,12 @@ impl TestCluster {
             let builder = builder.set("wal.segment_size", "16MiB");
             let builder = (1..=nodes)
                 .fold(builder, |builder, member| builder.initial_member(member, world.address(member, PORT)));
-            let builder = settings.iter().fold(builder, |builder, (key, value)| builder.set(key, value));
-            (id, builder.build().unwrap_or_else(|error| panic!("{error}")))
+            let builder = keys.iter().fold(builder, |builder, (key, value)| builder.set(key, value));
+            let mut config = builder.build().unwrap_or_else(|error| panic!("{error}"));
+            for (_, hooks) in &hooks {
+                config.apply_test_hooks(hooks).unwrap_or_else(|error| panic!("{error}"));
+            }
+            (id, config)
         };
         let configs = (1..=nodes).map(config).collect();
         let options = ClientOptions::new((1..=nodes).map(|id| world.address(id, PORT)).collect());

@@ -8,7 +8,7 @@
 //! - While the node runs, the clock advances with the monotonic clock, and converges on the wall clock at a bounded
 //!   slew rate.
 //! - At startup it is set to the wall clock, but never to a time before the one saved in the file `time`.
-//! - A wall clock that differs by more than `replication.time_step` is ignored, even at startup, until an operator
+//! - A wall clock that differs by more than a week is ignored, even at startup, until an operator
 //!   accepts it. Such a difference is called a *step*. A node that was merely offline for that long needs no operator,
 //!   because it adopts as much of the step as the timestamps that it receives from its leaders confirm.
 //!
@@ -40,7 +40,7 @@ const MS_PER_HOUR: f64 = 3.6e6;
 /// The time of day for a shard's replicas, which follows the wall clock at a bounded slew rate.
 #[derive(Debug)]
 pub(in crate::shard) struct SteadyClock {
-    /// The largest difference to the wall clock that this clock follows: `replication.time_step`.
+    /// The largest difference to the wall clock that this clock follows.
     step_max: Duration,
     /// This clock's time minus the monotonic clock's, in milliseconds.
     offset_ms: i64,
@@ -201,7 +201,7 @@ impl SteadyClock {
             self.ignored_since = Some(self.host.now);
             tracing::warn!(
                 step_ms = self.step_ms(),
-                "the wall clock differs from the node's time by more than replication.time_step, and is ignored. Correct the clock. If it is right, run `tidelog cluster accept-time`"
+                "the wall clock differs from the node's time by more than a week, and is ignored. Correct the clock. If it is right, run `tidelog cluster accept-time`"
             );
         }
     }

@@ -275,7 +275,7 @@ pub(crate) fn replica_config(
         partition,
         configuration,
         election_timeout: options.replication.election_timeout,
-        stall_timeout: options.replication.stall_timeout,
+        stall_timeout: options.replication.stall_timeout(),
         heartbeat: options.replication.heartbeat,
         in_flight_messages_max: options.replication.in_flight_messages,
         in_flight_bytes_max: options.replication.in_flight_bytes,

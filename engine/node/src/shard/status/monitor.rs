@@ -201,7 +201,7 @@ impl Monitor {
             (
                 AlarmKind::AcceptsPlaintext,
                 report.traffic.accepts_plaintext.then(|| {
-                    "security.accept_plain grants all permissions to anyone who connects without TLS".into()
+                    "security.mode = \"prefer_tls\" grants all permissions to anyone who connects without TLS".into()
                 }),
             ),
             (AlarmKind::QuotaReached, self.check_quota(inputs)),

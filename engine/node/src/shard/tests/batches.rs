@@ -29,13 +29,20 @@ fn cost(load: &Load, settings: &[(&str, &str)]) -> (u64, Duration) {
 
 /// Like [`cost`], on a disk whose operations take `slowdown` times as long as usual.
 fn cost_on_disk(slowdown: u64, load: &Load, settings: &[(&str, &str)]) -> (u64, Duration) {
+    cost_with_options(slowdown, load, options_with(settings))
+}
+
+fn options_with(settings: &[(&str, &str)]) -> Options {
     let mut config = Config::single("/data");
-    for (key, value) in [("wal.segment_size", "32MiB"), ("wal.allocate_from", "0B")].iter().chain(settings) {
+    for (key, value) in [("wal.segment_size", "32MiB"), ("scrub.rate", "0B")].iter().chain(settings) {
         config.set(key, value).unwrap();
     }
+    config.wal.allocate_from = 0;
+    Options::from(&config)
+}
+
+fn cost_with_options(slowdown: u64, load: &Load, options: Options) -> (u64, Duration) {
     let world = World::new(1);
-    let mut options = Options::from(&config);
-    options.scrub.rate = 0;
     let mut process = Process::open_with(&world, options, false).unwrap().unwrap();
     world.slow_disk(1, slowdown);
     let request = append_request(Bytes::from(vec![7; load.record_bytes]));
@@ -96,8 +103,10 @@ fn more_batches_in_flight_overlap_their_writes() {
 #[test]
 fn smaller_batches_take_more_writes() {
     let load = Load { writers: 7, records: 7, record_bytes: 1800 << 10 };
-    let (large_batch_writes, small_batch_writes) =
-        (cost(&load, &[]).0, cost(&load, &[("wal.batch_max", "3328KiB")]).0);
+    let mut small_batches = options_with(&[]);
+    small_batches.wal.batch_max = 3328 << 10;
+    let (large_batch_writes, _) = cost(&load, &[]);
+    let (small_batch_writes, _) = cost_with_options(1, &load, small_batches);
     assert!(small_batch_writes > large_batch_writes, "{large_batch_writes} and {small_batch_writes} writes");
 }
 

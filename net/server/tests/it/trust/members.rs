@@ -124,7 +124,7 @@ fn removed_node_is_rejected_until_readmitted() {
 }
 
 /// Node 4 joins while node 3 is offline. Node 3 accepts it only once a member that it already knows has sent a newer
-/// allowlist, or once an operator vouches for node 4 in its configuration.
+/// allowlist, or once an operator starts it with node 4 as the trusted member.
 #[test]
 fn offline_node_learns_new_members_from_known_or_vouched_peer() {
     for has_known_peer in [true, false] {
@@ -142,7 +142,7 @@ fn offline_node_learns_new_members_from_known_or_vouched_peer() {
             cluster.boot(3);
             assert!(!cluster.run_until(8 * SECOND, |c| c.peers_of(3).contains(&4)));
             cluster.crash(3);
-            cluster.security.insert(3, secured(Tls { vouch_for: Some(NodeId(4)), ..cluster.tls_of(3) }));
+            cluster.security.insert(3, secured(Tls { trusted_member: Some(NodeId(4)), ..cluster.tls_of(3) }));
         }
         cluster.boot(3);
         cluster.until("a channel to the new member", |c| {

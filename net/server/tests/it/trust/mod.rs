@@ -84,7 +84,7 @@ impl Pki {
             dials_with_tls: true,
             is_required: true,
             admins,
-            vouch_for: None,
+            trusted_member: None,
         }
     }
 

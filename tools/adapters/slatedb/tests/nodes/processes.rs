@@ -35,7 +35,7 @@ impl Nodes {
         // These lines continue the `[cluster]` section of each node's configuration. The sizes are small, so that a
         // node frees disk space soon after the log is trimmed.
         let config_lines = "partitions = 1\n[retention]\nfollower_bytes = \"16MiB\"\n\
-                     [wal]\nsegment_size = \"16MiB\"\nbudget = \"64MiB\"\nspare_segments = 1\ncheckpoint_every = \"8MiB\"\n";
+                     [wal]\nsegment_size = \"16MiB\"\nbudget = \"64MiB\"\nspare_segments = 1\n";
         let spec = ClusterSpec {
             program: std::env::var_os("TIDELOG")
                 .expect("set TIDELOG to the path of the tidelog binary")
@@ -47,7 +47,8 @@ impl Nodes {
             node_lines: "create = true\n".into(),
             cluster_lines: config_lines.into(),
         };
-        let cluster = LocalCluster::prepare(dir.path(), spec).unwrap();
+        let mut cluster = LocalCluster::prepare(dir.path(), spec).unwrap();
+        cluster.set_env("TIDELOG_TEST_HOOKS", "wal.checkpoint_every=8MiB");
         let mut nodes = Nodes { cluster, addresses: addresses.map(|it| it.to_string()), dir };
         (0..3).for_each(|node| nodes.spawn(node));
         nodes

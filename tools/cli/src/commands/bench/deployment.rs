@@ -75,12 +75,12 @@ impl DeploymentArgs {
             let (mut config, processes) =
                 (Box::new(self.node.config(dir, /* partitions */ 1)?), self.nodes.or(processes));
             use_cluster_defaults(&mut config, processes.unwrap_or(1))?;
-            if processes.is_some() && !config.node.cores.is_empty() {
+            if processes.is_some() && !config.node.cpus.is_empty() {
                 return Err(Failure::usage(
-                    "node.cores cannot be used when the benchmark starts separate node \
+                    "node.cpus cannot be used when the benchmark starts separate node \
                     processes",
                 )
-                .advise("add --set node.cores=any"));
+                .advise("add --set node.cpus=any"));
             }
             return Ok(Deployment {
                 args: self,
@@ -180,11 +180,14 @@ impl Launcher for CurrentExeLauncher {
                 local_nodes::cluster_spec("bench", addresses, config.node.shards, nodes.into())
             })
             .map_err(|error| BenchError::Target(error.to_string()))?;
+        spec.customize_command =
+            |command| local_nodes::configure_command(command.arg("--full-size-segments"));
+        // A built-in profile may also set limits that have no key.
+        let built_in_profiles = config::PROFILES.iter().map(|profile| profile.name.to_owned());
+        spec.profiles = built_in_profiles.filter(|name| config.profile.contains(name)).collect();
         // Copy the settings into the nodes' configuration files as TOML, except those that the launcher sets.
         let keys = Vec::from_iter(
-            config::keys()
-                .iter()
-                .filter(|key| key.section() != "node" && !is_set_by_benchmark(key) && !key.is_deprecated()),
+            config::keys().iter().filter(|key| key.section() != "node" && !is_set_by_benchmark(key)),
         );
         for section in keys.chunk_by(|a, b| a.section() == b.section()) {
             spec.cluster_lines += &format!("\n[{}]\n", section[0].section());

@@ -31,7 +31,7 @@ fn parse_assignment(text: &str) -> Result<(String, String), String> {
 /// their security settings, and the retention of its log.
 pub(super) fn is_set_by_benchmark(key: &Key) -> bool {
     matches!(key.section(), "node" | "cluster" | "security")
-        && !matches!(key.name, "node.shards" | "node.cores")
+        && !matches!(key.name, "node.shards" | "node.cpus")
         || matches!(key.name, "retention.age" | "retention.bytes" | "admin.tls")
 }
 

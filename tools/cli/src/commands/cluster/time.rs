@@ -15,7 +15,7 @@ pub(super) const EXAMPLES: &str = "Examples:
   tidelog cluster accept-time --cluster 127.0.0.1:7101 --dry-run
   tidelog cluster accept-time --cluster 127.0.0.1:7101
 
-A node ignores its wall clock if the clock has jumped by more than replication.time_step, for example after a long \
+A node ignores its wall clock if the clock has jumped by more than a week, for example after a long \
 downtime, because a wrong clock would expire records too early. This command tells the nodes that their clocks are \
 correct.
 

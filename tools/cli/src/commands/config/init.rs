@@ -26,7 +26,7 @@ To set up a cluster of three nodes with TLS:
 its host.
 2. Run this command on each host, with the same --name and --nodes and a different --id. Pass the certificates with \
 --set, as in the last example, which turns TLS on. Without them, a node only starts on a loopback address, unless you choose plaintext \
-with --set security.mode=open.
+with --set security.mode=plaintext.
 3. On each host, run `tidelog init --config FILE` once, and then `tidelog serve --config FILE`.
 
 A node runs one or more shards, which are event-loop threads with their own WAL and port. With --host, or with an \
@@ -201,8 +201,8 @@ impl Args {
             cores.len()
         };
         let cores = cores.get(..requested_shards.unwrap_or(shards_max)).unwrap_or_default();
-        if !cores.is_empty() && !self.is_key_set("node.cores") {
-            keys.push(("node.cores", Vec::from_iter(cores.iter().map(usize::to_string)).join(",")));
+        if !cores.is_empty() && !self.is_key_set("node.cpus") {
+            keys.push(("node.cpus", Vec::from_iter(cores.iter().map(usize::to_string)).join(",")));
             keys.push(("node.shards", cores.len().to_string()));
         }
         keys.retain(|(key, _)| !self.is_key_set(key));
@@ -362,7 +362,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         let (shards, address) = (config.node.shards, config.advertised_address());
         let json = serde_json::json!({
             "file": name, "node": id, "cluster": args.name, "address": address, "shards": shards,
-            "cores": config.node.cores, "joins": !join_flag.is_empty(),
+            "cores": config.node.cpus, "joins": !join_flag.is_empty(),
         });
         let shards_suffix =
             if shards > 1 { format!(", with {}", count(shards.into(), "shard")) } else { String::new() };
@@ -385,7 +385,7 @@ fn render_config(config: &Config) -> String {
     );
     text += "#profile = [\"nvme\", \"balanced\"]\n";
     let mut section = "";
-    for key in keys().iter().filter(|key| !key.is_deprecated()) {
+    for key in keys() {
         let is_set =
             key.is_required() || !matches!(config.origin(key.name), Origin::Default | Origin::Derived(_));
         let Some(value) = key.value(config).filter(|_| is_set || ESSENTIAL_SECTIONS.contains(&key.section()))

@@ -57,7 +57,7 @@ impl HostRequirements {
                     first.host.is_empty() || first.host != second.host,
                     "do not have the same node.host, so two replicas of a partition may be placed on this machine",
                 ),
-                (first.cores.iter().any(|core| second.cores.contains(core)), "share a core in node.cores"),
+                (first.cpus.iter().any(|cpu| second.cpus.contains(cpu)), "share a CPU in node.cpus"),
                 (
                     drives[i].is_some() && drives[i] == drives[j],
                     "are on the same drive: check that all drives are mounted",
@@ -103,7 +103,7 @@ mod tests {
         let node = |(id, cores): (u64, &str)| {
             let mut config = Config::single("/proc/none");
             config.node.id.0 = id;
-            [("node.cores", cores), ("node.shards", "2"), ("wal.cache", "1GiB")]
+            [("node.cpus", cores), ("node.shards", "2"), ("wal.cache", "1GiB")]
                 .iter()
                 .for_each(|(key, value)| config.set(key, value).unwrap());
             config
@@ -117,7 +117,7 @@ mod tests {
             "2 nodes with 4 shards",
             "lower wal.cache",
             "1 and 2 do not have the same node.host",
-            "share a core",
+            "share a CPU",
         ] {
             assert!(text.contains(expected), "{expected:?} is missing from: {text}");
         }

@@ -212,7 +212,7 @@ impl VerifyOutput {
             (
                 startup.is_copy,
                 "this directory is a copy of a data directory. A node starts from it only after `tidelog node \
-                 adopt`, or with node.place = \"unchecked\"",
+                 adopt`, or with node.reject_copied_dir = false",
             ),
         ];
         let startup_notes =
