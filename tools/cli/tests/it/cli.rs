@@ -139,19 +139,17 @@ fn config_init_writes_valid_config_and_overwrites_only_with_force() {
     let (code, _, stderr) = tidelog(&[&init_args[..], &["--set=wal.none=1"]].concat());
     assert!(code == 2 && stderr.contains("the command line: unknown key"), "{stderr}");
     assert_eq!(exit_code(&[&init_args[..], &["--force"]].concat()), 0);
-    // The file has explanations (`# text`) and disabled settings (`#key = value`). It must also be valid with all of
-    // those settings enabled.
-    let uncommented = read_config().replace("\n# ", "\n ## ").replace("\n#", "\n");
-    for text in [read_config(), uncommented] {
-        let config =
-            tidelog::config::Config::parse(&text, "written").expect("the written configuration is valid");
-        // The budget is rounded down to a multiple of 4096 bytes.
-        assert_eq!(
-            (config.node.id.get(), config.cluster.replication, config.wal.budget),
-            (2, 3, 10_000_000_000 / 4096 * 4096)
-        );
-        assert!(!config.node.create);
-    }
+    // The file has only the required keys and the chosen values.
+    let text = read_config();
+    assert!(text.lines().count() < 30 && !text.contains("replication"), "{text}");
+    let config =
+        tidelog::config::Config::parse(&text, "written").expect("the written configuration is valid");
+    // The budget is rounded down to a multiple of 4096 bytes.
+    assert_eq!(
+        (config.node.id.get(), config.cluster.replication, config.wal.budget),
+        (2, 3, 10_000_000_000 / 4096 * 4096)
+    );
+    assert!(!config.node.create);
 }
 
 #[test]

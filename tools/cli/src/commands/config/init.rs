@@ -1,6 +1,5 @@
 //! `tidelog config init`: writes an initial configuration file, or one file for each drive of a host, because a host
 //! runs one node per drive. Each node gets a share of the host's cores, with one shard (an event-loop thread) on each.
-//! The comments in the file come from the table of configuration keys.
 
 use super::cores;
 use crate::disk_space::nearest_existing;
@@ -11,7 +10,7 @@ use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
-use tidelog::config::{Config, ConfigError, Origin, keys};
+use tidelog::config::{Config, ConfigError, Origin};
 use tidelog::reads::Address;
 use tidelog_io::Storage;
 
@@ -39,10 +38,11 @@ A host with several drives runs one node for each drive. Pass --host, and list o
 among them, and gives them ports that are 100 apart. List only the first node of each host in --nodes; the others \
 join the cluster afterwards.";
 
-/// The sections that every operator should read, so they are always written. The other sections are for tuning.
-const ESSENTIAL_SECTIONS: [&str; 4] = ["node", "cluster", "admin", "security"];
-/// The maximum width of a comment line in the generated file.
-const COMMENT_WIDTH_MAX: usize = 100;
+/// The comment at the top of the generated file.
+const FILE_HEADER: &str = "\
+# The configuration of a Tidelog node. `tidelog config check FILE` checks this file,
+# `tidelog config reference` describes all settings, and `tidelog doctor` recommends a profile.
+";
 /// The port of a host's first node.
 pub(crate) const FIRST_PORT: u16 = 7101;
 /// The distance between the ports of consecutive nodes on a host.
@@ -362,7 +362,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         let (shards, address) = (config.node.shards, config.advertised_address());
         let json = serde_json::json!({
             "file": name, "node": id, "cluster": args.name, "address": address, "shards": shards,
-            "cores": config.node.cpus, "joins": !join_flag.is_empty(),
+            "cpus": config.node.cpus, "joins": !join_flag.is_empty(),
         });
         let shards_suffix =
             if shards > 1 { format!(", with {}", count(shards.into(), "shard")) } else { String::new() };
@@ -376,44 +376,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
-/// Renders the configuration file. A key that has its default value is commented out, so that profiles can still set
-/// it.
+/// Renders the configuration file. It has only the values that the flags gave or that this command chose.
 fn render_config(config: &Config) -> String {
-    let mut text = wrap_comment(
-        "The configuration of a Tidelog node. `tidelog config check FILE` checks this file, `tidelog config \
-         reference` lists all keys, and `tidelog doctor` recommends a profile for your disk.",
-    );
-    text += "#profile = [\"nvme\", \"balanced\"]\n";
-    let mut section = "";
-    for key in keys() {
-        let is_set =
-            key.is_required() || !matches!(config.origin(key.name), Origin::Default | Origin::Derived(_));
-        let Some(value) = key.value(config).filter(|_| is_set || ESSENTIAL_SECTIONS.contains(&key.section()))
-        else {
-            continue;
-        };
-        // Write a heading when the section changes.
-        if std::mem::replace(&mut section, key.section()) != key.section() {
-            text += &format!("\n[{section}]");
-        }
-        text += &format!(
-            "\n{}{}{} = {value}\n",
-            wrap_comment(key.effect),
-            if is_set { "" } else { "#" },
-            key.short_name()
-        );
-    }
-    text
-}
-
-/// Wraps `text` into TOML comment lines.
-fn wrap_comment(text: &str) -> String {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
-        match lines.last_mut().filter(|line| line.len() + word.len() < COMMENT_WIDTH_MAX) {
-            Some(line) => line.extend([" ", word]),
-            None => lines.push(format!("# {word}")),
-        }
-    }
-    lines.join("\n") + "\n"
+    format!("{FILE_HEADER}\n{}", config.to_minimal_toml().trim_start())
 }
