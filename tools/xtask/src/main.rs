@@ -50,6 +50,11 @@ const TASKS: &[Task] = &[
         "Count the instructions and system calls for each record, and compare them with the committed figures",
         "run --locked --release --package tidelog-cost --",
     ),
+    cargo(
+        "size [--write]",
+        "Count the tokens, commands and settings of the product, and compare them with the committed figures",
+        "run --locked --quiet --package tidelog-size --",
+    ),
     script("pages", "Write the generated pages of the documentation, and the CLI transcripts"),
     script("book", "Build the documentation as a book in target/book"),
     script("crates", "Build every public crate from its package alone"),

@@ -10,10 +10,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// Production code is every `src` directory outside these paths, without its test modules.
-const NON_PRODUCTION_PATHS: [&str; 8] = [
+const NON_PRODUCTION_PATHS: [&str; 9] = [
     "bench",
     "engine/sim",
     "tools/adapters",
+    "tools/size",
     "tools/xtask",
     "tools/test/differential",
     "tools/test/fuzz",
