@@ -80,7 +80,7 @@ fn dropped_tails_release_their_slots() {
     let log = node.log();
     let parked_reads = |node: &tidelog::internal::Node| {
         node.status()
-            .bounds
+            .queues
             .into_iter()
             .find(|queue| queue.name == "parked_reads")
             .expect("the status lists this queue")
