@@ -209,7 +209,7 @@ impl Report {
         let workload_metrics =
             self.rounds.first().into_iter().flat_map(|round| round.metrics.keys().map(String::as_str));
         let names: Vec<&str> = match self.workload {
-            Workload::Failover | Workload::Recovery => workload_metrics.collect(),
+            Workload::Failover => workload_metrics.collect(),
             // The throughput and the disk reads of a scan matter more than its latencies.
             Workload::Read => ["records_per_s"]
                 .into_iter()
@@ -266,7 +266,7 @@ impl Report {
     /// kill nodes are exempt.
     pub fn shortfall_warning(&self) -> Option<String> {
         let (due, late) = (self.due?, self.late?);
-        let rate_applies = !matches!(self.workload, Workload::Failover | Workload::Recovery);
+        let rate_applies = self.workload != Workload::Failover;
         (rate_applies && self.missed_fraction() > 0.01).then(|| {
             format!(
                 "the rate was not reached: of {due} scheduled records, {late} were late and {} not acknowledged",

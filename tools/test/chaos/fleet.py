@@ -61,7 +61,7 @@ async def run_documented_steps(root, shorten):
     exports = ''
     for where, block in re.findall(r'```sh\n# On (each host|db1)\n(.*?)```', PAGE.read_text(), re.S):
         if shorten:
-            block = block.replace('bench shards', 'bench shards --rounds 1 --seconds 0.3').replace('bench sweep', 'bench sweep --rounds 1')
+            block = block.replace('in 1 2 4 8', 'in 1 2').replace('--rounds 3', '--rounds 1 --seconds 0.3').replace('2000..', '2000.. --rounds 1')
             # The run at a fixed rate keeps its length. It fails if 1 % of its records are late, which in five seconds is a latency of 50 ms.
             block = block.replace('+30 seconds', '+15 seconds')
         for host in HOSTS if where == 'each host' else [where]:
@@ -87,7 +87,7 @@ async def hosts(rig, literally=False):
 
     page = await file_of_db1('report.html')
     Path(rig.root, 'report.html').write_text(page)
-    require(all(words in page for words in ('append sweep', 'scaling over shards', '3 generators', 'db3-b')), 'the report lacks a part')
+    require(all(words in page for words in ('append sweep', '8 partitions', '3 generators', 'db3-b')), 'the report lacks a part')
     total, *runs = [json.loads(await file_of_db1(f'{name}.json'))['reports'][0] for name in ('all', *(f'load-{host}' for host in HOSTS))]
     require(total['due'] == sum(run['due'] for run in runs) > 0, 'the merged count is not the sum')
     for figure in 'p50', 'p99', 'max':

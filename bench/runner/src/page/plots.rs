@@ -107,8 +107,7 @@ fn percentile_curve(report: &Report) -> Vec<(f64, f64)> {
 /// Returns a reference line at the median latency of one durable write to the raw device, for comparison with append
 /// latencies.
 fn raw_device_line<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<ChartSeries> {
-    let write_reports =
-        reports.filter(|report| !matches!(report.workload, Workload::Read | Workload::Recovery));
+    let write_reports = reports.filter(|report| report.workload != Workload::Read);
     let medians: Vec<f64> =
         write_reports.filter_map(|r| Some(r.device.as_ref()?.lone_write.as_ref()?.p50_us)).collect();
     let median = Spread::of(&medians)?.median;

@@ -11,7 +11,6 @@ use super::{distinct, group_by, pluralize, table};
 use crate::plot::{Colour, Unit};
 use crate::report::{Report, Workload};
 use crate::sweep;
-use crate::workload::shards::SHARDS_PARAMETER;
 
 /// The names of baselines that only write and fsync. They serve as references for the engines, and are drawn in grey.
 /// `floor` is the name of the baseline in `bench/competitors`.
@@ -41,10 +40,9 @@ impl<'a> Section<'a> {
         let sweep_of = |report: &Report| {
             sweeps.iter().position(|runs| runs.iter().any(|run| std::ptr::eq(*run, report)))
         };
-        let section_key = |r: &&Report| {
-            (r.workload, r.shape.payload_bytes, r.shape.nodes, is_shard_scaling(r), sweep_of(r).is_some())
-        };
-        let section = |((workload, _, _, _, is_sweep), reports): (_, Vec<&'a Report>)| {
+        let section_key =
+            |r: &&Report| (r.workload, r.shape.payload_bytes, r.shape.nodes, sweep_of(r).is_some());
+        let section = |((workload, _, _, is_sweep), reports): (_, Vec<&'a Report>)| {
             let run = |label: String, report| PlottedRun { label, colour: colour(report), report };
             let is_single_system = reports.iter().all(|report| report.name == reports[0].name);
             let groups = if is_sweep {
@@ -122,15 +120,14 @@ impl<'a> Section<'a> {
         let mut rows = Vec::new();
         if !is_single_run {
             rows.push(single_plot_row("bars", plots::bars(&self.title, &metrics, &self.groups)));
-        } else if matches!(self.workload, Workload::Failover | Workload::Recovery) {
+        } else if self.workload == Workload::Failover {
             let runs = &self.groups[0].1;
             rows.push(single_plot_row(
                 "rounds",
                 plots::rounds(&self.caption(runs), &metrics, runs[0].report),
             ));
         }
-        // Recovery gets no latency plots, because its latencies are only those of the appends that fill the log.
-        for (heading, runs) in self.groups.iter().filter(|_| self.workload != Workload::Recovery) {
+        for (heading, runs) in &self.groups {
             let caption = self.caption(runs);
             if runs.iter().all(|run| run.report.marks.is_empty()) {
                 let timeline = plots::timeline(&caption, runs, HALF_WIDTH);
@@ -186,11 +183,7 @@ impl<'a> Section<'a> {
             Workload::Tail => {
                 "Latency is the time from an append until a tailing reader receives the record."
             }
-            Workload::Mixed => {
-                "The rate and the latencies are those of appends, while scans read from the disk."
-            }
             Workload::Failover => "The leader is killed once in each round.",
-            Workload::Recovery => "A node is killed and started again in each round.",
             Workload::Demo => {
                 "Each record and its latency count in the interval in which the record is acknowledged."
             }
@@ -198,14 +191,9 @@ impl<'a> Section<'a> {
     }
 }
 
-fn is_shard_scaling(report: &Report) -> bool {
-    report.shape.parameters.contains_key(SHARDS_PARAMETER)
-}
-
 /// Describes what the runs of a section have in common.
 fn title(report: &Report, is_sweep: bool, name: Option<&str>) -> String {
     let mut parts = vec![format!("{}{}", report.workload, if is_sweep { " sweep" } else { "" })];
-    parts.extend(is_shard_scaling(report).then(|| "scaling over shards".to_owned()));
     let bytes = report.shape.payload_bytes;
     parts.extend((bytes > 0).then(|| format!("{} records", Unit::Bytes.format(bytes as f64))));
     parts.extend(report.shape.nodes.map(|nodes| pluralize(nodes.into(), "node")));
@@ -217,10 +205,6 @@ fn title(report: &Report, is_sweep: bool, name: Option<&str>) -> String {
 /// system's client.
 fn load_label(report: &Report) -> String {
     let (shape, mut parts) = (&report.shape, Vec::new());
-    // The other load parameters follow from the number of shards.
-    if let Some(shards) = shape.parameters.get(SHARDS_PARAMETER).and_then(|shards| shards.parse().ok()) {
-        return pluralize(shards, "shard");
-    }
     let noun = if report.workload == Workload::Read { "reader" } else { "writer" };
     parts.extend(shape.writers.map(|writers| pluralize(writers.into(), noun)));
     parts.extend(shape.offered_per_s.map(|rate| format!("{}/s offered", Unit::Count.format(rate))));

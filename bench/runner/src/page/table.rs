@@ -17,13 +17,12 @@ pub(super) fn write(html: &mut Html, workload: Workload, groups: &[PlotGroup<'_>
     let workload_metrics =
         runs().flat_map(|(_, run)| &run.report.rounds).flat_map(|round| round.metrics.keys());
     let standard_metrics = match workload {
-        Workload::Recovery => &[][..],
         _ => &["records_per_s", "p50_us", "p99_us", "p999_us"],
     };
     let names = distinct(workload_metrics.map(String::as_str).chain(standard_metrics.iter().copied()));
     let metrics: Vec<Metric> = names.into_iter().map(Metric::named).collect();
 
-    let is_read_workload = matches!(workload, Workload::Read | Workload::Recovery);
+    let is_read_workload = workload == Workload::Read;
     let extra_titles = [
         "slowest",
         "CPU per record",
@@ -77,8 +76,7 @@ fn label_cell(label: &str, report: &Report) -> Cell {
         Unit::Seconds.format(report.seconds)
     );
     let mut problems = Vec::new();
-    // The appends of the recovery workload only fill the log, so their rate does not matter.
-    let has_shortfall = report.shortfall_warning().is_some() && report.workload != Workload::Recovery;
+    let has_shortfall = report.shortfall_warning().is_some();
     problems.extend(
         has_shortfall.then(|| format!("{} missed", Unit::Percent.format(100.0 * report.missed_fraction()))),
     );

@@ -33,7 +33,7 @@ pub struct Round {
     /// The performance of the raw device just before this round.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<DeviceSample>,
-    /// Workload-specific metrics, such as `gap_ms` or `open_ms`. Each name ends with its unit.
+    /// Workload-specific metrics, such as `gap_ms` or `mib_per_s`. Each name ends with its unit.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "figures")]
     pub metrics: BTreeMap<String, f64>,

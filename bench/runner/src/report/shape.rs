@@ -15,12 +15,8 @@ pub enum Workload {
     Read,
     /// Delivery of new records to tailing readers. Latency is the time from the append to the delivery.
     Tail,
-    /// Appends while scans read from the disk. The rate and the latencies are those of the appends.
-    Mixed,
     /// Appends while the leader is killed, once in each round.
     Failover,
-    /// The restart of a node that was killed.
-    Recovery,
     /// The run of `tidelog demo`.
     Demo,
 }
@@ -32,9 +28,7 @@ impl Workload {
             Workload::Append => "append",
             Workload::Read => "read",
             Workload::Tail => "tail",
-            Workload::Mixed => "mixed",
             Workload::Failover => "failover",
-            Workload::Recovery => "recovery",
             Workload::Demo => "demo",
         }
     }

@@ -4,10 +4,7 @@
 
 pub mod append;
 pub mod failover;
-pub mod mixed;
 pub mod read;
-pub mod recovery;
-pub mod shards;
 pub mod tail;
 
 use crate::deployment::{Processes, SystemUnderTest};

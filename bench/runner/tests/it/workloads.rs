@@ -10,9 +10,7 @@ use tempfile::TempDir;
 use tidelog::config::Config;
 use tidelog_runner::workload::append::{Append, AppendPath};
 use tidelog_runner::workload::read::{Read, ReadConsistency};
-use tidelog_runner::workload::{
-    failover::Failover, mixed::Mixed, recovery::Recovery, shards::Shards, tail::Tail,
-};
+use tidelog_runner::workload::{failover::Failover, tail::Tail};
 use tidelog_runner::{Baseline, BenchError, BenchLog, DeploymentSpec, Pace, Report, Results, Run, Spacing};
 
 /// A closed loop of 8 writers with payloads of 300 bytes. The tests vary its fields.
@@ -156,7 +154,7 @@ fn baseline_produces_report() {
 }
 
 #[test]
-fn scans_run_alone_and_concurrently_with_appends() {
+fn scan_counts_records_and_not_requests() {
     let (_dir, config) = small_config();
     let run = short_run(DeploymentSpec::Embedded(&config));
     let scan = Read { scan_bytes: Some(2 << 20), payload_bytes: 100 << 10, ..READ };
@@ -167,8 +165,6 @@ fn scans_run_alone_and_concurrently_with_appends() {
         peak_records_per_s > report.records_per_s / 2.0,
         "the timeline counts records, not read requests: {report:?}"
     );
-    let mixed = Mixed { per_second: 500.0, payload_bytes: 100 << 10, readers: 1, scan_bytes: 1 << 20 };
-    assert!(measure(run, |run| mixed.run(run)).rounds[0].metric("scan_bytes_per_s").is_some());
 }
 
 #[test]
@@ -234,21 +230,6 @@ fn workers_share_partitions_and_load() {
 }
 
 #[test]
-fn shard_scaling_reports_each_count_in_one_plot() {
-    let (_dir, config) = small_config();
-    let reports = Shards { shards_max: Some(3), in_flight: 4, payload_bytes: 300 }
-        .run(&short_run(DeploymentSpec::Embedded(&config)))
-        .unwrap();
-    assert_eq!(
-        Vec::from_iter(reports.iter().map(|report| &report.shape.parameters["shards"])),
-        ["1", "2", "3"]
-    );
-    assert_eq!(reports[2].settings["node.shards"], "3");
-    let page = tidelog_runner::page::Page::new("", &reports).html();
-    assert!(page.contains("scaling over shards") && page.contains("3 shards"));
-}
-
-#[test]
 fn scheduled_run_counts_every_record_per_second() {
     let (_dir, config) = small_config();
     let node = tidelog::open(config.with_network()).wait().unwrap();
@@ -297,9 +278,8 @@ fn invalid_options_are_rejected_before_creating_files() {
         Append { workers: 9, ..CLOSED_LOOP }.run(&run),
         Tail { tails: 0, ..TAIL }.run(&run),
         Tail { follower: true, ..TAIL }.run(&run),
-        // These workloads are invalid here because they need node processes that the run starts.
+        // This workload is invalid here because it needs node processes that the run starts.
         Failover { per_second: 1000.0, payload_bytes: 300, freeze_leader: false }.run(&run),
-        Recovery { per_second: 1000.0, payload_bytes: 300, log_bytes: 1 << 20 }.run(&run),
     ]
     .into_iter()
     .enumerate()
@@ -307,7 +287,7 @@ fn invalid_options_are_rejected_before_creating_files() {
         assert!(matches!(result, Err(BenchError::Options(_))), "case {case}: {result:?}");
     }
     // With 16-byte payloads, one terabyte of payload takes several terabytes in the WAL.
-    let huge = Mixed { per_second: 1e7, payload_bytes: 16, readers: 1, scan_bytes: 1 << 40 };
-    assert!(matches!(huge.run(&Run { seconds: 86_400.0, ..run }), Err(BenchError::Space { .. })));
+    let huge = Read { payload_bytes: 16, scan_bytes: Some(1 << 40), ..READ };
+    assert!(matches!(huge.run(&run), Err(BenchError::Space { .. })));
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }

@@ -2,10 +2,8 @@
 
 mod compare;
 mod deployment;
-mod merge;
-pub(crate) mod node;
+mod node;
 mod report;
-mod suite;
 mod workload;
 
 use crate::failure::{Exit, Failure};
@@ -16,9 +14,8 @@ use std::path::Path;
 use tidelog_runner::{BenchError, Progress};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog bench suite --dir .
   tidelog bench append --dir . --payload 1KiB --rate 20000 --save before.json
-  tidelog bench sweep --dir . --nodes 3 --profile nvme
+  tidelog bench append --dir . --nodes 3 --profile nvme --rate 1000..
 
 With --dir, a benchmark starts its own nodes with their data in that directory. With --cluster, it creates a \
 temporary log on a running cluster. The nodes' data or the temporary log is deleted when the benchmark ends, also on \
@@ -28,15 +25,9 @@ Ctrl-C.";
 pub(crate) enum Command {
     #[command(flatten)]
     Workload(Box<workload::Workload>),
-    /// Run all workloads on this host, and write a result file and an HTML page
-    #[command(after_help = suite::EXAMPLES)]
-    Suite(Box<suite::Args>),
     /// Compare two result files, or benchmark two configurations or binaries in alternation
     #[command(after_help = compare::EXAMPLES)]
     Compare(compare::Args),
-    /// Combine the results of load generators that ran at the same time
-    #[command(after_help = merge::EXAMPLES)]
-    Merge(merge::Args),
     /// Render result files as an HTML page with plots
     #[command(after_help = report::EXAMPLES)]
     Report(report::Args),
@@ -54,9 +45,7 @@ pub(crate) fn warn_if_unoptimised() {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Workload(workload) => workload.run(),
-        Command::Suite(args) => suite::run(&args),
         Command::Compare(args) => compare::run(args),
-        Command::Merge(args) => merge::run(&args),
         Command::Report(args) => report::run(args),
     }
 }

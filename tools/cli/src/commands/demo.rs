@@ -165,7 +165,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if tidelog_io::IS_DEV_BUILD {
         progress
             .println("This build is only partly optimised, so it is several times slower than a release.");
-        progress.println("To measure speed, run `cargo run --release -- bench suite --dir .`\n");
+        progress.println("To measure speed, run `cargo run --release -- bench append --dir .`\n");
     }
     progress.println("the host");
     let preflight = Preflight::measure(&dir, &profile_config).map_err(Failure::failed)?;

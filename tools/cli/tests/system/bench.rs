@@ -73,16 +73,6 @@ fn failover_bench_reports_fault_and_gap_without_errors() {
     }
 }
 
-#[test]
-fn recovery_bench_reports_open_time_per_round() {
-    let report = &run_and_report("recovery --size 4MiB --rate 100 --rounds 2 --seconds 0.2 --warmup 0")[0];
-    for round in 0..2 {
-        let figure_ms = |name| report["rounds"][round]["figures"][name].as_f64().expect("a figure");
-        // The restarted node must open its WAL before it can acknowledge a record.
-        assert!(0.0 < figure_ms("open_ms") && figure_ms("open_ms") <= figure_ms("first_ack_ms"), "{report}");
-    }
-}
-
 /// Regression: the client's connection limit allowed connections to only one shard of each node, so the load stalled. A
 /// shard is a thread with its own port and partitions.
 #[test]
@@ -115,7 +105,7 @@ fn sweep_saves_one_report_per_rate() {
     let out = tempfile::tempdir().expect("a temporary directory");
     let file = out.path().join("sweep.json");
     let printed_reports = run_and_report(&format!(
-        "sweep --from 100 --to 200 --rounds 1 --seconds 0.3 --warmup 0 --save {}",
+        "append --rate 100..200 --rounds 1 --seconds 0.3 --warmup 0 --save {}",
         file.display()
     ));
     let saved_reports = tidelog_runner::Results::load(&file).expect("a result file").reports;
@@ -158,7 +148,7 @@ fn interrupted_bench_deletes_its_log_and_touches_no_other() {
 #[test]
 fn bench_rejects_small_disk_and_unwritable_output_at_once() {
     let disk = Disk::tmpfs(32 << 20).expect(NEEDS_ROOT);
-    for line in ["append", "append --baseline raw", "sweep", "failover", "read --scan 1GiB"] {
+    for line in ["append", "append --baseline raw", "append --rate 1000..", "failover", "read --scan 1GiB"] {
         bench(&disk.mount_point, line)
             .assert_failure(1, &["has 32 MiB free, but the run needs", "another --dir"]);
     }
@@ -182,13 +172,12 @@ fn bench_output_overwrites_only_earlier_results() {
         assert_eq!(bench_append(format!("--save {results_file} --latency-log {latency_log}")).code, 0);
         assert_eq!(tidelog(&["bench", "report", &results_file, "--out", &html_page]).code, 0);
     }
-    let dir_arg = dir.path().to_str().expect("UTF-8");
     for rejected in [
         bench_append(format!("--save {unrelated_file}")),
         bench_append(format!("--latency-log {unrelated_file}")),
         bench_append(format!("--save {latency_log}")),
         tidelog(&["bench", "report", &results_file, "--out", &results_file]),
-        tidelog(&["bench", "suite", "--dir", dir_arg, "--save", &results_file, "--out", &unrelated_file]),
+        tidelog(&["bench", "report", &results_file, "--save", &unrelated_file]),
     ] {
         rejected.assert_failure(2, &["was not written by this command"]);
     }

@@ -31,7 +31,7 @@ two runs, so only large differences are detected.
 The exit code is 0 whichever side is faster. Scripts should read the field `verdict` from --output json.";
 
 /// The workloads that can measure a single round.
-const WORKLOADS: [&str; 6] = ["append", "read", "tail", "mixed", "failover", "recovery"];
+const WORKLOADS: [&str; 4] = ["append", "read", "tail", "failover"];
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

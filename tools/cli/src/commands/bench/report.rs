@@ -6,19 +6,25 @@
 use super::prepare_to_write;
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, OutputArgs, Printer};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use tidelog_runner::merge::merge;
 use tidelog_runner::page::Page;
 use tidelog_runner::results::write_atomically;
 use tidelog_runner::{Report, Results};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog bench report suite.json --out suite.html
+  tidelog bench report sweep.json --out sweep.html
   tidelog bench report before.json after.json --out both.html
+  tidelog bench report load1.json load2.json load3.json --out all.html --save all.json
   tidelog bench report report/report.json --svg plots --only timeline
 
-Result files are written by a benchmark's --save flag, by `tidelog bench suite` and by `tidelog demo`. Runs with the \
-same workload and load are shown side by side. If two files have runs with the same name and load, the file name is \
-added to tell them apart.";
+Result files are written by a benchmark's --save flag and by `tidelog demo`. Runs with the same workload and load are \
+shown side by side. If two files have runs with the same name and load, the file name is added to tell them apart.
+
+Runs of several load generators that had the same --start-at are merged into one, by adding up their latency \
+histograms. The exit code is 1 if such a run is listed twice, used different settings, started more than 100 ms late, \
+or had a clock more than 100 ms off the cluster's.";
 
 /// The maximum number of reports on one page.
 const REPORTS_MAX: usize = 2000;
@@ -35,6 +41,9 @@ pub(crate) struct Args {
     /// Write each plot as an SVG file into this directory. The plots work on light and dark backgrounds
     #[arg(long, value_name = "DIR", group = "target")]
     svg: Option<PathBuf>,
+    /// Write the runs, after merging, to this result file
+    #[arg(long, value_name = "FILE", group = "target")]
+    save: Option<PathBuf>,
     /// Write only the SVG files whose names contain this text
     #[arg(long, value_name = "TEXT", requires = "svg")]
     only: Option<String>,
@@ -47,13 +56,25 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let loaded = args.files.iter().map(|path| Ok((path.as_path(), Results::load(path)?.reports)));
-    let reports = concat_reports(loaded.collect::<Result<_, Failure>>()?);
+    let mut files: Vec<_> = loaded.collect::<Result<_, Failure>>()?;
+    let merged_reports = take_and_merge_simultaneous_runs(&mut files)?;
+    let reports = [concat_reports(files), merged_reports].concat();
     if reports.len() > REPORTS_MAX {
         let message =
             format!("the files have {} reports, and a page has at most {REPORTS_MAX}", reports.len());
         return Err(Failure::usage(message).advise("pass fewer files"));
     }
     args.out.as_deref().map(|out| prepare_to_write(out, Page::PREFIX)).transpose()?;
+    if let Some(save) = &args.save {
+        let existing_file = save.canonicalize().ok();
+        if existing_file.is_some() && args.files.iter().any(|path| path.canonicalize().ok() == existing_file)
+        {
+            return Err(Failure::usage(format!("--save would overwrite the input file {}", save.display()))
+                .advise("choose another file name"));
+        }
+        prepare_to_write(save, Results::PREFIX)?;
+        Results::new(reports.clone()).save(save)?;
+    }
 
     let page = Page::new(&args.title, &reports);
     let mut output_files = Vec::from_iter(args.out.map(|path| (path, page.html())));
@@ -89,6 +110,28 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
+/// Removes the runs from `files` that share their `--start-at` with another run, and returns one merged report for each
+/// such start time.
+fn take_and_merge_simultaneous_runs(files: &mut [(&Path, Vec<Report>)]) -> Result<Vec<Report>, Failure> {
+    let start_of = |report: &Report| {
+        let generator = report.generator.as_ref().filter(|generator| !generator.seconds.is_empty());
+        generator.map(|generator| generator.start_at_ms)
+    };
+    let mut runs_by_start: BTreeMap<u64, Vec<(String, Report)>> = BTreeMap::new();
+    for (path, reports) in files.iter() {
+        for report in reports {
+            if let Some(start) = start_of(report) {
+                runs_by_start.entry(start).or_default().push((path.display().to_string(), report.clone()));
+            }
+        }
+    }
+    runs_by_start.retain(|_, runs| runs.len() > 1);
+    for (_, reports) in files {
+        reports.retain(|report| start_of(report).is_none_or(|start| !runs_by_start.contains_key(&start)));
+    }
+    runs_by_start.values().map(|runs| Ok(merge(runs)?)).collect()
+}
+
 /// Concatenates the reports of all files. If two files have the same subject under the same load, the file name is
 /// appended to the subject's name to tell them apart.
 fn concat_reports(files: Vec<(&Path, Vec<Report>)>) -> Vec<Report> {
@@ -116,6 +159,30 @@ fn concat_reports(files: Vec<(&Path, Vec<Report>)>) -> Vec<Report> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_runs_with_the_same_start_time_are_merged() {
+        let run = |start_at_ms, first_partition| {
+            let seconds = tidelog_runner::seconds::PerSecondRecorder::default().finish(1);
+            let generator = tidelog_runner::merge::GeneratorData {
+                start_at_ms,
+                first_partition,
+                seconds,
+                ..Default::default()
+            };
+            Report { generator: Some(generator), ..Report::default() }
+        };
+        let mut files = [
+            (Path::new("a"), vec![run(1000, 1), Report::default()]),
+            (Path::new("b"), vec![run(1000, 2), run(2000, 3)]),
+        ];
+        let merged_reports = take_and_merge_simultaneous_runs(&mut files).unwrap();
+        assert_eq!(
+            Vec::from_iter(merged_reports.iter().map(|report| &report.shape.parameters["generators"])),
+            ["2"]
+        );
+        assert_eq!(files.map(|(_, reports)| reports.len()), [1, 1]);
+    }
 
     #[test]
     fn duplicate_subject_is_qualified_with_file_name() {

@@ -1,7 +1,7 @@
 //! The workloads of `tidelog bench`: their flags, how they are run, and their output.
 //!
-//! A *run* measures one load in several *rounds*, and yields one report. Most workloads have one run. `sweep` has a run
-//! for each rate, and `shards` has one for each number of shards (a node's threads, each with its own WAL).
+//! A *run* measures one load in several *rounds*, and yields one report. A workload has one run, except
+//! for a *sweep*, which appends at a range of rates and has a run for each rate.
 
 use super::deployment::DeploymentArgs;
 use crate::failure::{Exit, Failure};
@@ -12,13 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tidelog_runner::workload::append::{Append, AppendPath};
 use tidelog_runner::workload::read::{Read, ReadConsistency};
-use tidelog_runner::workload::{
-    failover::Failover,
-    mixed::Mixed,
-    recovery::Recovery,
-    shards::{SHARDS_PARAMETER, Shards},
-    tail::Tail,
-};
+use tidelog_runner::workload::{failover::Failover, tail::Tail};
 use tidelog_runner::{Baseline, BenchError, NoProgress, Pace, Progress, Report, Results, Run, sweep};
 use tidelog_types::{NodeId, ReplicatedMs};
 
@@ -30,6 +24,7 @@ pub(crate) enum Workload {
         after_help = "Examples:
   tidelog bench append --dir . --payload 1KiB --rate 20000
   tidelog bench append --dir . --closed 256 --set wal.sync=fdatasync --save b.json
+  tidelog bench append --dir . --rate 1000.. --save sweep.json
   tidelog bench append --dir . --nodes 3 --writer --pipelined 4096
   tidelog bench append --cluster 127.0.0.1:7101,127.0.0.1:7102 --pipelined 1024 --output json
   tidelog bench append --cluster db1:7101 --partitions 192 --workers 16 --rate 500000 --start-at 2027-01-05T12:00:00Z --save a.json
@@ -38,7 +33,12 @@ By default the load is an open loop: each record is sent at a scheduled time, wh
 been acknowledged, and its latency is measured from that time. With --closed or --pipelined, new records wait for \
 the responses to earlier ones.
 
-Without --seconds and --rounds, rounds are added until the run has filled a WAL segment, for up to a minute.
+With a range of rates, the command runs a sweep: the rate doubles from one run to the next, and --seconds and --rounds \
+apply to each run. The result is the knee: the highest rate at which 95% of the records are acknowledged in time, and \
+the median latency is at most five times its lowest value.
+
+For a single rate without --seconds and --rounds, rounds are added until the run has filled a WAL segment, for up to a \
+minute.
 
 The exit code is 1 if the target rate was not reached, which means that more than 1% of the records were not \
 acknowledged within the measured time."
@@ -71,16 +71,6 @@ All readers share the connections of one client. A record's latency is measured 
 scheduled to be sent until the last reader has received it."
     )]
     Tail(TailArgs),
-    /// Measure appends while readers scan old records from the same disk
-    #[command(
-        args_override_self = true,
-        after_help = "Examples:
-  tidelog bench mixed --dir . --rate 10000 --readers 2
-
-The reported rate and latencies are those of the appends. To see the effect of the readers, compare them with \
-`tidelog bench append` at the same rate."
-    )]
-    Mixed(MixedArgs),
     /// Measure how long appends pause when the leader is killed
     #[command(
         args_override_self = true,
@@ -92,39 +82,6 @@ The benchmark starts three nodes. Each round kills the leader with SIGKILL, and 
 gap_ms is the longest time without an acknowledgement."
     )]
     Failover(FailoverArgs),
-    /// Measure how long a node takes to restart after a crash
-    #[command(
-        args_override_self = true,
-        after_help = "Examples:
-  tidelog bench recovery --dir . --size 4GiB
-
-Each round appends records, kills all nodes with SIGKILL, and restarts them. The result open_ms is the time until \
-the nodes are ready, and first_ack_ms is the time until an append is acknowledged."
-    )]
-    Recovery(RecoveryArgs),
-    /// Raise the offered append rate until the latency rises sharply
-    #[command(
-        args_override_self = true,
-        after_help = "Examples:
-  tidelog bench sweep --dir . --save sweep.json
-  tidelog bench report sweep.json --out sweep.html
-
-The rate doubles from one run to the next, and --seconds and --rounds apply to each run. The result is the knee: the \
-highest rate at which 95% of the records are acknowledged in time, and the median latency is at most five times its \
-lowest value."
-    )]
-    Sweep(SweepArgs),
-    /// Measure how append throughput scales with the number of shards on one drive
-    #[command(
-        args_override_self = true,
-        after_help = "Examples:
-  tidelog bench shards --dir /mnt/a --save shards.json
-
-A shard is one of a node's event-loop threads, with its own WAL. The number of shards doubles from one run to the \
-next, and --seconds and --rounds apply to each run. Each shard gets four partitions, one load generator thread, and \
---pipelined records in flight."
-    )]
-    Shards(ShardsArgs),
 }
 
 /// The flags that all workloads share.
@@ -133,21 +90,20 @@ pub(crate) struct WorkloadArgs {
     /// Size of each record's payload
     #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = flag::bytes)]
     payload: u64,
-    /// Total measured time of all rounds, in seconds. Default: 2 per round (3 for failover; 1 for recovery, sweep and
-    /// shards)
+    /// Total measured time of all rounds, in seconds. Default: 2 per round (3 for failover, and 1 for a sweep)
     #[arg(long, value_name = "SECONDS", help_heading = "Run")]
     seconds: Option<f64>,
     /// Warm-up time before each round is measured, in seconds. Default: 0.5
     #[arg(long, value_name = "SECONDS", help_heading = "Run")]
     warmup: Option<f64>,
-    /// For append and sweep on nodes that the benchmark starts: before the first round, run the load until the WAL
-    /// reuses segments, but for at most this many seconds. Default: 30 for append without --warmup, otherwise 0
+    /// For append on nodes that the benchmark starts: before the first round, run the load until the WAL
+    /// reuses segments, but for at most this many seconds. Default: 30, or 0 with --warmup and for a sweep
     #[arg(long, value_name = "SECONDS", help_heading = "Run")]
     settle: Option<f64>,
     /// Before each round, print `ready` and wait for a line of input, so that a script can interleave several runs
     #[arg(long, help_heading = "Run")]
     take_turns: bool,
-    /// Number of rounds. Each measures the raw disk and then the load. Default: 5; 3 for sweep and shards
+    /// Number of rounds. Each measures the raw disk and then the load. Default: 5, or 3 for a sweep
     #[arg(long, value_name = "N", help_heading = "Run", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Do not measure the raw disk
@@ -249,11 +205,35 @@ impl AppendPathArgs {
     }
 }
 
+/// The records per second of an open loop.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Rate {
+    Fixed(u32),
+    /// The rate doubles from one run to the next.
+    Sweep {
+        from: u32,
+        to: u32,
+    },
+}
+
+/// The end of a sweep whose range has none.
+const SWEEP_RATE_MAX: u32 = 10_000_000;
+
+fn parse_rate(text: &str) -> Result<Rate, String> {
+    let number =
+        |text: &str| text.parse::<u32>().map_err(|_| "expected a number, or a range such as 1000..64000");
+    Ok(match text.split_once("..") {
+        None => Rate::Fixed(number(text)?),
+        Some((from, "")) => Rate::Sweep { from: number(from)?, to: SWEEP_RATE_MAX },
+        Some((from, to)) => Rate::Sweep { from: number(from)?, to: number(to)? },
+    })
+}
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct AppendArgs {
-    /// Open loop: records sent per second
-    #[arg(long, value_name = "RATE", default_value_t = 10_000)]
-    rate: u32,
+    /// Open loop: records sent per second. A range, such as 1000..64000 or 1000.., runs a sweep
+    #[arg(long, value_name = "RATE", default_value = "10000", value_parser = parse_rate)]
+    rate: Rate,
     /// Closed loop: number of writers. Each waits for the response to its record before it sends the next, and has its
     /// own connection
     #[arg(long, value_name = "N", conflicts_with_all = ["rate", "pipelined"], value_parser = clap::value_parser!(u32).range(1..=65_536))]
@@ -261,40 +241,13 @@ pub(crate) struct AppendArgs {
     /// Pipelined load: number of records in flight, over few connections
     #[arg(long, value_name = "N", conflicts_with = "rate", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pipelined: Option<u32>,
-    /// With --cluster: start measuring at this time, such as 2027-01-05T12:00:00Z. `tidelog bench merge` combines the
+    /// With --cluster: start measuring at this time, such as 2027-01-05T12:00:00Z. `tidelog bench report` combines the
     /// runs of several hosts that have the same start time. The run has one round, by default of 30 s
     #[arg(long, value_name = "TIME", value_parser = flag::time, conflicts_with_all = ["rounds", "take_turns", "dir"], help_heading = "Advanced")]
     start_at: Option<ReplicatedMs>,
     // How the records are appended.
     #[command(flatten)]
     way: AppendPathArgs,
-    #[command(flatten)]
-    common: WorkloadArgs,
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct SweepArgs {
-    /// The first rate, in records per second
-    #[arg(long, value_name = "RATE", default_value_t = 1000)]
-    from: u32,
-    /// The highest rate to try, in records per second
-    #[arg(long, value_name = "RATE", default_value_t = 10_000_000)]
-    to: u32,
-    // How the records are appended.
-    #[command(flatten)]
-    way: AppendPathArgs,
-    #[command(flatten)]
-    common: WorkloadArgs,
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct ShardsArgs {
-    /// The highest number of shards. Default: half of the cores, and at least 2
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
-    to: Option<u32>,
-    /// Records in flight for each shard
-    #[arg(long, value_name = "N", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=4096))]
-    pipelined: u32,
     #[command(flatten)]
     common: WorkloadArgs,
 }
@@ -357,21 +310,6 @@ pub(crate) struct TailArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct MixedArgs {
-    /// Records appended per second
-    #[arg(long, value_name = "RATE", default_value_t = 10_000)]
-    rate: u32,
-    /// Number of readers
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
-    readers: u32,
-    /// Bytes of old records that each reader scans repeatedly
-    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = flag::bytes)]
-    scan: u64,
-    #[command(flatten)]
-    common: WorkloadArgs,
-}
-
-#[derive(Debug, clap::Args)]
 pub(crate) struct FailoverArgs {
     /// Freeze the leader with SIGSTOP instead of killing it. Its connections then stay open but unresponsive, as when a
     /// host loses power, and the other nodes wait for their election timeout
@@ -384,30 +322,18 @@ pub(crate) struct FailoverArgs {
     common: WorkloadArgs,
 }
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct RecoveryArgs {
-    /// Bytes of records in the log before the first round
-    #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = flag::bytes)]
-    size: u64,
-    /// Records appended per second before each kill
-    #[arg(long, value_name = "RATE", default_value_t = 10_000)]
-    rate: u32,
-    #[command(flatten)]
-    common: WorkloadArgs,
-}
-
 impl Workload {
     fn common(&self) -> &WorkloadArgs {
         match self {
             Workload::Append(AppendArgs { common, .. })
             | Workload::Read(ReadArgs { common, .. })
             | Workload::Tail(TailArgs { common, .. })
-            | Workload::Mixed(MixedArgs { common, .. })
-            | Workload::Failover(FailoverArgs { common, .. })
-            | Workload::Recovery(RecoveryArgs { common, .. })
-            | Workload::Shards(ShardsArgs { common, .. })
-            | Workload::Sweep(SweepArgs { common, .. }) => common,
+            | Workload::Failover(FailoverArgs { common, .. }) => common,
         }
+    }
+
+    fn is_sweep(&self) -> bool {
+        matches!(self, Workload::Append(AppendArgs { rate: Rate::Sweep { .. }, .. }))
     }
 
     /// Runs the benchmark, and then prints and saves its reports.
@@ -435,10 +361,7 @@ impl Workload {
     }
 
     /// Runs the benchmark. Returns the reports, and the result of deleting the benchmark's temporary log.
-    pub(super) fn measure(
-        &self,
-        progress: &dyn Progress,
-    ) -> Result<(Vec<Report>, Result<(), Failure>), Failure> {
+    fn measure(&self, progress: &dyn Progress) -> Result<(Vec<Report>, Result<(), Failure>), Failure> {
         let common = self.common();
         let start_at = if let Workload::Append(args) = self { args.start_at } else { None };
         // The workload's defaults: the number of node processes if it kills nodes, the number of rounds, and the length
@@ -447,14 +370,14 @@ impl Workload {
             _ if start_at.is_some() => (None, 1, 30.0),
             Workload::Failover(_) => (Some(3), 5, 3.0),
             Workload::Tail(args) if args.follower && common.place.starts_nodes() => (Some(3), 5, 2.0),
-            Workload::Recovery(_) => (Some(1), 5, 1.0),
-            Workload::Sweep(_) | Workload::Shards(_) => (None, 3, 1.0),
+            _ if self.is_sweep() => (None, 3, 1.0),
             _ => (None, 5, 2.0),
         };
         let deployment = common.place.open(processes)?;
         let rounds = common.rounds.unwrap_or(default_rounds);
+        let is_single_append = matches!(self, Workload::Append(_)) && !self.is_sweep();
         // Settling runs the load before the measurement, until the WAL reuses its segments.
-        let should_settle = matches!(self, Workload::Append(_)) && common.warmup.is_none();
+        let should_settle = is_single_append && common.warmup.is_none();
         let run = Run {
             deployment: deployment.spec(),
             seconds: common.seconds.unwrap_or(round_seconds * f64::from(rounds)),
@@ -462,9 +385,7 @@ impl Workload {
             settle_seconds: common.settle.unwrap_or(if should_settle { 30.0 } else { 0.0 }),
             rounds,
             // Unless the length of the run is given, add rounds until the WAL has rolled over to a new segment.
-            until_roll: matches!(self, Workload::Append(_))
-                && common.seconds.is_none()
-                && common.rounds.is_none(),
+            until_roll: is_single_append && common.seconds.is_none() && common.rounds.is_none(),
             measure_device: !common.no_device,
             start_at: start_at.map(|ReplicatedMs(unix_ms)| Duration::from_millis(unix_ms)),
             latency_log: common.latency_log.as_deref(),
@@ -488,10 +409,20 @@ impl Workload {
 
     fn run_workload(&self, run: &Run<'_>, payload_bytes: usize) -> Result<Vec<Report>, BenchError> {
         let report = match self {
-            Workload::Append(args) => {
+            Workload::Append(AppendArgs {
+                rate: Rate::Sweep { from, to }, way, common, start_at, ..
+            }) => {
+                if common.latency_log.is_some() || start_at.is_some() {
+                    let reason = "--latency-log and --start-at need a single --rate, and not a range";
+                    return Err(BenchError::Options(reason.into()));
+                }
+                let run_at_rate = |rate| way.to_workload(Pace::open(rate), payload_bytes).run(run);
+                return sweep::sweep((*from).into(), (*to).into(), run_at_rate);
+            }
+            Workload::Append(args @ AppendArgs { rate: Rate::Fixed(rate), .. }) => {
                 let closed_loop = args.closed.or(args.pipelined).map(|writers| Pace::Closed { writers });
                 let append =
-                    args.way.to_workload(closed_loop.unwrap_or(Pace::open(args.rate.into())), payload_bytes);
+                    args.way.to_workload(closed_loop.unwrap_or(Pace::open((*rate).into())), payload_bytes);
                 // `--pipelined` defaults to 4 connections, not to one for each record in flight.
                 Append { connections: append.connections.or(args.pipelined.map(|_| 4)), ..append }.run(run)
             }
@@ -521,32 +452,8 @@ impl Workload {
                 follower: args.follower,
             }
             .run(run),
-            Workload::Mixed(args) => Mixed {
-                per_second: args.rate.into(),
-                payload_bytes,
-                readers: args.readers,
-                scan_bytes: args.scan,
-            }
-            .run(run),
             Workload::Failover(args) => {
                 Failover { per_second: args.rate.into(), payload_bytes, freeze_leader: args.freeze }.run(run)
-            }
-            Workload::Recovery(args) => {
-                Recovery { per_second: args.rate.into(), payload_bytes, log_bytes: args.size }.run(run)
-            }
-            Workload::Sweep(_) | Workload::Shards(_) if run.latency_log.is_some() => {
-                Err(BenchError::Options(
-                    "--latency-log records a single run, so it cannot be used with sweep or \
-                    shards"
-                        .into(),
-                ))
-            }
-            Workload::Shards(args) => {
-                return Shards { shards_max: args.to, in_flight: args.pipelined, payload_bytes }.run(run);
-            }
-            Workload::Sweep(args) => {
-                let run_at_rate = |rate| args.way.to_workload(Pace::open(rate), payload_bytes).run(run);
-                return sweep::sweep(args.from.into(), args.to.into(), run_at_rate);
             }
         };
         report.map(|report| vec![report])
@@ -554,28 +461,22 @@ impl Workload {
 
     fn print(&self, reports: &[Report], output: Output) -> Result<(), Failure> {
         let mut out = Printer::new();
-        match (output, self) {
-            (Output::Json, _) => reports.iter().try_for_each(|report| out.object(report))?,
-            (Output::Text, Workload::Sweep(_)) => {
+        match output {
+            Output::Json => reports.iter().try_for_each(|report| out.object(report))?,
+            Output::Text if self.is_sweep() => {
                 sweep_table(reports).iter().try_for_each(|line| out.line(line))?
             }
-            (Output::Text, Workload::Shards(_)) => {
-                shards_lines(reports)
-                    .iter()
-                    .chain(&note_lines(reports))
-                    .try_for_each(|line| out.line(line))?;
-                reports[0].device.iter().try_for_each(|device| out.line(device.to_string().trim_end()))?
-            }
-            (Output::Text, _) => reports.iter().try_for_each(|report| out.line(report))?,
+            Output::Text => reports.iter().try_for_each(|report| out.line(report))?,
         }
         Ok(out.flush()?)
     }
 
     /// Fails if a run did not sustain its load, or for a sweep, if no run did.
     fn check_reports(&self, reports: &[Report]) -> Result<(), Failure> {
-        if let Workload::Sweep(_) = self {
-            let no_sustained_rate =
-                || Failure::failed("no rate was sustained").advise("start at a lower rate with --from");
+        if self.is_sweep() {
+            let no_sustained_rate = || {
+                Failure::failed("no rate was sustained").advise("begin the range of --rate at a lower rate")
+            };
             return sweep::knee(&Vec::from_iter(reports)).map(drop).ok_or_else(no_sustained_rate);
         }
         reports.iter().try_for_each(check_report)
@@ -583,26 +484,16 @@ impl Workload {
 }
 
 /// Fails if the report's rate was not reached, or if its requests failed.
-pub(super) fn check_report(report: &Report) -> Result<(), Failure> {
+fn check_report(report: &Report) -> Result<(), Failure> {
     // A busy node rejects records temporarily. That is backpressure, so it is a failure only if no record got through.
     match (report.shortfall_warning(), report.errors - report.error_kinds.busy) {
-        (Some(reason), _) => Err(Failure::failed(reason)
-            .advise("lower --rate, or find the highest sustainable rate with `tidelog bench sweep`")),
+        (Some(reason), _) => Err(Failure::failed(reason).advise(
+            "lower --rate, or find the highest sustainable rate with a range, such as --rate 1000..",
+        )),
         (None, 0) if report.records > 0 || report.errors == 0 => Ok(()),
         (None, _) => Err(Failure::failed(format!("{} requests failed", report.errors))
             .advise("the report counts the errors by kind; see the nodes' logs for the cause")),
     }
-}
-
-/// Returns one line for each shard count, with its rate and the ratio to the rate of a single shard.
-pub(super) fn shards_lines(reports: &[Report]) -> Vec<String> {
-    let line = |report: &Report| {
-        let (shards, rate) =
-            (report.shape.parameters.get(SHARDS_PARAMETER)?, report.spread("records_per_s")?);
-        let ratio = rate.median / reports[0].spread("records_per_s")?.median;
-        Some(format!("shards {shards}: {rate} records/s, {ratio:.2} ×"))
-    };
-    reports.iter().filter_map(line).collect()
 }
 
 /// The progress reporter for `--take-turns`. It shows no progress, and waits for a line on stdin before each round. If
@@ -648,7 +539,7 @@ fn sweep_table(reports: &[Report]) -> Vec<String> {
 
 /// Returns one line for each kind of note (a remark on the quality of a measurement) in the reports. Notes of the same
 /// kind differ only in their numbers, and the note with the highest numbers is shown.
-pub(super) fn note_lines(reports: &[Report]) -> Vec<String> {
+fn note_lines(reports: &[Report]) -> Vec<String> {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let kind = |note: &str| note.replace(is_numeric, "");
     let numbers = |note: &str| -> Vec<f64> {
@@ -663,7 +554,7 @@ pub(super) fn note_lines(reports: &[Report]) -> Vec<String> {
 }
 
 /// Describes the position of a sweep's knee, which is the highest rate that was sustained.
-pub(super) fn knee_line(reports: &[Report]) -> String {
+fn knee_line(reports: &[Report]) -> String {
     let rate = |index: usize| reports[index].shape.offered_per_s.unwrap_or_default();
     match sweep::knee(&Vec::from_iter(reports)) {
         None => "no rate was sustained".to_owned(),
@@ -675,6 +566,14 @@ pub(super) fn knee_line(reports: &[Report]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rate_is_a_number_or_a_range() {
+        assert_eq!(parse_rate("5"), Ok(Rate::Fixed(5)));
+        assert_eq!(parse_rate("5..20"), Ok(Rate::Sweep { from: 5, to: 20 }));
+        assert_eq!(parse_rate("5.."), Ok(Rate::Sweep { from: 5, to: SWEEP_RATE_MAX }));
+        assert!(parse_rate("..20").is_err() && parse_rate("5...20").is_err());
+    }
 
     #[test]
     fn note_with_highest_number_represents_its_kind() {
