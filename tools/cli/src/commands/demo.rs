@@ -8,10 +8,8 @@
 mod check;
 mod disk_hang;
 mod ledger;
-mod lines;
 mod load;
 mod report;
-mod tour;
 mod writers;
 
 use crate::disk_space::DiskSpace;
@@ -33,8 +31,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog demo
   tidelog demo --seconds 60 --rate 20000 --payload 1KiB --report report
   tidelog demo --hang-disk
-  tidelog demo --tour --tls
-  tidelog demo --input /etc/os-release
+  tidelog demo --nodes 5 --tls
 
 The demo starts a cluster on this machine, appends records at a fixed rate, and kills a leader with SIGKILL halfway \
 through. It then compares every replica with the records that were acknowledged, and writes an HTML report.
@@ -46,8 +43,6 @@ file operations before they reach the kernel. The node has to detect the hang by
 It exits with 1 if an acknowledged record is missing, changed, duplicated or out of order on any node, if the \
 cluster does not recover, or if less than 90% of the records sent outside the failover were acknowledged.";
 
-/// The default number of records offered per second.
-const DEFAULT_RATE: u64 = 2000;
 /// The name of the log.
 const LOG_NAME: &str = "demo";
 /// The number of partitions of the log under load. It is raised to the number of shards (event-loop threads) per node
@@ -62,20 +57,15 @@ pub(crate) struct Args {
     /// Number of shards (event-loop threads, each with its own WAL) on each node
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16), help_heading = "Advanced")]
     pub(crate) shards: u32,
-    /// Duration of the load, in seconds. With --tour, the default is 110, and the tour's steps take extra time
-    #[arg(default_value_if("tour", "true", "110"))]
+    /// Duration of the load, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = clap::value_parser!(u64).range(4..=86_400))]
     pub(crate) seconds: u64,
-    /// Records to send per second. Default: 2000, or 500 with --tour
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    pub(crate) rate: Option<u64>,
+    /// Records to send per second
+    #[arg(long, value_name = "N", default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+    pub(crate) rate: u64,
     /// Size of each record's payload
     #[arg(long, value_name = "SIZE", default_value = "1KiB", value_parser = flag::bytes)]
     pub(crate) payload: u64,
-    /// Append the lines of this file instead of generated records, and compare the SHA-256 of each node's copy with the
-    /// file's
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["rate", "payload", "seconds"], help_heading = "Advanced")]
-    pub(crate) input: Option<PathBuf>,
     /// Keep the nodes' data in this directory, which must be empty or not exist. Default: a temporary directory, which
     /// is removed if the demo succeeds
     #[arg(long, value_name = "DIR")]
@@ -100,12 +90,8 @@ pub(crate) struct Args {
     #[arg(long)]
     pub(crate) no_kill: bool,
     /// Also simulate a hung disk on a leader, from a quarter to three eighths of the load's duration
-    #[arg(long, conflicts_with_all = ["input", "tour"])]
+    #[arg(long)]
     pub(crate) hang_disk: bool,
-    /// Run a two-minute tour of cluster operations under load: a leader is killed, a node joins, a node loses its disk
-    /// and is replaced, and a node is drained
-    #[arg(long, conflicts_with_all = ["input", "no_kill", "nodes", "shards"])]
-    pub(crate) tour: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -136,8 +122,6 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     if args.hang_disk && args.nodes < 3 {
         return Err(Failure::usage("--hang-disk needs at least 3 nodes, so that a quorum has working disks"));
     }
-    // Read the input first, so that a missing file starts no nodes.
-    let input_file = args.input.as_deref().map(lines::InputFile::read).transpose()?;
     let progress = ProgressPrinter { quiet: args.output.output == Output::Json };
     let temp_dir = std::env::temp_dir().join(format!("tidelog-demo-{}", std::process::id()));
     let dir = args.dir.clone().unwrap_or_else(|| temp_dir.join("data"));
@@ -171,7 +155,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let preflight = Preflight::measure(&dir, &profile_config).map_err(Failure::failed)?;
     preflight.lines().iter().for_each(|line| progress.println(format!("  {line}")));
 
-    let partitions = if args.input.is_some() { 1 } else { PARTITIONS.max(args.shards) };
+    let partitions = PARTITIONS.max(args.shards);
     progress.println(format!(
         "\n{}{}, the log `{LOG_NAME}` with {}, replicated to every node{}",
         if args.nodes == 1 { "1 node process".to_owned() } else { format!("{} node processes", args.nodes) },
@@ -193,20 +177,14 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     // The report shows the configuration of node 1.
     let config = Config::load(cluster.config_path(1))?;
     let client_options = ClientOptions::new(addresses).timeout(writers::TIMEOUT);
-    let client_options = super::pki::with_tls(client_options, tls.clone())?;
+    let client_options = super::pki::with_tls(client_options, tls)?;
     let client = Client::connect(client_options.in_flight_bytes_max(1 << 30)).map_err(Failure::failed)?;
     let log_options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
     let log = client.cluster().create_log(LOG_NAME, log_options).wait();
     let log = log.map_err(|error| Failure::failed(format!("cannot create the log {LOG_NAME}: {error}")))?;
     let demo_log = check::DemoLog { client, log, shards: args.shards };
-    let rate = args.rate.unwrap_or(if args.tour { DEFAULT_RATE / 4 } else { DEFAULT_RATE });
-    let outcome = match &input_file {
-        _ if args.tour => tour::run(&args, rate, tls, &demo_log, &mut cluster, &progress),
-        Some(input_file) => lines::run(&args, input_file, &demo_log, &mut cluster, &progress),
-        None => load::run(&args, rate, &demo_log, &mut cluster, &progress),
-    }?;
-    let json =
-        report::write(&report_dir, &outcome, describe_load(&args, rate, partitions), &preflight, &config)?;
+    let outcome = load::run(&args, &demo_log, &mut cluster, &progress)?;
+    let json = report::write(&report_dir, &outcome, describe_load(&args, partitions), &preflight, &config)?;
     report::print_summary(&outcome, (&report_dir, &json), args.output.output, &progress)?;
     if outcome.is_ok() && args.dir.is_none() {
         drop(cluster);
@@ -234,20 +212,16 @@ fn apply_profiles(config: &mut Config, profiles: &[String]) -> Result<Vec<String
     profiles.iter().map(apply).collect()
 }
 
-/// Describes the workload for the report. With `--input`, it is closed-loop and has no fixed payload size or rate.
-fn describe_load(args: &Args, rate: u64, partitions: u32) -> tidelog_runner::Shape {
-    let mut shape = tidelog_runner::Shape {
+/// Describes the workload for the report.
+fn describe_load(args: &Args, partitions: u32) -> tidelog_runner::Shape {
+    tidelog_runner::Shape {
+        mode: "open".into(),
+        offered_per_s: Some(args.rate as f64),
+        payload_bytes: (args.payload as usize).max(ledger::PAYLOAD_BYTES_MIN),
         partitions: partitions.into(),
         nodes: Some(args.nodes as u32),
         ..Default::default()
-    };
-    if args.input.is_some() {
-        (shape.mode, shape.writers) = ("closed".into(), Some(lines::IN_FLIGHT_MAX as u32));
-    } else {
-        (shape.mode, shape.offered_per_s) = ("open".into(), Some(rate as f64));
-        shape.payload_bytes = (args.payload as usize).max(ledger::PAYLOAD_BYTES_MIN);
     }
-    shape
 }
 
 /// Installs a signal handler that kills the nodes and removes the temporary directory. A directory given with `--dir`

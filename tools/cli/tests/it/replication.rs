@@ -229,21 +229,20 @@ fn clean_shutdown_under_load_loses_nothing() {
     cluster.stop();
 }
 
-/// Runs `tidelog demo`, which starts three nodes, appends the lines of a file and kills the leader on the way. Every
-/// replica must get the lines exactly once and in order.
+/// Runs `tidelog demo`, which starts three nodes, appends records and kills the leader on the way. Every replica must
+/// get the records exactly once and in order.
 #[test]
-fn demo_replicates_input_file_across_leader_kill() {
+fn demo_replicates_records_across_leader_kill() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let path_of = |file: &str| dir.path().join(file).to_str().expect("UTF-8").to_owned();
-    let (input, report) = (path_of("lines"), path_of("report"));
-    let lines: String = (0..3000).map(|n| format!("line {n}\n\n")).collect();
-    std::fs::write(&input, lines + "the last one has no end").expect("a file");
+    let [data, report] = ["data", "report"].map(|name| dir.path().join(name).display().to_string());
     let output = tidelog(&[
         "demo",
-        "--input",
-        &input,
+        "--seconds",
+        "4",
+        "--rate",
+        "100",
         "--dir",
-        &path_of("data"),
+        &data,
         "--report",
         &report,
         "--output",
@@ -251,10 +250,9 @@ fn demo_replicates_input_file_across_leader_kill() {
     ]);
     assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
     let result = &output.json()[0];
-    // The input has 3,000 lines of text, 3,000 empty lines, and a last line without a newline.
     assert_eq!(
         (&result["result"], &result["reports"][0]["records"]),
-        (&json!("ok"), &json!(6001)),
+        (&json!("ok"), &json!(400)),
         "{result}"
     );
     let copies = result["copies"].as_array().expect("copies");
@@ -263,33 +261,10 @@ fn demo_replicates_input_file_across_leader_kill() {
         6,
         "three copies are read from the running nodes, and three from their WAL files"
     );
-    assert!(copies.iter().all(|copy| copy["sha256"] == result["input_sha256"]), "{result}");
+    assert!(copies.iter().all(|copy| copy["findings"]["records"] == 400), "{result}");
     assert!(result["kill"]["node"].is_u64() && result["reports"][0]["errors"] == 0, "{result}");
     for file in ["report.html", "report.json", "latency.hlog", "config.toml"] {
         assert!(std::path::Path::new(&report).join(file).exists(), "{file}");
-    }
-    let empty = path_of("empty");
-    std::fs::write(&empty, "").expect("a file");
-    tidelog(&["demo", "--input", &empty, "--dir", &path_of("more")]).assert_failure(2, &[&empty, "is empty"]);
-}
-
-/// The demo must wait until a node knows that the last lines are committed before it reads that node back.
-/// Otherwise it reports them as missing.
-#[test]
-fn demo_succeeds_with_very_short_input_file() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let path_of = |file: &str| dir.path().join(file).to_str().expect("UTF-8").to_owned();
-    for line_count in 1..=2 {
-        let (input, data, report) = (
-            path_of("lines"),
-            path_of(&format!("data-{line_count}")),
-            path_of(&format!("report-{line_count}")),
-        );
-        std::fs::write(&input, "a line\n".repeat(line_count)).expect("a file");
-        let output =
-            tidelog(&["demo", "--input", &input, "--dir", &data, "--report", &report, "--output", "json"]);
-        assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{line_count} lines: {output:?}");
-        assert_eq!(output.json()[0]["result"], json!("ok"), "{line_count} lines: {output:?}");
     }
 }
 

@@ -52,23 +52,6 @@ pub(crate) fn count_processes_using(dir: &Path) -> usize {
 }
 
 #[test]
-fn demo_reports_missing_input_file_and_starts_nothing() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let (missing_input, data_dir) = (dir.path().join("missing"), dir.path().join("data"));
-    let mut command = Command::new(TIDELOG_BIN);
-    command
-        .args(["demo", "--input"])
-        .arg(&missing_input)
-        .arg("--dir")
-        .arg(&data_dir)
-        .env("TMPDIR", dir.path());
-    let output = run(&mut command, Vec::new());
-    output.assert_failure(2, &[missing_input.to_str().expect("UTF-8")]);
-    assert_eq!(output.stdout, "", "the demo must not start");
-    assert!(is_empty_dir(dir.path()), "the demo must create nothing");
-}
-
-#[test]
 fn interrupted_demo_leaves_no_nodes_or_files() {
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         let dir = tempfile::tempdir().expect("a temporary directory");

@@ -23,7 +23,7 @@ const IN_FLIGHT_MAX: usize = 1 << 16;
 const DOWNTIME: Duration = Duration::from_secs(2);
 
 /// The load generator, with its records in flight and the outcomes so far.
-pub(super) struct Load {
+struct Load {
     started_at: Moment,
     /// The time between two records.
     interval: Duration,
@@ -33,10 +33,10 @@ pub(super) struct Load {
     next_number: u64,
     /// The scheduled send time of each record in flight, measured from `started_at`, by record number.
     in_flight: BTreeMap<u64, Duration>,
-    pub(super) ledger: Ledger,
-    pub(super) measurements: Measurements,
+    ledger: Ledger,
+    measurements: Measurements,
     /// The events to show on the report's timeline.
-    pub(super) marks: Vec<TimelineMark>,
+    marks: Vec<TimelineMark>,
     current_second: SecondCounts,
 }
 
@@ -56,7 +56,6 @@ struct SecondCounts {
 /// WAL files.
 pub(super) fn run(
     args: &Args,
-    rate: u64,
     demo_log: &DemoLog,
     cluster: &mut LocalCluster,
     progress: &ProgressPrinter,
@@ -65,13 +64,14 @@ pub(super) fn run(
     let leaders = demo_log.leaders(cluster)?;
     progress.println(format!("leaders by partition: {leaders:?}"));
     progress.println(format!(
-        "load: {rate} records/s of {} bytes for {} s, open loop\n",
+        "load: {} records/s of {} bytes for {} s, open loop\n",
+        args.rate,
         args.payload.max(super::ledger::PAYLOAD_BYTES_MIN as u64),
         args.seconds
     ));
 
     let duration = Duration::from_secs(args.seconds);
-    let mut load = Load::begin(rate, Writers::open(&demo_log.log)?, args.payload as usize, duration);
+    let mut load = Load::begin(args.rate, Writers::open(&demo_log.log)?, args.payload as usize, duration);
     let started_at = load.started_at;
     let mut hang = None;
     if args.hang_disk {
@@ -151,14 +151,13 @@ pub(super) fn run(
         for partition in 0..partition_count {
             findings.add(&ledger.compare(partition, logs.remove(&partition).into_iter().flatten()));
         }
-        copies.push(ReplicaCopy { node, source: "files", findings, sha256: None });
+        copies.push(ReplicaCopy { node, source: "files", findings });
     }
     Ok(Outcome {
         acked_outside_failover_percent: 100.0 * acked as f64 / sent.max(1) as f64,
         kill,
         disk_hang: hang.map(|(node, partitions, period)| DiskHang::new(node, partitions, &period, ledger)),
         copies,
-        input_sha256: None,
         measurements: load.measurements,
         marks: load.marks,
     })
@@ -175,7 +174,7 @@ fn first_leader(demo_log: &DemoLog, cluster: &LocalCluster) -> Result<(u64, Vec<
 }
 
 /// Reads the replicas of a node, and compares them with the acknowledged records.
-pub(super) fn read_back(
+fn read_back(
     demo_log: &DemoLog,
     cluster: &LocalCluster,
     node: u64,
@@ -193,7 +192,7 @@ pub(super) fn read_back(
         })?;
         findings.add(&ledger.compare(partition, log.into_iter()));
     }
-    Ok(ReplicaCopy { node, source: "node", findings, sha256: None })
+    Ok(ReplicaCopy { node, source: "node", findings })
 }
 
 fn millis(time: Duration) -> u64 {
@@ -202,7 +201,7 @@ fn millis(time: Duration) -> u64 {
 
 impl Load {
     /// Starts a load of `rate` records per second. `duration` is how long the load is expected to run.
-    pub(super) fn begin(rate: u64, writers: Writers, payload_bytes: usize, duration: Duration) -> Load {
+    fn begin(rate: u64, writers: Writers, payload_bytes: usize, duration: Duration) -> Load {
         let started_at = clock::now();
         let mut measurements = Measurements::new(duration);
         measurements.latencies.begin(started_at, clock::wall());
@@ -221,7 +220,7 @@ impl Load {
     }
 
     /// Runs the load for a further `duration`.
-    pub(super) fn run_for(&mut self, duration: Duration, progress: &ProgressPrinter) {
+    fn run_for(&mut self, duration: Duration, progress: &ProgressPrinter) {
         self.run_until(clock::now().since(self.started_at) + duration, progress);
     }
 
@@ -246,17 +245,17 @@ impl Load {
     }
 
     /// Returns the time since the load started.
-    pub(super) fn elapsed(&self) -> Duration {
+    fn elapsed(&self) -> Duration {
         clock::now().since(self.started_at)
     }
 
     /// Adds a labelled marker to the timeline at the current time.
-    pub(super) fn mark(&mut self, label: String) {
+    fn mark(&mut self, label: String) {
         self.marks.push(TimelineMark { at_s: self.elapsed().as_secs_f64(), label });
     }
 
     /// Waits for the records in flight, and completes the measurements.
-    pub(super) fn end(&mut self, progress: &ProgressPrinter) {
+    fn end(&mut self, progress: &ProgressPrinter) {
         while self.writers.in_flight() > 0 {
             self.collect_results(Duration::from_millis(100));
             self.print_progress(progress);

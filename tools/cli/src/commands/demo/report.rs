@@ -34,16 +34,13 @@ pub(super) struct Kill {
 /// The result of checking one replica's copy of the log.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct ReplicaCopy {
-    /// The node's id, or 0 for the tailing readers.
+    /// The node's id.
     pub(super) node: u64,
     /// Where the copy was read from: `node` for the running node, without forwarding; `files` for its WAL after it has
-    /// stopped; `tail` for the tailing readers of `--tour`.
+    /// stopped.
     pub(super) source: &'static str,
     /// How the copy differs from the records that the clients saw acknowledged.
     pub(super) findings: Findings,
-    /// With `--input`: the SHA-256 of the file as reassembled from the records.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) sha256: Option<String>,
 }
 
 /// The complete result of a demo.
@@ -56,8 +53,6 @@ pub(super) struct Outcome {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) disk_hang: Option<DiskHang>,
     pub(super) copies: Vec<ReplicaCopy>,
-    /// With `--input`: SHA-256 of the file.
-    pub(super) input_sha256: Option<String>,
     #[serde(skip)]
     pub(super) measurements: Measurements,
     /// The events on the timeline, except for `kill`.
@@ -77,7 +72,7 @@ impl Outcome {
     }
 
     fn are_copies_ok(&self) -> bool {
-        self.copies.iter().all(|copy| copy.findings.is_ok() && copy.sha256 == self.input_sha256)
+        self.copies.iter().all(|copy| copy.findings.is_ok())
     }
 
     /// Returns the measurements of the run as a `tidelog bench` report. `shape` has the parameters of the load, and
@@ -138,8 +133,7 @@ impl Outcome {
     fn copies_table(&self) -> Vec<Vec<String>> {
         let header = "node,read from,records,missing,changed,duplicated,out of order,rejected but present,unknown but present";
         let mut rows = vec![Vec::from_iter(header.split(',').map(str::to_owned))];
-        rows[0].extend(self.input_sha256.iter().map(|_| "sha256".to_owned()));
-        for ReplicaCopy { node, source, findings, sha256 } in &self.copies {
+        for ReplicaCopy { node, source, findings } in &self.copies {
             let counts = [
                 findings.records,
                 findings.missing,
@@ -151,10 +145,6 @@ impl Outcome {
             ];
             let mut row = vec![node.to_string(), (*source).to_owned()];
             row.extend(counts.map(|count| count.to_string()));
-            row.extend(sha256.iter().map(|hash| match *sha256 == self.input_sha256 {
-                true => "matches the input".to_owned(),
-                false => format!("DIFFERS from the input: {hash}"),
-            }));
             rows.push(row);
         }
         rows
