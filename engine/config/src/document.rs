@@ -258,7 +258,7 @@ pub(super) fn unknown_key_message(name: &str) -> String {
     let same_short_name = keys().iter().find(|key| key.short_name() == name).map(|key| key.name);
     match same_short_name.or_else(|| closest_name(name, keys().iter().map(|key| key.name))) {
         Some(suggestion) => format!("unknown key; did you mean {suggestion}?"),
-        None => "unknown key; `tidelog config reference` lists all keys".into(),
+        None => "unknown key; the configuration reference lists all keys".into(),
     }
 }
 

@@ -191,7 +191,7 @@ settings that contradict each other, and reports all problems at once with their
 tidelog config init node.toml                     # write a new file
 tidelog config check node.toml                    # print all errors and warnings
 tidelog config show node.toml                     # print each value, and where it was set
-tidelog config explain node.toml wal.segment_size # describe one setting
+tidelog config show node.toml wal.segment_size    # describe one setting
 ```
 
 This is a complete example for the first of three nodes. Keys that are not set have their defaults.

@@ -328,7 +328,7 @@ impl Access {
         match change {
             AccountChange::Grant(_) if account.revoked => {
                 return Err(format!(
-                    "{name} is revoked: use a new name, or accept all its certificates again with `tidelog acl reinstate`"
+                    "{name} is revoked: use a new name, or accept all its certificates again with `tidelog acl grant --reinstate`"
                 ));
             }
             // One grant above the limit is enough for the check below to reject the change.

@@ -7,7 +7,7 @@ mod tips;
 
 use crate::commands::{
     access, append, backup, bench, cluster, config, context, cursor, debug, demo, dev, doctor, group, init,
-    keys, leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, user, wal,
+    keys, leases, log, manual, member, node, pki, read, serve, status, tail, top, user, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -126,9 +126,6 @@ pub(crate) enum Command {
     /// Restore a cluster or a single log from a backup
     #[command(after_help = backup::RESTORE_EXAMPLES)]
     Restore(backup::RestoreArgs),
-    /// Take snapshots of state machines
-    #[command(subcommand, after_help = snapshot::EXAMPLES)]
-    Snapshot(snapshot::Command),
     /// Inspect, verify and repair a data directory
     #[command(subcommand, after_help = wal::EXAMPLES)]
     Wal(wal::Command),
@@ -159,12 +156,9 @@ pub(crate) enum Command {
     /// Check this host's kernel, disk and limits
     #[command(after_help = doctor::EXAMPLES)]
     Doctor(doctor::Args),
-    /// Print a shell completion script
-    #[command(after_help = manual::COMPLETIONS_EXAMPLES)]
-    Completions(manual::CompletionsArgs),
-    /// Generate the man pages
-    #[command(after_help = manual::MAN_EXAMPLES)]
-    Man(manual::ManArgs),
+    /// Generate shell completions or the man pages
+    #[command(after_help = manual::EXAMPLES)]
+    Generate(manual::Args),
 }
 
 impl Command {
@@ -181,8 +175,7 @@ impl Command {
         match self {
             Command::Demo(args) => demo::run(args),
             Command::Dev(args) => dev::run(&args),
-            Command::Completions(args) => manual::completions(&args, Cli::command()),
-            Command::Man(args) => manual::man(&args, Cli::command()),
+            Command::Generate(args) => manual::run(&args, Cli::command()),
             Command::Init(args) => init::run(&args),
             Command::Serve(args) => serve::run(args),
             Command::Log(command) => log::run(command),
@@ -213,7 +206,6 @@ impl Command {
             Command::Quota(command) => access::run_quota(command),
             Command::Bench(command) => bench::run(command),
             Command::Doctor(args) => doctor::run(args),
-            Command::Snapshot(command) => snapshot::run(command),
         }
     }
 }
@@ -303,7 +295,7 @@ mod tests {
                 );
                 parse_shell_line(line).unwrap_or_else(|error| panic!("{error}"));
             }
-            for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+            for subcommand in command.get_subcommands() {
                 check_examples(subcommand, &format!("{path} {}", subcommand.get_name()));
             }
         }
@@ -328,10 +320,10 @@ mod tests {
                 } else if command.has_subcommands()
                     && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
                 {
-                    // Hidden commands and aliases count as unknown, so that the texts use one spelling.
-                    let mut visible =
-                        command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
-                    let Some(subcommand) = visible.find(|subcommand| subcommand.get_name() == word) else {
+                    // Aliases count as unknown, so that the texts use one spelling.
+                    let Some(subcommand) =
+                        command.get_subcommands().find(|subcommand| subcommand.get_name() == word)
+                    else {
                         return true;
                     };
                     command = subcommand;
@@ -344,7 +336,6 @@ mod tests {
             is_unknown("node add --voters 0")
                 && is_unknown("node promote")
                 && is_unknown("topic list")
-                && is_unknown("lease guard")
                 && !is_unknown("serve --join A")
         );
         let paths = ["README.md", "docs", "engine", "net", "bench/runner/src", "tools/cli/src"];

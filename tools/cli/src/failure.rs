@@ -83,7 +83,7 @@ impl From<tidelog::config::ConfigError> for Failure {
     fn from(error: tidelog::config::ConfigError) -> Failure {
         let advice = match &error {
             tidelog::config::ConfigError::Read { .. } => "pass the path of a node's configuration file",
-            _ => "fix the settings listed above; `tidelog config reference` describes every key",
+            _ => "fix the settings listed above; docs/reference/configuration.md describes every key",
         };
         Failure::usage(error).advise(advice)
     }

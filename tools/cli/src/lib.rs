@@ -31,8 +31,9 @@ use std::process::ExitCode;
 
 /// Runs the command given by this process's arguments, and returns its exit code.
 pub fn main() -> ExitCode {
-    // An interrupted benchmark re-executes this program only to remove its temporary files.
-    if let Some(exit) = signals::sweep_if_requested() {
+    // An interrupted benchmark re-executes this program only to remove its temporary files, and `lease run`
+    // starts it again as the guard of its command.
+    if let Some(exit) = signals::sweep_if_requested().or_else(commands::leases::job::guard_if_requested) {
         return exit.code();
     }
     let cli = cli::Cli::from_process_args();

@@ -242,7 +242,7 @@ class Run:
             if p == CORE:
                 is_expected = {*voters, *learners} == members and len(voters) in ((3,) if len(undrained) < 5 else (3, 5) if self.zones else (5,))
             else:
-                placement = {key: value for key, value in placements.get(p, {}).items() if key not in ('partition', 'log', 'number', 'configuration')}
+                placement = {key: value for key, value in placements.get(p, {}).items() if key not in ('partition', 'log', 'number', 'configuration', 'leader')}
                 is_expected = len(voters) == 3 and not learners and placement == {'voters': list(voters), 'learners': []}
             if not is_expected or unfinished or leader not in voters or not undrained >= set(voters) or replicas[p].keys() != {*voters, *learners}:
                 return f'partition {p} is on {list(replicas[p])}: leader {leader}, voters {voters}, learners {learners}, in the map {placements.get(p)}'

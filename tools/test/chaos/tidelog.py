@@ -30,7 +30,7 @@ ADMIN_COMMANDS = {
     'drain': 'node drain {node} --timeout {seconds}s',
     'undrain': 'node undrain {node} --timeout {seconds}s',
     'move': 'partition move {partition} --from {source} --to {node}',
-    'cancel': 'partition cancel {partition}',
+    'cancel': 'partition move {partition} --cancel',
     'transfer': 'partition transfer-leader {partition} --to {node}',
     'raise': 'cluster finalize-upgrade',
     'set cursor': 'cursor set {name} --offset {offset}',

@@ -4,7 +4,7 @@ import asyncio, collections, contextlib, http.client, json, os, re, shutil, sign
 from pathlib import Path
 import tidelog
 from clients import Clients
-from intruder import CANCEL, ROLES, attempt, requests
+from intruder import CANCEL, ROLES, admin_request, attempt, requests
 from monitoring import PROJECT, admin
 from rig import PORT, host, run_checked, require, info, until
 from tidelog import CORE, Connection, Identity, run
@@ -187,7 +187,7 @@ class Run:
         rogue_node = self.rig.spawn(run(*tidelog.serve(node.config, self.rig.addresses())))
         members = next(it['configuration'] for it in (await self.run_json('status'))[0]['partitions'] if it['partition'] == 0)
         steps = f'node add 66 --address {node.address}', f'partition reconfigure 0 --expect {members} --voters 66', 'read --partition 0'
-        steps = 'partition balance off', *(f'{step} --timeout 3s' for step in steps)
+        steps = 'cluster set --balancing off', *(f'{step} --timeout 3s' for step in steps)
         async with self.unchanged():
             await until("the rejection of the stranger's node", lambda: self.logged('rejected', 'anonymous', 'accepts only TLS'))
             attackers = (None, 'accepts only TLS'), (self.issue('observe'), 'missing permission'), (self.issue(66), 'only be used by the running member')
@@ -370,7 +370,10 @@ class Run:
             require(is_served or b'alert protocol version' in err, 'TLS 1.2 is not rejected', err)
 
     async def check_file_modes(self):
-        await self.run_json('snapshot take core')
+        # The request 0 takes a snapshot. The core is on one of a node's shards, so all ports get it.
+        for port in self.ports:
+            await attempt(port, self.issue('admin'), admin_request(0, CORE))
+        await until('a snapshot on each node', lambda: len(self.logged(tidelog.CORE_SNAPSHOT)) >= len(self.nodes))
         for node in self.nodes.values():
             _, out, _ = await run('find', node.data, '-printf', '%y%m %P\n')
             require({line.split()[0] for line in out.splitlines()} == {'d700', 'f600'}, 'a data file is not private', out)

@@ -98,15 +98,6 @@ impl ComparisonRow {
         ComparisonRow { metric: metric.to_owned(), a, b, estimate, outcome }
     }
 
-    /// Returns the factor by which B is better, as the point estimate and the upper bound of the confidence interval.
-    pub(crate) fn gain(&self) -> Option<[f64; 2]> {
-        let estimate = self.estimate?;
-        Some(match higher_is_better(&self.metric) {
-            true => [estimate.ratio, estimate.ratio_high],
-            false => [1.0 / estimate.ratio, 1.0 / estimate.ratio_low],
-        })
-    }
-
     /// Formats the change and its confidence interval, in percent.
     fn format_change(&self) -> String {
         self.estimate.map_or_else(String::new, |estimate| {

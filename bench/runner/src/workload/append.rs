@@ -150,7 +150,7 @@ impl Append {
                     return Ok((driver, target));
                 }
                 let worker_partitions = self.worker_partitions(worker, &partitions);
-                Ok((driver, worker_options.open_target_on(&cluster, worker_partitions, is_remote)?))
+                Ok((driver, worker_options.open_target(&cluster, worker_partitions, is_remote)?))
             };
             workers::with_workers(self.workers, &open_worker, |workers| {
                 run.measure(description, Some(&system), |context| workers.drive(context))
@@ -253,12 +253,6 @@ impl Append {
         Ok((work_dir, Box::new(target)))
     }
 
-    /// Opens a target that appends to the log of `system`.
-    pub(super) fn open_target(&self, system: &SystemUnderTest) -> Result<Box<dyn Target>, BenchError> {
-        let (cluster, partitions) = self.load_handles(system)?;
-        self.open_target_on(&cluster, partitions, system.engine.is_none())
-    }
-
     /// Returns the cluster and partition handles for the load. Over the network, they use a dedicated client with one
     /// thread for each worker.
     fn load_handles(&self, system: &SystemUnderTest) -> Result<(Cluster, Vec<Partition>), BenchError> {
@@ -284,7 +278,7 @@ impl Append {
         Ok((cluster, partitions))
     }
 
-    fn open_target_on(
+    fn open_target(
         &self,
         cluster: &Cluster,
         partitions: Vec<Partition>,

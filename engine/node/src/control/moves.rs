@@ -292,7 +292,7 @@ impl MoveExecutor {
                 | (_, None | Some(MoveReason::Replaced(_) | MoveReason::Cancelled)) => {
                     "tidelog recover plan".to_owned()
                 }
-                _ => format!("tidelog partition cancel {partition}"),
+                _ => format!("tidelog partition move {partition} --cancel"),
             };
             Some(filled!(WaitStatus {
                 kind: "move".to_owned(),

@@ -91,7 +91,7 @@ impl StallTracker {
                 Stall::Frozen => (
                     "balancing_off",
                     "balancing to be turned on, so that missing replicas can be added".into(),
-                    "tidelog partition balance on".into(),
+                    "tidelog cluster set --balancing on".into(),
                 ),
                 Stall::Offline(node) => {
                     ("node_offline", format!("node {node} to start"), format!("tidelog node remove {node}"))

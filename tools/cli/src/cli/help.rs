@@ -17,13 +17,13 @@ pub(super) const TOP_LEVEL_GROUPS: &[Group] = &[
     ("Backup", &["backup", "restore"]),
     ("Security", &["pki", "user", "acl", "quota"]),
     ("Performance", &["doctor", "bench"]),
-    ("Shell", &["completions", "man"]),
-    ("Expert", &["debug", "snapshot", "wal", "recover"]),
+    ("Shell", &["generate"]),
+    ("Expert", &["debug", "wal", "recover"]),
 ];
 
 const PARTITION_GROUPS: &[Group] = &[
-    ("Inspect", &["list", "members", "explain"]),
-    ("Move", &["transfer-leader", "move", "cancel", "balance"]),
+    ("Inspect", &["list", "explain"]),
+    ("Move", &["transfer-leader", "move"]),
     ("Expert", &["reconfigure", "forget", "forget-state"]),
 ];
 
@@ -87,12 +87,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn every_visible_command_is_in_a_group() {
+    fn every_command_is_in_a_group() {
         let program = Cli::command();
         for command in [&program, program.find_subcommand("partition").unwrap()] {
             let grouped = groups_of(command).unwrap().iter().flat_map(|(_, names)| *names).copied();
-            let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
-            assert_eq!(BTreeSet::from_iter(grouped), visible.map(Command::get_name).collect());
+            assert_eq!(
+                BTreeSet::from_iter(grouped),
+                command.get_subcommands().map(Command::get_name).collect()
+            );
         }
     }
 

@@ -67,9 +67,7 @@ fn describe(arg: &Arg) -> String {
 }
 
 fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
-    command
-        .get_subcommands()
-        .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
+    command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help")
 }
 
 /// Writes the section of a command, and those of its subcommands. `common` holds the descriptions of [`COMMON_FLAGS`].

@@ -21,11 +21,14 @@ fn tip_for(command: &Command, word: &str) -> Option<String> {
             "to start N records before the end, use --last N".into()
         }
         ("tidelog", "put" | "get") => format!("for keys in the metadata store, use `tidelog kv {word}`"),
+        ("tidelog", "completion" | "completions") => {
+            "for shell completions, use `tidelog generate bash`".into()
+        }
         ("serve" | "init", _) if !is_flag => format!("pass the configuration file with --config {word}"),
         ("create" | "alter", "--config") => {
             "the settings of a log are flags, such as --retention-age; see `tidelog log create --help`".into()
         }
-        ("snapshot", "save") => "to back up the cluster, use `tidelog backup create --to DIR`".into(),
+        ("tidelog", "snapshot") => "to back up the cluster, use `tidelog backup create --to DIR`".into(),
         ("config", "new" | "create" | "generate") => "to write a new file, use `tidelog config init`".into(),
         ("health", "--timeout") => "to wait until the cluster is healthy, use --wait".into(),
         _ => return None,

@@ -40,16 +40,11 @@ const REVOKE_EXAMPLES: &str = "Examples:
 
 With PERMISSIONS, the command removes exactly the grants that you name, so give the same name or prefix as when you \
 granted them. Without PERMISSIONS, it revokes the client itself: the client loses all its grants, and every \
-certificate with its name is rejected until you run `tidelog acl reinstate`. In both cases the nodes close the \
-client's connections.
+certificate with its name is rejected until you run `tidelog acl grant --reinstate`. In both cases the nodes close \
+the client's connections.
 
 Permissions that come from the security.admins setting are not grants. To remove them, edit the nodes' configuration \
 files.";
-const REINSTATE_EXAMPLES: &str = "Example:
-  tidelog acl reinstate intern --cluster 127.0.0.1:7101
-
-Every valid certificate with this name is accepted again, including a stolen one. The client's earlier grants are \
-not restored, so run `tidelog acl grant` next.";
 const LIST_EXAMPLES: &str = "Example:
   tidelog acl list --cluster 127.0.0.1:7101 --output json
 
@@ -57,7 +52,7 @@ The clients in the nodes' security.admins setting have all permissions without a
 pub(crate) const QUOTA_EXAMPLES: &str = "Examples:
   tidelog quota set shop --connections 16 --bytes-per-second 20MB --logs 10 --cluster 127.0.0.1:7101
   tidelog quota set '*' --keys 1000 --leases none --cluster 127.0.0.1:7101
-  tidelog quota list --cluster 127.0.0.1:7101
+  tidelog acl list --cluster 127.0.0.1:7101
 
 A client is identified by the name in its TLS certificate. A limit for the name '*' is the default for every client \
 that has no such limit of its own, and the value none removes a limit. A client without a limit gets a fair share of \
@@ -70,14 +65,11 @@ Lowering a limit deletes nothing.";
 pub(crate) enum AclCommand {
     /// Grant permissions to a client
     #[command(after_help = GRANT_EXAMPLES, mut_arg("rights", |rights| rights.required(true)))]
-    Grant(PermissionArgs),
+    Grant(GrantArgs),
     /// Revoke some of a client's permissions, or block the client entirely
     #[command(after_help = REVOKE_EXAMPLES)]
     Revoke(PermissionArgs),
-    /// Let a revoked client connect again
-    #[command(after_help = REINSTATE_EXAMPLES)]
-    Reinstate(ChangeArgs),
-    /// List the clients and their permissions
+    /// List the clients with their permissions and quotas
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
 }
@@ -87,9 +79,6 @@ pub(crate) enum QuotaCommand {
     /// Set or remove the limits of a client
     #[command(after_help = QUOTA_EXAMPLES)]
     Set(Box<QuotaArgs>),
-    /// List the clients and their limits
-    #[command(after_help = QUOTA_EXAMPLES)]
-    List(Box<ListArgs>),
 }
 
 #[derive(clap::Args, Debug)]
@@ -152,6 +141,16 @@ pub(crate) struct PermissionArgs {
     /// Apply the permissions to all resources and task groups whose names begin with this prefix
     #[arg(long, value_name = "PREFIX", requires = "rights")]
     resources: Option<String>,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct GrantArgs {
+    #[command(flatten)]
+    permissions: PermissionArgs,
+    /// Let a revoked client connect again. Every valid certificate with its name is accepted again, including a stolen
+    /// one. The client's earlier grants are not restored
+    #[arg(long)]
+    reinstate: bool,
 }
 
 impl PermissionArgs {
@@ -242,8 +241,15 @@ pub(crate) struct QuotaArgs {
 
 pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
     match command {
-        AclCommand::Grant(args) => {
+        AclCommand::Grant(GrantArgs { permissions: args, reinstate }) => {
             let grants = args.grants()?;
+            if reinstate {
+                // The nodes apply changes in order, so the wait for the grant also covers this one.
+                let core = super::consistent_core(&args.change.common.cluster)?;
+                core.change_account(&args.change.name, AccountChange::Reinstate)
+                    .wait()
+                    .map_err(Failure::failed)?;
+            }
             args.change.apply(&format!("has {}", comma_separated(&grants)), AccountChange::Grant(grants))
         }
         AclCommand::Revoke(args) if args.rights.is_empty() => {
@@ -272,28 +278,29 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
             // Warn about remaining grants that overlap the revoked ones, so that the operator does not assume that the
             // permission is gone.
             let overlaps = |remaining: &&Grant| {
-                let mut same_permission = grants.iter().filter(|revoked| revoked.permission == remaining.permission);
+                let mut same_permission =
+                    grants.iter().filter(|revoked| revoked.permission == remaining.permission);
                 remaining.permission == PermissionKind::Admin
-                    || same_permission.any(|revoked| remaining.covers(revoked.name.as_bytes()) || revoked.covers(remaining.name.as_bytes()))
+                    || same_permission.any(|revoked| {
+                        remaining.covers(revoked.name.as_bytes()) || revoked.covers(remaining.name.as_bytes())
+                    })
             };
             for remaining in current_grants.iter().filter(|grant| !grants.contains(grant)).filter(overlaps) {
-                logging::eprint_line(&format!("warning: client {name} still has the overlapping grant {remaining}"));
+                logging::eprint_line(&format!(
+                    "warning: client {name} still has the overlapping grant {remaining}"
+                ));
             }
-            let verb =
-                if grants.iter().any(|grant| current_grants.contains(grant)) { "no longer has" } else { "did not have" };
-            args.change
-                .apply(&format!("{verb} the grant {}", comma_separated(&grants)), AccountChange::Withdraw(grants))
+            let verb = if grants.iter().any(|grant| current_grants.contains(grant)) {
+                "no longer has"
+            } else {
+                "did not have"
+            };
+            args.change.apply(
+                &format!("{verb} the grant {}", comma_separated(&grants)),
+                AccountChange::Withdraw(grants),
+            )
         }
-        AclCommand::Reinstate(args) => args.apply("may connect", AccountChange::Reinstate),
-        AclCommand::List(args) => {
-            args.list("with permissions or a revocation", |Account { name, revoked, grants, .. }| {
-                let grants_json = grants.iter().map(
-                    |grant| json!({ "permission": grant.permission, (if grant.is_exact { "name" } else { "prefix" }): grant.name }),
-                );
-                let json = json!({ "name": name, "revoked": revoked, "grants": Vec::from_iter(grants_json) });
-                (json, if *revoked { "revoked".into() } else { comma_separated(grants) })
-            })
-        }
+        AclCommand::List(args) => allow_closed_stdout(args.list()),
     }
 }
 
@@ -319,12 +326,6 @@ pub(crate) fn run_quota(command: QuotaCommand) -> Result<Exit, Failure> {
             }
             args.change.apply("has its new quota", AccountChange::Limit(limits))
         }
-        QuotaCommand::List(args) => args.list("with a quota", |Account { name, quotas, .. }| {
-            (
-                json!({ "name": name, "quotas": quotas }),
-                comma_separated(quotas.iter().map(|(quota, limit)| format!("{limit} {quota}"))),
-            )
-        }),
     }
 }
 
@@ -340,28 +341,30 @@ impl ListArgs {
         Ok(accounts)
     }
 
-    /// Prints the accounts. `render` returns an account's JSON and text forms, and an account whose text is empty is
-    /// skipped. `qualifier` completes the summary line, as in "3 clients with a quota".
-    fn list(
-        &self,
-        qualifier: &str,
-        render: impl Fn(&Account) -> (serde_json::Value, String),
-    ) -> Result<Exit, Failure> {
-        let accounts = self.accounts()?;
-        let lines = Vec::from_iter(
-            accounts
-                .iter()
-                .map(|account| (&account.name, render(account)))
-                .filter(|(_, (_, text))| !text.is_empty()),
-        );
-        let printed = lines
-            .iter()
-            .try_for_each(|(name, (json, text))| self.output.print(json, format!("{name}: {text}")));
-        let printed = printed.and_then(|()| {
-            self.output.print_summary(format!("{} {qualifier}", count(lines.len() as u64, "client")))
-        });
-        allow_closed_stdout(printed.map(|()| Exit::Success).map_err(Failure::from))
+    /// Prints each client that has a grant or a quota, or that is revoked.
+    fn list(&self) -> Result<Exit, Failure> {
+        let mut client_count = 0;
+        for Account { name, revoked, grants, quotas, .. } in &self.accounts()? {
+            let permissions = if *revoked { "revoked".into() } else { comma_separated(grants) };
+            let limits = comma_separated(quotas.iter().map(|(quota, limit)| format!("{limit} {quota}")));
+            let text = match (permissions.is_empty(), limits.is_empty()) {
+                (true, true) => continue,
+                (false, true) => permissions,
+                (true, false) => format!("quota: {limits}"),
+                (false, false) => format!("{permissions}; quota: {limits}"),
+            };
+            let grants_json = Vec::from_iter(grants.iter().map(grant_json));
+            let json = json!({ "name": name, "revoked": revoked, "grants": grants_json, "quotas": quotas });
+            self.output.print(&json, format!("{name}: {text}"))?;
+            client_count += 1;
+        }
+        self.output.print_summary(count(client_count, "client"))?;
+        Ok(Exit::Success)
     }
+}
+
+fn grant_json(grant: &Grant) -> serde_json::Value {
+    json!({ "permission": grant.permission, (if grant.is_exact { "name" } else { "prefix" }): grant.name })
 }
 
 impl ChangeArgs {

@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Show or change the cluster-wide settings for re-replication and disk usage
+    /// Show or change the cluster-wide settings for balancing, re-replication and disk usage
     #[command(after_help = settings::EXAMPLES)]
     Set(settings::Args),
     /// Finish a rolling upgrade by enabling the features of the new version

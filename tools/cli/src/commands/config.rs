@@ -12,7 +12,7 @@ use crate::output::{Output, OutputArgs, Printer, count};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use tidelog::EngineError;
-use tidelog::config::{Config, ConfigError, Diagnostic, Explanation, keys, reference};
+use tidelog::config::{Config, ConfigError, Diagnostic, Explanation, keys};
 use tidelog::internal::Options;
 use tidelog::internal::directory::{inspect, shards};
 use tidelog::internal::identity::Identity;
@@ -22,7 +22,7 @@ use tidelog_io::{BackEnd, IoOptions, open_back_end};
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog config init first.toml
   tidelog config check first.toml
-  tidelog config explain first.toml wal.segment_size
+  tidelog config show first.toml wal.segment_size
 
 Each node has one TOML configuration file. To set up a cluster:
 
@@ -47,15 +47,11 @@ pub(crate) enum Command {
         The command lists all errors and warnings. It changes nothing, so the node may be running. The exit code is 2 \
         if there are errors.")]
     Check(FileArgs),
-    /// Show the effective value of every setting, and whether it comes from the file, a profile or the defaults
-    #[command(after_help = "Example:\n  tidelog config show node.toml > effective.toml")]
-    Show(FileArgs),
-    /// Explain settings: their current value, unit, allowed range and effect
-    #[command(after_help = "Example:\n  tidelog config explain node.toml wal.sync")]
-    Explain(ExplainArgs),
-    /// Print the reference for all settings and profiles, in Markdown
-    #[command(after_help = "Example:\n  tidelog config reference | less")]
-    Reference,
+    /// Show the effective value and the origin of every setting, or explain some of them
+    #[command(after_help = "Examples:
+  tidelog config show node.toml > effective.toml
+  tidelog config show node.toml wal.sync")]
+    Show(ShowArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -68,11 +64,11 @@ pub(crate) struct FileArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ExplainArgs {
+pub(crate) struct ShowArgs {
     /// Configuration file of a node
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Settings to explain, such as wal.sync, or whole sections, such as wal. Default: all settings
+    /// Settings to explain with their unit, allowed range and effect, such as wal.sync, or whole sections, such as wal
     #[arg(value_name = "KEY")]
     keys: Vec<String>,
     #[command(flatten)]
@@ -83,14 +79,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Init(args) => init::run(&args),
         Command::Check(args) => check(&args),
-        Command::Show(args) => show(&args),
-        Command::Explain(args) => explain(&args),
-        Command::Reference => {
-            let mut printer = Printer::new();
-            printer.line(reference().trim_end())?;
-            printer.flush()?;
-            Ok(Exit::Success)
-        }
+        Command::Show(args) if args.keys.is_empty() => show(&args),
+        Command::Show(args) => explain(&args),
     }
 }
 
@@ -308,7 +298,7 @@ struct ShownKey {
     origin: String,
 }
 
-fn show(args: &FileArgs) -> Result<Exit, Failure> {
+fn show(args: &ShowArgs) -> Result<Exit, Failure> {
     let config = Config::load(&args.file)?;
     let mut printer = Printer::new();
     match args.output.output {
@@ -326,7 +316,7 @@ fn show(args: &FileArgs) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
-fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
+fn explain(args: &ShowArgs) -> Result<Exit, Failure> {
     let config = Config::load(&args.file)?;
     let mut selected: Vec<&str> = Vec::new();
     for name in &args.keys {
@@ -336,11 +326,8 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
         );
         if selected.len() == count_before {
             return Err(Failure::usage(format!("unknown setting or section {name:?}"))
-                .advise("`tidelog config reference` lists all settings"));
+                .advise("`tidelog config show FILE` lists all settings"));
         }
-    }
-    if args.keys.is_empty() {
-        selected = keys().iter().map(|key| key.name).collect();
     }
     let mut printer = Printer::new();
     for (position, explanation) in selected.iter().filter_map(|name| config.explain(name)).enumerate() {

@@ -73,7 +73,7 @@ pub(crate) struct Args {
     /// Directory for report.html and the other files of the report. Default: a temporary directory
     #[arg(long, value_name = "DIR")]
     pub(crate) report: Option<PathBuf>,
-    /// Profiles (sets of tuning settings) for the nodes, separated by commas: names from `tidelog config reference`, or
+    /// Profiles (sets of tuning settings) for the nodes, separated by commas: built-in names such as nvme, or
     /// profile files
     #[arg(
         long,

@@ -6,7 +6,7 @@
 //! highest one that it has seen for that resource. A *task group* is a fixed number of tasks that the core distributes
 //! over the applications that have joined the group.
 
-mod job;
+pub(crate) mod job;
 mod run;
 
 use super::{ClusterArgs, consistent_core};
@@ -18,9 +18,9 @@ use serde::Serialize;
 use std::time::Duration;
 use tidelog_metadata::{LEASE_TTL_MS, check_name};
 use tidelog_net::Error;
+use tidelog_net::client::Outcome;
 use tidelog_net::client::coordination::{Claim, HeldTask, ResourceHeld, TaskEvent};
-use tidelog_net::client::{ConsistentCore, Outcome};
-use tidelog_types::{Fence, Monotonic};
+use tidelog_types::Fence;
 
 pub(crate) const LEASE_EXAMPLES: &str = "Examples:
   tidelog lease grant printer --ttl 30s --cluster 127.0.0.1:7101 --output json
@@ -34,20 +34,14 @@ not notice that its lease has expired, so pass the token with each write, as in 
 RESOURCE:TOKEN`. A partition rejects the token once a later holder has appended to it.";
 const GRANT_EXAMPLES: &str = "Examples:
   tidelog lease grant printer --ttl 30s --cluster 127.0.0.1:7101
-  tidelog lease grant scanner --ttl 30s --wait --cluster 127.0.0.1:7101 --output json
+  tidelog lease grant scanner --ttl 30s --holder desk-7 --wait --cluster 127.0.0.1:7101 --output json
 
 The command prints the lease's id, which is also its fencing token, and exits. The lease is not renewed \
-automatically: run `tidelog lease renew` before the TTL ends, or use `tidelog lease run` instead.
+automatically: repeat the command with the same --holder before the TTL ends, or use `tidelog lease run` instead. If the \
+lease has ended in the meantime, the repeated command acquires a new lease with a new id.
 
 Exits with 1 if another client holds the resource. With --output json, `outcome` is \"granted\", \"held\" (by \
 another client), \"rejected\" (the request failed) or \"unknown\" (the lease may or may not have been granted).";
-const RENEW_EXAMPLES: &str = "Examples:
-  LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
-  tidelog lease renew $LEASE --cluster 127.0.0.1:7101
-  tidelog lease renew $LEASE --follow --cluster 127.0.0.1:7101
-
-Exits with 1 if one of the leases has ended. With --follow, it also exits with 1 if no renewal has succeeded for the \
-shortest TTL of the leases. Interrupting the command does not revoke the leases; they expire after their TTL.";
 const REVOKE_EXAMPLES: &str = "Examples:
   LEASE=$(tidelog lease grant copier --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
   tidelog lease revoke $LEASE --cluster 127.0.0.1:7101
@@ -76,18 +70,12 @@ const TASKS_EXAMPLES: &str = "Examples:
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum LeaseCommand {
-    /// Acquire a lease on a resource
+    /// Acquire or renew a lease on a resource
     #[command(after_help = GRANT_EXAMPLES)]
     Grant(GrantArgs),
     /// Run a command while holding a lease, and stop it before the lease can expire
     #[command(after_help = run::EXAMPLES)]
     Run(run::Args),
-    /// The watchdog process of `lease run`
-    #[command(hide = true)]
-    Guard,
-    /// Renew leases for their full TTL
-    #[command(after_help = RENEW_EXAMPLES)]
-    Renew(RenewArgs),
     /// End a lease now, and free its resource
     #[command(after_help = REVOKE_EXAMPLES)]
     Revoke(RevokeArgs),
@@ -114,27 +102,13 @@ pub(crate) struct GrantArgs {
     /// Time to live, from 1s to 1h. The lease expires unless it is renewed within this time
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Duration,
-    /// A name that is unique to this client. A repeated request with the same name returns the same lease, so retries
+    /// A name that is unique to this client. A repeated request with the same name renews the same lease, so retries
     /// are safe. Default: a random name
     #[arg(long, value_name = "NAME", value_parser = name)]
     holder: Option<String>,
     /// Wait until the resource is free, instead of failing
     #[arg(long)]
     wait: bool,
-    #[command(flatten)]
-    cluster: ClusterArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
-#[derive(clap::Args, Debug)]
-pub(crate) struct RenewArgs {
-    /// The ids of the leases, as printed by `tidelog lease grant` (at most 1,024)
-    #[arg(value_name = "LEASE", required = true, num_args = 1..=1024)]
-    leases: Vec<u64>,
-    /// Keep renewing, until the command is interrupted or one of the leases ends
-    #[arg(short, long)]
-    follow: bool,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -213,9 +187,8 @@ struct NotGrantedLine {
 }
 
 #[derive(Serialize)]
-struct RenewalLine {
+struct RevocationLine {
     lease: u64,
-    renewed: bool,
 }
 
 #[derive(Serialize)]
@@ -253,14 +226,10 @@ pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
     match command {
         LeaseCommand::Grant(args) => grant(&args),
         LeaseCommand::Run(args) => run::run(&args),
-        LeaseCommand::Guard => Ok(job::guard()),
-        LeaseCommand::Renew(args) => renew(&args),
         LeaseCommand::Revoke(args) => {
             consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(to_failure)?;
-            args.output.print(
-                &RenewalLine { lease: args.lease, renewed: false },
-                format!("lease {} has ended", args.lease),
-            )?;
+            args.output
+                .print(&RevocationLine { lease: args.lease }, format!("lease {} has ended", args.lease))?;
             Ok(Exit::Success)
         }
         LeaseCommand::List(args) => allow_closed_stdout(list(&args)),
@@ -380,56 +349,6 @@ fn print_grant(
     let expires_in_ms = u64::try_from(remaining_ttl.as_millis()).unwrap_or(u64::MAX);
     let (lease, resource) = (token, resource.to_string());
     args.output.print(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms }, text)
-}
-
-fn renew(args: &RenewArgs) -> Result<Exit, Failure> {
-    let (core, sent_at) = (consistent_core(&args.cluster)?, clock::now());
-    let print_renewal = |lease: u64, renewed: bool| {
-        args.output.print(
-            &RenewalLine { lease, renewed },
-            format!("lease {lease} {}", if renewed { "was renewed" } else { "has ended" }),
-        )
-    };
-    let mut lost_leases = core.renew(args.leases.clone()).wait().map_err(to_failure)?;
-    args.leases.iter().try_for_each(|lease| print_renewal(*lease, !lost_leases.contains(lease)))?;
-    if args.follow && lost_leases.is_empty() {
-        lost_leases = renew_until_lost(&core, &args.leases, sent_at)?;
-        lost_leases.iter().try_for_each(|lease| print_renewal(*lease, false))?;
-    }
-    Ok(if lost_leases.is_empty() { Exit::Success } else { Exit::Failed })
-}
-
-/// Keeps renewing `leases`, three times per TTL, until some of them have ended, and returns the ended leases.
-/// `renewed_at` is when the last successful renewal was sent.
-fn renew_until_lost(
-    core: &ConsistentCore,
-    leases: &[u64],
-    mut renewed_at: Monotonic,
-) -> Result<Vec<u64>, Failure> {
-    signals::on_interrupt(|| Exit::Success)?;
-    signals::on_stdout_closed(|| Exit::Success)?;
-    let all_leases = core.leases().wait().map_err(to_failure)?;
-    let shortest_ttl_ms =
-        all_leases.iter().filter(|view| leases.contains(&view.lease)).map(|view| view.ttl_ms).min();
-    let ttl = Duration::from_millis(shortest_ttl_ms.unwrap_or(*LEASE_TTL_MS.start()).into());
-    loop {
-        let renew_at = renewed_at.after(ttl / 3).max(clock::now().after(super::member::POLL_INTERVAL));
-        while clock::now() < renew_at {
-            std::thread::park_timeout(renew_at.since(clock::now()));
-        }
-        let sent_at = clock::now();
-        match core.renew(leases).wait_timeout(ttl / 3) {
-            Ok(lost_leases) if lost_leases.is_empty() => renewed_at = sent_at,
-            Ok(lost_leases) => return Ok(lost_leases),
-            Err(_) if clock::now() < renewed_at.after(ttl) => {}
-            Err(error) => {
-                return Err(Failure::failed(format!(
-                    "no renewal has succeeded for {ttl:?}, so a lease may have ended: {error}"
-                ))
-                .advise("`tidelog lease list` shows the remaining leases"));
-            }
-        }
-    }
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {

@@ -1,45 +1,60 @@
-//! `tidelog completions` and `tidelog man`: generate shell completions and man pages.
+//! `tidelog generate`: generates shell completions and man pages.
 
 use crate::failure::{Exit, Failure};
 use crate::output::{OutputArgs, count, ignore_broken_pipe};
+use clap_complete::Shell;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-pub(crate) const COMPLETIONS_EXAMPLES: &str = "Examples:
-  tidelog completions bash >tidelog.bash && source ./tidelog.bash
-  tidelog completions zsh >_tidelog
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog generate bash >tidelog.bash && source ./tidelog.bash
+  tidelog generate zsh >_tidelog
+  tidelog generate man --dir pages/man1
 
-The Debian package installs the completions for bash, zsh and fish.";
-pub(crate) const MAN_EXAMPLES: &str = "Example:
-  tidelog man pages/man1
+To read a page, run `man -M pages tidelog-append`. The Debian package installs the completions and all pages.";
 
-To read a page, run `man -M pages tidelog-append`. The Debian package installs all pages.";
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct CompletionsArgs {
-    /// Shell to generate the completion script for
-    #[arg(value_name = "SHELL")]
-    shell: clap_complete::Shell,
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Kind {
+    /// Print the completion script for bash
+    Bash,
+    /// Print the completion script for zsh
+    Zsh,
+    /// Print the completion script for fish
+    Fish,
+    /// Write a man page for each command
+    Man,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ManArgs {
+pub(crate) struct Args {
+    /// What to generate
+    #[arg(value_enum)]
+    kind: Kind,
     /// Directory to write the man pages to. It is created if it does not exist
-    #[arg(value_name = "DIR")]
+    #[arg(long, value_name = "DIR", default_value = "man1")]
     dir: PathBuf,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-pub(crate) fn completions(args: &CompletionsArgs, mut command: clap::Command) -> Result<Exit, Failure> {
+pub(crate) fn run(args: &Args, command: clap::Command) -> Result<Exit, Failure> {
+    match args.kind {
+        Kind::Bash => completions(Shell::Bash, command),
+        Kind::Zsh => completions(Shell::Zsh, command),
+        Kind::Fish => completions(Shell::Fish, command),
+        Kind::Man => man(args, command),
+    }
+}
+
+fn completions(shell: Shell, mut command: clap::Command) -> Result<Exit, Failure> {
     // Generate into a buffer, because the generator panics if a write fails.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut command, "tidelog", &mut script);
+    clap_complete::generate(shell, &mut command, "tidelog", &mut script);
     ignore_broken_pipe(std::io::stdout().write_all(&script))?;
     Ok(Exit::Success)
 }
 
-pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<Exit, Failure> {
+fn man(args: &Args, command: clap::Command) -> Result<Exit, Failure> {
     let (mut command, dir) = (command.disable_help_subcommand(true), args.dir.display());
     command.build();
     let page_count = std::fs::create_dir_all(&args.dir).and_then(|()| write_pages(&command, &args.dir));
@@ -69,6 +84,7 @@ fn write_pages(command: &clap::Command, dir: &Path) -> std::io::Result<u64> {
         dir.join(man.get_filename()),
         String::from_utf8_lossy(&page).lines().map(fix_line).collect::<String>(),
     )?;
-    let mut visible_subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
-    visible_subcommands.try_fold(1, |page_count, subcommand| Ok(page_count + write_pages(subcommand, dir)?))
+    command
+        .get_subcommands()
+        .try_fold(1, |page_count, subcommand| Ok(page_count + write_pages(subcommand, dir)?))
 }

@@ -14,13 +14,12 @@ pub(crate) mod requests;
 pub(crate) mod target;
 
 use super::ClusterArgs;
-use super::lookup::{CACHED_CATALOG_TIMEOUT, CORE_TIMEOUT, partition_label};
-use super::scope::ScopeArgs;
+use super::lookup::{CACHED_CATALOG_TIMEOUT, partition_label};
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::node_survey::reachable_statuses;
-use crate::output::{Output, OutputArgs, Printer};
+use crate::output::OutputArgs;
 use crate::progress::WaitIndicator;
 use serde::Serialize;
 use std::cell::RefCell;
@@ -32,24 +31,6 @@ use tidelog::internal::request::{
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{Index, LogId, Monotonic, NodeId, Offset, PartitionId, Position};
-
-const MEMBERS_EXAMPLES: &str = "Example:
-  tidelog partition members --cluster 127.0.0.1:7101 --output json
-
-Each partition is a Raft group. Voters elect the leader and form the quorum; learners receive the log but do not \
-vote. `configuration` is the id of the current membership, which `tidelog partition reconfigure` takes as --expect.
-
-Exits with code 1 if a partition has no reachable leader.";
-
-#[derive(clap::Args, Debug)]
-pub(crate) struct ListArgs {
-    #[command(flatten)]
-    cluster: ClusterArgs,
-    #[command(flatten)]
-    scope: ScopeArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
 
 // The flags that all commands which change a membership share.
 #[derive(clap::Args, Debug)]
@@ -162,28 +143,6 @@ impl MembersView {
     }
 }
 
-/// Describes the partitions among `requested_ids` for which no leader has reported a view. Empty if there are none.
-fn describe_leaderless(requested_ids: &BTreeSet<u64>, views: &[MembersView]) -> String {
-    let ids_with_leader: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
-    let leaderless_ids: Vec<String> =
-        requested_ids.difference(&ids_with_leader).map(|id| PartitionId(*id).to_string()).collect();
-    match &leaderless_ids[..] {
-        [] => String::new(),
-        [id] => format!("partition {id}"),
-        [all_but_last @ .., _] if all_but_last.len() >= LISTED_PARTITIONS_MAX => {
-            format!(
-                "{} partitions: {}, …",
-                leaderless_ids.len(),
-                leaderless_ids[..LISTED_PARTITIONS_MAX].join(", ")
-            )
-        }
-        ids => format!("partitions {}", ids.join(", ")),
-    }
-}
-
-/// The maximum number of partitions listed in a message.
-const LISTED_PARTITIONS_MAX: usize = 10;
-
 fn format_nodes(nodes: &Nodes) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
@@ -219,25 +178,6 @@ impl MembersClient<'_> {
     fn log_names(&self) -> BTreeMap<LogId, String> {
         let logs = self.client.cluster().list_logs().wait_timeout(CACHED_CATALOG_TIMEOUT).unwrap_or_default();
         logs.into_iter().map(|log| (log.id, log.name)).collect()
-    }
-
-    /// Returns every partition of the cluster, including those without a leader. The consistent core comes last.
-    fn partitions(&self) -> Result<BTreeSet<u64>, Failure> {
-        let (nodes, core) = (self.nodes()?, self.client.consistent_core());
-        let map = core.partitions().wait_timeout(CORE_TIMEOUT);
-        let best_informed_node =
-            nodes.iter().max_by_key(|node| node.map_version).map(|node| node.node).unwrap_or_default();
-        // If the core does not respond, use the newest copy of the partition map, and failing that, the replicas that
-        // the nodes report.
-        let ids: Vec<PartitionId> = match map
-            .or_else(|_| core.partitions_known_by(best_informed_node).wait_timeout(CACHED_CATALOG_TIMEOUT))
-        {
-            Ok(views) => views.iter().map(|view| view.partition).collect(),
-            Err(_) => {
-                nodes.iter().flat_map(|node| &node.partitions).map(|replica| replica.partition).collect()
-            }
-        };
-        Ok(ids.into_iter().chain([PartitionId::CORE]).map(PartitionId::get).collect())
     }
 
     /// Returns the status of each node that responds.
@@ -331,32 +271,6 @@ impl MembersClient<'_> {
         }
         Ok(by_partition.into_values().map(|(_, view)| view).collect())
     }
-}
-
-fn list(args: &ListArgs) -> Result<Exit, Failure> {
-    let cluster = MembersClient::connect(&args.cluster)?;
-    let filter = args.scope.ids(&cluster.client)?;
-    let requested_ids = filter.clone().map_or_else(|| cluster.partitions(), Ok)?;
-    // Wait for leaders, because a leadership transfer may be in progress.
-    let deadline = clock::now().after(ELECTION_WAIT);
-    let mut views = cluster.fetch_views(filter.as_ref())?;
-    while !describe_leaderless(&requested_ids, &views).is_empty() && clock::now() < deadline {
-        std::thread::park_timeout(POLL_INTERVAL);
-        views = cluster.fetch_views(filter.as_ref())?;
-    }
-    let mut out = Printer::new();
-    for view in &views {
-        match args.output.output {
-            Output::Json => out.object(view)?,
-            Output::Text => out.line(view.text())?,
-        }
-    }
-    out.flush()?;
-    let leaderless_text = describe_leaderless(&requested_ids, &views);
-    if !leaderless_text.is_empty() {
-        return Err(Failure::failed(format!("no reachable leader for {leaderless_text}")));
-    }
-    Ok(Exit::Success)
 }
 
 /// The interval between two polls of a change in progress.

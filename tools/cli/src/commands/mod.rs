@@ -38,7 +38,6 @@ mod read_selection;
 mod scope;
 pub(crate) mod serve;
 pub(crate) mod skip_entry;
-pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod tail;
 pub(crate) mod top;

@@ -300,7 +300,7 @@ fn finish_read(
                 if let Target::Node(node) = parameters.target =>
             {
                 return Err(Failure::failed(format!("node {node} cannot serve {name}: {error}")).advise(
-                    "the node may have no replica: choose one from `tidelog partition members`, or omit --node to read \
+                    "the node may have no replica: choose one from `tidelog partition list`, or omit --node to read \
                      from the leader",
                 ));
             }

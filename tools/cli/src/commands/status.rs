@@ -301,9 +301,10 @@ fn notes(replica: &PartitionStatus) -> Vec<String> {
     }
     if !replica.removal_reported_by.is_empty() {
         notes.push(format!(
-            "nodes {:?} report that this replica was removed from the partition. If `tidelog partition members` \
+            "nodes {:?} report that this replica was removed from the partition. If `tidelog partition list` \
              confirms that, run `tidelog partition forget {} NODE` with this node's id",
-            ids(&replica.removal_reported_by), replica.partition
+            ids(&replica.removal_reported_by),
+            replica.partition
         ));
     }
     if replica.corrupt_entries > 0 {
@@ -342,7 +343,7 @@ fn notes(replica: &PartitionStatus) -> Vec<String> {
     if replica.contradicted {
         notes.push(
             "the leader's log conflicts with entries committed on this node: keep this node's data directory, stop the \
-             cluster, and compare the logs with `tidelog wal diff`"
+             cluster, and compare the logs with `tidelog wal verify --compare`"
                 .into(),
         );
     }

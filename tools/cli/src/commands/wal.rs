@@ -51,10 +51,11 @@ entries in a range of Raft indexes, and the control records that affect that ran
 their ids, which `tidelog log describe` shows. In the output, `at` is a byte position in the file, and `offsets` are \
 the offsets of the records in an entry.")]
     Dump(DumpArgs),
-    /// Check a data directory for corruption
+    /// Check data directories for corruption, and compare their replicas
     #[command(after_help = "Examples:
   tidelog wal verify data/n1
   tidelog wal verify data/n1 data/n2 data/n3 --output json
+  tidelog wal verify data/n1 data/n2 data/n3 --compare
 
 Checks every byte of the WAL, the snapshots and the other files that a node reads at startup, but not their write \
 permissions. Exits with code 1 if the node would not start on the directory, or if there is corruption in bytes that \
@@ -65,7 +66,11 @@ Two findings are reported but are not failures. A torn or suspect tail is a writ
 have interrupted, and the next start handles it. Superseded corruption affects only records that are no longer \
 needed.
 
-The node may be running, but the batch that it is writing then looks like a torn tail.")]
+The node may be running, but the batch that it is writing then looks like a torn tail.
+
+With --compare, the logs may differ only in uncommitted entries, which the next leader removes. The command also exits \
+with code 1 if committed entries differ, or if two entries have the same index and generation (Raft's term) but \
+different contents.")]
     Verify(VerifyArgs),
     /// List or repair corruption that needs no other replica
     #[command(after_help = "Examples:
@@ -85,15 +90,6 @@ resolves it with its own voters.
 For a closed LocalLog (the embedded log without replication), the command lists what each group would lose, and \
 --apply --into copies the remaining records into a new log.")]
     Repair(RepairArgs),
-    /// Compare the logs of two nodes, and report where they diverge
-    #[command(after_help = "Examples:
-  tidelog wal diff data/n1 data/n2
-  tidelog wal diff data/n1 data/n2 --partition 0 --output json
-
-Exits with code 0 if the logs agree, or differ only in uncommitted entries, which the next leader removes. Exits with \
-code 1 if committed entries differ, if two entries have the same index and generation (Raft's term) but different \
-contents, or if a log is corrupt. The command needs 16 bytes of memory for each entry.")]
-    Diff(DiffArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -115,6 +111,10 @@ pub(crate) struct VerifyArgs {
     /// Data directories of one or more nodes
     #[arg(required = true, value_name = "DIR")]
     dirs: Vec<PathBuf>,
+    /// Also compare the logs of each pair of directories, and report where they diverge. This needs 16 bytes of memory
+    /// for each entry
+    #[arg(long)]
+    compare: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -137,27 +137,11 @@ pub(crate) struct RepairArgs {
     output: OutputArgs,
 }
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct DiffArgs {
-    /// Data directory of one node
-    #[arg(value_name = "DIR")]
-    a: PathBuf,
-    /// Data directory of another node
-    #[arg(value_name = "DIR")]
-    b: PathBuf,
-    /// Compare only the partition with this id. Can be repeated
-    #[arg(long = "partition", value_name = "PARTITION", value_parser = crate::flag::partition)]
-    partitions: Vec<u64>,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::Dump(args) => dump::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::Repair(args) => repair::run(&args),
-        Command::Diff(args) => diff::run(&args),
     }
 }
 

@@ -78,7 +78,7 @@ fn config_check_accepts_valid_config_with_warnings() {
 fn invalid_config_exits_2_and_lists_every_error() {
     // The segment size is too small (line 11 of the file), and `sync` is misspelled (line 12).
     let file = ConfigFile::new(&format!("{VALID_CONFIG}[wal]\nsegment_size = \"1MiB\"\nsinc = \"auto\"\n"));
-    for command in [["config", "check"], ["config", "show"], ["config", "explain"]] {
+    for command in [["config", "check"], ["config", "show"]] {
         let (code, stdout, stderr) = tidelog(&[command[0], command[1], file.path_str()]);
         assert_eq!((code, stdout.as_str()), (2, ""));
         assert!(stderr.starts_with("error: 2 errors in the configuration"), "{stderr}");
@@ -153,17 +153,17 @@ fn config_init_writes_valid_config_and_overwrites_only_with_force() {
 }
 
 #[test]
-fn config_explain_describes_keys() {
+fn config_show_explains_keys() {
     let file = ConfigFile::new(VALID_CONFIG);
-    let (code, stdout, _) = tidelog(&["config", "explain", file.path_str(), "wal.sync"]);
+    let (code, stdout, _) = tidelog(&["config", "show", file.path_str(), "wal.sync"]);
     assert_eq!(code, 0);
     assert!(stdout.starts_with("wal.sync = \"auto\"\n") && stdout.contains("origin   default"), "{stdout}");
-    let (_, stdout, _) = tidelog(&["config", "explain", file.path_str(), "node.shards", "--output", "json"]);
+    let (_, stdout, _) = tidelog(&["config", "show", file.path_str(), "node.shards", "--output", "json"]);
     let response: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
     assert!(response["effect"].as_str().is_some_and(|text| text.contains("its own thread")), "{stdout}");
-    let (_, stdout, _) = tidelog(&["config", "explain", file.path_str(), "--output", "json"]);
+    let (_, stdout, _) = tidelog(&["config", "show", file.path_str(), "wal", "--output", "json"]);
     assert!(stdout.lines().all(|line| serde_json::from_str::<serde_json::Value>(line).is_ok()));
-    let (code, _, stderr) = tidelog(&["config", "explain", file.path_str(), "wal.magic"]);
+    let (code, _, stderr) = tidelog(&["config", "show", file.path_str(), "wal.magic"]);
     assert_eq!(code, 2);
     assert!(stderr.contains("wal.magic"), "{stderr}");
 }
@@ -194,7 +194,7 @@ fn usage_errors_exit_2_with_hint() {
         ("wal verify ''", "a value is required for '<DIR>"),
         ("wal dump ''", "a value is required for '<DIR>"),
         ("wal repair ''", "a value is required for '<DIR>"),
-        ("wal diff a ''", "a value is required for '<DIR>"),
+        ("wal verify a ''", "a value is required for '<DIR>"),
     ] {
         let args = Vec::from_iter(line.split_whitespace().map(|word| word.trim_matches('\'')));
         let (code, stdout, stderr) = tidelog(&args);

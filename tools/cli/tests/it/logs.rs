@@ -189,7 +189,7 @@ fn log_lifecycle_from_create_to_delete() {
     ] {
         assert!(dump.contains(part), "{part}: {dump}");
     }
-    assert_eq!(tidelog(&["wal", "diff", data_dir, cluster.paths(leader).data_str()]).code, 0);
+    assert_eq!(tidelog(&["wal", "verify", "--compare", data_dir, cluster.paths(leader).data_str()]).code, 0);
 }
 
 #[test]
@@ -302,18 +302,18 @@ fn admin_commands_accept_partition_by_log_name() {
     let is_wide_partition_1 =
         |line: &Value| line["partition"] == partition_id && line["log"] == "wide" && line["number"] == 1;
     for line in [
-        "partition members wide/1",
+        "partition list wide/1",
         "partition explain wide/1",
         "recover plan wide/1",
-        &format!("partition members {partition_id}"),
+        &format!("partition list {partition_id}"),
     ] {
         let lines = run_ok(&cluster, line);
         assert!(lines.len() == 1 && is_wide_partition_1(&lines[0]), "{line}: {lines:?}");
     }
     assert_eq!(
-        run_ok(&cluster, "partition members").len(),
-        6,
-        "one partition of default, two of each new log, and the core"
+        run_ok(&cluster, "partition list").len(),
+        5,
+        "one partition of default, and two of each new log"
     );
     assert_eq!(u64_fields(&run_ok(&cluster, "partition list wide"), "number"), [0, 1]);
     assert_eq!(
@@ -328,7 +328,7 @@ fn admin_commands_accept_partition_by_log_name() {
 
     // Draining a node moves its replicas away. The only replica of a partition can move, but three replicas on three
     // nodes cannot.
-    let node = run_ok(&cluster, "partition members solo/0")[0]["leader"].clone();
+    let node = run_ok(&cluster, "partition list solo/0")[0]["leader"].clone();
     cluster.append_acked("kept\n", &["solo"]);
     let drained = run_ok(&cluster, &format!("node drain {node}")).remove(0);
     assert_eq!(

@@ -106,7 +106,7 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
         "allowed principal=\"client admin\" from=127.",
         "rejected principal=\"client shop\" from=127.",
     ]);
-    assert_output(&run_as("shop", "partition members"), 1, "missing permission observe");
+    assert_output(&run_as("shop", "partition list"), 1, "missing permission observe");
     assert_output(&run_as("admin", "acl grant shop observe --wait 60s"), 0, "has observe");
     assert_output(&run_as("shop", "cluster accept-time"), 1, "missing permission admin");
     // A debug bundle has the metrics for both clients, but the node's log only for the admin.

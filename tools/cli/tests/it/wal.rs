@@ -15,6 +15,8 @@ use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
+use tidelog_net::reads::Target;
+use tidelog_net::{Client, ClientOptions, ClientRequest};
 use tidelog_types::{
     EntryMeta, Generation, Incarnation, Index, NodeId, Offset, PartitionId, Position, RecordHeader,
     RecordKind, ShardId, Ticket,
@@ -427,8 +429,13 @@ fn verify_only_notes_corrupt_header_copy_and_footer() {
 
 fn diff(a_dir: &Path, b_dir: &Path) -> (i32, Value) {
     let (code, stdout, stderr) =
-        tidelog(&["wal", "diff", path_str(a_dir), path_str(b_dir), "--output", "json"]);
-    (code, serde_json::from_str(&stdout).unwrap_or_else(|e| panic!("{e}: {stdout} {stderr}")))
+        tidelog(&["wal", "verify", "--compare", path_str(a_dir), path_str(b_dir), "--output", "json"]);
+    // The comparison follows the results of the two directories.
+    (
+        code,
+        serde_json::from_str(stdout.lines().last().unwrap_or_default())
+            .unwrap_or_else(|e| panic!("{e}: {stdout} {stderr}")),
+    )
 }
 
 /// Creates two WALs with the same first two entries.
@@ -464,10 +471,10 @@ fn diff_treats_prefix_as_same_log() {
     );
     assert_eq!(report["partitions"][1]["outcome"], "one_sided");
     let (code, text, _) =
-        tidelog(&["wal", "diff", path_str(a_dir.path()), path_str(b_dir.path()), "--partition", "0"]);
+        tidelog(&["wal", "verify", "--compare", path_str(a_dir.path()), path_str(b_dir.path())]);
     assert_eq!(code, 0);
     assert!(text.contains("offsets 0..3") && text.contains("offsets 0..2"), "{text}");
-    assert!(text.contains("1 past the end of the other log") && !text.contains("partition 1"), "{text}");
+    assert!(text.contains("1 past the end of the other log"), "{text}");
     drop((a_writer, b_writer));
 }
 
@@ -752,7 +759,9 @@ fn verify_validates_every_file_read_at_startup() {
     // Give the consistent core, the Raft group that stores the cluster's metadata, a snapshot that the node depends on.
     // `low_water` is the first index that the node still stores.
     cluster.run_ok(&["kv", "put", "key", &"x".repeat(20_000)]);
-    cluster.run_ok(&["snapshot", "take", "core"]);
+    let client = Client::connect(ClientOptions::new(vec![first_address])).expect("a client");
+    let snapshot = ClientRequest::snapshot(PartitionId::CORE, Target::Node(NodeId(1)));
+    client.request(snapshot.within(std::time::Duration::from_secs(60))).wait().expect("a snapshot");
     crate::clock::wait_for("the snapshot to replace the log", || {
         let core = cluster.partition_status(1, PartitionId::CORE.get())?;
         (core["low_water"].as_u64() > Some(1)).then_some(())

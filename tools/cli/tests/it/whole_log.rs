@@ -102,17 +102,18 @@ fn cursor_and_partition_commands_take_the_log_as_an_argument() {
     assert_eq!(field("cursor list orders", "name"), r#""audit" "billing""#);
     assert_eq!(field("cursor list", "name"), r#""plain""#);
 
-    assert_eq!(field("partition members orders", "number"), "0 1 2");
-    let id = field("partition members orders/1", "partition");
+    assert_eq!(field("partition list orders", "number"), "0 1 2");
+    let id = field("partition list orders/1", "partition");
     for line in [
         "partition list orders/1",
         "partition explain orders/1",
         "partition transfer-leader orders/1 --dry-run",
-        &format!("partition members {id}"),
+        &format!("partition list {id}"),
     ] {
         assert_eq!(field(line, "partition"), id, "{line}");
     }
-    run_text(&cluster, "partition cancel orders").assert_failure(2, &["needs one partition", "orders/0"]);
+    run_text(&cluster, "partition move orders --cancel")
+        .assert_failure(2, &["needs one partition", "orders/0"]);
 }
 
 #[test]

@@ -247,6 +247,17 @@ impl Cluster {
         status["partitions"].as_array()?.iter().find(|replica| replica["partition"] == partition).cloned()
     }
 
+    /// Returns the members of a partition as its leader reports them, or `None` if no reachable node leads it.
+    pub(crate) fn membership(&self, partition: u64) -> Option<Value> {
+        let nodes = self.command(&["status"]).json();
+        let replicas = nodes.iter().filter_map(|node| node["partitions"].as_array()).flatten();
+        let leaders =
+            replicas.filter(|replica| replica["partition"] == partition && replica["role"] == "leader");
+        let leader = leaders.max_by_key(|replica| replica["generation"].as_u64())?;
+        let fields = ["partition", "log", "number", "configuration", "leader", "voters", "learners"];
+        Some(Value::from_iter(fields.map(|name| (name, leader[name].clone()))))
+    }
+
     /// Waits until the running nodes agree on a partition's leader, which must be running and must have committed in
     /// its generation. Returns the leader's id.
     pub(crate) fn wait_leader(&self, partition: u64) -> u64 {

@@ -117,6 +117,42 @@ fn sweep_saves_one_report_per_rate() {
 }
 
 #[test]
+fn report_merges_runs_with_the_same_start_time() {
+    let cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let [first, second, merged] =
+        ["1.json", "2.json", "all.json"].map(|name| dir.path().join(name).display().to_string());
+    let start_at = format!("@{}", tidelog_runner::clock::wall().as_millis() + 5000);
+    cluster.command(&[
+        "bench",
+        "append",
+        "--rate",
+        "100",
+        "--seconds",
+        "1",
+        "--start-at",
+        &start_at,
+        "--save",
+        &first,
+    ]);
+    tidelog(&["bench", "report", &first, &first, "--save", &merged]).assert_failure(1, &["cannot merge"]);
+
+    // A copy with another log stands for a second generator. A busy host must not make either of them late.
+    let mut results = tidelog_runner::Results::load(Path::new(&first)).expect("a result file");
+    for file in [&first, &second] {
+        let generator = results.reports[0].generator.as_mut().expect("the data of a generator");
+        generator.first_partition += 1;
+        generator.late_ms = Default::default();
+        generator.clock_behind_ms = Default::default();
+        results.save(Path::new(file)).expect("a result file");
+    }
+    tidelog(&["bench", "report", &first, &second, "--save", &merged]).assert_success();
+    let merged_reports = tidelog_runner::Results::load(Path::new(&merged)).expect("a result file").reports;
+    let expected_due = results.reports[0].due.map(|due| 2 * due);
+    assert_eq!(Vec::from_iter(merged_reports.iter().map(|report| report.due)), [expected_due]);
+}
+
+#[test]
 fn interrupted_bench_leaves_no_nodes_or_files() {
     for nodes in [&[][..], &["--nodes", "3"]] {
         let dir = tempfile::tempdir().expect("a temporary directory");

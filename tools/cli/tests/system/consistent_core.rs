@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use tidelog_net::{Client, ClientOptions};
 
 /// Returns the membership of the consistent core.
-fn core_membership(cluster: &Cluster) -> Vec<Value> {
-    cluster.run_ok(&["partition", "members", "core"])
+fn core_membership(cluster: &Cluster) -> Value {
+    wait_for("a leader of the core", || cluster.membership(tidelog_types::PartitionId::CORE.get()))
 }
 
 /// Waits until no partition is moving, and returns the number of replicas on each node.
@@ -66,7 +66,7 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     wait_for("a balanced cluster", || {
         (settled_replica_counts(&cluster) == [(1, 6), (2, 6), (3, 6), (4, 6)].into()).then_some(())
     });
-    let core_configuration = |cluster: &Cluster| core_membership(cluster)[0]["configuration"].clone();
+    let core_configuration = |cluster: &Cluster| core_membership(cluster)["configuration"].clone();
     let configuration_before = core_configuration(&cluster);
     for node in ["1", "2", "3", "4"] {
         // Adding an existing member changes nothing, even if it is the core's leader.
@@ -144,7 +144,7 @@ fn operators_control_zones_balancing_and_moves() {
     cluster.start_all();
     // Every node has a replica of the core, but only three of the four vote.
     wait_for("four members of the core", || {
-        let core = cluster.command(&["partition", "members", "core"]).json().pop()?;
+        let core = core_membership(&cluster);
         (core["voters"].as_array()?.len() == 3 && core["learners"].as_array()?.len() == 1).then_some(())
     });
     assert_eq!(settled_replica_counts(&cluster).values().sum::<usize>(), 12);
@@ -156,11 +156,12 @@ fn operators_control_zones_balancing_and_moves() {
     wait_for("replicas in three zones", || {
         cluster.run_ok(&["partition", "list"]).iter().all(spans_three_zones).then_some(())
     });
-    cluster.run_ok(&["partition", "balance", "on"]);
-    cluster.run_ok(&["partition", "balance", "off"]);
+    cluster.run_ok(&["cluster", "set", "--balancing", "on"]);
+    cluster.run_ok(&["cluster", "set", "--balancing", "off"]);
     wait_for("the last moves to end", || {
-        let output = tidelog(&["partition", "cancel", "0", "--cluster", &cluster.cluster_addresses()])
-            .assert_success();
+        let output =
+            tidelog(&["partition", "move", "0", "--cancel", "--cluster", &cluster.cluster_addresses()])
+                .assert_success();
         output.stdout.contains("partition 0 is not moving").then_some(())
     });
     // An operator moves a replica by hand while automatic balancing is off.
@@ -219,7 +220,7 @@ fn stale_replica_is_deleted_after_all_known_members_left() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 6, ..ClusterSpec::default() });
     cluster.start_all();
     cluster.append_acked("first\n", &[]);
-    cluster.run_ok(&["partition", "balance", "off"]);
+    cluster.run_ok(&["cluster", "set", "--balancing", "off"]);
     let old_members: Vec<u64> = settled_replica_counts(&cluster).into_keys().collect();
     let new_members: Vec<u64> = cluster.nodes().filter(|node| !old_members.contains(node)).collect();
     let move_replica = |cluster: &Cluster, from: u64, to: u64| {

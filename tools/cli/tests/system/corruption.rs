@@ -455,7 +455,7 @@ fn garbage_past_end_of_wal_is_ignored() {
     cluster.verify(1).assert_success();
 }
 
-/// Runs `wal verify` and `wal diff` on the directories of nodes that are writing. A growing tail is not corruption, and
+/// Runs `wal verify`, also with `--compare`, on the directories of nodes that are writing. A growing tail is not corruption, and
 /// replicas that are a few records apart do not contradict each other.
 #[test]
 fn verify_and_diff_succeed_under_load() {
@@ -474,17 +474,17 @@ fn verify_and_diff_succeed_under_load() {
         );
         // Up to four appends in flight may share one WAL record.
         assert!(verify_output.json()[0]["records"].as_u64() > Some(200 / 4), "{verify_output:?}");
-        let diff = tidelog(&["wal", "diff", dir_a, dir_b, "--output", "json"]);
+        let diff = tidelog(&["wal", "verify", "--compare", dir_a, dir_b, "--output", "json"]);
         assert_eq!(diff.code, 0, "round {round}: {diff:?}");
-        assert!(diff.json()[0]["partitions"][0]["same_entries"].as_u64() > Some(0), "{diff:?}");
+        assert!(diff.json()[2]["partitions"][0]["same_entries"].as_u64() > Some(0), "{diff:?}");
         load.wait_acked(1);
     }
     let history = load.finish();
     assert!(check_all_logs(&cluster, &history) >= 200 + ROUNDS);
     cluster.stop();
     for (i, dir) in dirs.iter().enumerate() {
-        let diff = tidelog(&["wal", "diff", dir, &dirs[(i + 1) % dirs.len()]]);
-        assert!(diff.code == 0 && diff.stdout.starts_with("same"), "{diff:?}");
+        let diff = tidelog(&["wal", "verify", "--compare", dir, &dirs[(i + 1) % dirs.len()]]);
+        assert!(diff.code == 0 && diff.stdout.contains("\nsame: "), "{diff:?}");
         assert_eq!(tidelog(&["wal", "verify", dir]).code, 0);
     }
 }

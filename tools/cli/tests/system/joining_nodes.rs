@@ -59,7 +59,7 @@ fn wiped_node_rejoins_under_its_old_id() {
     });
     cluster.node(3).wait_ready();
     for partition in [0, 1] {
-        let membership = last_line(&cluster, &["partition", "members", &partition.to_string()]);
+        let membership = wait_for("a leader", || cluster.membership(partition));
         assert_eq!(
             (&membership["voters"], &membership["learners"]),
             (&json!([1, 2, 3]), &json!([])),
@@ -170,7 +170,7 @@ fn failed_join_reports_its_reason() {
 
     cluster.append_acked("here\n", &[]);
     assert_eq!(
-        last_line(&cluster, &["partition", "members"])["configuration"],
+        wait_for("a leader", || cluster.membership(tidelog_types::PartitionId::CORE.get()))["configuration"],
         0,
         "the membership must be unchanged"
     );

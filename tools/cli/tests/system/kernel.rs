@@ -90,7 +90,13 @@ fn leader_disk_failure_causes_failover_without_loss() {
     assert!(check_all_logs(&cluster, &history) >= 900);
     cluster.stop();
     for node in [1, 2] {
-        let diff = tidelog(&["wal", "diff", cluster.paths(node).data_str(), cluster.paths(3).data_str()]);
+        let diff = tidelog(&[
+            "wal",
+            "verify",
+            "--compare",
+            cluster.paths(node).data_str(),
+            cluster.paths(3).data_str(),
+        ]);
         assert_eq!(diff.code, 0, "node {node}: {diff:?}");
     }
 }

@@ -120,8 +120,7 @@ fn new_replica_joins_after_log_prefix_was_removed() {
         ..ClusterSpec::default()
     });
     cluster.start_all();
-    let list_members = ["partition", "members", "0"];
-    let membership = wait_for("a leader", || cluster.command(&list_members).json().into_iter().next());
+    let membership = wait_for("a leader", || cluster.membership(0));
     let voters: Vec<u64> =
         membership["voters"].as_array().expect("a list").iter().filter_map(Value::as_u64).collect();
     let new_node = cluster.nodes().find(|node| !voters.contains(node)).expect("four nodes, three replicas");

@@ -53,10 +53,8 @@ fn leases_are_granted_renewed_listed_and_revoked() {
     let lease_id = first_lease["lease"].to_string();
     assert_eq!(append_with_fence(&cluster, &first_lease["fence"]).code, 0);
     cluster.run_ok(&["kv", "put", "printers/a", "ready", "--lease", &lease_id]);
-    assert_eq!(
-        cluster.run_ok(&["lease", "renew", &lease_id]),
-        [json!({ "lease": first_lease["lease"], "renewed": true })]
-    );
+    let renewal = cluster.run_ok(&["lease", "grant", "printer", "--ttl", "1h", "--holder", "a"]);
+    assert_eq!(renewal[0]["lease"], first_lease["lease"]);
     let expected_listing = json!({ "lease": first_lease["lease"], "resource": "printer", "holder": "a", "ttl_ms": 3_600_000, "keys": 1 });
     assert_eq!(cluster.run_ok(&["lease", "list"]), [expected_listing]);
 
@@ -65,11 +63,9 @@ fn leases_are_granted_renewed_listed_and_revoked() {
         client(&cluster).consistent_core().grant("printer", "a", Duration::from_secs(1)).wait();
     shorter_grant.expect("a response").expect("the current holder is granted the lease again");
     let second_lease = cluster.run_ok(&[&grant[..], &["--wait"]].concat()).remove(0);
-    let renewal = cluster.command(&["lease", "renew", &lease_id]);
-    assert_eq!(
-        (renewal.code, renewal.json()),
-        (1, vec![json!({ "lease": first_lease["lease"], "renewed": false })])
-    );
+    cluster
+        .command(&["lease", "grant", "printer", "--ttl", "1h", "--holder", "a"])
+        .assert_failure(1, &["held by"]);
     assert_eq!(append_with_fence(&cluster, &second_lease["fence"]).code, 0);
     let stale_append = append_with_fence(&cluster, &first_lease["fence"]);
     assert!(
@@ -99,7 +95,8 @@ fn lease_run_passes_fence_and_propagates_exit_code() {
         tidelog(&[&["lease", "run", "job", "--ttl", "1h", "--cluster", &contact, "--"], command].concat())
     };
     run(&["/nonexistent"]).assert_failure(1, &["cannot run /nonexistent"]);
-    let script = "$0 lease renew $TIDELOG_TOKEN && echo a | $0 append --fence $TIDELOG_FENCE && exit 7";
+    let script =
+        "$0 lease list | grep -q ^$TIDELOG_TOKEN: && echo a | $0 append --fence $TIDELOG_FENCE && exit 7";
     assert_eq!(run(&["sh", "-c", script, TIDELOG_BIN]).code, 7);
     run(&[TIDELOG_BIN, "lease", "run", "job", "--", "true"]).assert_failure(1, &["is held by"]);
     assert!(cluster.run_ok(&["lease", "list"]).is_empty());
@@ -132,20 +129,8 @@ fn lease_run_kills_command_before_lease_becomes_free() {
         assert!(is_alive());
         (run, is_alive)
     };
-    // This run and the renewer below keep their leases until the cluster is killed at the end.
+    // This run keeps its lease until the cluster is killed at the end.
     let (disconnected_run, is_alive) = start("cut-off", "");
-    let lease = cluster.run_ok(&["lease", "grant", "kept", "--ttl", "5s"])[0]["lease"].to_string();
-    let mut renewer = BackgroundCommand::start(&[
-        "lease",
-        "renew",
-        &lease,
-        "--follow",
-        "--cluster",
-        &contact,
-        "-o",
-        "json",
-    ]);
-    assert_eq!(renewer.next_line()["renewed"], true);
     // These two runs stop renewing. Each resource is named after the signal that its `lease run` process receives.
     let killed = start("SIGKILL", "");
     killed.0.signal(Signal::SIGKILL);
@@ -158,11 +143,11 @@ fn lease_run_kills_command_before_lease_becomes_free() {
         assert!(!is_alive(), "after {signal}");
     }
     assert!(
-        is_alive() && cluster.run_ok(&["lease", "list"]).len() == 2,
-        "the first two leases must have been renewed in the meantime"
+        is_alive() && cluster.run_ok(&["lease", "list"]).len() == 1,
+        "the first lease must have been renewed in the meantime"
     );
     cluster.kill_all();
-    assert_eq!((disconnected_run.wait_exit(), renewer.wait_exit()), (Some(1), Some(1)));
+    assert_eq!(disconnected_run.wait_exit(), Some(1));
     wait_for("the command to exit", || (!is_alive()).then_some(()));
 }
 

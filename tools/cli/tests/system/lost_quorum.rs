@@ -16,7 +16,9 @@ use serde_json::{Value, json};
 
 /// Turns balancing off, so that the consistent core moves no partition from now on.
 fn stop_balancing(cluster: &Cluster) {
-    wait_for("the core", || (cluster.command(&["partition", "balance", "off"]).code == 0).then_some(()));
+    wait_for("the core", || {
+        (cluster.command(&["cluster", "set", "--balancing", "off"]).code == 0).then_some(())
+    });
 }
 
 /// Reads all records of a partition as text.
@@ -132,7 +134,7 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
         cluster.command(&["node", "replace", &id]).assert_success();
         cluster.node(node).wait_ready();
     }
-    cluster.run_ok(&["partition", "balance", "on"]);
+    cluster.run_ok(&["cluster", "set", "--balancing", "on"]);
     wait_for("three voters in each partition", || {
         let is_fully_replicated =
             |line: &Value| line["voters"].as_array().map(Vec::len) == Some(3) && line["moves"].is_null();
@@ -158,12 +160,10 @@ fn partition_without_replicas_does_not_block_node_replacement() {
         ..ClusterSpec::default()
     });
     cluster.start_all();
-    let members = wait_for("leaders", || {
-        Some(cluster.command(&["partition", "members"])).filter(|output| output.code == 0)
-    })
-    .json();
+    cluster.wait_serving();
+    let members = wait_for("a leader", || cluster.membership(0));
     // Destroy both replicas of the first partition.
-    let lost_nodes = [0, 1].map(|i| members[0]["voters"][i].as_u64().expect("a node"));
+    let lost_nodes = [0, 1].map(|i| members["voters"][i].as_u64().expect("a node"));
     for node in lost_nodes {
         cluster.wipe(node);
     }

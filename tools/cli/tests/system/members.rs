@@ -20,10 +20,7 @@ fn start() -> (Cluster, Value) {
 
 /// Waits for a leader, and returns the members that it reports.
 fn membership(cluster: &Cluster) -> Value {
-    wait_for("a leader", || {
-        let output = command(&cluster.cluster_addresses(), &["partition", "members", "0"]);
-        output.json().into_iter().next()
-    })
+    wait_for("a leader", || cluster.membership(0))
 }
 
 /// Runs a client command against the addresses in `contact`, with JSON output.
@@ -128,7 +125,7 @@ fn single_peer_cannot_make_node_delete_its_replica() {
     let (remaining_node, offline_node) = (old_voters[0], old_voters[2]);
     // Otherwise the consistent core (the Raft group that manages the placement of replicas) would re-replicate the
     // partition.
-    assert_eq!(command(&contact, &["partition", "balance", "off"]).code, 0);
+    assert_eq!(command(&contact, &["cluster", "set", "--balancing", "off"]).code, 0);
     let indexes = cluster.append_acked("one\ntwo\n", &[]);
     cluster.wait_confirmed(offline_node, 0, indexes[1]);
     let forget = |node: u64| command(&contact, &["partition", "forget", "0", &node.to_string()]);

@@ -114,7 +114,7 @@ const PARTITIONS: u64 = 12;
 fn cluster_after_power_loss() -> Cluster {
     let mut cluster = Cluster::start(&ClusterSpec { partitions: PARTITIONS, ..ClusterSpec::default() });
     cluster.append_acked("before\n", &["--partition", "0"]);
-    cluster.run_ok(&["partition", "balance", "off"]);
+    cluster.run_ok(&["cluster", "set", "--balancing", "off"]);
     wait_for("equal logs", || {
         let log_ends = |node| {
             let end = |replica: &Value| {
@@ -200,7 +200,7 @@ fn node_replacement_continues_after_power_loss_recovery() {
     let plan = wait_recovery_plan(&cluster);
     cluster.run_ok(&["recover", "apply", "--lost", "3", "--plan", plan[0]["plan"].as_str().unwrap()]);
     cluster.run_ok(&["node", "add", "3", "--address", &cluster.address(3).to_string()]);
-    cluster.run_ok(&["partition", "balance", "on"]);
+    cluster.run_ok(&["cluster", "set", "--balancing", "on"]);
     assert_recovered(&cluster);
     cluster.stop();
 }

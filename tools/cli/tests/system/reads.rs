@@ -69,12 +69,12 @@ fn tail_of_one_node_waits_while_it_has_no_replica() {
     cluster.spawn_joining(3);
     // At first, the node must serve without a replica of partition 0. For `reconfigure`, `--expect` is the id of the
     // Raft configuration to replace, and the initial configuration has the id 0.
-    run(&["partition", "balance", "off"]);
+    run(&["cluster", "set", "--balancing", "off"]);
     run(&["partition", "reconfigure", "0", "--expect", "0", "--voters", "1,2", "--force"]);
     run(&["node", "replace", "3"]);
     cluster.node(3).wait_ready();
     let second_index = cluster.append_acked("after\n", &[])[0];
-    run(&["partition", "balance", "on"]);
+    run(&["cluster", "set", "--balancing", "on"]);
     assert_eq!(tail.next_line()["index"], second_index);
     assert_eq!(tail.stop_reading(), Some(0));
     cluster.stop();

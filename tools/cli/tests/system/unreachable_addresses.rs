@@ -62,23 +62,6 @@ fn large_append_without_quorum_fails_in_bounded_time() {
     assert!(last_error.contains("not sent, because the cluster has not responded"), "{last_error}");
 }
 
-/// Regression: the command waited for ten minutes without any output.
-#[test]
-fn snapshot_take_reports_unreachable_node_and_times_out() {
-    let address = free_address().to_string();
-    // The command fails earlier if it can reach no node at all.
-    let cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let addresses = format!("{address},{}", cluster.address(1));
-    let output = tidelog(&["snapshot", "take", "--cluster", &addresses, "--timeout", "7s"]);
-    assert_eq!(output.code, 1, "{output:?}");
-    for part in ["waiting for a snapshot of partition 0", &format!("{address} cannot be reached")] {
-        assert!(output.stderr.contains(part), "{part:?} is not in {output:?}");
-    }
-    for part in [&address, "no snapshot was taken: no response within 7 s (--timeout)"] {
-        assert!(output.stdout.contains(part), "{part:?} is not in {output:?}");
-    }
-}
-
 /// Regression: the command looked up the log by its name with the client's default timeout of 5 s, and ignored
 /// `--timeout`.
 #[test]

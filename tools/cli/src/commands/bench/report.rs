@@ -161,30 +161,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_runs_with_the_same_start_time_are_merged() {
-        let run = |start_at_ms, first_partition| {
-            let seconds = tidelog_runner::seconds::PerSecondRecorder::default().finish(1);
-            let generator = tidelog_runner::merge::GeneratorData {
-                start_at_ms,
-                first_partition,
-                seconds,
-                ..Default::default()
-            };
-            Report { generator: Some(generator), ..Report::default() }
-        };
-        let mut files = [
-            (Path::new("a"), vec![run(1000, 1), Report::default()]),
-            (Path::new("b"), vec![run(1000, 2), run(2000, 3)]),
-        ];
-        let merged_reports = take_and_merge_simultaneous_runs(&mut files).unwrap();
-        assert_eq!(
-            Vec::from_iter(merged_reports.iter().map(|report| &report.shape.parameters["generators"])),
-            ["2"]
-        );
-        assert_eq!(files.map(|(_, reports)| reports.len()), [1, 1]);
-    }
-
-    #[test]
     fn duplicate_subject_is_qualified_with_file_name() {
         // Takes the path and the only subject of each file, and returns the subjects' names on the page.
         let names = |files: [(&'static str, &str); 3]| {

@@ -3,30 +3,58 @@
 //! nodes ("healing"), and the disk watermarks: the usage percentages that limit the placement of replicas.
 
 use crate::commands::ClusterArgs;
+use crate::commands::member::{MembersClient, forecast};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::OutputArgs;
 use std::time::Duration;
 use tidelog::config::unit::format_duration;
-use tidelog_metadata::{ClusterSettings, DiskWatermark};
+use tidelog_metadata::{ClusterSettings, Command, DiskWatermark};
 
 pub(super) const EXAMPLES: &str = "Examples:
   tidelog cluster set --cluster 127.0.0.1:7101
-  tidelog cluster set --rereplicate-after 15min --disk-high 85 --cluster 127.0.0.1:7101
+  tidelog cluster set --rereplicate-after 15min --disk-high 85 --balancing on --cluster 127.0.0.1:7101
+  tidelog cluster set --balancing off --cluster 127.0.0.1:7101
 
 The command changes the settings that you give, and then prints the current values. The second example shows the \
 defaults. These settings apply to the whole cluster and take effect without a restart. The settings of a single node \
-are in its configuration file (see `tidelog config`).";
+are in its configuration file (see `tidelog config`).
+
+While balancing is off, replicas move automatically only when a node is drained, removed or replaced. New nodes get \
+no replicas, and missing replicas are not re-created, so you must add them yourself with \
+`tidelog partition reconfigure`.";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+enum Balancing {
+    /// Move replicas automatically to balance the load
+    On,
+    /// Move replicas only off nodes that are drained, removed or replaced
+    Off,
+}
+
+#[derive(serde::Serialize)]
+struct SettingsLine {
+    #[serde(flatten)]
+    settings: ClusterSettings,
+    balancing: bool,
+}
 
 #[derive(clap::Args, Debug)]
+#[command(group = clap::ArgGroup::new("placement").multiple(true))]
 pub(crate) struct Args {
     /// How long a node may be offline before its replicas are re-replicated to other nodes: 15s to 7d, or 0s for never
-    #[arg(long = "rereplicate-after", value_name = "DURATION", value_parser = flag::duration)]
+    #[arg(long = "rereplicate-after", value_name = "DURATION", value_parser = flag::duration, group = "placement")]
     heal_after: Option<Duration>,
     /// Disk usage above which replicas are moved off a disk: 30 to 100 percent. Re-replication fills a disk to 5
     /// percentage points below this value, and balancing to 15 points below
-    #[arg(long, value_name = "PERCENT")]
+    #[arg(long, value_name = "PERCENT", group = "placement")]
     disk_high: Option<u8>,
+    /// Whether the cluster balances the replicas over its nodes
+    #[arg(long, value_enum, value_name = "SWITCH")]
+    balancing: Option<Balancing>,
+    /// With --balancing alone: show which partitions would move, and change nothing
+    #[arg(long, requires = "balancing", conflicts_with = "placement")]
+    dry_run: bool,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -45,7 +73,19 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         disk_high_percent: args.disk_high.unwrap_or(defaults.disk_high_percent),
     };
     requested.check().map_err(Failure::usage)?;
-    let core = args.cluster.connect()?.consistent_core();
+    let cluster = MembersClient::connect(&args.cluster)?;
+    let should_balance = args.balancing.map(|balancing| balancing == Balancing::On);
+    if args.dry_run {
+        return forecast::print_dry_run(
+            &cluster,
+            &args.output,
+            should_balance.map(|is_on| Command::Freeze(!is_on)),
+        );
+    }
+    let core = cluster.client.consistent_core();
+    if let Some(is_on) = should_balance {
+        core.set_balancing(is_on).wait().map_err(Failure::failed)?;
+    }
     if args.heal_after.is_some() || args.disk_high.is_some() {
         core.update_settings(args.heal_after, args.disk_high).wait().map_err(Failure::failed)?;
     }
@@ -67,6 +107,12 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         "{high_percent}: above this usage, replicas move off a disk until it is at {relieved_percent}%. Balancing \
          fills a disk to {balance_percent}%, re-replication and drains to {repair_percent}%"
     );
-    args.output.print(&settings, format!("rereplicate-after {rereplication}\ndisk-high {disks}"))?;
+    let balancing = core.is_balancing().wait().map_err(Failure::failed)?;
+    let moves = match balancing {
+        true => "on: partitions move to balance the load",
+        false => "off: partitions move only off drained nodes",
+    };
+    let text = format!("rereplicate-after {rereplication}\ndisk-high {disks}\nbalancing {moves}");
+    args.output.print(&SettingsLine { settings, balancing }, text)?;
     Ok(Exit::Success)
 }

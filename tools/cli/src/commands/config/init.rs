@@ -80,7 +80,7 @@ pub(crate) struct Args {
     /// Allow several data directories on the same drive, for testing
     #[arg(long, requires = "host", help_heading = "Advanced")]
     shared_drive: bool,
-    /// Profiles (sets of tuning settings) to apply, separated by commas: names from `tidelog config reference`, or
+    /// Profiles (sets of tuning settings) to apply, separated by commas: built-in names such as nvme, or
     /// profile files. If a profile sets node.shards, a node gets at most that many cores
     #[arg(long, value_name = "PROFILE,...", value_delimiter = ',')]
     profile: Vec<String>,

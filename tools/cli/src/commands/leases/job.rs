@@ -18,6 +18,9 @@ use std::time::Duration;
 /// suspended.
 pub(super) const TICK: Duration = Duration::from_millis(20);
 
+/// The name under which this program runs as the guard. Process listings show it.
+const GUARD_NAME: &str = "tidelog-lease-guard";
+
 /// Returns the time since the host booted. This clock is the same for all processes, and includes suspension.
 pub(super) fn now() -> Duration {
     clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux always has CLOCK_BOOTTIME").into()
@@ -38,7 +41,7 @@ impl ChildCommand {
         // The guard runs in its own process group, so that it gets no signals from the terminal. `/proc/self/exe` still
         // works after the executable has been replaced by an upgrade.
         let mut guard = Command::new("/proc/self/exe");
-        guard.arg0("tidelog").args(["lease", "guard"]).process_group(0);
+        guard.arg0(GUARD_NAME).process_group(0);
         let (input, mut pipe) = io::pipe()?;
         let guard = guard.stdin(input).stdout(Stdio::null()).spawn()?;
         send_deadline(&mut pipe, deadline)?;
@@ -84,9 +87,14 @@ fn send_deadline(pipe: &mut PipeWriter, deadline: Duration) -> io::Result<()> {
     pipe.write_all(&(deadline.as_millis() as u64).to_le_bytes())
 }
 
+/// Runs the guard, if this process was started as one.
+pub(crate) fn guard_if_requested() -> Option<Exit> {
+    (std::env::args_os().next()? == GUARD_NAME).then(guard)
+}
+
 /// Runs the guard process. Its stdin carries little-endian `u64`s: the first deadline in milliseconds, the process
 /// group ID, and then each later deadline.
-pub(super) fn guard() -> Exit {
+fn guard() -> Exit {
     let (sender, receiver) = sync_channel(1);
     std::thread::spawn(move || {
         let mut bytes = [0; 8];

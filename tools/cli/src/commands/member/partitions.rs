@@ -46,7 +46,9 @@ const LIST_EXAMPLES: &str = "Examples:
   tidelog partition list default --moving --cluster 127.0.0.1:7101 --output json
 
 The placement comes from the consistent core, the Raft group that stores the cluster's metadata. The core moves \
-replicas automatically when nodes join, leave or are drained. To see the leaders, use `tidelog partition members`.";
+replicas automatically when nodes join, leave or are drained. Voters elect the leader and form the quorum; \
+learners receive the log but do not vote. `tidelog status --partitions` shows the members as each replica sees them, \
+also for the core.";
 const EXPLAIN_EXAMPLES: &str = "Examples:
   tidelog partition explain default/0 --cluster 127.0.0.1:7101
   tidelog partition explain default --key customer-7 --cluster 127.0.0.1:7101
@@ -54,27 +56,16 @@ const EXPLAIN_EXAMPLES: &str = "Examples:
 Shows why the partition is on its current nodes and not on others. For each node, it lists the host, the zone, the \
 number of replicas, the disk usage, whether the node is drained, and its rank in the partition's order of preference \
 (1 is the first choice).";
-const MOVE_EXAMPLES: &str = "Example:
+const MOVE_EXAMPLES: &str = "Examples:
   tidelog partition move default/0 --from 1 --to 4 --wait --cluster 127.0.0.1:7101
+  tidelog partition move default/0 --cancel --cluster 127.0.0.1:7101
 
-In the example, node 4 first copies the partition as a learner (a non-voting replica), and then replaces node 1 as a \
+In the first example, node 4 first copies the partition as a learner (a non-voting replica), and then replaces node 1 as a \
 voter. It needs a fourth node, as in `tidelog dev -n 4`. Without --wait, follow the progress with \
 `tidelog partition list --moving`.
 
-The cluster may later move the partition again to balance the load. To prevent that, run \
-`tidelog partition balance off` first.";
-const CANCEL_EXAMPLES: &str = "Example:
-  tidelog partition cancel default/0 --cluster 127.0.0.1:7101
-
-The partition stays on the nodes that it had before the move. If the reason for the move still applies, the cluster \
-starts it again; prevent that with `tidelog partition balance off` or `tidelog node undrain`.";
-const BALANCE_EXAMPLES: &str = "Examples:
-  tidelog partition balance off --cluster 127.0.0.1:7101
-  tidelog partition balance on --cluster 127.0.0.1:7101
-
-While balancing is off, replicas move automatically only when a node is drained, removed or replaced. New nodes get \
-no replicas, and missing replicas are not re-created, so you must add them yourself with \
-`tidelog partition reconfigure`.";
+The cluster may later move the partition again to balance the load, or start a cancelled move again. To prevent that, run \
+`tidelog cluster set --balancing off` first.";
 const FORGET_EXAMPLES: &str = "Example:
   tidelog partition forget 0 3 --cluster 127.0.0.1:7101
 
@@ -90,40 +81,32 @@ protection, so the state may then be lost permanently. It has no lasting effect 
 machine.";
 
 const RECONFIGURE_EXAMPLES: &str = "Examples:
-  ID=$(tidelog partition members 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
+  ID=$(tidelog partition list 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --dry-run --cluster 127.0.0.1:7101
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --cluster 127.0.0.1:7101
 
 Normally, use `tidelog partition move`. This command is for emergencies: it ignores zones, and works without the \
 consistent core (the Raft group that stores the cluster's metadata).
 
-First read the partition's configuration id with `tidelog partition members`, and pass it as --expect. New voters \
+First read the partition's configuration id with `tidelog partition list --output json`, and pass it as --expect. If \
+that id is out of date, the command fails and prints the current members with their id. New voters \
 join as learners, and are promoted when they have nearly caught up. If the command is interrupted, read the id again \
 and repeat the command.";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Show the nodes of each partition, and the moves in progress
+    /// Show the nodes and the leader of each partition, and moves
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
-    /// Show the voters, learners and leader of each partition
-    #[command(after_help = super::MEMBERS_EXAMPLES)]
-    Members(super::ListArgs),
     /// Transfer the leadership of partitions to another voter
     #[command(after_help = leader::EXAMPLES)]
     TransferLeader(leader::Args),
     /// Explain the placement of a partition
     #[command(after_help = EXPLAIN_EXAMPLES)]
     Explain(ExplainArgs),
-    /// Move a replica from one node to another
+    /// Move a replica to another node, or cancel a move
     #[command(after_help = MOVE_EXAMPLES)]
     Move(MoveArgs),
-    /// Cancel a move that is in progress
-    #[command(after_help = CANCEL_EXAMPLES)]
-    Cancel(PartitionArgs),
-    /// Turn the automatic balancing of partitions on or off
-    #[command(after_help = BALANCE_EXAMPLES)]
-    Balance(BalanceArgs),
     /// Set the voters and learners directly, in an emergency
     #[command(after_help = RECONFIGURE_EXAMPLES)]
     Reconfigure(ReconfigureArgs),
@@ -167,11 +150,14 @@ pub(crate) struct MoveArgs {
     #[command(flatten)]
     scope: ScopeArgs,
     /// Id of the node that has the replica
-    #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    from: u64,
+    #[arg(long, value_name = "NODE", required_unless_present = "cancel", value_parser = clap::value_parser!(u64).range(1..))]
+    from: Option<u64>,
     /// Id of the node to move the replica to
-    #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
-    to: u64,
+    #[arg(long, value_name = "NODE", required_unless_present = "cancel", value_parser = clap::value_parser!(u64).range(1..))]
+    to: Option<u64>,
+    /// Cancel the partition's move that is in progress, whether you or the cluster started it
+    #[arg(long, conflicts_with_all = ["from", "to", "wait"])]
+    cancel: bool,
     /// Wait until the replica has moved, and show the progress
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
@@ -188,43 +174,10 @@ pub(crate) struct MoveArgs {
 
 #[derive(clap::Args, Debug)]
 #[command(mut_arg("scope", one_partition))]
-pub(crate) struct PartitionArgs {
-    #[command(flatten)]
-    scope: ScopeArgs,
-    #[command(flatten)]
-    dry_run_args: DryRunArgs,
-    #[command(flatten)]
-    cluster: ClusterArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(crate) enum Switch {
-    /// Move replicas automatically to balance the load
-    On,
-    /// Move replicas only off nodes that are drained, removed or replaced
-    Off,
-}
-
-#[derive(clap::Args, Debug)]
-pub(crate) struct BalanceArgs {
-    /// Whether to balance automatically
-    #[arg(value_enum)]
-    switch: Switch,
-    #[command(flatten)]
-    dry_run_args: DryRunArgs,
-    #[command(flatten)]
-    cluster: ClusterArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-#[derive(clap::Args, Debug)]
-#[command(mut_arg("scope", one_partition))]
 pub(crate) struct ReconfigureArgs {
     #[command(flatten)]
     scope: ScopeArgs,
-    /// Current configuration id, from `tidelog partition members`. The command fails if the membership has changed
+    /// Current configuration id, from `tidelog partition list`. The command fails if the membership has changed
     /// since
     #[arg(long, value_name = "ID")]
     expect: u64,
@@ -258,9 +211,16 @@ pub(crate) struct ForgetArgs {
 }
 
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("scope", one_partition))]
 pub(crate) struct ForgetStateArgs {
     #[command(flatten)]
-    partition: PartitionArgs,
+    scope: ScopeArgs,
+    #[command(flatten)]
+    dry_run_args: DryRunArgs,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    output: OutputArgs,
     #[command(flatten)]
     yes: YesArgs,
 }
@@ -284,6 +244,8 @@ struct PlacementLine {
     learners: Nodes,
     /// The ID of the partition's membership configuration.
     configuration: u64,
+    /// The node that leads the partition, if one is known and reachable.
+    leader: Option<u64>,
     /// Whether the partition feeds a state machine.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     state_machine: bool,
@@ -336,6 +298,7 @@ impl PlacementLine {
             voters: to_set(&view.members.voters),
             learners: to_set(&view.members.learners),
             configuration: view.members.position.index.get(),
+            leader: None,
             state_machine: view.state_machines.has_state_machine,
             log_only_nodes: to_set(&view.state_machines.log_only_nodes),
             moves,
@@ -361,6 +324,7 @@ impl PlacementLine {
                 moves.reason
             )
         });
+        let leader = self.leader.map_or(String::new(), |node| format!(", led by node {node}"));
         let state = match (self.state_machine, self.log_only_nodes.is_empty()) {
             (false, _) => String::new(),
             (true, true) => "; has a state machine".into(),
@@ -372,7 +336,7 @@ impl PlacementLine {
             }
         };
         format!(
-            "{}: {}{state}{moves}",
+            "{}: {}{leader}{state}{moves}",
             partition_label(self.partition, &self.log, self.number),
             members.text()
         )
@@ -382,12 +346,12 @@ impl PlacementLine {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::List(args) => list(&args),
-        Command::Members(args) => super::list(&args),
         Command::TransferLeader(args) => leader::run(args),
         Command::Explain(args) => explain(&args),
-        Command::Move(args) => move_replica(&args),
-        Command::Cancel(args) => cancel(&args),
-        Command::Balance(args) => balance(&args),
+        Command::Move(args) => match args.from.zip(args.to) {
+            Some((from, to)) => move_replica(&args, from, to),
+            None => cancel(&args),
+        },
         Command::Reconfigure(args) => reconfigure(&args),
         Command::Forget(args) => forget(&args),
         Command::ForgetState(args) => forget_state(&args),
@@ -398,6 +362,13 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 fn fetch_full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
     let full_nodes = cluster.client.consistent_core().full_nodes().wait().map_err(Failure::failed)?;
     Ok(full_nodes.into_iter().map(NodeId::get).collect())
+}
+
+/// Returns the leader of each partition that has a reachable one. The placement is useful without the leaders, so an
+/// error yields an empty map.
+fn fetch_leaders(cluster: &MembersClient<'_>) -> BTreeMap<u64, u64> {
+    let views = cluster.fetch_views(None).unwrap_or_default();
+    views.iter().map(|view| (view.partition, view.leader)).collect()
 }
 
 type LogNames = BTreeMap<LogId, String>;
@@ -424,9 +395,12 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let any_moving = views.iter().any(|view| view.move_request.is_some());
     let full_nodes = if any_moving { fetch_full_nodes(&cluster)? } else { Nodes::new() };
     let copy_work = if any_moving && args.moving { remaining_copy_work(&cluster) } else { BTreeMap::new() };
+    views.retain(|view| !args.moving || view.move_request.is_some());
+    let leaders = if views.is_empty() { BTreeMap::new() } else { fetch_leaders(&cluster) };
     let mut out = Printer::new();
-    for view in views.iter().filter(|view| !args.moving || view.move_request.is_some()) {
+    for view in &views {
         let mut line = PlacementLine::new(view, &logs, &full_nodes);
+        line.leader = leaders.get(&line.partition).copied();
         if let Some((moves, (bytes, eta))) = line.moves.as_mut().zip(copy_work.get(&view.partition)) {
             (moves.remaining_bytes, moves.remaining_ms) =
                 (Some(*bytes), eta.map(|eta| eta.as_millis() as u64));
@@ -492,14 +466,14 @@ fn already_moved_message(view: &PartitionView, from: u64, to: u64) -> Option<Str
     }
 }
 
-fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
+fn move_replica(args: &MoveArgs, from: u64, to: u64) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
-    let (partition, from, to) = (args.scope.id(&cluster.client)?, args.from, args.to);
+    let partition = args.scope.id(&cluster.client)?;
     if let Some(text) =
         fetch_view(&cluster, partition)?.and_then(|view| already_moved_message(&view, from, to))
     {
         return match args.wait {
-            true => watch_move(&cluster, partition, args),
+            true => watch_move(&cluster, partition, from, to, args),
             false => print_done(&args.output, cluster.map_version()?, &text),
         };
     }
@@ -524,7 +498,7 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
         }
     };
     if args.wait {
-        return watch_move(&cluster, partition, args);
+        return watch_move(&cluster, partition, from, to, args);
     }
     print_done(
         &args.output,
@@ -534,8 +508,14 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
 }
 
 /// Waits for a move to finish. Progress is shown as the number of entries that the new replica is missing.
-fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> Result<Exit, Failure> {
-    let (from, to, deadline) = (args.from, args.to, clock::now().after(args.cluster.remaining(args.timeout)));
+fn watch_move(
+    cluster: &MembersClient<'_>,
+    partition: u64,
+    from: u64,
+    to: u64,
+    args: &MoveArgs,
+) -> Result<Exit, Failure> {
+    let deadline = clock::now().after(args.cluster.remaining(args.timeout));
     let status = |node: NodeId| {
         let request = ClientRequest::status_from(Target::Node(node), PartitionId(partition));
         let Ok(Reply::Status(status)) = cluster.client.request(request.within(LEADER_TIMEOUT)).wait() else {
@@ -600,7 +580,7 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
         .advise(format!("`tidelog partition explain {partition}` shows where the partition is, and why")))
 }
 
-fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
+fn cancel(args: &MoveArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = args.scope.id(&cluster.client)?;
     if args.dry_run_args.dry_run {
@@ -633,8 +613,8 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
     print_done(&args.output, map_version, &text)
 }
 
-fn forget_state(ForgetStateArgs { partition: args, yes }: &ForgetStateArgs) -> Result<Exit, Failure> {
-    let confirmation = yes.begin(&args.cluster, args.dry_run_args.dry_run)?;
+fn forget_state(args: &ForgetStateArgs) -> Result<Exit, Failure> {
+    let confirmation = args.yes.begin(&args.cluster, args.dry_run_args.dry_run)?;
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = PartitionId(args.scope.id(&cluster.client)?);
     if args.dry_run_args.dry_run {
@@ -650,21 +630,6 @@ fn forget_state(ForgetStateArgs { partition: args, yes }: &ForgetStateArgs) -> R
         map_version,
         &format!("partition {partition} is now treated as having no state machine"),
     )
-}
-
-fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
-    let cluster = MembersClient::connect(&args.cluster)?;
-    let is_on = args.switch == Switch::On;
-    if args.dry_run_args.dry_run {
-        return forecast::print_dry_run(&cluster, &args.output, [CoreCommand::Freeze(!is_on)]);
-    }
-    let switch_request = cluster.client.consistent_core().set_balancing(is_on);
-    let map_version = switch_request.wait().map_err(Failure::failed)?;
-    let text = match is_on {
-        true => "balancing is on: partitions move to balance the load",
-        false => "balancing is off: partitions move only off drained nodes",
-    };
-    print_done(&args.output, map_version, text)
 }
 
 /// A node, with the facts that decide whether a partition is placed on it.
@@ -775,7 +740,9 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let node_views = core.nodes().wait().map_err(Failure::failed)?;
     let full_nodes = fetch_full_nodes(&cluster)?;
     let nodes = candidates(partition, &views, &node_views, &cluster.members()?, &full_nodes);
-    let (line, mut out) = (PlacementLine::new(view, &cluster.log_names(), &full_nodes), Printer::new());
+    let mut line = PlacementLine::new(view, &cluster.log_names(), &full_nodes);
+    line.leader = fetch_leaders(&cluster).get(&line.partition).copied();
+    let mut out = Printer::new();
     let missing = (view.replicas as usize).saturating_sub(line.voters.len());
     match args.output.output {
         Output::Json => out.object(&PlacementExplanation { line, missing, nodes })?,
@@ -788,7 +755,7 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
             if let Some(full_targets) = full_targets.filter(|nodes| !nodes.is_empty()) {
                 out.line(format!(
                     "  the move is waiting for disk space on node {full_targets}: free some space, or cancel the move \
-                     with `tidelog partition cancel {partition}`"
+                     with `tidelog partition move {partition} --cancel`"
                 ))?;
             }
             if missing > 0 {

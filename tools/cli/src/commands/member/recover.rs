@@ -64,7 +64,7 @@ surviving replica with the newest log continues without the lost nodes, and the 
 Records that only the lost nodes had are lost, even if they were acknowledged. Never start the lost nodes on their \
 old data directories again, because a majority of them would serve clients independently (split brain). Instead, \
 start them on empty directories with `tidelog serve --join`. Then run `tidelog node replace` for each node that \
-`tidelog partition members` still shows, and `tidelog node add` for the others.
+`tidelog status --partitions` still shows as a member, and `tidelog node add` for the others.
 
 Pass the addresses of all nodes, because a node that was offline may not know the others. Every node must be \
 reachable or listed in --lost, even if it seems to have no replica of the partition. The command fails if the current \

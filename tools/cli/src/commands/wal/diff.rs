@@ -1,4 +1,4 @@
-//! `tidelog wal diff`: compares the partition logs of two nodes.
+//! `tidelog wal verify --compare`: compares the partition logs of nodes, two at a time.
 //!
 //! The tails of two replicas may legitimately differ, because an uncommitted entry can exist on one node only. A node
 //! that was partitioned away keeps such a tail until a leader reaches it again, even if the other node has committed
@@ -15,10 +15,10 @@
 
 use super::entries::{Entries, Logs, replay_record};
 use super::inspection::{inspect_wal, is_corruption};
-use super::{DiffArgs, find_wal_dirs, load_identity, open_io};
-use crate::failure::{Exit, Failure};
+use super::{find_wal_dirs, load_identity};
+use crate::failure::Failure;
 use crate::node_survey::ClusterName;
-use crate::output::{Output, Printer};
+use crate::output::{Output, Printer, ignore_broken_pipe};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -26,15 +26,24 @@ use tidelog_io::Io;
 use tidelog_types::{Index, PartitionId};
 use tidelog_wal::inspect::{InspectOptions, Item, walk};
 
-pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
-    let mut io = open_io()?;
-    check_same_cluster(io.as_mut(), &args.a, &args.b)?;
-    let a = NodeLogs::read(io.as_mut(), &args.a)?;
-    let b = NodeLogs::read(io.as_mut(), &args.b)?;
+/// Compares each pair of the data directories, and prints the results. Returns whether all pairs are consistent.
+pub(super) fn compare_pairs(io: &mut dyn Io, dirs: &[PathBuf], format: Output) -> Result<bool, Failure> {
+    let mut are_consistent = true;
+    for (index, a_dir) in dirs.iter().enumerate() {
+        for b_dir in &dirs[index + 1..] {
+            are_consistent &= compare(io, a_dir, b_dir, format)?;
+        }
+    }
+    Ok(are_consistent)
+}
+
+fn compare(io: &mut dyn Io, a_dir: &PathBuf, b_dir: &PathBuf, format: Output) -> Result<bool, Failure> {
+    check_same_cluster(io, a_dir, b_dir)?;
+    let a = NodeLogs::read(io, a_dir)?;
+    let b = NodeLogs::read(io, b_dir)?;
     let partitions: BTreeSet<_> = a.logs.keys().chain(b.logs.keys()).copied().collect();
     let partitions: Vec<PartitionDiff> = partitions
         .into_iter()
-        .filter(|partition| args.partitions.is_empty() || args.partitions.contains(&partition.get()))
         .map(|partition| {
             let (a, b) = (a.logs.get(&partition), b.logs.get(&partition));
             PartitionDiff::compare(
@@ -53,23 +62,19 @@ pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
     };
     let output = DiffOutput {
         outcome,
-        a: args.a.display().to_string(),
-        b: args.b.display().to_string(),
+        a: a_dir.display().to_string(),
+        b: b_dir.display().to_string(),
         a_corruption: a.corruption,
         b_corruption: b.corruption,
         partitions,
     };
     let mut printer = Printer::new();
-    match args.output.output {
-        Output::Json => printer.object(&output)?,
-        Output::Text => {
-            for line in output.lines() {
-                printer.line(line)?;
-            }
-        }
-    }
-    printer.flush()?;
-    Ok(if matches!(outcome, "contradiction" | "corrupt") { Exit::Failed } else { Exit::Success })
+    let write_result = match format {
+        Output::Json => printer.object(&output),
+        Output::Text => output.lines().into_iter().try_for_each(|line| printer.line(line)),
+    };
+    ignore_broken_pipe(write_result.and_then(|()| printer.flush()))?;
+    Ok(!is_corrupt && outcome != "contradiction")
 }
 
 /// The maximum number of attempts to read a WAL that changes while it is being read.

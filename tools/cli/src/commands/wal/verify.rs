@@ -7,6 +7,7 @@
 //! one copy of a header). A tail is *suspect* if one disk cannot tell whether its write was torn, or was complete and
 //! is corrupt. Because the node may be running, a fault counts as corruption only after two scans have found it.
 
+use super::diff::compare_pairs;
 use super::headers::{CorruptHeaderCopy, find_corrupt_copies};
 use super::inspection::{Inspection, inspect_wal};
 use super::{
@@ -25,6 +26,9 @@ use tidelog_types::ShardId;
 use tidelog_wal::{Classification, Finding, OpenError};
 
 pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
+    if args.compare && args.dirs.len() < 2 {
+        return Err(Failure::usage("--compare needs the data directories of at least two nodes"));
+    }
     let mut io = open_io()?;
     let mut printer = Printer::new();
     let mut any_corrupt = false;
@@ -59,7 +63,9 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
         ignore_broken_pipe(write_result.and_then(|()| printer.flush()))?;
     }
     args.dirs.iter().try_for_each(|dir| check_missing_shards(io.as_mut(), dir, &wal_dirs))?;
-    Ok(if any_corrupt { Exit::Failed } else { Exit::Success })
+    drop(printer);
+    let is_consistent = !args.compare || compare_pairs(io.as_mut(), &args.dirs, args.output.output)?;
+    Ok(if any_corrupt || !is_consistent { Exit::Failed } else { Exit::Success })
 }
 
 /// Fails if a data directory is missing the WAL directory of a shard that the node needs to start.

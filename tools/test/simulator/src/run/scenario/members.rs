@@ -400,7 +400,7 @@ fn going_below_replication_factor_requires_force() {
         let error = reconfigure(s, &[1, 2], &[], false).unwrap_err().to_string();
         assert!(error.contains("--force"), "{error}");
         reconfigure(s, &[1, 2], &[], true).unwrap();
-        assert_eq!(find_wait_status(s, "balancing_off").command, "tidelog partition balance on");
+        assert_eq!(find_wait_status(s, "balancing_off").command, "tidelog cluster set --balancing on");
         let core = s.client().core();
         s.wait(core.set_balancing(true)).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the partition has three voters again", || {
@@ -426,7 +426,7 @@ fn status_suggests_command_for_blocked_move_and_replacement() {
         s.wait(core.move_replica(P0, NodeId(old_voters[0]), NodeId(free_nodes[0]))).unwrap();
         let wait = find_wait_status(s, "move");
         assert_eq!(wait.waits_for, format!("node {} to catch up with the log", free_nodes[0]));
-        assert_eq!(wait.command, "tidelog partition cancel 0");
+        assert_eq!(wait.command, "tidelog partition move 0 --cancel");
         s.wait(core.cancel_move(P0)).unwrap();
         s.wait_for_moves();
         s.run.borrow().cluster.nodes[&free_nodes[0]].drop_messages_of(None);
