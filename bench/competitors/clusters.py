@@ -143,7 +143,7 @@ class Tidelog(System):
 
     def turn(self, cell):
         # The short retention lets the WAL reach its steady state, in which it reuses segments, within seconds.
-        flags = ['--keep', '16MiB' if cell.pipelined else '1MiB']
+        flags = ['--retention-bytes', '16MiB' if cell.pipelined else '1MiB']
         if cell.partitions == 1:
             flags.append('--writer' if cell.pipelined else '--threads')
         with contextlib.closing(self), time_limit(self.options.limit + self.options.settle, 'the turn'):

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Benchmarks Tidelog and its competitors in interleaved rounds on one disk, prints a table, and writes a result file.
 
-  bench/competitors/compare.py --dir /mnt/disk --save rivals.json
-  tidelog bench report rivals.json --out rivals.html
+  bench/competitors/compare.py --dir /mnt/disk --save competitors.json
+  tidelog bench report competitors.json --out competitors.html
   bench/competitors/compare.py goals --dir /mnt/disk --fast-device --save goals.json
 
 The script builds Tidelog and the drivers with cargo. README.md in this directory describes how each system is run."""
@@ -93,7 +93,7 @@ def arguments():
     writable = lambda folder: folder.is_dir() and os.access(folder, os.W_OK)
     program = path(lambda file: file.is_file() and os.access(file, os.X_OK), 'a program')
     result = path(lambda file: writable(file.parent) and (file.is_file() or not file.exists()), 'a file that can be written')
-    is_free = lambda name: name and name not in ('tidelog', 'rival', *COMPETITORS)
+    is_free = lambda name: name and name not in ('tidelog', 'competitor', *COMPETITORS)
     fewer = lambda text: (text.partition('=')[0], within(int, 1, 1000)(text.partition('=')[2]))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 
@@ -108,18 +108,18 @@ def arguments():
     parser.add_argument('workload', nargs='?', choices=[*OPERATIONS, 'goals'], default='append', help='default: append; read runs against etcd')
     parser.add_argument('--dir', type=path(writable, 'a directory that can be written'), help='on the disk to measure')
     parser.add_argument('--fast-device', nargs='?', const=12, type=within(int, 4, 1024), metavar='GIB',
-                        help='measure on a stand-in for an NVMe disk, in so much memory (12); needs root. Only goals takes --dir as well')
-    add('--save', result, 'rivals.json', 'the result file; goals writes further files beside it')
+                        help='measure on a RAM disk of this size, which approximates an NVMe disk (12); needs root. Only goals takes --dir as well')
+    add('--save', result, 'competitors.json', 'the result file; goals writes further files beside it')
     add('--goals', listed(checked(str, goals.NAMES.__contains__, 'a goal')), ','.join(goals.NAMES), 'for goals')
     add('--nodes', listed(checked(int, (1, 3).__contains__, '1 or 3')), '1,3', 'for appends')
     add('--writers', listed(within(int, 1, 512)), None, 'each has one request in flight (default without --pipelined: 1,16,256)')
     add('--pipelined', listed(within(int, 1, 65536)), None, 'appends in flight over four connections to each of three nodes')
     add('--payload', listed(within(int, 16, 1 << 20)), '1024', 'in bytes, for appends and reads')
-    add('--partitions', listed(within(int, 1, 65536)), '1', 'for appends; the rivals run only with one')
+    add('--partitions', listed(within(int, 1, 65536)), '1', 'for appends; the competitors run only with one')
     add('--systems', listed(checked(str, (*COMPETITORS, 'none').__contains__, 'none or one of ' + ', '.join(COMPETITORS))), ','.join(COMPETITORS), 'beside Tidelog')
     add('--rounds', within(int, 1, 1000), None, 'turns of each system (default: 5; 10 for goals)')
     add('--fewer', listed(fewer), [], 'systems with fewer rounds, such as etcd=2,fio=3')
-    add('--trials', within(int, 1, 100), '5', 'short turns of each variant of a rival, to choose the fastest')
+    add('--trials', within(int, 1, 100), '5', 'short turns of each variant of a competitor, to choose the fastest')
     add('--seconds', within(float, 0.1, 60), None, 'of a round (default: 1.5; 1 for goals)')
     add('--longest', within(float, 0, 60), '10', 'seconds up to which a round of small batches is lengthened, so that it fills a segment')
     add('--settle', within(float, 0, 3600), '60', 'the most seconds that Tidelog warms up until its WAL reuses segments')
@@ -139,7 +139,7 @@ def arguments():
     if options.workload != 'append' and (options.pipelined or options.partitions != [1]):
         parser.error('--pipelined and --partitions are only for appends')
     if unknown := dict(options.fewer).keys() - {*COMPETITORS, *(name for name, *_ in options.also)}:
-        parser.error(f'--fewer names {", ".join(sorted(unknown))}, which is neither a rival nor a build of --also')
+        parser.error(f'--fewer names {", ".join(sorted(unknown))}, which is neither a competitor nor a build of --also')
     if not options.pipelined:
         options.writers = options.writers or [1, 16, 256]
     return options

@@ -114,15 +114,15 @@ def ram_disk(gib):
 
     Only this process and its children see the mounts, so the memory is freed even after SIGKILL."""
     if int(Path('/proc/meminfo').read_text().split('MemAvailable:')[1].split()[0]) >> 20 < gib + 2:
-        raise OSError(f'the stand-in needs {gib + 2} GiB of free memory. Give --fast-device a smaller size')
+        raise OSError(f'the RAM disk needs {gib + 2} GiB of free memory. Give --fast-device a smaller size')
     if ctypes.CDLL(None).unshare(CLONE_NEWNS):
-        raise OSError('the stand-in needs the right to mount. Run the script as root')
+        raise OSError('the RAM disk needs the right to mount. Run the script as root')
     run('mount', '--make-rprivate', '/')
     with contextlib.ExitStack() as stack:
         name = stack.enter_context(new_loop_device())
-        top = Path(tempfile.mkdtemp(prefix='stand-in-'))
+        top = Path(tempfile.mkdtemp(prefix='ram-disk-'))
         stack.callback(top.rmdir)
-        run('mount', '-t', 'tmpfs', '-o', f'huge=always,size={gib + 1}g', 'stand-in', top)
+        run('mount', '-t', 'tmpfs', '-o', f'huge=always,size={gib + 1}g', 'ram-disk', top)
         stack.callback(run, 'umount', '--lazy', top)
         run('dd', 'if=/dev/zero', f'of={top}/image', 'bs=4M', f'count={gib * 256}')
         (top / 'files').mkdir()

@@ -74,7 +74,7 @@ class Entry:
         notes = self.caveats()
         if self.cell.operation == 'watch':
             notes.append('a change is sent every 5 ms, so compare only the latencies')
-        if self.name == 'floor' and self.rate() < tidelog_entry.rate():
+        if self.name == 'baseline' and self.rate() < tidelog_entry.rate():
             notes.append('slower than Tidelog, so no bound in this run')
         common = {key: value for key, value in tidelog_entry.reports[0].items() if key in ('workload', 'shape', 'host')}
         entry_specific = {key: value for key, value in self.reports[0].items() if key in ('build', 'settings', 'profile')}

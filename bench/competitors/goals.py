@@ -6,7 +6,7 @@ from statistics import median
 from entries import entry, markdown, save, save_reports, info, table, run_interleaved
 from systems import MIB, Cell, Failure, builds, embedded, competitors, disk_reads, loopback, round_trips, tidelog
 
-DISK, FAST = 'disk', 'stand-in'
+DISK, FAST = 'disk', 'ram-disk'
 IN_FLIGHT = 4096
 # A round of one second would give a tail only 20 latencies.
 TAIL_ROUND_FACTOR = 2
@@ -16,9 +16,9 @@ RATE = 'records/s', lambda measured: measured['records_per_s']
 P50 = 'µs', lambda measured: measured['latency_us']['p50']
 CPU = 'µs', lambda measured: measured['cpu_us_per_record']
 SCANNED = 'MiB/s', lambda measured: measured['records_per_s'] * SCAN_PAYLOAD / MIB
-READ = 'bytes per byte', lambda measured: measured['figures'].get('disk_read_bytes_per_payload_byte', math.nan)
+READ = 'bytes per byte', lambda measured: measured['metrics'].get('disk_read_bytes_per_payload_byte', math.nan)
 WRITTEN = 'bytes per byte', lambda measured: measured.get('disk_bytes_per_payload_byte', math.nan)
-GAP = 'ms', lambda measured: measured['figures']['gap_ms']
+GAP = 'ms', lambda measured: measured['metrics']['gap_ms']
 
 
 def spread(values):
@@ -86,11 +86,11 @@ class Goals:
     def compare_with(self, cell, competitor, *sides, plot=False):
         """Each side maps builds to entries. Returns the results of each side relative to the competitor, or else to the baseline."""
         variants = competitors(self.options, cell)
-        others = {column: entry(self.options, cell, name, variants[name]) for column, name in dict(rival=competitor, floor='floor').items() if name}
+        others = {column: entry(self.options, cell, name, variants[name]) for column, name in dict(competitor=competitor, baseline='baseline').items() if name}
         self.run(*(each for side in sides for each in side.values()), *others.values())
         if plot:
             self.plotted += [each.report(sides[0]['tidelog']) for each in (sides[0]['tidelog'], *others.values())]
-        base = others.get('rival', others['floor'])
+        base = others.get('competitor', others['baseline'])
         return [{name: result(RATE, each, None if each is base else base) for name, each in (side | others).items()} for side in sides]
 
     def closed_loop(self, nodes, writers, competitor):
@@ -122,7 +122,7 @@ class Goals:
 
     def s2(self):
         cell = Cell('append', 3, IN_FLIGHT, 128, pipelined=True)
-        yield 'three nodes, pipelined, 128 B ÷ floor', RATE, at_least(self.by_device(0.7, None)), *self.compare_with(cell, None, self.bench(cell))
+        yield 'three nodes, pipelined, 128 B ÷ baseline', RATE, at_least(self.by_device(0.7, None)), *self.compare_with(cell, None, self.bench(cell))
 
     def s3(self):
         cell = Cell('append', 3, 1, 1024)
@@ -156,7 +156,7 @@ class Goals:
         self.run(*sparse)
         round_trip = result(P50, echo)
         yield 'a tail at the leader, 20 records/s: p50', P50, None, {name: result(P50, each) for name, each in leaders.items()}
-        yield 'a round trip on loopback, 20 a second: p50', P50, None, {'floor': round_trip}
+        yield 'a round trip on loopback, 20 a second: p50', P50, None, {'baseline': round_trip}
         target = '≤ one round trip', lambda results: score(results['tidelog']) <= score(round_trip)
         yield 'a tail at a follower: p50 minus that at the leader', P50, target, {name: excess(P50, followers[name], leaders[name]) for name in leaders}
 
@@ -168,7 +168,7 @@ class Goals:
         limits = [entry(self.options, cell, name, [(function,)]) for name, function in (('disk', disk_reads), ('loopback', loopback))]
         self.run(*single.values(), ten, *limits)
         slower = list(map(min, *(series(SCANNED, each) for each in limits)))
-        results = {name: summary([each], series(SCANNED, each), slower) for name, each in single.items()} | {'floor': summary(limits, slower)}
+        results = {name: summary([each], series(SCANNED, each), slower) for name, each in single.items()} | {'baseline': summary(limits, slower)}
         yield 'one reader of old records ÷ the slower of disk and loopback', SCANNED, at_least(0.7), results
         per_scan = summary([ten, single['tidelog']], [10 * value for value in series(READ, ten)], series(READ, single['tidelog']))
         yield 'disk bytes read per scan: ten readers ÷ one', READ, at_most(1.5), {'tidelog': per_scan}
@@ -210,7 +210,7 @@ def format_result(measurement):
 
 
 def goal_table(options, rows):
-    columns = {name: name.capitalize() for name, *_ in options.also} | dict(tidelog='Tidelog', rival='Rival', floor='Floor')
+    columns = {name: name.capitalize() for name, *_ in options.also} | dict(tidelog='Tidelog', competitor='Competitor', baseline='Baseline')
     line = lambda row: [row['goal'], row['load'], row['device'], row['target'] or '', {True: 'yes', False: '**no**', None: ''}[row['met']],
                         *(format_result(row['results'].get(name)) for name in columns), row['unit']]
     legend = f'Medians of {options.rounds} round(s), with the lowest and the highest. A ratio is followed by the figure itself.\n\n'

@@ -122,7 +122,7 @@ def start(system_run, program):
     nodes = ', '.join(f'{{ id = {id}, address = "{address}" }}' for id, address in enumerate(native, 1))
     for id in 1, 2, 3:
         (system_run.dir / f'{id}.toml').write_text(f'node = {{ id = {id}, data_dir = "{id}", shards = 1, create = true }}\nkafka.listen = "{gateway[id - 1]}"\n'
-                                             f'cluster = {{ name = "rivals", partitions = 1, replication = 3, nodes = [{nodes}] }}\n')
+                                             f'cluster = {{ name = "competitors", partitions = 1, replication = 3, nodes = [{nodes}] }}\n')
         tidelog_side.append((program, 'serve', '--config', f'{id}.toml'))
         format, serve = apache.broker(system_run.dir, id, addresses[:3], addresses[3:], options=JVM)
         if (process := system_run.start(*format)).wait():

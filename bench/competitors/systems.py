@@ -43,7 +43,7 @@ class SystemRun(contextlib.ExitStack):
     def __init__(self, options, cell, warmup, seconds):
         super().__init__()
         self.options, self.cell, self.warmup, self.seconds, self.servers = options, cell, warmup, seconds, []
-        self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix='rivals-', dir=options.dir)))
+        self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix='competitors-', dir=options.dir)))
         self.log = self.enter_context(open(self.dir / 'log', 'a+', errors='replace'))
 
     def start(self, *command):
@@ -241,7 +241,7 @@ def competitors(options, cell):
     if cell.nodes == 3:
         # Large batches gain most when they overlap.
         depths = (2, 4) if cell.writers * cell.payload >= 512 << 10 else (1, 2)
-        baseline = {'floor': [(replicated, 'floor', f'depth={depth}') for depth in depths]}
+        baseline = {'baseline': [(replicated, 'baseline', f'depth={depth}') for depth in depths]}
         raft = [(replicated, 'raft-rs', f'threads={threads}') for threads in (1, 2)]
         return baseline if cell.pipelined else {'raft-rs': raft, 'etcd': [(etcd,)], **baseline}
     # With one writer, a batch has one record and needs one thread.
@@ -250,10 +250,10 @@ def competitors(options, cell):
         'raft-engine-batched': each('raft-engine', 1, 2) * many,
         'tidelog-threads': [(tidelog, options.tidelog, '--threads')] * many,
         'raft-engine': each('raft-engine', cell.writers),
-        'floor': each('floor', 1, 2, 4),
+        'baseline': each('baseline', 1, 2, 4),
         'fio': [(fio,)],
     }
 
 
 OPERATIONS = {'append': ['append'], 'read': ['linearizable', 'stale']}
-COMPETITORS = 'raft-engine', 'raft-engine-batched', 'raft-rs', 'etcd', 'floor', 'fio', 'tidelog-threads'
+COMPETITORS = 'raft-engine', 'raft-engine-batched', 'raft-rs', 'etcd', 'baseline', 'fio', 'tidelog-threads'

@@ -33,12 +33,12 @@ trials() { # name, number, B
   for trial in $(seq "$2"); do
     "$TIDELOG" bench compare default "$3" --pairs "${PAIRS:-40}" --output json -- append --dir "$dir" --closed 4 \
       --seconds "${ROUND:-0.1}" --warmup 0.02 --set wal.segment_size=16MiB 2> "$out/progress" || { cat "$out/progress" >&2; exit 1; }
-  done | tee "$out/$1.jsonl" | jq -r --arg name "$1" '.verdict as $all | .loads[0].figures[0]
+  done | tee "$out/$1.jsonl" | jq -r --arg name "$1" '.outcome as $all | .loads[0].metrics[0]
     | [.ratio, .ratio_low, .ratio_high] | map(. * 1000 | round / 1000) | "\($name): \($all); rate \(.[0]) (\(.[1]) to \(.[2]))"'
 }
 trials same "$same" default
 trials slowed "$slowed" "program:$out/slowed"
-alarms=$(jq -s 'map(select(.verdict != "no_difference")) | length' "$out/same.jsonl")
-found=$(jq -s 'map(select(.loads[0].figures[0].verdict == "worse")) | length' "$out/slowed.jsonl")
+alarms=$(jq -s 'map(select(.outcome != "no_difference")) | length' "$out/same.jsonl")
+found=$(jq -s 'map(select(.loads[0].metrics[0].outcome == "worse")) | length' "$out/slowed.jsonl")
 echo "False alarms: $alarms of $same. The lower rate was found in $found of $slowed."
 [ $((alarms * 20)) -le "$same" ] && [ $((found * 5)) -ge $((slowed * 4)) ]

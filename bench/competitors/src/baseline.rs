@@ -1,5 +1,5 @@
 //! The baseline: the minimum work that a log must do. It is a performance bound for the other systems, not a usable
-//! product. Its subcommands are `floor` and `floor-node`.
+//! product. Its subcommands are `baseline` and `baseline-node`.
 //!
 //! Each record gets a checksum, and only a small record from the same process is copied. A batch is one direct,
 //! synchronous write to a preallocated file. There is no index, no segment rollover, no election and no recovery, and a

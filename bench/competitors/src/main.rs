@@ -45,9 +45,8 @@ fn parse<T: FromStr>(name: &str, text: &str) -> Result<T> {
 fn main() -> ExitCode {
     let args = Args(std::env::args().skip(1).collect());
     let result = match args.0.first().map(String::as_str) {
-        // `floor` is the baseline: a minimal log that shows what the hardware allows.
-        Some("floor") => baseline::embedded(&args),
-        Some("floor-node") => baseline::node(&args),
+        Some("baseline") => baseline::embedded(&args),
+        Some("baseline-node") => baseline::node(&args),
         Some("raft-engine") => raft_log::embedded(&args),
         Some("raft-engine-fill") => raft_log::fill(&args),
         Some("raft-engine-open") => raft_log::reopen(&args),

@@ -1,5 +1,4 @@
-//! A case of the benchmark that counts the cost of one record: a cluster and a workload. The output calls a case a
-//! *cell*.
+//! A case of the benchmark that counts the cost of one record: a cluster and a workload.
 
 use crate::state_machine::RecordCounter;
 use std::fmt;
@@ -197,7 +196,7 @@ impl CostCase {
              [wal]\nsegment_size = \"16MiB\"\n",
             nodes.join(", ")
         );
-        Config::parse(&text, "the cell").expect("the case's configuration is valid")
+        Config::parse(&text, "the case").expect("the case's configuration is valid")
     }
 }
 
@@ -226,7 +225,7 @@ impl fmt::Display for CostCase {
             AppendFeature::Basic => "",
             AppendFeature::Session => "-session",
             AppendFeature::Fence => "-fence",
-            AppendFeature::StateMachine => "-machine",
+            AppendFeature::StateMachine => "-state-machine",
         })?;
         match self.scenario {
             Scenario::Appends | Scenario::IdleRetention => Ok(()),

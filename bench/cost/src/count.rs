@@ -1,4 +1,4 @@
-//! Runs a benchmark case (a cluster and a workload; a *cell* in the output) in its own process under valgrind or
+//! Runs a benchmark case (a cluster and a workload) in its own process under valgrind or
 //! strace, and parses the counts from the tool's output.
 //!
 //! A case runs in rounds, in each of which every writer appends one record. Valgrind's results include only the work
@@ -109,7 +109,7 @@ impl Tool {
                         format!("the trace has {} rounds, not {}", rounds.len(), case.rounds()).into()
                     );
                 }
-                // Timers add system calls to some rounds, and to more rounds on a busy machine, so the median round is
+                // Timers add system calls to some rounds, and to more rounds on a busy host, so the median round is
                 // used. A cluster's nodes run on separate threads, whose timing decides which events share a system
                 // call, so only the counts of a single node are stable.
                 let median = |name, field: fn(&Round) -> u64| {

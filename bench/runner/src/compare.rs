@@ -43,7 +43,6 @@ pub const PAIRS_MAX: u32 = 500;
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Comparison {
     /// How B performed relative to A, across all metrics.
-    #[serde(rename = "verdict")]
     pub outcome: ComparisonOutcome,
     /// The joint confidence level of all intervals.
     pub confidence_percent: f64,
@@ -67,7 +66,6 @@ pub struct LoadComparison {
     /// The minimum drift in host speed that the intervals allow for. It is zero if the rounds were interleaved.
     pub drift_percent: f64,
     /// The compared metrics, starting with the most important one.
-    #[serde(rename = "figures")]
     pub metrics: Vec<ComparisonRow>,
 }
 

@@ -154,7 +154,7 @@ pub struct DeviceReport {
     /// The results for durable appends.
     pub sync_append: Vec<AppendMetrics>,
     /// The latency of a single durable write. See [`SingleWriteLatency`].
-    pub lone_write: Option<SingleWriteLatency>,
+    pub single_write: Option<SingleWriteLatency>,
     /// The results for sequential direct reads.
     pub read: Vec<ReadMetrics>,
     /// The measurements that were skipped, with the reasons.
@@ -286,7 +286,7 @@ impl DeviceBench {
         let single_write = single_write.min_by(|a, b| a.p50_us.total_cmp(&b.p50_us));
         DeviceReport {
             rounds: self.rounds,
-            lone_write: single_write.map(|append| SingleWriteLatency {
+            single_write: single_write.map(|append| SingleWriteLatency {
                 back_end: append.back_end.clone(),
                 sync: append.sync.clone(),
                 p50_us: append.p50_us,
@@ -450,7 +450,7 @@ mod tests {
                 .all(|append| append.per_s > 0.0 && append.p50_us > 0.0 && append.p50_us <= append.p99_us),
             "{report:?}"
         );
-        assert!(report.read.iter().all(|r| r.bytes_per_s > 0.0) && report.lone_write.is_some());
+        assert!(report.read.iter().all(|r| r.bytes_per_s > 0.0) && report.single_write.is_some());
         assert!(report.sync_append.iter().any(|append| append.bytes == 4096));
         drop(device);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -134,7 +134,7 @@ fn write_error(path: &Path, source: std::io::Error) -> BenchError {
 mod tests {
     use super::*;
 
-    const THIRD_PARTY_FILE: &str = r#"{"format": "tidelog-bench/1", "reports": [{"workload": "append", "name": "rival",
+    const THIRD_PARTY_FILE: &str = r#"{"format": "tidelog-bench/1", "reports": [{"workload": "append", "name": "competitor",
         "shape": {"writers": 4, "payload_bytes": 100}, "rounds": [
         {"seconds": 1, "records": 10, "records_per_s": 10, "latency_us": {"p50": 5, "max": 9}},
         {"seconds": 1, "records": 30, "records_per_s": 30, "latency_us": {"p50": 7, "max": 8}}]}]}"#;

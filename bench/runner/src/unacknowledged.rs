@@ -9,7 +9,6 @@ pub struct ErrorCounts {
     /// Records rejected temporarily. Nothing was appended.
     pub busy: u64,
     /// Records rejected for another reason. Nothing was appended.
-    #[serde(rename = "refused")]
     pub rejected: u64,
     /// Records with an unknown outcome. They may be in the log.
     pub unknown: u64,

@@ -59,7 +59,7 @@ async def storage(rig, partitions=1000, budget=512, retention=4096, rate=0):
 
     # The measurement of the highest rate has written to a log of its own, which does not count towards the retention.
     calibration_bytes = (await report(first))['metrics']['payload_bytes']
-    words = tidelog.options(rate=rate, keep=f'{retention}MiB', seconds=36_000)
+    words = tidelog.options(rate=rate, retention_bytes=f'{retention}MiB', seconds=36_000)
     load = subprocess.Popen([*map(str, bench), *words], stdout=subprocess.DEVNULL)
     log = await until('the log of the load', load_log)
     await until('one node to lead all partitions', leads_all)

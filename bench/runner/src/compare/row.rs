@@ -52,7 +52,6 @@ impl Display for ComparisonOutcome {
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct ComparisonRow {
     /// The name of the metric, which ends with the unit of `a` and `b`.
-    #[serde(rename = "figure")]
     pub metric: String,
     /// The median of A's rounds.
     pub a: f64,
@@ -62,7 +61,6 @@ pub struct ComparisonRow {
     #[serde(flatten)]
     pub estimate: Option<Estimate>,
     /// How B performed relative to A.
-    #[serde(rename = "verdict")]
     pub outcome: ComparisonOutcome,
 }
 

@@ -109,7 +109,7 @@ fn percentile_curve(report: &Report) -> Vec<(f64, f64)> {
 fn raw_device_line<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<ChartSeries> {
     let write_reports = reports.filter(|report| report.workload != Workload::Read);
     let medians: Vec<f64> =
-        write_reports.filter_map(|r| Some(r.device.as_ref()?.lone_write.as_ref()?.p50_us)).collect();
+        write_reports.filter_map(|r| Some(r.device.as_ref()?.single_write.as_ref()?.p50_us)).collect();
     let median = Spread::of(&medians)?.median;
     (median > 0.0)
         .then(|| ChartSeries::reference(&format!("raw 4 KiB fsync, {}", Unit::Micros.format(median)), median))

@@ -13,8 +13,8 @@ use crate::report::{Report, Workload};
 use crate::sweep;
 
 /// The names of baselines that only write and fsync. They serve as references for the engines, and are drawn in grey.
-/// `floor` is the name of the baseline in `bench/competitors`.
-const BASELINE_NAMES: [&str; 3] = ["raw", "floor", "fio"];
+/// `baseline` is the minimal log in `bench/competitors`.
+const BASELINE_NAMES: [&str; 3] = ["raw", "baseline", "fio"];
 
 /// A heading, which may be empty, and the plots in one row. Each plot has a kind, and an SVG document if there is data
 /// for it.

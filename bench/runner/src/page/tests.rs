@@ -40,13 +40,13 @@ fn plot_names(page: &Page) -> Vec<&str> {
 
 #[test]
 fn systems_with_same_load_are_shown_side_by_side() {
-    let mut competitor = fake_report("rival", 16, 20_000.0);
+    let mut competitor = fake_report("competitor", 16, 20_000.0);
     competitor.shape.connections = Some(4);
     let page =
         Page::new("", &[fake_report("tidelog", 1, 4000.0), fake_report("tidelog", 16, 50_000.0), competitor]);
     let expected = ["bars", "1-writer-percentiles", "16-writers-percentiles"];
     assert_eq!(plot_names(&page), expected.map(|name| format!("append-1-kib-records-{name}")));
-    assert!(page.plots()[2].svg.contains(">rival<") && !page.plots()[1].svg.contains(">rival<"));
+    assert!(page.plots()[2].svg.contains(">competitor<") && !page.plots()[1].svg.contains(">competitor<"));
     assert!(page.html().contains("<td>50k<small>45k–60k</small></td>"), "{}", page.html());
     assert!(!page.html().contains("CPU per record"), "no round measured the CPU time");
 }

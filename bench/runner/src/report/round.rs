@@ -35,7 +35,6 @@ pub struct Round {
     pub device: Option<DeviceSample>,
     /// Workload-specific metrics, such as `gap_ms` or `mib_per_s`. Each name ends with its unit.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[serde(rename = "figures")]
     pub metrics: BTreeMap<String, f64>,
 }
 

@@ -59,7 +59,7 @@ pub struct Shape {
     /// The number of replicas of each partition, for a load over the network. `None` for an engine in the benchmark
     /// process.
     pub nodes: Option<u32>,
-    /// Workload-specific parameters, such as the consistency `level` of reads or the number of `tails`.
+    /// Workload-specific parameters, such as the `consistency` level of reads or the number of `tails`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
 }

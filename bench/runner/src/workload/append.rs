@@ -98,7 +98,9 @@ impl Append {
         let mut shape =
             Shape { partitions: self.partitions.into(), ..load_shape(self.pace, self.payload_bytes, &[]) };
         if self.retention_bytes != RETENTION_BYTES {
-            shape.parameters.insert("keep".into(), tidelog::config::unit::format_size(self.retention_bytes));
+            shape
+                .parameters
+                .insert("retention".into(), tidelog::config::unit::format_size(self.retention_bytes));
         }
         if self.workers > 1 {
             shape.parameters.insert("workers".into(), self.workers.to_string());

@@ -75,7 +75,7 @@ impl Read {
             ReadConsistency::Stale(max_staleness) => format!("stale {}", format_duration(max_staleness)),
             other => format!("{other:?}").to_lowercase(),
         };
-        let mut parameters = vec![("level", level)];
+        let mut parameters = vec![("consistency", level)];
         parameters.extend(self.scan_bytes.map(|bytes| ("scan", format_size(bytes))));
         parameters.extend(self.stream.then(|| ("mode", "stream".to_owned())));
         parameters.extend(self.node.map(|node| ("node", node.get().to_string())));

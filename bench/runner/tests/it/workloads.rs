@@ -199,7 +199,7 @@ fn run_on_cluster_creates_and_deletes_own_log() {
         assert_eq!((report.shape.connections, report.shape.nodes), (Some(expected_connections), Some(1)));
     }
     // `level` is the consistency level of the reads.
-    assert_eq!(measure(run, |run| READ.run(run)).shape.parameters["level"], "session");
+    assert_eq!(measure(run, |run| READ.run(run)).shape.parameters["consistency"], "session");
     // The cluster has a single node, so it has no follower.
     assert!(matches!(Tail { follower: true, ..TAIL }.run(&run), Err(BenchError::Options(_))));
     assert!(measure(run, |run| TAIL.run(run)).metric_names().contains(&"cpu_us_per_delivery".to_owned()));

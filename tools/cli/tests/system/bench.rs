@@ -66,7 +66,7 @@ fn failover_bench_reports_fault_and_gap_without_errors() {
         for round in 0..2 {
             // The gap is the pause in acknowledgements, and a mark labels the fault on the report's timeline.
             let (gap_ms, mark_label) =
-                (&report["rounds"][round]["figures"]["gap_ms"], &report["marks"][round]["label"]);
+                (&report["rounds"][round]["metrics"]["gap_ms"], &report["marks"][round]["label"]);
             assert!(gap_ms.as_f64().is_some_and(|ms| ms > 0.0), "{report}");
             assert!(mark_label.as_str().is_some_and(|label| label.ends_with(fault_label)), "{report}");
         }
@@ -96,7 +96,7 @@ fn tail_bench_reads_from_follower_only_in_a_cluster() {
 fn streamed_scan_reports_throughput() {
     let line = "read --nodes 1 --scan 2MiB --stream --closed 2 --rounds 1 --seconds 0.2 --warmup 0";
     let report = &run_and_report(&format!("{line} --payload 64KiB"))[0];
-    assert!(report["errors"] == 0 && report["rounds"][0]["figures"]["mib_per_s"].is_number(), "{report}");
+    assert!(report["errors"] == 0 && report["rounds"][0]["metrics"]["mib_per_s"].is_number(), "{report}");
 }
 
 /// A sweep repeats a load at increasing rates.

@@ -33,7 +33,7 @@ fn compare_alternates_profile_file_with_another_binary() {
         run(&format!("bench compare {sides} --pairs 10 --output json -- {workload}"), dir).assert_success();
     let comparison = &output.json()[0];
     assert_eq!(comparison["loads"][0]["rounds"], serde_json::json!([10, 10]));
-    assert!(comparison["loads"][0]["figures"][0]["ratio"].as_f64() > Some(0.0), "{comparison}");
+    assert!(comparison["loads"][0]["metrics"][0]["ratio"].as_f64() > Some(0.0), "{comparison}");
     assert!(!comparison["notes"].to_string().contains("the same settings"), "{comparison}");
     std::fs::remove_file(dir.join("t.toml")).expect("the profile");
     assert!(is_empty_dir(dir));
@@ -51,7 +51,7 @@ fn compare_requires_intact_result_files_of_same_load() {
         );
     }
     let self_comparison = run("bench compare DIR/1.json DIR/1.json --output json", dir);
-    assert_eq!(self_comparison.json()[0]["loads"][0]["figures"][0]["ratio"], 1.0, "{self_comparison:?}");
+    assert_eq!(self_comparison.json()[0]["loads"][0]["metrics"][0]["ratio"], 1.0, "{self_comparison:?}");
     run("bench compare DIR/1.json DIR/2.json", dir).assert_failure(2, &["different loads", "2 in flight"]);
     std::fs::write(dir.join("2.json"), "{\"format\":").expect("a file");
     run("bench compare DIR/1.json DIR/2.json", dir).assert_failure(1, &["2.json"]);

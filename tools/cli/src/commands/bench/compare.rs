@@ -28,7 +28,7 @@ settings, config:FILE (a node's configuration file) and program:PATH (another ti
 Without a workload, A and B are result files written with --save. The machine's speed may have changed between the \
 two runs, so only large differences are detected.
 
-The exit code is 0 whichever side is faster. Scripts should read the field `verdict` from --output json.";
+The exit code is 0 whichever side is faster. Scripts should read the field `outcome` from --output json.";
 
 /// The workloads that can measure a single round.
 const WORKLOADS: [&str; 4] = ["append", "read", "tail", "failover"];

@@ -64,7 +64,7 @@ impl NodeArgs {
                 return Err(Failure::usage(format!(
                     "--set cannot change {name}: the benchmark controls this setting"
                 ))
-                .advise("use --dir, --nodes, --partitions or --keep instead"));
+                .advise("use --dir, --nodes, --partitions or --retention-bytes instead"));
             }
             merged.set(name, value)?;
         }

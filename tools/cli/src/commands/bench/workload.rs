@@ -174,7 +174,7 @@ struct AppendPathArgs {
     workers: u32,
     /// Retention size of the log. Older records are deleted, so that the WAL reuses its segments
     #[arg(long, value_name = "SIZE", default_value = "128MiB", value_parser = flag::bytes, help_heading = "Advanced")]
-    keep: u64,
+    retention_bytes: u64,
 }
 
 impl AppendPathArgs {
@@ -200,7 +200,7 @@ impl AppendPathArgs {
             partitions: self.partitions,
             connections: self.connections,
             workers: self.workers,
-            retention_bytes: self.keep,
+            retention_bytes: self.retention_bytes,
         }
     }
 }

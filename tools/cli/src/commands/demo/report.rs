@@ -93,7 +93,7 @@ impl Outcome {
         Report {
             rounds: vec![Round::from_measurements(&self.measurements)],
             marks: kill_mark.chain(self.marks.iter().cloned()).collect(),
-            device: Some(DeviceReport { lone_write: Some(single_write), ..DeviceReport::default() }),
+            device: Some(DeviceReport { single_write: Some(single_write), ..DeviceReport::default() }),
             profile: config.profile.join(", "),
             settings: DeploymentSpec::Embedded(config).settings(),
             host: Host::detect(Some(&config.node.data_dir)),
