@@ -3,7 +3,7 @@
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
-use crate::command::{TIDELOG_BIN, run, tidelog};
+use crate::command::{TIDELOG_BIN, tidelog};
 use crate::node::{self, ProcessExt};
 use nix::sys::signal::Signal;
 use serde_json::Value;

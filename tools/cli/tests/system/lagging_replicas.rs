@@ -138,7 +138,7 @@ fn new_replica_joins_after_log_prefix_was_removed() {
     load.wait_acked(200);
     let history = load.finish();
     [voters[0], new_node].into_iter().for_each(|node| cluster.wait_high_water(node, 0, last_acked(&history)));
-    let membership = cluster.command(&list_members).json().remove(0);
+    let membership = wait_for("a leader", || cluster.membership(0));
     assert_eq!(membership["voters"], json!([1, 2, 3, 4]), "{membership}");
     assert_same_suffix(&cluster, [voters[0], new_node]);
     let log = read_local(&cluster, new_node);

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 /// Starts five nodes, three of which have a replica of partition 0. Returns the cluster and the partition's membership.
 fn start() -> (Cluster, Value) {
-    let spec = ClusterSpec { name: "acceptance", nodes: 5, partitions: 1, extra_config: "" };
+    let spec = ClusterSpec { nodes: 5, ..ClusterSpec::default() };
     let mut cluster = Cluster::prepare(&spec);
     cluster.start_all();
     let initial_membership = membership(&cluster);
