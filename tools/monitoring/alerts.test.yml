@@ -28,7 +28,7 @@ tests:
             exp_annotations: {summary: "A shard of node 2 is hung", runbook: docs/operations/runbooks/node-hangs.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_partitions_leaderless{node="2"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_replicas_leaderless{node="2"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogLeaderless, eval_time: 2m}
@@ -39,7 +39,7 @@ tests:
             exp_annotations: {summary: "Node 2 has replicas without a leader", runbook: docs/operations/runbooks/leaderless.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="partition_stuck"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="partition_stuck"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogPartitionStuck, eval_time: 2m}
@@ -50,7 +50,7 @@ tests:
             exp_annotations: {summary: "A partition on node 2 is not committing or applying entries", runbook: docs/operations/runbooks/partition-stuck.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="disk_full"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="disk_full"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogDiskFull, eval_time: 1m}
@@ -83,7 +83,7 @@ tests:
             exp_annotations: {summary: "Node 2 leads under-replicated partitions", runbook: docs/operations/runbooks/under-replicated.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="disk_slow"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="disk_slow"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogDiskSlow, eval_time: 3m}
@@ -94,7 +94,7 @@ tests:
             exp_annotations: {summary: "The disk of node 2 has slow or stalled writes", runbook: docs/operations/runbooks/disk-slow.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="node_slow"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="node_slow"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogNodeSlow, eval_time: 3m}
@@ -102,10 +102,10 @@ tests:
         eval_time: 4m
         exp_alerts:
           - exp_labels: {node: 2, severity: warning}
-            exp_annotations: {summary: "The event loop of node 2 stalls frequently", runbook: docs/operations/runbooks/node-slow.md}
+            exp_annotations: {summary: "The event loop of node 2 pauses frequently", runbook: docs/operations/runbooks/node-slow.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="peer_unreachable"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="peer_unreachable"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogBadLink, eval_time: 3m}
@@ -116,7 +116,7 @@ tests:
             exp_annotations: {summary: "Node 2 has a slow or broken network link to a running peer", runbook: docs/operations/runbooks/bad-link.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="clock_skew"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="clock_skew"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogClockSkew, eval_time: 6m}
@@ -127,18 +127,18 @@ tests:
             exp_annotations: {summary: "The clock of node 2 is skewed or has jumped", runbook: docs/operations/runbooks/clock-skew.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="damage"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="corruption"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
-      - {alertname: TidelogDamage, eval_time: 1m}
-      - alertname: TidelogDamage
+      - {alertname: TidelogCorruption, eval_time: 1m}
+      - alertname: TidelogCorruption
         eval_time: 2m
         exp_alerts:
           - exp_labels: {node: 2, severity: warning}
-            exp_annotations: {summary: "Node 2 has found corruption in its WAL", runbook: docs/operations/runbooks/damage.md}
+            exp_annotations: {summary: "Node 2 has found corruption in its WAL", runbook: docs/operations/runbooks/corruption.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="move_stuck"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="move_stuck"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogMoveStuck, eval_time: 6m}
@@ -149,7 +149,7 @@ tests:
             exp_annotations: {summary: "Node 2 reports a stuck replica move", runbook: docs/operations/runbooks/move-stuck.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="cursor_behind"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="cursor_behind"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogCursorBehind, eval_time: 6m}
@@ -160,7 +160,7 @@ tests:
             exp_annotations: {summary: "A lagging cursor retains a large backlog on node 2", runbook: docs/operations/runbooks/cursor-behind.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="possible_loss"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="possible_loss"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogPossibleLoss, eval_time: 2m}
@@ -171,7 +171,7 @@ tests:
             exp_annotations: {summary: "A partition on node 2 may have given up acknowledged records", runbook: docs/operations/runbooks/possible-loss.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="backup_old"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="backup_old"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogBackupOld, eval_time: 6m}
@@ -182,7 +182,7 @@ tests:
             exp_annotations: {summary: "The last complete backup is too old", runbook: docs/operations/runbooks/backup-old.md}
 
   - interval: 1m
-    input_series: [{series: 'tidelog_symptom{node="2", kind="certificate_expires"}', values: 0 0 1x15 0x40}]
+    input_series: [{series: 'tidelog_alarm_active{node="2", kind="certificate_expires"}', values: 0 0 1x15 0x40}]
     promql_expr_test: *alone
     alert_rule_test:
       - {alertname: TidelogCertificateExpires, eval_time: 6m}
@@ -192,16 +192,16 @@ tests:
           - exp_labels: {node: 2, severity: warning}
             exp_annotations: {summary: "The TLS certificate of node 2 expires soon", runbook: docs/operations/runbooks/certificate-expires.md}
 
-  - name: a link is blamed only in the cluster whose nodes are well
+  - name: a bad link is reported only in the cluster whose nodes are healthy
     interval: 1m
     input_series:
-      - {series: 'tidelog_symptom{job="tidelog-a", node="1", kind="peer_slow"}', values: 1x9}
-      - {series: 'tidelog_symptom{job="tidelog-b", node="1", kind="peer_slow"}', values: 1x9}
-      - {series: 'tidelog_symptom{job="tidelog-c", node="1", kind="peer_slow"}', values: 1x9}
-      - {series: 'tidelog_symptom{job="tidelog-d", node="1", kind="peer_slow"}', values: 1x9}
+      - {series: 'tidelog_alarm_active{job="tidelog-a", node="1", kind="peer_slow"}', values: 1x9}
+      - {series: 'tidelog_alarm_active{job="tidelog-b", node="1", kind="peer_slow"}', values: 1x9}
+      - {series: 'tidelog_alarm_active{job="tidelog-c", node="1", kind="peer_slow"}', values: 1x9}
+      - {series: 'tidelog_alarm_active{job="tidelog-d", node="1", kind="peer_slow"}', values: 1x9}
       - {series: 'up{job="tidelog-a"}', values: 0x9}
       - {series: 'tidelog_live{job="tidelog-b", node="2"}', values: 0x9}
-      - {series: 'tidelog_symptom{job="tidelog-c", node="2", kind="node_slow"}', values: 1x9}
+      - {series: 'tidelog_alarm_active{job="tidelog-c", node="2", kind="node_slow"}', values: 1x9}
     promql_expr_test:
       - eval_time: 9m
         expr: count by (job) (ALERTS{alertname="TidelogBadLink"})

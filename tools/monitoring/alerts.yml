@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. Each cluster needs its own scrape job, with a name that begins with "tidelog".
-# The nodes evaluate most conditions themselves, and export them as alarms in the metric `tidelog_symptom`.
+# The nodes evaluate most conditions themselves, and export them as alarms in the metric `tidelog_alarm_active`.
 # docs/operations/monitoring.md lists the thresholds.
 groups:
   - name: tidelog
@@ -20,7 +20,7 @@ groups:
           runbook: docs/operations/runbooks/node-hangs.md
 
       - alert: TidelogLeaderless
-        expr: sum by (job, cluster, node) (tidelog_partitions_leaderless) > 0
+        expr: sum by (job, cluster, node) (tidelog_replicas_leaderless) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -28,7 +28,7 @@ groups:
           runbook: docs/operations/runbooks/leaderless.md
 
       - alert: TidelogPartitionStuck
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="partition_stuck"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="partition_stuck"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -36,7 +36,7 @@ groups:
           runbook: docs/operations/runbooks/partition-stuck.md
 
       - alert: TidelogDiskFull
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="disk_full"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="disk_full"}) == 1
         labels: {severity: critical}
         annotations:
           summary: The disk of node {{ $labels.node }} is full
@@ -60,7 +60,7 @@ groups:
           runbook: docs/operations/runbooks/under-replicated.md
 
       - alert: TidelogDiskSlow
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="disk_slow"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="disk_slow"}) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -68,18 +68,18 @@ groups:
           runbook: docs/operations/runbooks/disk-slow.md
 
       - alert: TidelogNodeSlow
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="node_slow"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="node_slow"}) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The event loop of node {{ $labels.node }} stalls frequently
+          summary: The event loop of node {{ $labels.node }} pauses frequently
           runbook: docs/operations/runbooks/node-slow.md
 
       # Suppressed while any node is down, hung or slow, because those conditions have their own alerts.
       - alert: TidelogBadLink
         expr: |
-          max by (job, cluster, node) (tidelog_symptom{kind=~"peer_unreachable|peer_slow"}) == 1
-          unless on (job) (up == 0 or tidelog_live == 0 or tidelog_symptom{kind="node_slow"} == 1)
+          max by (job, cluster, node) (tidelog_alarm_active{kind=~"peer_unreachable|peer_slow"}) == 1
+          unless on (job) (up == 0 or tidelog_live == 0 or tidelog_alarm_active{kind="node_slow"} == 1)
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -87,23 +87,23 @@ groups:
           runbook: docs/operations/runbooks/bad-link.md
 
       - alert: TidelogClockSkew
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="clock_skew"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="clock_skew"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The clock of node {{ $labels.node }} is skewed or has jumped
           runbook: docs/operations/runbooks/clock-skew.md
 
-      - alert: TidelogDamage
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="damage"}) == 1
+      - alert: TidelogCorruption
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="corruption"}) == 1
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.node }} has found corruption in its WAL
-          runbook: docs/operations/runbooks/damage.md
+          runbook: docs/operations/runbooks/corruption.md
 
       # `for` hides the moment in which a restore has begun a recovery epoch, but has not cleared the alarm yet.
       - alert: TidelogPossibleLoss
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="possible_loss"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="possible_loss"}) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -111,7 +111,7 @@ groups:
           runbook: docs/operations/runbooks/possible-loss.md
 
       - alert: TidelogMoveStuck
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="move_stuck"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="move_stuck"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -119,7 +119,7 @@ groups:
           runbook: docs/operations/runbooks/move-stuck.md
 
       - alert: TidelogCursorBehind
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="cursor_behind"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="cursor_behind"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -127,7 +127,7 @@ groups:
           runbook: docs/operations/runbooks/cursor-behind.md
 
       - alert: TidelogBackupOld
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="backup_old"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="backup_old"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -135,7 +135,7 @@ groups:
           runbook: docs/operations/runbooks/backup-old.md
 
       - alert: TidelogCertificateExpires
-        expr: max by (job, cluster, node) (tidelog_symptom{kind="certificate_expires"}) == 1
+        expr: max by (job, cluster, node) (tidelog_alarm_active{kind="certificate_expires"}) == 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -62,7 +62,7 @@ class Prometheus:
 
     async def call(self, path, **values):
         code, page = await get(PROMETHEUS, f'/api/v1/{path}?{urllib.parse.urlencode(values)}')
-        require(code == 200, 'Prometheus refuses a request', path, values, page)
+        require(code == 200, 'Prometheus rejects a request', path, values, page)
         return json.loads(page)['data']
 
     async def firing(self):
@@ -425,4 +425,4 @@ async def monitoring(rig, faults=','.join(FAULTS)):
     for path in '/metrics', '/metrics/logs':
         _, page = await get(admin(drill.node), path)
         code, *output = await run('promtool', 'check', 'metrics', input=page.encode())
-        require(code == 0 and '\ntidelog_' in page, 'promtool refuses a page, or it is empty', path, *output)
+        require(code == 0 and '\ntidelog_' in page, 'promtool rejects a page, or it is empty', path, *output)

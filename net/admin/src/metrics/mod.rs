@@ -12,70 +12,94 @@ use std::collections::BTreeMap;
 use std::fmt::Result;
 use std::sync::Arc;
 use tidelog_node::config::Config;
-use tidelog_node::status::{AlarmKind, Histogram, NodeStatus, PeerReport, ReplicaRole, ShardReport};
+use tidelog_node::status::{
+    AlarmKind, Histogram, NodeStatus, PeerReport, QueueStatus, ReplicaRole, ShardReport,
+};
 
 /// A metric's name, type and help text, and the function that extracts its value.
 type MetricRow<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
 
 #[rustfmt::skip]
 const SHARD_METRICS: [MetricRow<ShardReport>; 32] = [
-    ("uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
-    ("wal_records_total", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
-    ("wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
-    ("wal_written_bytes_total", Counter, "Bytes written to the WAL, with headers and padding.", |r| r.metrics.log_bytes as f64),
-    ("wal_read_bytes_total", Counter, "Bytes read from the WAL's files.", |r| r.metrics.read_bytes as f64),
-    ("wal_size_bytes", Gauge, "Disk space of the WAL: segments, sorted segments and preallocated segments.", |r| r.metrics.disk_bytes as f64),
-    ("wal_live_bytes", Gauge, "Bytes of the live entries outside the two newest segments.", |r| r.storage.live_bytes as f64),
-    ("wal_garbage_bytes", Gauge, "Bytes of garbage that segment rewrites can reclaim.", |r| r.storage.garbage_bytes as f64),
-    ("wal_unsorted_bytes", Gauge, "Bytes of old segments that are not yet sorted by partition; see wal.budget.", |r| r.storage.unsorted_bytes as f64),
-    ("wal_sorted_files", Gauge, "Number of sorted segments.", |r| r.storage.sorted_segments as f64),
-    ("wal_checkpoint_bytes", Gauge, "Bytes of the newest checkpoint.", |r| r.storage.checkpoint_bytes as f64),
-    ("wal_passes_total", Counter, "Segment rewrites, which copy live entries into sorted segments.", |r| r.storage.rewrites as f64),
-    ("wal_pass_read_bytes_total", Counter, "Bytes read by segment rewrites.", |r| r.storage.rewrite_read_bytes as f64),
-    ("wal_pass_written_bytes_total", Counter, "Bytes written by segment rewrites.", |r| r.storage.rewrite_written_bytes as f64),
-    ("wal_failures_total", Counter, "Failed writes and fsyncs, after which the WAL was reopened.", |r| r.metrics.wal_failures as f64),
-    ("disk_free_bytes", Gauge, "Free bytes of the file system, which all shards share.", |r| r.metrics.free_bytes as f64),
-    ("disk_stalls_total", Counter, "Writes that took longer than two election timeouts.", |r| r.metrics.stalls as f64),
-    ("peer_sent_bytes_total", Counter, "Bytes sent to other nodes.", |r| r.traffic.peer_sent_bytes as f64),
-    ("peer_received_bytes_total", Counter, "Bytes received from other nodes.", |r| r.traffic.peer_received_bytes as f64),
-    ("denials_total", Counter, "Connections and requests rejected because of a missing certificate or permission, or a quota.", |r| r.traffic.denials as f64),
-    ("elections_won_total", Counter, "Elections won, including leadership transfers.", |r| r.metrics.elections_won as f64),
-    ("leadership_changes_total", Counter, "Changes of a partition's leader or of the replica's role.", |r| r.metrics.leadership_changes as f64),
-    ("pauses_total", Counter, "Event-loop iterations that began at least half an election timeout late.", |r| r.metrics.pauses as f64),
-    ("replicas", Gauge, "Replicas on this shard, including that of the consistent core (the metadata Raft group).", |r| r.replicas.all as f64),
-    ("partitions_led", Gauge, "Partitions that this shard leads.", |r| r.replicas.leaders as f64),
-    ("partitions_leaderless", Gauge, "Replicas that have had no leader for ten election timeouts.", |r| r.replicas.leaderless as f64),
-    ("partitions_under_replicated", Gauge, "Partitions led by this shard that have fewer in-sync voters than their replication factor.", |r| r.replicas.under_replicated as f64),
-    ("damage_found_total", Counter, "Times that recovery, a read or scrubbing found corruption on disk.", |r| r.corruption_found as f64),
-    ("damaged_entries", Gauge, "Corrupt entries that are waiting for repair.", |r| r.replicas.corrupt_entries as f64),
-    ("repaired_entries_total", Counter, "Entries that scrubbing queued for repair or rewrote.", |r| r.metrics.repaired as f64),
-    ("cursor_held_bytes", Gauge, "The most bytes that a single cursor retains in a partition that this shard leads.", |r| r.replicas.cursor_bytes as f64),
-    ("clock_skew_seconds", Gauge, "How far this host's clock is ahead of most peers; negative if it is behind.", |r| r.clock_skew_ms as f64 / 1e3),
+    ("tidelog_uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
+    ("tidelog_wal_records_total", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
+    ("tidelog_wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
+    ("tidelog_wal_written_bytes_total", Counter, "Bytes written to the WAL, with headers and padding.", |r| r.metrics.log_bytes as f64),
+    ("tidelog_wal_read_bytes_total", Counter, "Bytes read from the WAL's files.", |r| r.metrics.read_bytes as f64),
+    ("tidelog_wal_size_bytes", Gauge, "Disk space of the WAL: segments, sorted segments and preallocated segments.", |r| r.metrics.disk_bytes as f64),
+    ("tidelog_wal_live_bytes", Gauge, "Bytes of the live entries outside the two newest segments.", |r| r.storage.live_bytes as f64),
+    ("tidelog_wal_garbage_bytes", Gauge, "Bytes of garbage that segment rewrites can reclaim.", |r| r.storage.garbage_bytes as f64),
+    ("tidelog_wal_unsorted_bytes", Gauge, "Bytes of old segments that are not yet sorted by partition; see wal.budget.", |r| r.storage.unsorted_bytes as f64),
+    ("tidelog_wal_sorted_segments", Gauge, "Number of sorted segments.", |r| r.storage.sorted_segments as f64),
+    ("tidelog_wal_checkpoint_bytes", Gauge, "Bytes of the newest checkpoint.", |r| r.storage.checkpoint_bytes as f64),
+    ("tidelog_wal_rewrites_total", Counter, "Segment rewrites, which copy live entries into sorted segments.", |r| r.storage.rewrites as f64),
+    ("tidelog_wal_rewrite_read_bytes_total", Counter, "Bytes read by segment rewrites.", |r| r.storage.rewrite_read_bytes as f64),
+    ("tidelog_wal_rewrite_written_bytes_total", Counter, "Bytes written by segment rewrites.", |r| r.storage.rewrite_written_bytes as f64),
+    ("tidelog_wal_failures_total", Counter, "Failed writes and fsyncs, after which the WAL was reopened.", |r| r.metrics.wal_failures as f64),
+    ("tidelog_disk_free_bytes", Gauge, "Free bytes of the file system, which all shards share.", |r| r.metrics.free_bytes as f64),
+    ("tidelog_disk_stalls_total", Counter, "Writes that took longer than two election timeouts.", |r| r.metrics.stalls as f64),
+    ("tidelog_peer_sent_bytes_total", Counter, "Bytes sent to other nodes.", |r| r.traffic.peer_sent_bytes as f64),
+    ("tidelog_peer_received_bytes_total", Counter, "Bytes received from other nodes.", |r| r.traffic.peer_received_bytes as f64),
+    ("tidelog_denials_total", Counter, "Connections and requests rejected because of a missing certificate or permission, or a quota.", |r| r.traffic.denials as f64),
+    ("tidelog_elections_won_total", Counter, "Elections won, including leadership transfers.", |r| r.metrics.elections_won as f64),
+    ("tidelog_leadership_changes_total", Counter, "Changes of a partition's leader or of the replica's role.", |r| r.metrics.leadership_changes as f64),
+    ("tidelog_pauses_total", Counter, "Ticks (iterations of the event loop) that began at least half an election timeout late.", |r| r.metrics.pauses as f64),
+    ("tidelog_replicas", Gauge, "Replicas on this shard, including that of the consistent core (the metadata Raft group).", |r| r.replicas.all as f64),
+    ("tidelog_partitions_led", Gauge, "Partitions that this shard leads.", |r| r.replicas.leaders as f64),
+    ("tidelog_replicas_leaderless", Gauge, "Replicas that have had no leader for ten election timeouts.", |r| r.replicas.leaderless as f64),
+    ("tidelog_partitions_under_replicated", Gauge, "Partitions led by this shard that have fewer in-sync voters than their replication factor.", |r| r.replicas.under_replicated as f64),
+    ("tidelog_corruption_found_total", Counter, "Times that recovery, a read or scrubbing found corruption on disk.", |r| r.corruption_found as f64),
+    ("tidelog_corrupt_entries", Gauge, "Corrupt entries that are waiting for repair.", |r| r.replicas.corrupt_entries as f64),
+    ("tidelog_repaired_entries_total", Counter, "Entries that scrubbing queued for repair or rewrote.", |r| r.metrics.repaired as f64),
+    ("tidelog_cursor_retained_bytes", Gauge, "The most bytes that a single cursor retains in a partition that this shard leads.", |r| r.replicas.cursor_bytes as f64),
+    ("tidelog_clock_skew_seconds", Gauge, "How far this host's clock is ahead of most peers; negative if it is behind.", |r| r.clock_skew_ms as f64 / 1e3),
 ];
 
 #[rustfmt::skip]
 const PEER_METRICS: [MetricRow<PeerReport>; 4] = [
-    ("peer_up", Gauge, "1 if the peer responds to heartbeats.", |p| p.round_trip_us.is_some().into()),
-    ("peer_round_trip_seconds", Gauge, "Round-trip time of the last heartbeat.", |p| p.round_trip_us.map_or(f64::NAN, |us| us as f64 / 1e6)),
-    ("peer_lag_entries", Gauge, "Committed entries that the peer has not acknowledged, in partitions that this shard leads.", |p| p.lag_entries as f64),
-    ("peer_lag_bytes", Gauge, "Bytes of the committed entries that the peer has not acknowledged.", |p| p.lag_bytes as f64),
+    ("tidelog_peer_up", Gauge, "1 if the peer responds to heartbeats.", |p| p.round_trip_us.is_some().into()),
+    ("tidelog_peer_round_trip_seconds", Gauge, "Round-trip time of the last heartbeat.", |p| p.round_trip_us.map_or(f64::NAN, |us| us as f64 / 1e6)),
+    ("tidelog_peer_lag_entries", Gauge, "Committed entries that the peer has not acknowledged, in partitions that this shard leads.", |p| p.lag_entries as f64),
+    ("tidelog_peer_lag_bytes", Gauge, "Bytes of the committed entries that the peer has not acknowledged.", |p| p.lag_bytes as f64),
+];
+
+/// The unit in which a queue is limited. A metric must have a single unit, so each unit has its own metrics.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QueueUnit {
+    Bytes,
+    Items,
+}
+
+impl QueueUnit {
+    /// The name of a queue ends with its unit, as in `client_bytes` and `inbox_requests`.
+    fn of(queue: &QueueStatus) -> QueueUnit {
+        if queue.name.ends_with("_bytes") { QueueUnit::Bytes } else { QueueUnit::Items }
+    }
+}
+
+/// A gauge's name and help text, the unit of the queues that it covers, and the function that extracts its value.
+type QueueRow = (&'static str, &'static str, QueueUnit, fn(&QueueStatus) -> u64);
+
+#[rustfmt::skip]
+const QUEUE_METRICS: [QueueRow; 4] = [
+    ("tidelog_queue_used_bytes", "Usage of a queue that is limited in bytes.", QueueUnit::Bytes, |q| q.used),
+    ("tidelog_queue_limit_bytes", "Capacity of a queue that is limited in bytes.", QueueUnit::Bytes, |q| q.limit),
+    ("tidelog_queue_used_items", "Usage of a queue that is limited in items, such as requests or connections.", QueueUnit::Items, |q| q.used),
+    ("tidelog_queue_limit_items", "Capacity of a queue that is limited in items.", QueueUnit::Items, |q| q.limit),
 ];
 
 /// A histogram's name, its scale (recorded units per exported unit, such as microseconds per second), its help text,
 /// and the function that extracts it.
 type HistogramRow = (&'static str, f64, &'static str, fn(&ShardReport) -> &Histogram);
 
+#[rustfmt::skip]
 const HISTOGRAMS: [HistogramRow; 6] = [
-    ("append_seconds", 1e6, "Latency of acknowledged appends, from arrival to response.", |r| {
-        &r.traffic.append_us
-    }),
-    ("commit_seconds", 1e6, "Commit latency, from the proposal of the oldest newly committed entry.", |r| {
-        &r.commit_us
-    }),
-    ("wal_write_seconds", 1e6, "Latency of durable WAL writes, including the fsync.", |r| &r.write_us),
-    ("apply_seconds", 1e6, "Time to apply a batch of entries to a state machine.", |r| &r.apply_us),
-    ("turn_seconds", 1e6, "Duration of event-loop iterations, excluding idle time.", |r| &r.tick_us),
-    ("wal_batch_bytes", 1.0, "Sizes of the WAL's batches.", |r| &r.batch_bytes),
+    ("tidelog_append_duration_seconds", 1e6, "Latency of acknowledged appends, from arrival to response.", |r| &r.traffic.append_us),
+    ("tidelog_commit_duration_seconds", 1e6, "Commit latency, from the proposal of the oldest newly committed entry.", |r| &r.commit_us),
+    ("tidelog_wal_write_duration_seconds", 1e6, "Latency of durable WAL writes, including the fsync.", |r| &r.write_us),
+    ("tidelog_apply_duration_seconds", 1e6, "Time to apply a batch of entries to a state machine.", |r| &r.apply_us),
+    ("tidelog_tick_duration_seconds", 1e6, "Duration of ticks (iterations of the event loop), excluding idle time.", |r| &r.tick_us),
+    ("tidelog_wal_batch_size_bytes", 1.0, "Sizes of the WAL's batches.", |r| &r.batch_bytes),
 ];
 
 type Labels = Vec<(&'static str, String)>;
@@ -84,8 +108,9 @@ type Labels = Vec<(&'static str, String)>;
 pub(crate) fn render(config: &Config, metrics: impl Collector) -> Response {
     let labels = [("cluster", config.cluster.name.clone()), ("node", config.node.id.to_string())];
     let labels = labels.into_iter().map(|(name, value)| (name.into(), value.into()));
-    let (mut registry, mut body) = (Registry::with_prefix_and_labels("tidelog", labels), String::new());
+    let mut registry = Registry::with_labels(labels);
     registry.register_collector(Box::new(metrics));
+    let mut body = String::new();
     text::encode(&mut body, &registry).expect("writing to a String cannot fail");
     Response { code: 200, content_type: "text/plain; version=0.0.4; charset=utf-8", body }
 }
@@ -134,19 +159,23 @@ fn shard_label(report: &ShardReport) -> (&'static str, String) {
 impl Collector for NodeMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
         let (out, version) = (&mut out, vec![("version", env!("CARGO_PKG_VERSION").into())]);
-        family(out, ("build_info", Gauge, "The version of Tidelog, as a label."), [(version, 1.0)])?;
-        family(out, ("live", Gauge, "1 if /livez passes."), [(Labels::new(), self.is_live.into())])?;
-        family(out, ("ready", Gauge, "1 if /readyz passes."), [(Labels::new(), self.is_ready.into())])?;
+        family(out, ("tidelog_build_info", Gauge, "The version of Tidelog, as a label."), [(version, 1.0)])?;
+        family(out, ("tidelog_live", Gauge, "1 if /livez passes."), [(Labels::new(), self.is_live.into())])?;
+        family(
+            out,
+            ("tidelog_ready", Gauge, "1 if /readyz passes."),
+            [(Labels::new(), self.is_ready.into())],
+        )?;
         let expiry = self.reports.iter().find_map(|report| report.traffic.certificate_expiry_ms);
         let descriptor = (
-            "certificate_expiry_timestamp_seconds",
+            "tidelog_certificate_expiry_timestamp_seconds",
             Gauge,
             "The time at which the node's certificate expires.",
         );
         family(out, descriptor, expiry.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
         let age = self.reports.iter().find_map(|report| report.backup_age_ms);
         let descriptor =
-            ("backup_age_seconds", Gauge, "Time since the cluster's last complete backup began.");
+            ("tidelog_backup_age_seconds", Gauge, "Time since the cluster's last complete backup began.");
         family(out, descriptor, age.map(|ms| (Labels::new(), ms as f64 / 1e3)))?;
         let process = &self.process;
         for (name, kind, help, value) in [
@@ -159,7 +188,12 @@ impl Collector for NodeMetrics {
             ),
             ("process_open_fds", Gauge, "Open file descriptors.", process.descriptors),
             ("process_max_fds", Gauge, "The limit on file descriptors.", process.descriptors_max),
-            ("disk_size_bytes", Gauge, "Size of the data directory's file system.", process.disk_bytes),
+            (
+                "tidelog_disk_size_bytes",
+                Gauge,
+                "Size of the data directory's file system.",
+                process.disk_bytes,
+            ),
         ] {
             family(out, (name, kind, help), value.map(|value| (Labels::new(), value)))?;
         }
@@ -175,24 +209,34 @@ impl Collector for NodeMetrics {
         }
         let requests =
             self.series_by("kind", |r| r.traffic.requests.iter().map(|(kind, count)| (kind, *count as f64)));
-        family(out, ("requests_total", Counter, "Client requests, by kind."), requests)?;
+        family(out, ("tidelog_requests_total", Counter, "Client requests, by kind."), requests)?;
         let errors =
             self.series_by("kind", |r| r.traffic.errors.iter().map(|(kind, count)| (kind, *count as f64)));
-        family(out, ("request_errors_total", Counter, "Errors returned to clients, by kind."), errors)?;
+        family(
+            out,
+            ("tidelog_request_errors_total", Counter, "Errors returned to clients, by kind."),
+            errors,
+        )?;
         let throttles = self
             .series_by("limit", |r| r.traffic.throttles.iter().map(|(limit, count)| (limit, *count as f64)));
-        family(out, ("throttles_total", Counter, "Times that a client was throttled, by limit."), throttles)?;
-        let used = self.series_by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.used as f64)));
-        family(out, ("queue_used", Gauge, "Usage of a queue, in the unit at the end of its name."), used)?;
-        let limits =
-            self.series_by("queue", |r| r.queues.iter().map(|queue| (&queue.name, queue.limit as f64)));
-        family(out, ("queue_limit", Gauge, "Capacity of a queue."), limits)?;
+        family(
+            out,
+            ("tidelog_throttles_total", Counter, "Times that a client was throttled, by limit."),
+            throttles,
+        )?;
+        for (name, help, unit, value) in QUEUE_METRICS {
+            let series = self.series_by("queue", |r| {
+                let queues = r.queues.iter().filter(|queue| QueueUnit::of(queue) == unit);
+                queues.map(|queue| (&queue.name, value(queue) as f64))
+            });
+            family(out, (name, Gauge, help), series)?;
+        }
         let alarms = self.series_by("kind", |r| {
             AlarmKind::NAMES
                 .iter()
                 .map(|(kind, name)| (name, r.alarms.iter().any(|alarm| alarm.kind == *kind).into()))
         });
-        family(out, ("symptom", Gauge, "1 while this alarm is active on the shard."), alarms)?;
+        family(out, ("tidelog_alarm_active", Gauge, "1 while this alarm is active on the shard."), alarms)?;
         for (name, scale, help, histogram_of) in HISTOGRAMS {
             let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
             for report in &self.reports {
@@ -241,7 +285,11 @@ impl Collector for ClientMetrics {
         });
         family(
             &mut out,
-            ("client_throttles_total", Counter, "Times that this client was throttled by this limit."),
+            (
+                "tidelog_client_throttles_total",
+                Counter,
+                "Times that this client was throttled by this limit.",
+            ),
             series,
         )
     }
@@ -254,10 +302,10 @@ pub(crate) struct LogMetrics(BTreeMap<String, [u64; LOG_METRICS.len()]>);
 
 /// The name and the help text of each per-log metric.
 const LOG_METRICS: [(&str, &str); 4] = [
-    ("log_replicas", "Replicas of the log on this node."),
-    ("log_partitions_led", "Partitions of the log that this node leads."),
-    ("log_size_bytes", "Bytes in the log's replicas on this node."),
-    ("log_end_offsets", "Sum of the end offsets of the log's replicas on this node."),
+    ("tidelog_log_replicas", "Replicas of the log on this node."),
+    ("tidelog_log_partitions_led", "Partitions of the log that this node leads."),
+    ("tidelog_log_size_bytes", "Bytes in the log's replicas on this node."),
+    ("tidelog_log_end_offsets", "Sum of the end offsets of the log's replicas on this node."),
 ];
 
 impl LogMetrics {
@@ -283,4 +331,8 @@ impl Collector for LogMetrics {
 }
 
 #[cfg(test)]
+mod exposition;
+#[cfg(test)]
 mod reference;
+#[cfg(test)]
+mod tests;

@@ -6,6 +6,7 @@ use crate::cluster::{Cluster, ClusterSpec};
 use crate::command::{TIDELOG_BIN, tidelog};
 use crate::node::{self, ProcessExt};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::process::Command;
 
@@ -31,7 +32,7 @@ fn admin_port_and_monitoring_commands_report_node_state() {
         wait_for(name, || Some(http_get(&ready_line, "/metrics")).filter(has_metric))
     };
     cluster.append_acked(&format!("{}\n", "r".repeat(100)).repeat(50), &[]);
-    let baseline_metrics = wait_for_metric("tidelog_append_seconds_count", " 50");
+    let baseline_metrics = wait_for_metric("tidelog_append_duration_seconds_count", " 50");
     assert!(
         baseline_metrics.contains("# TYPE tidelog_requests_total counter\ntidelog_requests_total{"),
         "{baseline_metrics}"
@@ -53,7 +54,7 @@ fn admin_port_and_monitoring_commands_report_node_state() {
         "expected the host description of benchmark reports, {host:#}, but got: {page}"
     );
 
-    wait_for_metric("tidelog_symptom", "\"cursor_behind\"} 1.0");
+    wait_for_metric("tidelog_alarm_active", "\"cursor_behind\"} 1.0");
     let health = cluster.command(&["health", "--wait", "60s"]);
     assert!(health.code == 0 && health.stdout.contains("on node 1, cursor reader prevents"), "{health:?}");
     assert_eq!(cluster.run_ok(&["node", "list"])[0]["leaderships"], 102);
@@ -78,6 +79,42 @@ fn admin_port_and_monitoring_commands_report_node_state() {
     assert_eq!(bundle.matches("alarm=\"cursor_behind\"").count(), 1, "the alarm must be logged once");
     assert!(!bundle.contains(&"r".repeat(100)), "the bundle must contain no record");
     cluster.stop();
+}
+
+/// Returns the words in backticks of the text in `page` between `start` and the next blank line. Of a table, it returns
+/// only those in the first column.
+fn documented_values<'a>(page: &'a str, start: &str) -> BTreeSet<&'a str> {
+    let paragraph = page.split_once(start).and_then(|(_, rest)| rest.split("\n\n").next()).expect(start);
+    let cells = paragraph.lines().map(|line| line.split('|').nth(1).unwrap_or(line));
+    cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect()
+}
+
+/// The transport supplies these values, so the tests of the crate `tidelog-admin` cannot see them.
+#[test]
+fn label_values_are_documented() {
+    let mut cluster =
+        Cluster::prepare(&ClusterSpec { nodes: 1, extra_config: ADMIN_CONFIG, ..ClusterSpec::default() });
+    let ready_line = cluster.start_node(1);
+    let is_complete = |page: &String| page.contains("queue=\"cache_bytes\"");
+    let metrics = wait_for("a report", || Some(http_get(&ready_line, "/metrics")).filter(is_complete));
+    cluster.stop();
+    // The label that differs between the series of a shard comes last.
+    let exported = |metric: &str| {
+        let series = metrics.lines().filter(|line| line.starts_with(metric));
+        BTreeSet::from_iter(series.filter_map(|line| line.rsplit('"').nth(1)))
+    };
+
+    let monitoring = include_str!("../../../../docs/operations/monitoring.md");
+    assert_eq!(exported("tidelog_requests_total"), documented_values(monitoring, "whose kinds are"));
+    assert_eq!(exported("tidelog_throttles_total"), documented_values(monitoring, "| `limit` | Resource |"));
+    let errors = include_str!("../../../../docs/reference/errors.md");
+    assert_eq!(exported("tidelog_request_errors_total"), documented_values(errors, "| `kind` | Variants |"));
+    let limits = include_str!("../../../../docs/reference/limits.md");
+    let queues = documented_values(limits, "| Name | Contents | Limit |");
+    for metric in ["tidelog_queue_used_bytes", "tidelog_queue_used_items"] {
+        let exported_queues = exported(metric);
+        assert!(!exported_queues.is_empty() && exported_queues.is_subset(&queues), "{exported_queues:?}");
+    }
 }
 
 /// The adoption of a moved data directory begins a recovery epoch in every partition.
