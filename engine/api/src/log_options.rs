@@ -34,8 +34,6 @@ impl LogOptions {
     /// Cursors still protect the records at and after them. Records that are appended and removed between two backups
     /// are in neither backup, so a point-in-time restore needs `tidelog log alter LOG --wait-for-backup`. A restore
     /// suspends this retention like any other, until you run `tidelog log alter LOG --resume-retention`.
-    ///
-    /// A cluster that was upgraded from version 0.2 accepts such a log after `tidelog cluster finalize-upgrade`.
     pub fn until_snapshotted() -> LogOptions {
         LogOptions(LogChange::new().until_snapshotted(true))
     }

@@ -312,7 +312,7 @@ pub enum Command {
         /// The new Kafka properties.
         properties: Properties,
     },
-    /// Adds or removes a user, or changes its password. It needs feature level 2.
+    /// Adds or removes a user, or changes its password.
     User {
         /// The name with which the client logs in.
         name: String,
@@ -401,19 +401,6 @@ impl Command {
                 | Command::ReportSizes(_)
                 | Command::RejectMove { .. }
         )
-    }
-
-    /// Returns the settings that the command gives to a log, if it does so.
-    pub fn log_settings(&self) -> Option<tidelog_types::LogSettings> {
-        match self {
-            Command::CreateLog { spec, .. }
-            | Command::AlterLog { spec, .. }
-            | Command::GrowLog { spec, .. }
-            | Command::Bootstrap { spec, .. }
-            | Command::CreateTopic { spec, .. } => Some(spec.settings),
-            Command::AlterTopic { settings, .. } => Some(*settings),
-            _ => None,
-        }
     }
 
     /// Returns the entry that a payload skips, if it is a [`Command::Skip`].

@@ -157,12 +157,6 @@ pub enum UserChange {
     RemoveVerifier(ScramMechanism),
 }
 
-impl UserChange {
-    /// The feature level that a cluster needs for users. An earlier version could apply neither the command nor a
-    /// snapshot that contains a user.
-    pub const FEATURE_LEVEL: u32 = 2;
-}
-
 /// All users. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Users {

@@ -78,8 +78,8 @@ pub enum Operation {
         /// key.
         session: SessionId,
     },
-    /// Ends a round of compaction, whose entries have been [imported](crate::Write::Import). It needs feature level 2.
-    /// The response is [`Bounds`].
+    /// Ends a round of compaction, whose entries have been [imported](crate::Write::Import). The response is
+    /// [`Bounds`].
     #[doc(hidden)]
     Compact(Compaction),
     /// Clears the alarm about a [possible loss](tidelog_types::PossibleLoss) in a partition or in the consistent core.

@@ -178,7 +178,7 @@ async fn execute(client: &Client<'_>, command: &Command, deadline: Monotonic) ->
         Ok(_) => {
             Err(Code::REQUEST_TIMED_OUT.with_message("the change was committed, but its result is unknown"))
         }
-        // The cluster's feature level is too low, or the core's leader runs an older version.
+        // The core's leader does not support the command, or does not permit it now.
         Err(error @ Error::Rejected(RequestError::Invalid { .. })) => {
             Err(Code::UNSUPPORTED_VERSION.with_message(error))
         }

@@ -93,14 +93,6 @@ impl CorePreview {
             }
         }
         if let Some(saved) = &mut plan.core {
-            if !saved.users.verifiers.is_empty()
-                && nodes.statuses.values().all(|status| status.feature_level < UserChange::FEATURE_LEVEL)
-            {
-                return reject(
-                    format!("the backup has users, which need feature level {}", UserChange::FEATURE_LEVEL),
-                    "Upgrade all nodes, and run `tidelog cluster finalize-upgrade`",
-                );
-            }
             let is_revoked =
                 |name: &str| preview.core.map().access().account(name).is_some_and(|it| it.revoked);
             saved.accounts.iter_mut().filter(|it| is_revoked(&it.name)).for_each(|it| it.grants.clear());

@@ -56,8 +56,6 @@ pub struct CatalogView {
     pub map: Option<std::sync::Arc<tidelog_metadata::PartitionMap>>,
     /// The latest version of the permissions that the node knows to exist.
     pub access_version: u64,
-    /// The feature level that the node uses.
-    pub feature_level: u32,
 }
 
 /// The id of the process that owns the node's threads.

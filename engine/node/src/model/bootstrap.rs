@@ -70,7 +70,7 @@ pub struct Hello {
     pub payload_bytes_max: u32,
     /// The highest [feature level](crate::internal::feature_level) that the node's binary supports.
     pub feature_level: u32,
-    /// The level that the node uses, or 0 if its binary predates feature levels.
+    /// The level that the node uses.
     pub feature_level_used: u32,
     /// Heartbeat interval in milliseconds.
     pub heartbeat_ms: u32,

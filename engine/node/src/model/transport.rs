@@ -93,8 +93,7 @@ pub enum PeerBody {
         /// Whether this is the response.
         is_response: bool,
     },
-    /// A report on whether the sender has a channel to a third node. It needs feature level 2, and its partition only
-    /// selects the receiving shard.
+    /// A report on whether the sender has a channel to a third node. Its partition only selects the receiving shard.
     Link {
         /// The third node.
         node: NodeId,
@@ -194,7 +193,7 @@ pub struct LeaderWatermarks {
 
 impl LeaderWatermarks {
     /// Returns a follower's request to be sent each new high-water mark at once. It is encoded as an update whose
-    /// watermarks are both 0, which a leader never sends and version 0.2 ignores.
+    /// watermarks are both 0, which a leader never sends.
     pub const fn subscription(partition: PartitionId, generation: Generation) -> LeaderWatermarks {
         LeaderWatermarks { partition, generation, high_water: Index::ZERO, replicated: Index::ZERO }
     }

@@ -119,7 +119,6 @@ impl Shard {
         )?;
         open.disk = self.base.services.disk.health.disk_state();
         open.granted_tokens = Arc::clone(&self.base.services.node.granted_tokens);
-        open.feature_level = self.base.services.node.feature_level;
         open.register_channels(&self.base.network.connected, clock);
         let (is_first_open, out_of_space_since) = (
             matches!(self.state, WalState::Offline(OfflineWal::Unopened)),

@@ -2,7 +2,6 @@
 
 use super::control::ControlHost;
 use crate::control::LinkReport;
-use crate::model::feature_level::LINK_REPORTS;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard};
 use tidelog_types::{NodeId, PartitionId};
 
@@ -13,7 +12,6 @@ pub(super) fn exchange(host: &mut ControlHost<'_>, messages: &mut Vec<(NodeId, P
         let PeerBody::Link { node, is_up } = message.message else { return true };
         if host.network.is_peer(node) {
             host.control.links.record(now, *from, LinkReport { node, is_up });
-            // The sender has shown that it supports this message, so a response needs no check of the feature level.
             if !is_up && host.network.channel_to(node).is_some() {
                 send(host, *from, message.partition, LinkReport { node, is_up: true });
             }
@@ -30,7 +28,7 @@ pub(super) fn exchange(host: &mut ControlHost<'_>, messages: &mut Vec<(NodeId, P
     let disconnected = host.network.addresses.peers().filter(is_disconnected).collect();
     let reports = host.control.links.check(now, &disconnected);
     host.control.balancer.record_cut_link(now, host.control.links.local_cuts(now).next().is_some());
-    if reports.is_empty() || host.node.feature_level < LINK_REPORTS {
+    if reports.is_empty() {
         return;
     }
     for peer in Vec::from_iter(host.network.connected.iter().copied()) {

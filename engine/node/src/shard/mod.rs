@@ -204,7 +204,6 @@ impl Shard {
         if self.base.options.owns_partition(PartitionId::CORE)
             && let Ok(mut catalog) = self.base.inbox.lifecycle.catalog.lock()
         {
-            catalog.feature_level = node.feature_level;
             (catalog.map, catalog.access_version) =
                 (node.map.clone(), node.addresses.allowlist().access_version);
         }
@@ -212,7 +211,6 @@ impl Shard {
         let replicas = match &mut self.state {
             WalState::Open(open) => {
                 open.granted_tokens = Arc::clone(&self.base.services.node.granted_tokens);
-                open.feature_level = self.base.services.node.feature_level;
                 Some(&open.replicas.partitions)
             }
             WalState::Offline(_) => None,

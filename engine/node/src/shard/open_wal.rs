@@ -32,8 +32,6 @@ use tidelog_wal::{Wal, WalError};
 pub(super) struct OpenWal {
     /// A short form of the cluster's id, which marks the files that belong to this cluster.
     pub(super) cluster_tag: u32,
-    /// The feature level that this node uses.
-    pub(super) feature_level: u32,
     pub(super) initial_placement: InitialPlacement,
     /// The shard's progress through the catalog, which is the cluster's list of logs and partitions.
     pub(super) catalog: CatalogFollower,
@@ -86,7 +84,6 @@ impl OpenWal {
             .for_each(|(id, _)| outbox.report_corrupt_at_open(id));
         OpenWal {
             cluster_tag,
-            feature_level: crate::model::feature_level::INITIAL_LEVEL,
             initial_placement,
             catalog,
             pending_drops: VecDeque::new(),
@@ -157,7 +154,6 @@ impl OpenWal {
             },
             cluster: ClusterView {
                 tag: self.cluster_tag,
-                feature_level: self.feature_level,
                 catalog: self.catalog.map(),
                 granted_tokens: &self.granted_tokens,
             },

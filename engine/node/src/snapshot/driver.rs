@@ -21,7 +21,6 @@ use super::window::{AHEAD_BYTES_MAX, SendConditions};
 use crate::mailbox::inbox;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::data_dir::DataDir;
-use crate::model::feature_level;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
 use crate::replica::{Context, ReceivedSnapshotMessage, SnapshotOffer, SnapshotStart};
@@ -67,8 +66,6 @@ pub(crate) struct Snapshots {
     resume_at: Option<Monotonic>,
     streams: PeerStreams,
     pub(crate) exports: Exports,
-    /// The feature level that the cluster uses. The shard keeps it current.
-    pub(crate) feature_level: u32,
     sender: SnapshotSender,
     receiver: SnapshotReceiver,
     remover: SnapshotRemover,
@@ -94,7 +91,6 @@ impl Snapshots {
             resume_at: None,
             streams: PeerStreams::default(),
             exports: Exports::default(),
-            feature_level: feature_level::INITIAL_LEVEL,
         }
     }
 
@@ -220,9 +216,8 @@ impl Snapshots {
                 continue;
             };
             let request = ChunkRequest { partition: id, to: from, covered, offset };
-            let is_pipelined = self.feature_level >= feature_level::PIPELINED_SNAPSHOTS;
             let conditions = SendConditions {
-                ahead_bytes_max: if is_pipelined { AHEAD_BYTES_MAX } else { 0 },
+                ahead_bytes_max: AHEAD_BYTES_MAX,
                 is_queued: cx
                     .network
                     .transport

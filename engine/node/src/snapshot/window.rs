@@ -17,7 +17,7 @@ const IGNORED_REPEATS_MAX: u32 = 8;
 /// The window's limit and the state of the channel at the time of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SendConditions {
-    /// The limit of the window. It is 0 for a receiver that accepts only the chunk that it has requested.
+    /// The limit of the window.
     pub(super) ahead_bytes_max: u64,
     /// Whether data of the partition is still waiting in the channel to the receiver.
     pub(super) is_queued: bool,
@@ -36,7 +36,7 @@ pub(super) struct TransferWindow {
 impl TransferWindow {
     /// Handles a request from a receiver that has the file up to `offset`.
     pub(super) fn on_request(&mut self, offset: u64, conditions: SendConditions) {
-        if self.acked < offset && offset <= self.sent && conditions.ahead_bytes_max > 0 {
+        if self.acked < offset && offset <= self.sent {
             self.ahead_bytes = (self.ahead_bytes + 2 * (offset - self.acked)).min(conditions.ahead_bytes_max);
             (self.acked, self.ignored_repeats) = (offset, 0);
         } else if offset == self.acked && conditions.is_queued && self.ignored_repeats < IGNORED_REPEATS_MAX {
@@ -79,13 +79,6 @@ mod tests {
         let mut window = TransferWindow::default();
         let sent = [0, 10, 20, 30, 30].map(|offset| request(&mut window, offset, CONDITIONS));
         assert_eq!(sent, [&[0][..], &[10, 20, 30], &[40, 50, 60], &[70], &[30]]);
-    }
-
-    #[test]
-    fn receiver_of_earlier_version_gets_only_the_chunk_that_it_requests() {
-        let (mut window, conditions) =
-            (TransferWindow::default(), SendConditions { ahead_bytes_max: 0, ..CONDITIONS });
-        assert_eq!([0, 8, 18].map(|offset| request(&mut window, offset, conditions)), [[0], [8], [18]]);
     }
 
     #[test]

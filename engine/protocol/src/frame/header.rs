@@ -62,7 +62,7 @@ pub enum FrameKind {
     Fetched = 6,
     /// One heartbeat from a shard to a shard of another node. It covers all partitions that both of them replicate.
     ShardHeartbeat = 7,
-    /// A part of an *Append* or *Fetched* frame that is too large to be sent at once. It needs feature level 2.
+    /// A part of an *Append* or *Fetched* frame that is too large to be sent at once.
     Fragment = 8,
     /// A client's first frame.
     ClientHello = 16,

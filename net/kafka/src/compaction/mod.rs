@@ -24,7 +24,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use survivors::Survivors;
 use tidelog_metadata::PartitionMap;
-use tidelog_node::internal::feature_level;
 use tidelog_protocol::{Description, Start};
 use tidelog_types::{Compaction, Index, NodeId, OffsetAndEpoch, Offsets, PartitionId, ReplicatedMs};
 
@@ -38,9 +37,6 @@ pub(crate) async fn run(node: &LocalNode) {
     let (mut schedules, mut throttle) = (BTreeMap::new(), Throttle::new(node.options.compaction_rate));
     loop {
         node.time.sleep(TICK).await;
-        if node.handles.catalog().feature_level < feature_level::COMPACTION {
-            continue;
-        }
         let partitions = compacted_partitions(&node.catalog().map, node.id);
         // A schedule outlasts the leadership, so that elections do not reset its backoff.
         schedules.retain(|id, _| partitions.contains(id));

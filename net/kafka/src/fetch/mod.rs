@@ -28,7 +28,6 @@ use session::Session;
 use std::time::Duration;
 use tidelog_metadata::PermissionKind;
 use tidelog_node::Pending;
-use tidelog_node::internal::feature_level;
 use tidelog_protocol::Records;
 use tidelog_types::Monotonic;
 use tidelog_types::limits::APPEND_BYTES_MAX;
@@ -149,8 +148,7 @@ impl<'a> Fetcher<'a> {
     /// been read first, because only an offset in range may be redirected.
     fn redirect(&mut self, zone: &str, draft: &mut Draft) {
         let (gateway, now) = (self.client.gateway, self.client.gateway.node.now());
-        let feature_level = gateway.node.handles.catalog().feature_level;
-        if feature_level < feature_level::FOLLOWER_FETCH || !self.redirects.are_allowed(now) {
+        if !self.redirects.are_allowed(now) {
             return;
         }
         let map = gateway.node.catalog().map;

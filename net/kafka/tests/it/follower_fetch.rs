@@ -3,15 +3,14 @@
 
 use crate::harness::*;
 use tidelog::NodeId;
-use tidelog::internal::feature_level::FOLLOWER_FETCH;
 
 fn zone(broker: i32) -> String {
     format!("zone-{broker}")
 }
 
 /// Starts three brokers, each in its own zone, and produces the record `a`. Returns the leader and a follower too.
-fn cluster_in_zones(feature_level: u32) -> (Harness, i32, i32) {
-    let mut harness = Harness::at_feature_level(feature_level, 1, 3, &[("replication.balance_after", "0s")]);
+fn cluster_in_zones() -> (Harness, i32, i32) {
+    let mut harness = Harness::new(1, 3, &[("replication.balance_after", "0s")]);
     for broker in 1..=3 {
         harness.lose_power(broker);
         harness.cluster.config_mut(NodeId(broker as u64)).node.zone = zone(broker);
@@ -46,7 +45,7 @@ fn fetch(
 
 #[test]
 fn consumer_is_sent_to_follower_in_its_zone_and_follows_the_log_there() {
-    let (harness, leader, follower) = &mut cluster_in_zones(FOLLOWER_FETCH);
+    let (harness, leader, follower) = &mut cluster_in_zones();
     let (leader, follower) = (*leader, *follower);
     for (broker, request, expected) in [
         (leader, request_near(follower, 0), Ok((follower, vec![]))),
@@ -72,7 +71,7 @@ fn consumer_is_sent_to_follower_in_its_zone_and_follows_the_log_there() {
 /// Regression test: after two contradictory Metadata responses, librdkafka kept fetching from a former leader.
 #[test]
 fn consumer_that_ignores_not_leader_is_redirected_to_the_leader() {
-    let (harness, leader, follower) = &mut cluster_in_zones(FOLLOWER_FETCH);
+    let (harness, leader, follower) = &mut cluster_in_zones();
     let connection = &mut harness.net.connect(*follower);
     let (rejected, redirected) = (Err(Code::NOT_LEADER), Ok((*leader, vec![])));
     // A rejection long ago does not count, and a redirect starts the wait again.
@@ -86,7 +85,7 @@ fn consumer_that_ignores_not_leader_is_redirected_to_the_leader() {
 
 #[test]
 fn leader_serves_consumer_that_comes_back_or_whose_follower_is_down() {
-    let (harness, leader, follower) = &mut cluster_in_zones(FOLLOWER_FETCH);
+    let (harness, leader, follower) = &mut cluster_in_zones();
     let (connection, request) = (&mut harness.net.connect(*leader), request_near(*follower, 0));
     assert_eq!(fetch(harness, connection, &request), Ok((*follower, vec![])));
     harness.wait(2 * SECOND);
@@ -98,7 +97,7 @@ fn leader_serves_consumer_that_comes_back_or_whose_follower_is_down() {
 
 #[test]
 fn follower_that_cannot_keep_up_sends_its_consumer_back() {
-    let (harness, leader, follower) = &mut cluster_in_zones(FOLLOWER_FETCH);
+    let (harness, leader, follower) = &mut cluster_in_zones();
     let (connection, request) = (&mut harness.net.connect(*follower), request_near(*follower, 1));
     let first_request = fetch::Request { session_epoch: 0, ..request.clone() };
     let session = harness.run(connection.call(&first_request)).unwrap().session;
@@ -113,11 +112,4 @@ fn follower_that_cannot_keep_up_sends_its_consumer_back() {
         harness.run(connection.call(&request)).filter(|response| !response.topics.is_empty())
     });
     assert_eq!(first_news.map(outcome), Some(Ok((*leader, vec![]))));
-}
-
-/// During a rolling upgrade, the follower may still run version 0.2, which would reject the consumer.
-#[test]
-fn consumer_stays_at_leader_at_feature_level_1() {
-    let (harness, leader, follower) = &mut cluster_in_zones(1);
-    assert_eq!(outcome(harness.call(*leader, &request_near(*follower, 0))), Ok((-1, vec![0])));
 }

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::config::KafkaProtocol;
-use tidelog::internal::feature_level;
 use tidelog::{Cluster, Config, NodeId, Partition, state_machine as machine};
 use tidelog_connection::LayerFactory;
 pub(crate) use tidelog_kafka::wire::messages::*;
@@ -234,14 +233,9 @@ impl Harness {
     /// Starts the brokers 1 to `nodes` with these configuration settings, and waits until `TOPIC` has a leader. `seed`
     /// determines all timing. A topic named `machine` gets a state machine.
     pub(crate) fn new(seed: u64, nodes: i32, settings: &[(&str, &str)]) -> Harness {
-        Harness::at_feature_level(feature_level::SUPPORTED, seed, nodes, settings)
-    }
-
-    /// Like [`Self::new`], for a cluster that uses the feature level `level`.
-    pub(crate) fn at_feature_level(level: u32, seed: u64, nodes: i32, settings: &[(&str, &str)]) -> Harness {
         let settings =
             [&[("kafka.listen", "0.0.0.0:9092"), ("kafka.rebalance_delay", "0s")], settings].concat();
-        let cluster = TestCluster::at_feature_level(level, seed, nodes as u64, &settings, |_| {
+        let cluster = TestCluster::with(seed, nodes as u64, &settings, |_| {
             tidelog::machines(|partition| (partition.log.as_str() == "machine").then_some(NoopMachine))
         });
         let mut harness = Harness {

@@ -167,8 +167,6 @@ pub(crate) struct Lanes {
     /// The bulk messages that follow those in `bulk`.
     waiting: FairQueue,
     pub(crate) budget: SendBudget,
-    /// Whether the peer accepts fragments.
-    pub(crate) may_fragment: bool,
     /// The number of messages that have left in fragments.
     fragmented_count: u64,
     send_buffer: SendBuffer,
@@ -359,8 +357,7 @@ impl Lanes {
     fn refill_bulk(&mut self) -> Option<Fragment> {
         let budget_bytes = self.budget.bytes();
         // The receiver has to copy fragments, so a message that is only a little too large is sent whole.
-        let whole_bytes_max =
-            if self.may_fragment && !self.budget.is_fast() { 2 * budget_bytes } else { usize::MAX };
+        let whole_bytes_max = if self.budget.is_fast() { usize::MAX } else { 2 * budget_bytes };
         let used_bytes = self.send_buffer.bytes();
         self.waiting.take(SendLimits { budget_bytes, used_bytes, whole_bytes_max }, |mut bulk| {
             self.bulk.push(&mut bulk.message, bulk.record_bytes);
@@ -424,9 +421,9 @@ mod tests {
     /// The send budget of [`slow_lanes`].
     const BUDGET: usize = (32 << 10) - 64;
 
-    /// Returns the lanes of a link with about 50 Mbit/s, to a peer that accepts fragments.
+    /// Returns the lanes of a link with about 50 Mbit/s.
     fn slow_lanes(bytes_max: usize) -> Lanes {
-        let mut lanes = Lanes { may_fragment: true, ..Lanes::new(bytes_max, 1000) };
+        let mut lanes = Lanes::new(bytes_max, 1000);
         let window =
             CongestionWindow { bytes: 512 << 10, segment_bytes: 1024, round_trip: Duration::from_millis(80) };
         lanes.budget.measure(Some(window), Monotonic(0));
@@ -481,11 +478,8 @@ mod tests {
     }
 
     #[test]
-    fn peer_of_earlier_version_gets_whole_frames_and_short_appends() {
-        let mut lanes = Lanes { may_fragment: false, ..slow_lanes(16 << 20) };
-        assert_eq!(lanes.append_capacity(PartitionId(1)), BUDGET);
-        assert!(lanes.push(append(1, 300_000)) && lanes.push(append(1, 300_000)));
-        assert_eq!(kinds(&lanes.take_send(true, [0; 2])), [FrameKind::Append]);
+    fn appends_on_slow_link_are_limited_to_the_budget() {
+        assert_eq!(slow_lanes(16 << 20).append_capacity(PartitionId(1)), BUDGET);
     }
 
     #[test]

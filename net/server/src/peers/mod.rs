@@ -247,7 +247,7 @@ impl PeerNetwork {
     pub(crate) fn take_outgoing(&mut self, io: &dyn Io, key: SlabKey, pipe: &Pipe) -> Outgoing {
         let Some(channel) = self.channels.get_mut(key) else { return Outgoing::default() };
         if channel.lanes.bulk_bytes() > 0 {
-            channel.update_budget(io, pipe, self.hello.as_ref());
+            channel.update_budget(io, pipe);
         }
         // If the queue has no room for the largest append, a replica may be waiting for the bytes that this send
         // releases. The send must then not be quiet, so that its completion wakes the event loop.

@@ -14,7 +14,6 @@ use tidelog_connection::{Pipe, SlabKey, jittered};
 use tidelog_io::Io;
 use tidelog_node::internal::address_book::AddressBook;
 use tidelog_node::internal::bootstrap::Hello;
-use tidelog_node::internal::feature_level;
 use tidelog_node::internal::transport::{PeerShard, ReplicaPair};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, Position, ShardId};
 
@@ -243,15 +242,12 @@ impl Channel {
         .put(self.lanes.control_buffer());
     }
 
-    /// Adapts the send budget to the speed of the link, before a send with bulk data. `local` is this node's hello.
+    /// Adapts the send budget to the speed of the link, before a send with bulk data.
     #[inline]
-    pub(crate) fn update_budget(&mut self, io: &dyn Io, pipe: &Pipe, local: Option<&Hello>) {
+    pub(crate) fn update_budget(&mut self, io: &dyn Io, pipe: &Pipe) {
         let now = io.clock().now;
         if self.lanes.budget.is_measurement_due(self.lanes.bulk_bytes(), now) {
             self.lanes.budget.measure(pipe.congestion_window(io), now);
-            self.lanes.may_fragment = local.zip(self.hello.as_ref()).is_some_and(|(local, peer)| {
-                local.feature_level_used.min(peer.feature_level) >= feature_level::FRAGMENTS
-            });
             if !self.lanes.budget.is_fast() && self.lanes.has_backlog() {
                 self.congested_at = Some(now);
             }

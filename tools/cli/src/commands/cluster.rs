@@ -9,16 +9,13 @@ mod settings;
 mod time;
 
 use super::ClusterArgs;
-use super::confirmation::YesArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
-use crate::logging;
 use crate::node_survey;
 use crate::output::{Output, OutputArgs, Printer};
 use serde::Serialize;
 use std::time::Duration;
-use tidelog::internal::feature_level;
 use tidelog::internal::request::NodeStatus;
 use tidelog_net::{Client, ClientRequest};
 
@@ -26,8 +23,6 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog cluster set --cluster 127.0.0.1:7101
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101
   tidelog cluster accept-time --cluster 127.0.0.1:7101";
-const FINALIZE_YES_HELP: &str = "Do not ask for confirmation if the upgrade enables the compaction of existing topics. \
-Scripts are never asked: without a terminal, the command proceeds even without this flag";
 const FINALIZE_EXAMPLES: &str = "Examples:
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101
   tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101 --dry-run
@@ -37,10 +32,7 @@ This is the last step of a rolling upgrade. First restart the nodes with the new
 number like Kafka's metadata.version), so that old and new nodes work together.
 
 When all nodes run the new version, this command raises the feature level, which enables the new features. After \
-that you cannot roll back, because nodes with an older version are rejected.
-
-Feature level 2 starts the compaction of all logs with cleanup.policy=compact, which removes the older records of each \
-key. The command lists these logs first, so run it with --dry-run to see them.";
+that you cannot roll back, because nodes with an older version are rejected.";
 
 /// The interval between two checks of the nodes' feature levels.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,15 +51,12 @@ pub(crate) enum Command {
 }
 
 #[derive(clap::Args, Debug)]
-#[command(mut_arg("yes", |yes| yes.help(FINALIZE_YES_HELP)))]
 pub(crate) struct FinalizeArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Show what would be done, and change nothing
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    yes: YesArgs,
     /// How long to wait for every node to use the new feature level
     #[arg(long, value_name = "DURATION", default_value = "1min", value_parser = flag::duration)]
     timeout: Duration,
@@ -92,8 +81,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::AcceptTime(args) => return time::run(&args),
     };
     let client = args.cluster.connect()?;
-    let mut deadline = clock::now().after(args.cluster.remaining(args.timeout));
-    let mut has_listed_logs = false;
+    let deadline = clock::now().after(args.cluster.remaining(args.timeout));
     loop {
         let nodes = member_statuses(&client, &args.cluster)?;
         let target_level = nodes.iter().map(|node| node.feature_level_supported).max().unwrap_or(0);
@@ -109,19 +97,6 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         let nodes: Vec<NodeStatus> = nodes.into_iter().filter(|node| !node.cluster.is_empty()).collect();
         let lagging: Vec<&NodeStatus> =
             nodes.iter().filter(|node| node.feature_level < target_level).collect();
-        let enables_compaction = lagging
-            .iter()
-            .any(|node| (node.feature_level + 1..=target_level).contains(&feature_level::COMPACTION));
-        if enables_compaction
-            && !std::mem::replace(&mut has_listed_logs, true)
-            && list_compacted_logs(&args, &client)?
-        {
-            // Unlike other destructive commands, this one needs neither `--cluster` nor `--yes` in a script, because
-            // scripts for version 0.2 may rely on the default address.
-            let confirmation = args.yes.begin_in(&args.cluster, args.dry_run);
-            confirmation.confirm("remove all but the newest record of each key from these logs")?;
-            deadline = clock::now().after(args.timeout);
-        }
         if lagging.is_empty() || args.dry_run {
             return print_levels(&args, &nodes, target_level);
         }
@@ -142,23 +117,6 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         std::thread::park_timeout(if last_error.is_empty() { POLL_INTERVAL } else { 10 * POLL_INTERVAL });
     }
-}
-
-/// Prints the logs that the upgrade will begin to compact. Returns whether there are any.
-fn list_compacted_logs(args: &FinalizeArgs, client: &Client) -> Result<bool, Failure> {
-    let logs = client.cluster().list_logs().wait().map_err(|error| {
-        Failure::failed(format!("cannot list the logs that the upgrade would compact: {error}"))
-    })?;
-    for log in logs.iter().filter(|log| log.is_compacted()) {
-        let line =
-            format!("log {} has cleanup.policy=compact, and will be compacted after the upgrade", log.name);
-        match args.output.output {
-            // Scripts expect only nodes in the JSON output.
-            Output::Json => logging::eprint_line(&format!("note: {line}")),
-            Output::Text => args.output.print_summary(line)?,
-        }
-    }
-    Ok(logs.iter().any(|log| log.is_compacted()))
 }
 
 /// Returns the status of every member. Fails if a member is unreachable, because it may be running an earlier version.

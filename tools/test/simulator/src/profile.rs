@@ -146,8 +146,6 @@ pub(crate) struct Profile {
     /// lock, such as a device or a role.
     fences_retained: usize,
     pub(crate) campaigns_max: usize,
-    /// The highest feature level that the nodes support.
-    pub(crate) feature_level: u32,
     /// Whether clients write into each other's sessions, which deduplicate the retried appends of a producer.
     pub(crate) shared_sessions: bool,
     /// The maximum number of sessions that a connection may open.
@@ -249,7 +247,6 @@ impl Profile {
             removed_age: Duration::from_secs(2),
             fences_retained: 0,
             campaigns_max: 512,
-            feature_level: tidelog::internal::feature_level::SUPPORTED,
             failing_cores: Vec::new(),
             core_fault: panic_on_poison,
             follower_lag_limit: Profile::draw_follower_lag_limit(random, replication),
@@ -509,7 +506,6 @@ impl Profile {
             scrub_every: Duration::from_secs(3600),
             session_expiry: Duration::from_secs(3600),
             fences_retained: 1024,
-            feature_level: tidelog::internal::feature_level::SUPPORTED,
             failing_cores: Vec::new(),
             core_fault: panic_on_poison,
             shared_sessions: false,
@@ -817,7 +813,7 @@ impl Profile {
             lease_drift_ppm: self.lease_drift_ppm,
             fences_retained: self.fences_retained,
             campaigns_max: self.campaigns_max,
-            feature_level: self.feature_level,
+            feature_level: tidelog::internal::feature_level::SUPPORTED,
             call_delay_max: self.state_machine_profile.delay_max,
             core_fault: self.failing_cores.contains(&node).then_some(self.core_fault),
             retention,

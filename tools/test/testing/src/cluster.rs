@@ -6,8 +6,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::config::Config;
 use tidelog::embedded::{MachineFactory, Role};
+use tidelog::internal::Options;
 use tidelog::internal::engine::command_channel;
-use tidelog::internal::{Options, feature_level};
 use tidelog::{EngineError, LocalReplica, NodeId, PartitionId};
 use tidelog_client::internal::Driver;
 use tidelog_client::{Admin, Client, ClientOptions, Error};
@@ -42,8 +42,6 @@ pub struct TestCluster {
     pub(crate) world: World,
     /// The configuration of each node.
     configs: BTreeMap<u64, Config>,
-    /// The highest feature level that the nodes support.
-    feature_level: u32,
     nodes: SimNodes,
     /// The errors with which nodes have exited or failed to start.
     failures: BTreeMap<u64, EngineError>,
@@ -66,18 +64,6 @@ impl TestCluster {
     /// # Panics
     /// Panics if the configuration is invalid.
     pub fn with(
-        seed: u64,
-        nodes: u64,
-        settings: &[(&str, &str)],
-        state_machines: impl FnMut(NodeId) -> MachineFactory + 'static,
-    ) -> TestCluster {
-        TestCluster::at_feature_level(feature_level::SUPPORTED, seed, nodes, settings, state_machines)
-    }
-
-    /// Like [`Self::with`], but the nodes support no feature level above `feature_level`.
-    #[doc(hidden)]
-    pub fn at_feature_level(
-        feature_level: u32,
         seed: u64,
         nodes: u64,
         settings: &[(&str, &str)],
@@ -106,16 +92,8 @@ impl TestCluster {
         let client = Driver::new(Box::new(world.boot(CLIENT_HOST)), options);
         let (failures, state_machines) = (BTreeMap::new(), Box::new(state_machines));
         let (sim_nodes, node_clients) = (SimNodes::new(&world), BTreeMap::new());
-        let mut cluster = TestCluster {
-            nodes: sim_nodes,
-            world,
-            configs,
-            feature_level,
-            failures,
-            state_machines,
-            client,
-            node_clients,
-        };
+        let mut cluster =
+            TestCluster { nodes: sim_nodes, world, configs, failures, state_machines, client, node_clients };
         (1..=nodes).for_each(|id| cluster.start(NodeId(id)));
         cluster
     }
@@ -239,8 +217,7 @@ impl TestCluster {
         if self.is_up(node) {
             return;
         }
-        let (mut io, mut options) = (self.world.boot(node.0), Options::from(&self.configs[&node.0]));
-        options.feature_level = self.feature_level;
+        let (mut io, options) = (self.world.boot(node.0), Options::from(&self.configs[&node.0]));
         let net =
             NetOptions { election_timeout: options.replication.election_timeout, ..net_options(&options) };
         let (sender, commands) = command_channel(options.limits.inbox, io.waker());

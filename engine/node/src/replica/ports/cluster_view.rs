@@ -7,8 +7,6 @@ use tidelog_metadata::{GrantedTokens, PartitionMap};
 pub(crate) struct ClusterView<'a> {
     /// The short form of the cluster's ID, which every record and read token carries.
     pub(crate) tag: u32,
-    /// The feature level that this node uses.
-    pub(crate) feature_level: u32,
     /// This node's copy of the catalog: the consistent core's map of all logs and their partitions.
     pub(crate) catalog: Option<&'a PartitionMap>,
     /// The fencing tokens that the consistent core has granted.

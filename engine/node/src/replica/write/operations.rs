@@ -8,7 +8,6 @@ use super::fencing::{check_holder, fencing_token_rejection};
 use super::log_writer::LogWriter;
 use super::outcome::WriteOutcome;
 use crate::mailbox::inbox::RETRY_AFTER;
-use crate::model::feature_level;
 use crate::replica::apply::AwaitedEntry;
 use crate::replica::ports::ClusterView;
 use crate::replica::read::{AwaitedReply, READS_WAITING_MAX, committed_bounds};
@@ -89,15 +88,10 @@ impl OperationHandler<'_> {
                 let hint = self.entry_before(before.offset);
                 (Proposal::Trim { below: before, hint, authority: by }, Some(before))
             }
-            Operation::Compact(request) => {
-                if let Err(rejection) = self.check_compaction_level() {
-                    return WriteOutcome::Rejected(rejection, None);
-                }
-                (
-                    Proposal::Compact { request, hint: self.entry_before(request.end.offset) },
-                    Some(request.end),
-                )
-            }
+            Operation::Compact(request) => (
+                Proposal::Compact { request, hint: self.entry_before(request.end.offset) },
+                Some(request.end),
+            ),
             Operation::Seal { by } => (Proposal::Seal { authority: by }, None),
             Operation::ClearAlarm { seen } => (Proposal::ClearAlarm { seen }, None),
             Operation::AcquireWriter { key, token, window } => {
@@ -153,10 +147,7 @@ impl OperationHandler<'_> {
         let is_valid = match backup_meta.control {
             _ if backup_meta.kind == RecordKind::Data => backup_meta.batch.check_stored(payload).is_ok(),
             Control::Import(Import::SnapshotChunk { .. }) => payload.len() <= Import::CHUNK_BYTES,
-            Control::Carried(carried) => {
-                self.check_compaction_level()?;
-                carried.batch_bytes as usize <= payload.len()
-            }
+            Control::Carried(carried) => carried.batch_bytes as usize <= payload.len(),
             _ => payload.is_empty(),
         };
         if !is_valid {
@@ -166,13 +157,6 @@ impl OperationHandler<'_> {
         } else {
             self.replica.import(self.clock, &backup_meta, payload.len(), self.effects)
         }
-    }
-
-    fn check_compaction_level(&self) -> Result<(), Rejection> {
-        let reason =
-            "it needs feature level 2: upgrade all nodes, and run `tidelog cluster finalize-upgrade`";
-        let is_enabled = self.cluster.feature_level >= feature_level::COMPACTION;
-        is_enabled.then_some(()).ok_or(Rejection::Compaction(reason))
     }
 
     /// Checks a new session against the quota of its client.
@@ -276,12 +260,7 @@ mod tests {
             writer: &LogWriter::new(),
             wal: &TestWal::default().wal,
             full_disk_budget: &mut FullDiskBudget::default(),
-            cluster: ClusterView {
-                tag: 0,
-                feature_level: feature_level::SUPPORTED,
-                catalog: None,
-                granted_tokens: &Default::default(),
-            },
+            cluster: ClusterView { tag: 0, catalog: None, granted_tokens: &Default::default() },
             effects: &mut Effects::default(),
             clock: CLOCK,
         });
@@ -293,22 +272,6 @@ mod tests {
             let by = Authority::None;
             assert!(handler.uses_full_disk_budget(&Operation::Trim { before: Offset(5).into(), by }));
             assert!(!handler.uses_full_disk_budget(&Operation::Seal { by }));
-        });
-    }
-
-    #[test]
-    fn carried_entry_needs_feature_level() {
-        with_handler(leader(|_, _| {}), |mut handler| {
-            let offsets = tidelog_types::Offsets::new(Offset::ZERO, 1);
-            let carried =
-                tidelog_types::Carried { offsets, round: 1, newest: Default::default(), batch_bytes: 0 };
-            let header = RecordHeader::of_control(Control::Carried(carried), Offset::ZERO);
-            let is_level_missing = |handler: &mut OperationHandler<'_>| {
-                format!("{:?}", handler.import(&header, &[])).contains("finalize-upgrade")
-            };
-            assert!(!is_level_missing(&mut handler));
-            handler.cluster.feature_level = feature_level::INITIAL_LEVEL;
-            assert!(is_level_missing(&mut handler));
         });
     }
 

@@ -41,8 +41,8 @@ impl AdminHandler<'_> {
         reply_to: ReplyTo,
         request: Request,
     ) -> Option<(ReplyTo, Request)> {
-        let (core, level_in_use) = (open.and_then(OpenWal::core), self.router.node.feature_level);
-        if let Some(error) = check_core_request(core, level_in_use, &reply_to, &request) {
+        let core = open.and_then(OpenWal::core);
+        if let Some(error) = check_core_request(core, &reply_to, &request) {
             self.router.network.respond(reply_to, Err(error));
             return None;
         }

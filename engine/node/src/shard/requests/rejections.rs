@@ -2,7 +2,6 @@
 
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
-use crate::model::feature_level;
 use crate::model::transport::PeerShard;
 use crate::model::view::NodeView;
 use crate::replica::{PartitionReplica, deletion_bytes};
@@ -199,7 +198,6 @@ fn stopped_error() -> RequestError {
 /// must decide this, because the core's shard cannot distinguish a forwarded client request from a node's request.
 pub(super) fn check_core_request(
     core: Option<&PartitionReplica>,
-    level_in_use: u32,
     reply_to: &ReplyTo,
     request: &Request,
 ) -> Option<RequestError> {
@@ -223,17 +221,6 @@ pub(super) fn check_core_request(
                 None => "unknown command: this version of the consistent core does not support it",
                 Some(command) if !command.is_for_clients() && matches!(reply_to, ReplyTo::Client(_)) => {
                     "this command is internal and cannot be sent by clients"
-                }
-                Some(command)
-                    if level_in_use < feature_level::UNTIL_SNAPSHOTTED
-                        && command.log_settings().is_some_and(|settings| settings.until_snapshotted) =>
-                {
-                    "the retention until snapshotted needs feature level 2, but the cluster uses level 1; upgrade all \
-                     nodes, and then run `tidelog cluster finalize-upgrade`"
-                }
-                Some(Command::User { .. }) if level_in_use < feature_level::USERS => {
-                    "users need feature level 2, but the cluster uses level 1; upgrade all nodes, and then run \
-                     `tidelog cluster finalize-upgrade`"
                 }
                 Some(command) => return core?.machine().command_rejection(&command),
             }
@@ -269,35 +256,7 @@ mod tests {
             let error = rejections(is_stopping).offline_error(&OfflineWal::Unopened, &append(id));
             assert!(matches!(error, RequestError::Unavailable { reason, .. } if reason == expected));
         }
-        let is_rejected =
-            |id| check_core_request(None, feature_level::SUPPORTED, &ReplyTo::Node, &append(id)).is_some();
+        let is_rejected = |id| check_core_request(None, &ReplyTo::Node, &append(id)).is_some();
         assert_eq!([id, PartitionId::CORE].map(is_rejected), [false, true]);
-    }
-
-    #[test]
-    fn users_need_feature_level_2() {
-        let command = Command::User { name: "shop".into(), change: tidelog_metadata::UserChange::Remove };
-        let request = Request::Write(Write::Command { command: command.encode().into() });
-        let is_rejected = |level| check_core_request(None, level, &ReplyTo::Node, &request).is_some();
-        assert_eq!([1, 2].map(is_rejected), [true, false]);
-    }
-
-    #[test]
-    fn retention_until_snapshotted_needs_feature_level_2() {
-        use tidelog_types::{LogId, LogSettings};
-        let is_rejected = |level, until_snapshotted| {
-            let settings = LogSettings { until_snapshotted, ..LogSettings::default() };
-            let spec = tidelog_metadata::LogSpec { settings, ..Default::default() };
-            [Command::create_log(LogId(1), "kv", spec), Command::alter_log(LogId(1), None, spec)].map(
-                |command| {
-                    let request = Request::Write(Write::Command { command: command.encode().into() });
-                    check_core_request(None, level, &ReplyTo::Node, &request).is_some()
-                },
-            )
-        };
-        assert_eq!(
-            [is_rejected(1, true), is_rejected(1, false), is_rejected(2, true)],
-            [[true; 2], [false; 2], [false; 2]]
-        );
     }
 }

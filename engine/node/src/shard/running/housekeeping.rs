@@ -137,7 +137,6 @@ impl RunningShard<'_> {
             || open.replicas.has_snapshot_requests()
             || open.outbox.has_pending_events()
         {
-            open.snapshots.feature_level = base.services.node.feature_level;
             let (replicas, snapshots, mut cx) = open.split(io, &mut base.network, base.clock);
             replicas.run_snapshots(&mut cx, snapshots);
         }

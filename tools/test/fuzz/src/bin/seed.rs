@@ -144,7 +144,7 @@ fn main() {
         excluded: None,
         joined: false,
         skip_recovery_epochs: 0,
-        feature_level: 2,
+        feature_level: 1,
         epoch_history: vec![WalEpoch { epoch: 1, nonce: 9, recovered_batch: 0 }],
     };
     write("identity/formed".into(), &identity.encode());

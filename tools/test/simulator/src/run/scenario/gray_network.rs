@@ -89,35 +89,29 @@ fn bulk_appends_cause_no_election_on_a_link_that_loses_packets() {
     });
 }
 
-/// The record occupies the link for more than three election timeouts. At feature level 1 it travels in one frame, which
-/// holds up all heartbeats, so only the arriving bytes show that the leader is alive.
+/// The record occupies the link for more than three election timeouts. It travels in fragments, so the heartbeats
+/// and the appends of other partitions pass it.
 #[test]
 fn largest_record_crosses_a_narrow_link_once_and_without_an_election() {
-    for feature_level in [1, 2] {
-        let configure = |profile: &mut Profile| {
-            two_partitions(profile);
-            profile.feature_level = feature_level;
-        };
-        scenario_with(configure, |s| {
-            let other = PartitionId(1);
-            s.make_leader(s.leader(P0), other);
-            s.shape_links(LinkShape { bandwidth: Some(Bandwidth::mbit(10)), ..WIDE_AREA });
-            let (small, elections, start) = (s.probe(other, ms(200)), s.elections(), s.now());
-            let options = ProbeOptions { record_bytes: 2 << 20, ..ProbeOptions::bulk(P0, 1) };
-            let bulk = Probe::start(&s.client(), &s.world, options);
-            s.run_for(ms(100));
-            bulk.stop();
-            s.figures(&bulk, start..s.now()).assert_all_acknowledged();
-            let beside_record = s.figures(&small, start..s.now());
-            beside_record.assert_all_acknowledged();
-            assert!(feature_level == 1 || beside_record.max <= ms(200), "{beside_record:?}");
-            // A second copy of the record would still be ahead of this partition's next appends.
-            let (next_at, client) = (s.now(), s.client());
-            s.wait(client.append(P0)).unwrap();
-            assert!(s.now() - next_at <= ms(300), "{:?}", s.now() - next_at);
-            assert_eq!(s.elections(), elections);
-        });
-    }
+    scenario_with(two_partitions, |s| {
+        let other = PartitionId(1);
+        s.make_leader(s.leader(P0), other);
+        s.shape_links(LinkShape { bandwidth: Some(Bandwidth::mbit(10)), ..WIDE_AREA });
+        let (small, elections, start) = (s.probe(other, ms(200)), s.elections(), s.now());
+        let options = ProbeOptions { record_bytes: 2 << 20, ..ProbeOptions::bulk(P0, 1) };
+        let bulk = Probe::start(&s.client(), &s.world, options);
+        s.run_for(ms(100));
+        bulk.stop();
+        s.figures(&bulk, start..s.now()).assert_all_acknowledged();
+        let beside_record = s.figures(&small, start..s.now());
+        beside_record.assert_all_acknowledged();
+        assert!(beside_record.max <= ms(200), "{beside_record:?}");
+        // A second copy of the record would still be ahead of this partition's next appends.
+        let (next_at, client) = (s.now(), s.client());
+        s.wait(client.append(P0)).unwrap();
+        assert!(s.now() - next_at <= ms(300), "{:?}", s.now() - next_at);
+        assert_eq!(s.elections(), elections);
+    });
 }
 
 /// Regression test: no catch-up round could be shorter than the round trip, so the transfer never began its final stage.
