@@ -74,9 +74,6 @@ pub enum InvalidReason {
     Token,
     /// The batch is empty, has too many records, or does not match its declared format and count.
     Batch,
-    /// The records are in the compacted part of a log, and the connection has not declared that its client can decode
-    /// them. A current client handles this by itself.
-    Compacted,
 }
 
 /// The reason why leadership was not transferred.

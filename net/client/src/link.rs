@@ -87,9 +87,6 @@ pub(super) struct Link {
     pub(super) queue: VecDeque<SlabKey>,
     /// Reads that were sent, and whose cancellation waits to be sent.
     pub(super) cancelled: Vec<SlabKey>,
-    /// Whether the next send must begin by declaring that this client can decode *carried* entries, which hold the
-    /// records that have survived a compaction.
-    pub(super) must_accept_carried: bool,
     /// The number of requests that were sent and have no response yet.
     pub(super) in_flight: usize,
     /// A lower bound on the send time of the oldest request in flight. Silence before this time does not count against
@@ -121,7 +118,6 @@ impl Link {
             send_buffer: SendBuffer::new(),
             queue: VecDeque::new(),
             cancelled: Vec::new(),
-            must_accept_carried: false,
             in_flight: 0,
             in_flight_since: now,
             in_flight_max: usize::MAX,

@@ -211,7 +211,7 @@ class Commands:
 # The wire format
 
 HEADER, ANSWER, RECORD = struct.Struct('<4sBBHIII5Q'), struct.Struct('<QB3xIQQ'), struct.Struct('<8xIBxBB8xQQQQ4xI')
-REFUSED, KEEPALIVE, CLIENT_HELLO, SERVER_HELLO, ANSWERS, RECORDS = 2, 3, 16, 17, 48, 49
+REFUSED, CLIENT_HELLO, SERVER_HELLO, ANSWERS, RECORDS = 2, 16, 17, 48, 49
 DATA, CARRIED = 2, 12  # kinds of entries
 LEVELS = ['linearizable', 'local', 'stale', 'session', 'lease']
 CODES = {1: 'appended', 2: 'opened', 4: 'appended', 10: 'answer', 16: 'notleader', 17: 'busy', 18: 'fenced', 19: 'truncated', 20: 'unknown'}
@@ -442,10 +442,6 @@ class Connection:
         self.dead = True
         for request in list(self.pending):
             self.resolve(request, UNKNOWN)
-
-    def accept_carried_entries(self):
-        """Allows the node to send the compacted part of a log. Only a cluster at feature level 2 knows this declaration."""
-        self.writer.write(frame(KEEPALIVE, (1, 0, 0, 0, 0)))
 
     def token(self, partition, index, generation):
         return self.tag, partition, generation, index

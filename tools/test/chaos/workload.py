@@ -174,7 +174,6 @@ class CompactedTopic:
         if not (connection := await tidelog.Connection.open(node.address, 5, self.rig.tls)):
             return None
         with contextlib.closing(connection):
-            connection.accept_carried_entries()
             records, first = [], 1
             while (response := await connection.call(tidelog.read(partition, first, 'local'))).code == 'records':
                 records += [(it.ordinal, it.rest[-1], it.payload) for it in response.records]

@@ -40,10 +40,6 @@ pub const STATUS_PARTITIONS_MAX: u32 = 256;
 /// The maximum size of a string, such as an error message.
 pub(super) const TEXT_BYTES_MAX: u32 = 1 << 10;
 
-/// The fields of the *Keepalive* frame with which a client declares that it can decode the carried entries of compacted
-/// logs.
-pub const ACCEPTS_CARRIED: [u64; 5] = [1, 0, 0, 0, 0];
-
 /// The kind of a frame, which determines its contents and who may send it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]

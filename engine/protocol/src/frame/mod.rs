@@ -32,8 +32,8 @@ mod routes;
 mod version_0_3;
 
 pub use header::{
-    ACCEPTS_CARRIED, FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, STATUS_PARTITIONS_MAX, VERSION,
-    frame_length, padded, put_frame, put_frame_head,
+    FrameHeader, FrameKind, HEADER_BYTES, META_BYTES_MAX, STATUS_PARTITIONS_MAX, VERSION, frame_length,
+    padded, put_frame, put_frame_head,
 };
 pub use hello::{
     NODES_MAX, Rejection, RejectionCode, ServerHello, decode_client_hello, put_client_hello, put_rejection,

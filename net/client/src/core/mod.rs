@@ -37,8 +37,7 @@ use std::num::NonZeroU64;
 use tidelog_connection::{NetOp, SEND_BUFFERS_MAX, SEND_BYTES_MAX, Slab, SlabKey, io_tag};
 use tidelog_io::{Io, Op};
 use tidelog_protocol::frame::{
-    ACCEPTS_CARRIED, DecodedResponse, FrameKind, is_waitable_read, request_head, request_meta,
-    request_payload,
+    DecodedResponse, FrameKind, is_waitable_read, request_head, request_meta, request_payload,
 };
 use tidelog_protocol::{
     BusyReason, ConsistencyLevel, InvalidReason, Operation, Read, Reply, Request, RequestError, Write,
@@ -705,10 +704,6 @@ impl ClientCore {
                 continue; // it is marked dirty again when it becomes ready
             }
             let send_buffer = &mut link.send_buffer;
-            if link.must_accept_carried {
-                link.must_accept_carried = false;
-                send_buffer.frame(FrameKind::Keepalive, ACCEPTS_CARRIED, &[]);
-            }
             let cancel_count = link.cancelled.len().min(long_polls::CANCELS_PER_SEND_MAX);
             for cancelled_key in link.cancelled.drain(..cancel_count) {
                 send_buffer.frame(

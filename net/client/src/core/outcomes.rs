@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use tidelog_connection::{Pipe, SlabKey};
 use tidelog_io::Io;
 use tidelog_protocol::frame::DecodedResponse;
-use tidelog_protocol::{BusyReason, InvalidReason, Read, Reply, Request, RequestError};
+use tidelog_protocol::{BusyReason, Read, Reply, Request, RequestError};
 use tidelog_types::Monotonic;
 
 /// The number of redirects that a request follows without backoff.
@@ -240,13 +240,6 @@ impl ClientCore {
                 let route = pending.route;
                 self.request_routes(link, route, now);
                 self.record_outcome(address, error.to_string());
-                self.requeue(key);
-            }
-            // The log is compacted, and the node serves it only to clients that have declared that they can decode it.
-            // The client declares that only after this rejection, so that a cluster at feature level 1 never receives
-            // the declaration.
-            Err(RequestError::Invalid { reason: InvalidReason::Compacted, .. }) => {
-                self.links.get_mut(link).into_iter().for_each(|link| link.must_accept_carried = true);
                 self.requeue(key);
             }
             // The node appended the request, and lost its leadership before the entry was committed.

@@ -15,7 +15,7 @@ use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_connection::{SEND_BUFFERS_MAX, SEND_BYTES_MAX, SendBuffer};
 use tidelog_io::BufferList;
-use tidelog_protocol::{Cost, InvalidReason, NoResult, Reply, RequestError, Response, UnavailableReason};
+use tidelog_protocol::{Cost, NoResult, Reply, RequestError, Response, UnavailableReason};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
@@ -81,8 +81,6 @@ pub(crate) struct ClientConnection {
     opened_sessions: BTreeMap<(PartitionId, SessionKey), Monotonic>,
     /// The time of the last request.
     last_request_at: Monotonic,
-    /// Whether the client has declared that it can decode the compacted part of a log. Version 0.2 cannot.
-    pub(super) accepts_carried: bool,
 }
 
 impl ClientConnection {
@@ -100,7 +98,6 @@ impl ClientConnection {
             sending_large_bytes: 0,
             opened_sessions: BTreeMap::new(),
             last_request_at: now,
-            accepts_carried: false,
         }
     }
 
@@ -204,12 +201,6 @@ impl ClientConnection {
     fn queue(&mut self, request_id: u64, response: Response) -> usize {
         let failure = |reason: String| Err(RequestError::unavailable(UnavailableReason::Other, reason));
         let large = match response {
-            Ok(Reply::Records(page)) if !self.accepts_carried && page.is_compacted() => {
-                let reason =
-                    "the log is compacted, and this client cannot read compacted logs: upgrade the client";
-                let error = RequestError::invalid(InvalidReason::Compacted, reason);
-                return self.queue_small_response(request_id, &Err(error));
-            }
             Ok(Reply::Records(page)) => {
                 let bytes = page.records.iter().map(Bytes::len).sum();
                 if bytes > APPEND_BYTES_MAX {
@@ -392,32 +383,6 @@ mod tests {
             let position = Position::new(Index(decoded.request_id), Generation(1));
             assert_eq!(decoded.response, appended(position, None));
         }
-    }
-
-    #[test]
-    fn carried_entry_is_sent_only_to_a_client_that_accepts_it() {
-        let mut builder = tidelog_protocol::carried::SetBuilder::new(1, Offset(0));
-        builder.finish(Offset(5), Default::default()).unwrap();
-        let (records, mut connection) = (builder.take_entries(), ClientConnection::new(Monotonic(0)));
-        let page = Box::new(tidelog_types::filled!(Records { records }));
-        let [old_client, new_client] = [false, true].map(|accepts_carried| {
-            connection.accepts_carried = accepts_carried;
-            let request = Request::Read(Read::Records {
-                partition: PartitionId(0),
-                from: Start::First,
-                to: None,
-                bytes_max: 1000,
-                consistency: ConsistencyLevel::Local,
-                wait_policy: Default::default(),
-            });
-            let request = connection.accept(&DecodedRequest { request_id: 1, request });
-            connection.reply(request, Ok(Reply::Records(page.clone())), 1000);
-            let (_, mut responses) = receive(connection.take_send());
-            connection.on_sent();
-            responses.remove(0).response
-        });
-        assert!(matches!(old_client, Err(RequestError::Invalid { reason: InvalidReason::Compacted, .. })));
-        assert!(matches!(new_client, Ok(Reply::Records(page)) if page.is_compacted()));
     }
 
     #[test]

@@ -473,8 +473,6 @@ impl ClientServer {
                 }
                 None => {}
             }
-        } else if header.fields == wire::ACCEPTS_CARRIED {
-            client.requests.accepts_carried = true;
         }
         let admission = self.accounts.admit(account, &CONTROL_COST, || HEADER_BYTES);
         Ok(admission.map_err(|throttle| self.pause(key, WaitKind::Call, throttle)).is_ok())
