@@ -528,7 +528,7 @@ mod tests {
     #[test]
     fn responses_and_outcomes_tolerate_extension_tail() {
         let log = LogView::new(&LogInfo::new(LogId(7), "a".into(), PrincipalId(8), 9, 3));
-        let released_encoding = [7, 1, b'a', 0, 9, 0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 3, 0, 0, 8, 0];
+        let released_encoding = [7, 1, b'a', 0, 9, 0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 0, 3, 0, 0, 8, 0];
         assert_eq!(
             postcard::to_allocvec(&log.info).unwrap(),
             released_encoding,

@@ -223,7 +223,6 @@ impl FromStr for CursorName {
 /// The settings of a log, which each of its partitions enforces. Sizes refer to the stored bytes of one partition's
 /// records. The default settings neither remove records nor reject appends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-#[serde(remote = "Self")]
 pub struct LogSettings {
     /// Records that are older than this many milliseconds are removed. Age is measured by the timestamps that leaders
     /// assign to entries, so all replicas agree on it.
@@ -240,34 +239,7 @@ pub struct LogSettings {
     pub suspended: Suspended,
     /// Whether records are removed once a snapshot of the partition's state machine covers them. This takes the place of
     /// [`Self::retention_age_ms`], which must be `None`.
-    #[serde(default)]
     pub until_snapshotted: bool,
-}
-
-/// The binary formats store [`LogSettings::until_snapshotted`] as this retention age, which is over 500 million years.
-/// Clients of version 0.2 can therefore still open and list such a log, and they preserve the setting when they alter
-/// another one. The lower four bytes spell "SNAP".
-const AGE_UNTIL_SNAPSHOTTED: NonZeroU64 = NonZeroU64::new(0xffff_ffff_534e_4150).unwrap();
-
-/// The fields of [`LogSettings`] that binary formats store, in their order.
-type BinaryFields = (Option<NonZeroU64>, Option<NonZeroU64>, Option<NonZeroU64>, u32, bool, Suspended);
-
-impl Serialize for LogSettings {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match serializer.is_human_readable() {
-            true => LogSettings::serialize(self, serializer), // the derived function
-            false => self.to_binary_fields().serialize(serializer),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for LogSettings {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<LogSettings, D::Error> {
-        match deserializer.is_human_readable() {
-            true => LogSettings::deserialize(deserializer), // the derived function
-            false => BinaryFields::deserialize(deserializer).map(LogSettings::from_binary_fields),
-        }
-    }
 }
 
 /// Which functions of a log a restore has suspended. Altering the log's settings can only lift a suspension, never
@@ -309,48 +281,34 @@ impl LogSettings {
 
     /// Encodes the settings as five words, as the disk and wire formats store them.
     pub fn to_words(&self) -> [u64; 5] {
-        let (age, bytes, quota, record_bytes_max, require_fence, suspended) = self.to_binary_fields();
-        let [age, bytes, quota] = [age, bytes, quota].map(|limit| limit.map_or(0, NonZeroU64::get));
-        [age, bytes, quota, record_bytes_max.into(), u64::from(require_fence) | (suspended as u64) << 1]
+        let limits = [self.retention_age_ms, self.retention_bytes, self.quota_bytes];
+        let [age, bytes, quota] = limits.map(|limit| limit.map_or(0, NonZeroU64::get));
+        let flags = u64::from(self.require_fence)
+            | (self.suspended as u64) << 1
+            | u64::from(self.until_snapshotted) << 3;
+        [age, bytes, quota, self.record_bytes_max.into(), flags]
     }
 
     /// The inverse of [`Self::to_words`]. Returns `None` if a value is out of range.
     pub fn from_words([age, bytes, quota, record_bytes_max, flags]: [u64; 5]) -> Option<LogSettings> {
-        let suspended = match flags >> 1 {
+        let suspended = match flags >> 1 & 3 {
             0 => Suspended::Nothing,
             1 => Suspended::Retention,
             2 => Suspended::Everything,
             _ => return None,
         };
-        let [age, bytes, quota] = [age, bytes, quota].map(NonZeroU64::new);
-        let (record_bytes_max, require_fence) = (record_bytes_max.try_into().ok()?, flags & 1 == 1);
-        Some(LogSettings::from_binary_fields((age, bytes, quota, record_bytes_max, require_fence, suspended)))
-    }
-
-    fn to_binary_fields(self) -> BinaryFields {
-        let age = if self.until_snapshotted { Some(AGE_UNTIL_SNAPSHOTTED) } else { self.retention_age_ms };
-        (
-            age,
-            self.retention_bytes,
-            self.quota_bytes,
-            self.record_bytes_max,
-            self.require_fence,
-            self.suspended,
-        )
-    }
-
-    fn from_binary_fields(fields: BinaryFields) -> LogSettings {
-        let (age, retention_bytes, quota_bytes, record_bytes_max, require_fence, suspended) = fields;
-        let until_snapshotted = age == Some(AGE_UNTIL_SNAPSHOTTED);
-        LogSettings {
-            retention_age_ms: age.filter(|_| !until_snapshotted),
-            retention_bytes,
-            quota_bytes,
-            record_bytes_max,
-            require_fence,
-            suspended,
-            until_snapshotted,
+        if flags >> 4 != 0 {
+            return None;
         }
+        Some(LogSettings {
+            retention_age_ms: NonZeroU64::new(age),
+            retention_bytes: NonZeroU64::new(bytes),
+            quota_bytes: NonZeroU64::new(quota),
+            record_bytes_max: record_bytes_max.try_into().ok()?,
+            require_fence: flags & 1 != 0,
+            suspended,
+            until_snapshotted: flags & 8 != 0,
+        })
     }
 }
 
@@ -365,14 +323,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_0_2_reads_until_snapshotted_as_an_age_that_never_expires() {
-        let settings = LogSettings { until_snapshotted: true, require_fence: true, ..LogSettings::default() };
-        let bytes = postcard::to_allocvec(&(settings, 7u8)).unwrap();
-        let (old_view, next_field): (BinaryFields, u8) = postcard::from_bytes(&bytes).unwrap();
-        assert_eq!((old_view.0.unwrap().get(), old_view.4, next_field), (0xffff_ffff_534e_4150, true, 7));
-        assert_eq!(postcard::from_bytes(&bytes), Ok((settings, 7u8)));
-        assert_eq!(settings.to_words()[0], 0xffff_ffff_534e_4150);
-        assert_eq!(LogSettings::from_words(settings.to_words()), Some(settings));
+    fn flags_of_settings_have_the_documented_bits() {
+        let default = LogSettings::default();
+        for (settings, flags) in [
+            (LogSettings { require_fence: true, ..default }, 1),
+            (LogSettings { suspended: Suspended::Retention, ..default }, 2),
+            (LogSettings { suspended: Suspended::Everything, ..default }, 4),
+            (LogSettings { until_snapshotted: true, ..default }, 8),
+        ] {
+            assert_eq!(settings.to_words(), [0, 0, 0, PAYLOAD_BYTES_MAX as u64, flags]);
+            assert_eq!(LogSettings::from_words(settings.to_words()), Some(settings));
+        }
+        assert_eq!([6, 16].map(|flags| LogSettings::from_words([0, 0, 0, 1, flags])), [None; 2]);
     }
 
     #[test]

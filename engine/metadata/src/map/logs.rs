@@ -264,6 +264,12 @@ impl PartitionMap {
                 log.name
             ));
         }
+        if spec.settings.until_snapshotted && spec.settings.retention_age_ms.is_some() {
+            return invalid(
+                "a log that retains its records until they are snapshotted cannot have a retention age"
+                    .into(),
+            );
+        }
         if log.is_compact() && spec.settings.has_retention() {
             return invalid(format!(
                 "the log {} has cleanup.policy=compact, which does not allow retention limits: change the policy first",

@@ -20,9 +20,8 @@ use tidelog_types::{Authority, Fence, ReplicatedMs, ResourceId};
 /// The name of a cursor, in the packed form that entries store.
 type CursorKey = [u64; 4];
 
-/// The maximum age in a settings entry that stands for the retention until snapshotted
-/// (`docs/internals/formats/record.md`).
-const AGE_UNTIL_SNAPSHOTTED: u64 = 0xffff_ffff_534e_4150;
+/// The flag of a settings entry for the retention until snapshotted (`docs/internals/formats/record.md`).
+const UNTIL_SNAPSHOTTED: u64 = 8;
 
 /// The replicated state of a partition after some entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -353,7 +352,7 @@ impl Ledger {
         ensure(42, blocking_cursor.is_none(), || {
             format!("{} starts the log at {offset}, past the cursor {blocking_cursor:?}", context())
         })?;
-        let [max_age, max_bytes, ..] = state.settings.map_or([0; 5], |(_, values)| values);
+        let [max_age, max_bytes, _, _, flags] = state.settings.map_or([0; 5], |(_, values)| values);
         let entries_from = |offset: u64| &preceding[preceding.partition_point(|entry| entry.end <= offset)..];
         let exceeds_age =
             max_age > 0 && entries_from(offset - 1)[0].timestamp.saturating_add(max_age) <= entry.timestamp;
@@ -363,7 +362,7 @@ impl Ledger {
             data_entries.map(|entry| entry.bytes).sum::<u64>() + carried_bytes >= max_bytes
         };
         let is_requested = self.forced_trims.contains(&offset) || self.requested_by_writer(Some(offset));
-        let is_snapshotted = max_age == AGE_UNTIL_SNAPSHOTTED && offset <= self.snapshotted_end;
+        let is_snapshotted = flags & UNTIL_SNAPSHOTTED != 0 && offset <= self.snapshotted_end;
         ensure(42, is_requested || is_snapshotted || exceeds_age || max_bytes > 0 && exceeds_size(), || {
             let (start, settings) = (state.start, state.settings);
             format!(
