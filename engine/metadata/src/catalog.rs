@@ -88,9 +88,7 @@ pub struct LogInfo {
     pub owner: PrincipalId,
     /// Whether sealing (closing the log to appends) has begun for the whole log, after which no partition can be added.
     pub sealed: bool,
-    /// The settings that only Kafka clients use. They are encoded separately, in the extension tail of a message (the
-    /// optional fields after its body): see `docs/internals/formats/envelope.md`.
-    #[serde(skip)]
+    /// The settings that only Kafka clients use.
     pub properties: Properties,
 }
 

@@ -5,7 +5,7 @@
 //! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::catalog::LogRejection;
-use crate::log_view::{LogView, decode_tail, encode_with_tail};
+use crate::log_view::LogView;
 use serde::{Deserialize, Serialize};
 use tidelog_types::ResourceId;
 
@@ -54,16 +54,11 @@ pub enum Outcome {
 impl Outcome {
     /// Appends the encoded outcome to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let logs = if let Outcome::Log(log) = self { std::slice::from_ref(log) } else { &[] };
-        out.extend(encode_with_tail(self, logs));
+        out.extend(postcard::to_allocvec(self).expect("an outcome always serializes"));
     }
 
     /// Decodes the result of appending a command to the core's log. Returns `None` if the bytes are not an outcome.
     pub fn decode(result: &[u8]) -> Option<Outcome> {
-        let (mut outcome, tail) = postcard::take_from_bytes(result).ok()?;
-        if let Outcome::Log(log) = &mut outcome {
-            decode_tail(tail, std::slice::from_mut(log));
-        }
-        Some(outcome)
+        postcard::from_bytes(result).ok()
     }
 }

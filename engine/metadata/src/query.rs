@@ -14,7 +14,7 @@ use crate::history::{self, Change};
 use crate::ids::PartitionLifecycle;
 use crate::keys::{Keys, Value};
 use crate::leases::{Lease, Leases};
-use crate::log_view::{LogView, decode_tail, encode_with_tail};
+use crate::log_view::LogView;
 use crate::map::PartitionMap;
 use crate::members::Members;
 use crate::move_request::{MoveReason, MoveRequest};
@@ -321,25 +321,12 @@ impl Query {
 impl QueryResponse {
     /// Returns the encoding, of at most [`RESPONSE_BYTES_MAX`] bytes.
     pub fn encode(&self) -> Vec<u8> {
-        encode_with_tail(
-            self,
-            match self {
-                QueryResponse::Log(log) => log.as_slice(),
-                QueryResponse::Logs { logs, .. } => logs,
-                _ => &[],
-            },
-        )
+        postcard::to_allocvec(self).expect("a response always serializes")
     }
 
     /// Decodes a response. Returns `None` if the bytes are not a valid response.
     pub fn decode(bytes: &[u8]) -> Option<QueryResponse> {
-        let (mut response, tail) = postcard::take_from_bytes(bytes).ok()?;
-        match &mut response {
-            QueryResponse::Log(log) => decode_tail(tail, log.as_mut_slice()),
-            QueryResponse::Logs { logs, .. } => decode_tail(tail, logs),
-            _ => {}
-        }
-        Some(response)
+        postcard::from_bytes(bytes).ok()
     }
 }
 
@@ -457,17 +444,9 @@ pub(crate) fn evaluate(
         },
         Query::Logs { after } => {
             let after = after.as_deref().unwrap_or_default();
-            // The properties are encoded in the response's tail, not with the view, so they are paired with each view
-            // to count towards the page size.
-            let (logs, first_omitted) = fill_page(
-                map.logs_from(after)
-                    .filter(|log| log.name != after)
-                    .map(|log| (LogView::new(log), &log.properties)),
-            );
-            QueryResponse::Logs {
-                logs: logs.into_iter().map(|(log, _)| log).collect(),
-                more: first_omitted.is_some(),
-            }
+            let (logs, first_omitted) =
+                fill_page(map.logs_from(after).filter(|log| log.name != after).map(LogView::new));
+            QueryResponse::Logs { logs, more: first_omitted.is_some() }
         }
         Query::Lifecycles(ids) => {
             QueryResponse::Lifecycles(ids.iter().take(ITEMS_MAX).map(|id| map.lifecycle(*id)).collect())
@@ -528,12 +507,8 @@ mod tests {
     #[test]
     fn responses_and_outcomes_tolerate_extension_tail() {
         let log = LogView::new(&LogInfo::new(LogId(7), "a".into(), PrincipalId(8), 9, 3));
-        let released_encoding = [7, 1, b'a', 0, 9, 0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 0, 3, 0, 0, 8, 0];
-        assert_eq!(
-            postcard::to_allocvec(&log.info).unwrap(),
-            released_encoding,
-            "a new field belongs in the tail"
-        );
+        let documented_encoding = [7, 1, b'a', 0, 9, 0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 0, 3, 0, 0, 8, 0, 0];
+        assert_eq!(postcard::to_allocvec(&log.info).unwrap(), documented_encoding);
         let response = QueryResponse::Logs { logs: vec![log.clone(); 2], more: true };
         let extended = postcard::to_allocvec(&(&response, vec![5u32, 6])).unwrap();
         assert_eq!(QueryResponse::decode(&extended), Some(response));

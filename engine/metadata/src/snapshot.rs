@@ -5,24 +5,19 @@ use crate::history::ChangeHistory;
 use crate::keys::Keys;
 use crate::leases::Leases;
 use crate::pages::{Key, PagedMap};
-use crate::users::Users;
-use crate::{Core, GrantedTokens, LogInfo, PartitionMap};
+use crate::{Core, GrantedTokens, PartitionMap};
 use std::io::{self, Cursor, Read};
 
 /// The version of the snapshot format.
-const SNAPSHOT_VERSION: u8 = 6;
-/// The version of a snapshot that ends with the users. It is written only once the cluster has had a user, which needs
-/// feature level 2, so nodes of version 0.2 can read every snapshot from before that.
-const SNAPSHOT_VERSION_WITH_USERS: u8 = 7;
+const SNAPSHOT_VERSION: u8 = 8;
 /// A chunk of length 0, which ends a list of pages in a snapshot.
 const END_MARKER: [u8; 4] = 0u32.to_le_bytes();
 
 impl Core {
     /// Returns a reader of the encoded state. The reader encodes lazily, from a copy that later commands do not change.
     pub fn save(&self) -> impl Read + Send + use<> {
-        let users = Some(self.map.access().users().clone()).filter(|users| *users != Users::default());
-        let mut first_chunks =
-            vec![if users.is_some() { SNAPSHOT_VERSION_WITH_USERS } else { SNAPSHOT_VERSION }];
+        let users = self.map.access().users().clone();
+        let mut first_chunks = vec![SNAPSHOT_VERSION];
         write_chunk(&mut first_chunks, &self.map);
         write_chunk(&mut first_chunks, &(self.first_skipped, self.keys.version));
         let history = self.keys.history.clone();
@@ -37,23 +32,19 @@ impl Core {
             .chain(encode_pages(&leases.groups))
             .chain(encode_pages(leases.granted.pages()))
             .chain(encode_pages(partitions))
-            .chain(logs.shared_pages().into_iter().map(|page| {
-                encode_chunk(&(&*page, Vec::from_iter(page.iter().map(|log| &log.1.properties))))
-            }))
-            .chain([END_MARKER.to_vec()])
-            .chain(users.into_iter().map(|users| encode_chunk(&users)));
+            .chain(encode_pages(logs))
+            .chain(std::iter::once_with(move || encode_chunk(&users)));
         ChunkReader { chunk: Cursor::new(first_chunks), remaining_chunks }
     }
 
     /// Replaces the state with a saved snapshot.
     ///
     /// # Errors
-    /// If the bytes are not a valid state, or are of a later version.
+    /// If the bytes are not a valid state, or have another version.
     pub fn restore(&mut self, saved: &mut dyn Read) -> io::Result<()> {
         let mut version = [0];
         saved.read_exact(&mut version)?;
-        let has_users = version == [SNAPSHOT_VERSION_WITH_USERS];
-        if version != [SNAPSHOT_VERSION] && !has_users {
+        if version != [SNAPSHOT_VERSION] {
             let [version] = version;
             return Err(invalid_data(format!(
                 "the snapshot of the consistent core has unsupported format version {version}"
@@ -77,10 +68,8 @@ impl Core {
         leases.groups = read_pages(saved)?;
         leases.granted = GrantedTokens::from_pages(read_pages(saved)?, last_token, min_valid_token);
         leases.rebuild_indexes();
-        map.restore(read_pages(saved)?, read_logs(saved)?);
-        if has_users {
-            map.restore_users(read_chunk(saved)?.ok_or_else(missing_chunk)?);
-        }
+        map.restore(read_pages(saved)?, read_pages(saved)?);
+        map.restore_users(read_chunk(saved)?.ok_or_else(missing_chunk)?);
         *self = Core { map, keys, leases, first_skipped };
         Ok(())
     }
@@ -143,24 +132,6 @@ where
         }
     }
     Ok(map)
-}
-
-/// Reads the logs. Each page is followed by the properties of its logs.
-fn read_logs(saved: &mut dyn Read) -> io::Result<PagedMap<LogInfo, tidelog_types::LogId>> {
-    let mut logs = PagedMap::default();
-    while let Some((page, page_properties)) = read_chunk::<(Vec<_>, Vec<_>)>(saved)? {
-        let lengths_match = page.len() == page_properties.len();
-        let page = page
-            .into_iter()
-            .zip(page_properties)
-            .map(|((id, log), properties)| (id, LogInfo { properties, ..log }).into());
-        if !lengths_match || !logs.append(page.collect()) {
-            return Err(invalid_data(
-                "invalid snapshot of the consistent core: its logs are not in order".into(),
-            ));
-        }
-    }
-    Ok(logs)
 }
 
 /// Reads the next chunk of a snapshot. Returns `None` at an end marker.

@@ -290,20 +290,20 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_has_users_and_keeps_old_format_without_them() {
+    fn snapshot_has_users_and_their_decoy_key() {
         let core = &mut Core::bootstrap([vec![tidelog_types::NodeId(1)]], 1);
-        let restored_version = |core: &Core| {
+        let assert_restores = |core: &Core| {
             let (mut bytes, mut restored) = (Vec::new(), Core::default());
             core.save().read_to_end(&mut bytes).unwrap();
             restored.restore(&mut &bytes[..]).unwrap();
             assert_eq!(restored, *core);
-            bytes[0]
         };
-        assert_eq!(restored_version(core), 6);
+        assert_restores(core);
         assert!(apply(core, "shop", set(Sha256, 1)));
-        assert_eq!(restored_version(core), 7);
+        assert_restores(core);
         assert!(apply(core, "shop", UserChange::Remove));
-        assert_eq!(restored_version(core), 7, "the key for decoys outlasts the users");
+        assert_ne!(*core.map().access().users(), Users::default(), "the key for decoys outlasts the users");
+        assert_restores(core);
     }
 
     #[test]
