@@ -12,7 +12,9 @@ use tidelog_types::{Address, Generation, Index, NodeId, PartitionId, Position};
 /// A random id that an operator's call to add or replace a node repeats in each of its [`Admin::Admit`] requests. The
 /// leader never responds with what it has learned about the node for another call, because the node may have been wiped
 /// since.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
+)]
 pub struct AdmissionId(pub u128);
 
 /// An administrative request from an operator.
@@ -48,8 +50,7 @@ pub enum Admin {
         address: Address,
         /// Whether the node may replace a member whose data directory is lost.
         replace: bool,
-        /// The operator's call that this request belongs to. It is sent in the frame header.
-        #[serde(skip)]
+        /// The operator's call that this request belongs to.
         admission: AdmissionId,
     },
     /// Transfer the leadership of a partition to another of its voters.

@@ -38,9 +38,7 @@ pub enum Operation {
         key: SessionKey,
         /// The new fencing token, which must be higher than every earlier one. `None` lets the leader choose it.
         token: Option<u64>,
-        /// The number of appends that the client may have in flight: see [`tidelog_types::SessionTerms::window`]. It is
-        /// sent in the frame header.
-        #[serde(skip)]
+        /// The number of appends that the client may have in flight: see [`tidelog_types::SessionTerms::window`].
         window: u16,
     },
     /// Creates or moves a cursor. The response is [`Bounds`].
@@ -52,16 +50,14 @@ pub enum Operation {
         at: OffsetAndEpoch,
         /// How much replicated time may pass before the cursor is deleted, unless it is set again.
         expiry: Expiry,
-        /// The caller's fence, or a forced override. It is sent as an optional trailing field of the frame.
-        #[serde(skip)]
+        /// The caller's fence, or a forced override.
         by: Authority,
     },
     /// Deletes a cursor, if it exists. The response is [`Bounds`].
     DeleteCursor {
         /// The name of the cursor.
         name: CursorName,
-        /// The caller's fence, or a forced override. It is sent as an optional trailing field of the frame.
-        #[serde(skip)]
+        /// The caller's fence, or a forced override.
         by: Authority,
     },
     /// Changes nothing. The response is a linearizable [`Description`].

@@ -17,15 +17,15 @@ use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX, WAIT_POLICY_BYTES};
 use super::reader::Reader;
 use super::{FrameHeader, FrameKind, WireError, padded, put_frame_head};
 use crate::{
-    Admin, AdmissionId, Batch, COALESCED_APPENDS_MAX, Conditions, ConsistencyLevel, Export, Operation, Read,
-    ReadToken, Request, Start, Until, WaitPolicy, Write,
+    Admin, Batch, COALESCED_APPENDS_MAX, Conditions, ConsistencyLevel, Export, Operation, Read, ReadToken,
+    Request, Start, Until, WaitPolicy, Write,
 };
 use bytes::Bytes;
 use core::time::Duration;
 use tidelog_types::{
-    Authority, BatchHead, Fence, Generation, Index, Offset, OffsetAndEpoch, PartitionId, Position,
-    PrincipalId, RecoveryEpoch, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef,
-    SessionTerms, envelope,
+    BatchHead, Fence, Generation, Index, Offset, OffsetAndEpoch, PartitionId, Position, PrincipalId,
+    RecoveryEpoch, ReplicatedMs, ResourceId, Sequence, SessionId, SessionKey, SessionRef, SessionTerms,
+    envelope,
 };
 
 /// The version in the envelope (a checksum, a version and a length) around an encoded admin request.
@@ -91,8 +91,7 @@ pub fn request_head(request_id: u64, request: &Request) -> (FrameKind, [u64; 5])
         }
         Request::Write(Write::Operate { partition, operation, .. }) => {
             let crc = tidelog_types::checksum(&encode_operation(operation));
-            let window = if let Operation::AcquireWriter { window, .. } = operation { *window } else { 0 };
-            (FrameKind::Operate, [request_id, partition.0, 0, window.into(), u64::from(crc)])
+            (FrameKind::Operate, [request_id, partition.0, 0, 0, u64::from(crc)])
         }
         Request::Read(Read::Status { first, partitions_max }) => {
             (FrameKind::Status, [request_id, first.0, u64::from(*partitions_max), 0, 0])
@@ -112,9 +111,6 @@ pub fn request_head(request_id: u64, request: &Request) -> (FrameKind, [u64; 5])
                 FrameKind::Export,
                 [request_id, partition.0, end.map_or(NO_END, Offset::get), part_field, chunk_field],
             )
-        }
-        Request::Admin(Admin::Admit { admission: AdmissionId(id), .. }) => {
-            (FrameKind::Admin, [request_id, 0, 0, *id as u64, (id >> 64) as u64])
         }
         Request::Admin(_) => (FrameKind::Admin, [request_id, 0, 0, 0, 0]),
         Request::Read(Read::Routes { around }) => (FrameKind::Routes, [request_id, around.0, 0, 0, 0]),
@@ -146,54 +142,15 @@ pub fn request_payload(request: &Request) -> Bytes {
     }
 }
 
-/// Encodes an operation. Serde skips the authority (the caller's fencing token or override) of a cursor operation, so
-/// it is appended as a trailing field unless it is `Authority::None`.
 fn encode_operation(operation: &Operation) -> Vec<u8> {
-    let bytes = match operation {
-        Operation::SetCursor { by: authority, .. } | Operation::DeleteCursor { by: authority, .. }
-            if *authority != Authority::None =>
-        {
-            postcard::to_allocvec(&(operation, authority))
-        }
-        _ => postcard::to_allocvec(operation),
-    };
-    bytes.expect("an operation holds only numbers and strings, so it always serializes")
+    postcard::to_allocvec(operation)
+        .expect("an operation holds only numbers and strings, so it always serializes")
 }
 
 /// The inverse of `encode_operation`. Returns `None` if the bytes are not exactly one encoded operation.
 fn decode_operation(bytes: &[u8]) -> Option<Operation> {
-    let (mut operation, mut tail) = postcard::take_from_bytes(bytes).ok()?;
-    if let Operation::SetCursor { by: authority, .. } | Operation::DeleteCursor { by: authority, .. } =
-        &mut operation
-        && !tail.is_empty()
-    {
-        (*authority, tail) =
-            postcard::take_from_bytes(tail).ok().filter(|(authority, _)| *authority != Authority::None)?;
-    }
+    let (operation, tail) = postcard::take_from_bytes(bytes).ok()?;
     tail.is_empty().then_some(operation)
-}
-
-/// Copies the session window from a frame's header into its operation. Only `Operation::AcquireWriter` opens a session,
-/// so the window must be 0 for all other operations.
-fn with_window(operation: Operation, window: u64) -> Result<Operation, WireError> {
-    match (operation, u16::try_from(window)) {
-        (Operation::AcquireWriter { key, token, .. }, Ok(window)) => {
-            Ok(Operation::AcquireWriter { key, token, window })
-        }
-        (_, Ok(0)) => Ok(operation),
-        _ => Err(WireError::Field("window of an operation")),
-    }
-}
-
-/// Copies the id of an admission from a frame's header into its request. The id must be 0 for all other requests.
-fn with_admission(admin: Admin, admission: AdmissionId) -> Result<Admin, WireError> {
-    match (admin, admission) {
-        (Admin::Admit { node, address, replace, .. }, _) => {
-            Ok(Admin::Admit { node, address, replace, admission })
-        }
-        (admin, AdmissionId(0)) => Ok(admin),
-        _ => Err(WireError::Field("unused fields of a request")),
-    }
 }
 
 /// Returns the metadata of the frame that carries `request`, if it has any.
@@ -445,10 +402,10 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
             let (to, bytes_max) = ((field3 != NO_END).then_some(Offset(field3)), field4 as u32);
             Request::Read(Read::Records { partition, from, to, bytes_max, consistency, wait_policy })
         }
-        // `field3` is the session window, and `field4` the checksum of the payload.
-        FrameKind::Operate if field2 == 0 => match decode_operation(&payload) {
+        // `field4` is the checksum of the payload.
+        FrameKind::Operate if [field2, field3] == [0; 2] => match decode_operation(&payload) {
             Some(operation) if u64::from(tidelog_types::checksum(&payload)) == field4 => {
-                Request::operate(partition, with_window(operation, field3)?)
+                Request::operate(partition, operation)
             }
             _ => return Err(WireError::Field("operation")),
         },
@@ -488,11 +445,9 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
             }
             Request::Read(Read::Query { partition, consistency, wait_policy, query })
         }
-        // `field3` and `field4` are the halves of an admission's id.
-        FrameKind::Admin if [partition.0, field2] == [0; 2] => {
-            let admission = AdmissionId(u128::from(field4) << 64 | u128::from(field3));
+        FrameKind::Admin if [partition.0, field2, field3, field4] == [0; 4] => {
             match envelope::decode::<Admin>(ADMIN_VERSION, &payload)? {
-                (admin, []) if admin.is_valid() => Request::Admin(with_admission(admin, admission)?),
+                (admin, []) if admin.is_valid() => Request::Admin(admin),
                 _ => return Err(WireError::Field("admin request")),
             }
         }

@@ -129,10 +129,8 @@ fn cursor_name() -> impl Strategy<Value = CursorName> {
     "[a-z][a-z0-9._-]{0,39}".prop_map(|name| name.parse().unwrap())
 }
 
-/// The `Authority` of an operation (none, a fencing token, or a forced override) must keep the encoding of the first
-/// release.
 #[test]
-fn operation_encoding_matches_first_release() {
+fn authority_of_operations_matches_documented_encoding() {
     let encode = |operation| wire::request_payload(&Request::operate(PartitionId(0), operation));
     let fence = Fence { resource: ResourceId::numbered(5), token: 6 };
     let (authorities, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
@@ -142,10 +140,9 @@ fn operation_encoding_matches_first_release() {
         authorities.map(|authority| encode(Operation::Seal { by: authority })),
         [&[1, 0][..], &[1, 1, 5, 6], &[1, 2]]
     );
-    // Operation 4 deletes a cursor (a named offset), here with the one-byte name "a" (97). `Authority::None` is
-    // omitted.
+    // Operation 4 deletes a cursor (a named offset), here with the one-byte name "a" (97).
     let deletions = authorities.map(|authority| encode(Operation::DeleteCursor { name, by: authority }));
-    assert_eq!(deletions, [&[4, 1, 97][..], &[4, 1, 97, 1, 5, 6], &[4, 1, 97, 2]]);
+    assert_eq!(deletions, [&[4, 1, 97, 0][..], &[4, 1, 97, 1, 5, 6], &[4, 1, 97, 2]]);
 }
 
 fn operation() -> impl Strategy<Value = Operation> {
@@ -603,8 +600,8 @@ fn admin_requests_match_documented_encoding() {
             &[1, 20, 23, 1, 21, 0, 1],
         ),
         (
-            Admin::Admit { node, address: "a:1".parse().unwrap(), replace: true, admission: AdmissionId(0) },
-            b"\x02\x15\x03a:1\x01",
+            Admin::Admit { node, address: "a:1".parse().unwrap(), replace: true, admission: AdmissionId(25) },
+            b"\x02\x15\x03a:1\x01\x19",
         ),
         (Admin::Transfer { partition, to: Some(node) }, &[3, 20, 1, 21]),
         (Admin::AcceptTime, &[4]),
@@ -628,7 +625,7 @@ fn admin_requests_match_documented_encoding() {
         );
     }
     // Invalid requests: an unknown variant, a boolean of 2, node ID 0, and an address without a port.
-    for body in [&[99][..], &[5, 2], b"\x02\x00\x03a:1\x01", b"\x02\x15\x01a\x01"] {
+    for body in [&[99][..], &[5, 2], b"\x02\x00\x03a:1\x01\x19", b"\x02\x15\x01a\x01\x19"] {
         assert!(decode_admin_request(body).is_err(), "{body:?}");
     }
 }
