@@ -403,9 +403,9 @@ impl WalOpener<'_, '_> {
         marked_end: Lsn,
         scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
-        // The link to the previous batch is known unless that batch is invalid. Both links carry over from the scanner
-        // of one epoch to that of the next; see `Scanner::link_before_superseded`.
-        let (mut link, mut link_before_superseded) = (Some(scan_result.link), None);
+        // The link to the previous batch is known unless that batch is invalid. It carries over from the scanner of
+        // one epoch to that of the next.
+        let mut link = Some(scan_result.link);
         // The batches before a checkpoint are known to have been durable.
         let checkpoint_lsn = scan_result.end;
         let mut torn_writes = TornWrites::default();
@@ -413,7 +413,6 @@ impl WalOpener<'_, '_> {
         for part in &chain.parts {
             let link_before_epoch = link.unwrap_or(scan_result.link);
             let mut scanner = Scanner::new(sources, part, link);
-            scanner.link_before_superseded = link_before_superseded;
             let mut known_durable_lsn = part.start;
             let mut unconfirmed_batches: VecDeque<UnconfirmedBatch> = VecDeque::new();
             let mut last_durable_link = None;
@@ -564,7 +563,7 @@ impl WalOpener<'_, '_> {
                                     has_records: false,
                                     contents,
                                 });
-                                scanner.step_over_superseded(end, link, evidence.next_header);
+                                scanner.step_over(end, link, evidence.next_header);
                                 self.report.findings.push(finding);
                                 continue;
                             }
@@ -593,7 +592,7 @@ impl WalOpener<'_, '_> {
                 let dir = self.options.dir.clone();
                 return Err(OpenError::EndLost { dir, found: scanner.lsn, known: marked_end });
             }
-            (link, link_before_superseded) = (scanner.link, scanner.link_before_superseded);
+            link = scanner.link;
             if part.end.is_some()
                 && let Some(last) = unconfirmed_batches.drain(..).next_back()
             {

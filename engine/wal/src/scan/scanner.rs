@@ -70,10 +70,6 @@ pub(crate) struct Scanner<'a> {
     pub(crate) lsn: Lsn,
     /// The link to the previous batch, or `None` if that is unknown after an invalid batch.
     pub(crate) link: Option<BatchLink>,
-    /// The batch before the superseded batches (invalid, but holding nothing that is needed) that the scan has just
-    /// stepped over. Version 0.2.0 linked a new epoch to this batch if the previous epoch ended with superseded
-    /// batches, so the next batch may follow either link.
-    pub(crate) link_before_superseded: Option<BatchLink>,
     current: Option<OpenSegment>,
     /// A second open segment, usually the next one, which is being prefetched.
     prefetched: Option<OpenSegment>,
@@ -102,7 +98,6 @@ impl<'a> Scanner<'a> {
             segment_index: 0,
             lsn: part.start,
             link,
-            link_before_superseded: None,
             current: None,
             prefetched: None,
             closed_bytes_read: 0,
@@ -250,7 +245,7 @@ impl<'a> Scanner<'a> {
         let follows = |link: BatchLink| {
             header.prev == link.lsn && header.prev_crc == link.crc && header.batch_seq == link.seq + 1
         };
-        self.link.is_none_or(follows) || self.link_before_superseded.is_some_and(follows)
+        self.link.is_none_or(follows)
     }
 
     /// Examines the current position, and advances past the batch there if it is valid.
@@ -432,7 +427,6 @@ impl<'a> Scanner<'a> {
             Ok(()) => {
                 self.lsn = header.end();
                 self.link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
-                self.link_before_superseded = None;
                 Ok(ScanEvent::Valid(header))
             }
             Err(BatchDefect::Record {
@@ -476,25 +470,13 @@ impl<'a> Scanner<'a> {
 
     /// Continues after an invalid batch whose end is known. `next` is the next valid header, if there is one.
     pub(crate) fn step_over(&mut self, end: Lsn, link: BatchLink, next: Option<(usize, BatchHeader)>) {
-        (self.link, self.link_before_superseded) = (Some(link), None);
+        self.link = Some(link);
         self.lsn = end;
         if let Some((segment_index, header)) = next
             && header.lsn == end
         {
             self.segment_index = segment_index;
         }
-    }
-
-    /// Like [`Self::step_over`], for a superseded batch, which held nothing that is needed.
-    pub(crate) fn step_over_superseded(
-        &mut self,
-        end: Lsn,
-        link: BatchLink,
-        next: Option<(usize, BatchHeader)>,
-    ) {
-        let link_before = self.link_before_superseded.or(self.link);
-        self.step_over(end, link, next);
-        self.link_before_superseded = link_before;
     }
 
     /// Continues after an invalid batch whose end is unknown: at the next valid header, or else at the end of the

@@ -5,8 +5,8 @@
 //! checkpoint (a copy of the WAL's state that shortens recovery).
 
 use crate::common::{NODE, SyntheticHarness};
-use tidelog_wal::Classification;
 use tidelog_wal::format::{BATCH_HEADER_BYTES, BatchHeader};
+use tidelog_wal::{Classification, OpenError};
 
 /// A WAL that was closed cleanly, so that it ends with a checkpoint and a sync marker (an empty batch which records
 /// that the previous batch is durable).
@@ -61,9 +61,9 @@ fn restarts_succeed_after_corruption_of_any_recent_batch() {
     assert!(superseded >= 6, "only {superseded} batches were superseded");
 }
 
-/// Version 0.2.0 linked a new WAL epoch to the batch before a corrupt checkpoint, and then rejected its own WAL.
+/// Regression test: a new WAL epoch was linked to the batch before a corrupt checkpoint, so the next recovery failed.
 #[test]
-fn epoch_linked_around_corrupt_checkpoint_opens() {
+fn new_epoch_links_to_corrupt_checkpoint_and_not_around_it() {
     let mut harness = closed_with_checkpoint();
     // Corrupt the checkpoint, which is the last batch but one.
     let [.., (_, _, before_checkpoint), (file, offset, _), _] = &harness.batches()[..] else {
@@ -73,7 +73,7 @@ fn epoch_linked_around_corrupt_checkpoint_opens() {
     harness.open().unwrap();
     let (file, offset, header) = harness.batches().pop().unwrap();
     assert!(header.epoch == 2 && header.prev > before_checkpoint.lsn, "{header:?}");
-    // Rewrite the header of the new epoch's batch as version 0.2.0 would have written it.
+    // A link around the checkpoint is a gap in the chain.
     let linked_around = BatchHeader {
         prev: before_checkpoint.lsn,
         prev_crc: before_checkpoint.crc,
@@ -82,6 +82,9 @@ fn epoch_linked_around_corrupt_checkpoint_opens() {
     };
     let mut bytes = [0; BATCH_HEADER_BYTES];
     linked_around.encode(&mut bytes);
+    assert!(harness.world.write_raw(NODE, &file, offset, &bytes));
+    assert!(matches!(harness.open_error(), Some(OpenError::BatchesLost { .. })));
+    header.encode(&mut bytes);
     assert!(harness.world.write_raw(NODE, &file, offset, &bytes));
     restart_repeatedly(&mut harness);
 }

@@ -136,6 +136,13 @@ impl SyntheticHarness {
         inspect::verify(&mut self.io, DIR.as_ref(), InspectOptions::default()).unwrap()
     }
 
+    /// Kills the node, and returns the error with which a recovery then fails.
+    pub fn open_error(&mut self) -> Option<tidelog_wal::OpenError> {
+        self.world.kill(NODE);
+        self.io = self.world.boot(NODE);
+        Wal::open(&mut self.io, self.options.clone(), &mut LossRecorder::default()).err()
+    }
+
     /// Kills the node, and returns the intact batches as (file, offset, header).
     pub fn batches(&mut self) -> Vec<(String, u64, BatchHeader)> {
         self.world.kill(NODE);
