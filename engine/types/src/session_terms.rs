@@ -9,11 +9,8 @@ use crate::Sequence;
 /// How a session's key was chosen. It determines whether the session may be evicted when the session table is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum KeyKind {
-    /// The client did not specify the kind. The session may be evicted. An attempt to open a session with its key is
-    /// then rejected until the evicted session would have expired.
-    #[default]
-    Unspecified = 0,
     /// The user chose the key, and may reopen the session with it to retry appends. The session is never evicted.
+    #[default]
     Named = 1,
     /// The key is random and is never reused once the session has been used. The session may be evicted.
     Random = 2,
@@ -23,7 +20,7 @@ pub enum KeyKind {
     Producer = 3,
 }
 
-/// A client's guarantees about how it uses a session. The default guarantees nothing.
+/// A client's guarantees about how it uses a session. The default is [`Self::NAMED`], which guarantees nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SessionTerms {
     /// How the session key was chosen.
@@ -54,7 +51,6 @@ impl SessionTerms {
     /// The inverse of [`Self::to_word`]. Returns `None` for an unknown key kind.
     pub fn from_word(word: u64) -> Option<SessionTerms> {
         let key = match word >> 16 {
-            0 => KeyKind::Unspecified,
             1 => KeyKind::Named,
             2 => KeyKind::Random,
             3 => KeyKind::Producer,

@@ -317,7 +317,8 @@ def wait_options(staleness=0, token=(0, 0, 0, 0), seconds=1):
 
 
 def open_session(partition, key):
-    return 33, partition, key, 1, 0, b''
+    """The session's terms declare a random key, and no window."""
+    return 33, partition, key, 1, 2 << 16, b''
 
 
 def append(partition, batch, session=b'', sequence=0, fence=None):

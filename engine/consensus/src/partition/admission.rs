@@ -332,7 +332,7 @@ impl Replica {
             let position = self.session_position(Index(id.0));
             return Ok(Decision::Respond(Receipt { position, offset: Offset::ZERO, count: 0, token: 0 }));
         }
-        // The key of an evicted session stays blocked for a while, so that its client notices the eviction.
+        // The key of a writer acquisition stays blocked for a while after its session has ended.
         if sessions.is_retired(key, now) {
             return Err(Rejection::SessionExpired);
         }

@@ -143,7 +143,11 @@ fn replica_state_matches_documented_example() {
     assert_eq!(take(1), [0], "sessions: nothing pruned");
     assert_eq!(take(13), [6, 1, 1001, 2, 1002, 3, 1003, 4, 1004, 5, 1005, 6, 1006], "the log's timestamps");
     assert_eq!(take(1), [1], "one session");
-    assert_eq!(take(4), [2, 1, 0x090a_0b0c_0d0e_0f10, 0x0102_0304_0506_0708], "id, keyed, key");
+    assert_eq!(
+        take(4),
+        [2, 1 | 1 << 32, 0x090a_0b0c_0d0e_0f10, 0x0102_0304_0506_0708],
+        "id, keyed with the terms of a named key, key"
+    );
     assert_eq!(take(1), [3_600_000], "the session's idle timeout");
     assert_eq!(take(3), [1, 4, 1004], "the session's last committed use");
     assert_eq!(take(2), [0, 1], "sequence ranges: nothing pruned, one range");

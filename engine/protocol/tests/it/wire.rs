@@ -305,9 +305,9 @@ prop_compose! {
         let fence = fence.and_then(|(id, token)| Some(Fence { resource: ResourceId::new(id)?, token }));
         let conditions = Some(Conditions { expected, fence }).filter(|conditions| *conditions != Conditions::default());
         let batch = Batch::from_parts(BatchHead { format, count }, bytes.clone().into());
-        // Derive arbitrary session terms from the key: any window (the low 16 bits), and one of the three key kinds
+        // Derive arbitrary session terms from the key: any window (the low 16 bits), and one of the two key kinds
         // that a frame may carry.
-        let terms = SessionTerms::from_word(key as u64 % (3 << 16)).unwrap();
+        let terms = SessionTerms::from_word((1 << 16) + key as u64 % (2 << 16)).unwrap();
         let writes = [
             Write::Append { partition, session, conditions, batch, payload_crc, principal },
             Write::OpenSession { partition, key: SessionKey(key), terms },

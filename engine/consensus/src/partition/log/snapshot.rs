@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn encoding_is_stable() {
         assert_eq!(sample().encode().len(), 8 * 67);
-        assert_eq!(crc32c(&sample().encode()), 0x00f4379a);
+        assert_eq!(crc32c(&sample().encode()), 0x50d6bfa4);
     }
 
     /// Computes CRC32C bit by bit, which is fast enough for a few hundred bytes.

@@ -270,8 +270,8 @@ fn client_with_many_sessions_evicts_only_its_own() {
     cluster.crash(1);
     cluster.boot(1);
     let open_session = |key| {
-        // With the terms 0, the kind of the key is unspecified, so the session may be evicted.
-        let terms = tidelog_types::SessionTerms::from_word(0).unwrap();
+        // Only a session with a random key may be evicted.
+        let terms = tidelog_types::SessionTerms::random(0);
         let write =
             tidelog_protocol::Write::OpenSession { partition: PARTITION, key: SessionKey(key), terms };
         ClientRequest::new(tidelog_protocol::Request::Write(write)).within(Duration::from_secs(30))

@@ -120,25 +120,6 @@ fn full_table_evicts_longest_idle_unnamed_session() {
     assert_eq!(log.append(newest, 1, 0), Ok(4), "evictable sessions do not make other sessions expire early");
 }
 
-#[test]
-fn evicted_key_of_unspecified_kind_cannot_reopen_until_expiry() {
-    let (mut log, default_terms) = (Partition::new(), SessionTerms::default());
-    log.open_many(0..MAX, default_terms, false);
-    log.open(MAX, default_terms).unwrap();
-    assert_eq!(log.open(0, default_terms), Err(Rejection::SessionExpired));
-    log.open_many(MAX + 1..2 * MAX, default_terms, true);
-    for _ in 0..2 {
-        assert_eq!(log.open(0, SessionTerms::NAMED), Err(Rejection::SessionExpired));
-        assert!(
-            matches!(log.open(2 * MAX, RANDOM_KEY_TERMS), Err(Rejection::SessionsFull { .. })),
-            "no more keys can be retired"
-        );
-        log.restart();
-    }
-    log.clock = clock(HOUR_MS);
-    assert!(log.open(0, default_terms).is_ok());
-}
-
 /// The writer is acquired although the table is full. It then appends through an ordinary session, the only evictable
 /// kind in the table, and that session must not be evicted either.
 #[test]

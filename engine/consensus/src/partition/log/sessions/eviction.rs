@@ -3,11 +3,7 @@
 //! Only the leader decides. The entry that opens the session carries both decisions, so every replica applies the same
 //! decisions. A *writer acquisition* (a client takes exclusive write access) also opens a session. Those sessions do
 //! not count against the limit, because only the newest of them can append, and [`super::pruning`] bounds the others.
-//!
-//! Evicting a session whose key is of unspecified kind *retires* the key: the key cannot open a session for a while
-//! ([`super::keys`]). The number of retired keys is limited, and so is the number of these evictions.
 
-use super::keys::EVICTED_KEYS_MAX;
 use super::session::Session;
 use super::{PRODUCER_RETENTION_MS, SESSIONS_MAX, Sessions};
 use crate::partition::proposal::Rejection;
@@ -46,27 +42,16 @@ impl SessionSlot {
         if table.len() < SESSIONS_MAX / 2 {
             return Ok(SessionSlot::default());
         }
-        let (mut named_count, mut unspecified_count, mut random_count, mut retired_count) =
-            (0, 0usize, 0, table.keys.evicted_count(now));
-        for session in table
-            .sessions
-            .values()
-            .filter(|session| session.acquisition.is_none() && !session.is_expired(now))
+        let (mut pinned_count, mut open_count) = (0, 0);
+        for session in
+            table.sessions.values().filter(|session| session.acquisition.is_none() && session.is_open(now))
         {
-            match session.terms.key {
-                _ if session.ended_by.is_some() => {
-                    retired_count += usize::from(session.key_retired_until().is_some())
-                }
-                KeyKind::Named => named_count += 1,
-                KeyKind::Unspecified => unspecified_count += 1,
-                KeyKind::Random | KeyKind::Producer => random_count += 1,
-            }
+            pinned_count += usize::from(session.terms.key == KeyKind::Named);
+            open_count += 1;
         }
-        let retirable_keys = EVICTED_KEYS_MAX.saturating_sub(retired_count);
-        let pinned_count = named_count + unspecified_count.saturating_sub(retirable_keys);
         let is_over_quota = |key: &SessionKey| table.count_for_owner(*key, now) >= SESSIONS_MAX / 2;
         let over_quota_owner = quota_key.filter(is_over_quota).map(PrincipalId::of_session);
-        if over_quota_owner.is_none() && named_count + unspecified_count + random_count < SESSIONS_MAX {
+        if over_quota_owner.is_none() && open_count < SESSIONS_MAX {
             return Ok(SessionSlot { evicts: None, pinned_count });
         }
         // A writer whose first session has expired continues in an ordinary session. Nobody else can append, so the
@@ -75,7 +60,6 @@ impl SessionSlot {
             has_writer.then(|| table.sessions.values().filter_map(Session::last_request).max()).flatten();
         let is_evictable = |session: &Session| match session.terms.key {
             KeyKind::Named => false,
-            KeyKind::Unspecified => retirable_keys > 0,
             KeyKind::Random => true,
             KeyKind::Producer => {
                 session.uses.last().is_some_and(|last_used| last_used.0 + PRODUCER_RETENTION_MS <= now.0)

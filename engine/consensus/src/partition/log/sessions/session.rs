@@ -104,11 +104,7 @@ impl Session {
     /// key may be reused immediately. [`super::keys`] explains why keys are *retired* in this way.
     pub(super) fn key_retired_until(&self) -> Option<ReplicatedMs> {
         let expiry = self.expires_at().unwrap_or(ReplicatedMs(u64::MAX));
-        if self.acquisition.is_some() {
-            return Some(ReplicatedMs(expiry.0.saturating_add(ACQUISITION_RETENTION_MS)));
-        }
-        let is_evicted = self.ended_by.is_some_and(|ending| ending.is_eviction);
-        (is_evicted && self.terms.key != KeyKind::Random && !self.is_producer()).then_some(expiry)
+        self.acquisition.map(|_| ReplicatedMs(expiry.0.saturating_add(ACQUISITION_RETENTION_MS)))
     }
 
     pub(super) fn is_producer(&self) -> bool {

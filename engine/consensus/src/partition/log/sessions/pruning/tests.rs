@@ -2,7 +2,7 @@
 //! answers the retry of a request.
 
 use super::super::SequenceStatus;
-use super::super::keys::{ACQUISITION_KEYS_MAX, EVICTED_KEYS_MAX};
+use super::super::keys::ACQUISITION_KEYS_MAX;
 use super::super::tests::{data, entry, status};
 use super::*;
 use crate::partition::limits::FENCES_MAX;
@@ -43,14 +43,9 @@ impl Harness {
     }
 
     /// Opens a session whose client has up to `window` requests in flight (0 means no limit), and returns its ID.
-    fn open(&mut self, window: u16, evicts: Option<u64>) -> u64 {
+    fn open(&mut self, window: u16) -> u64 {
         let terms = SessionTerms { window, ..SessionTerms::default() };
-        self.control(|key| Control::Session {
-            key,
-            expiry_ms: LONG_EXPIRY_MS,
-            terms,
-            evicts: evicts.map(SessionId),
-        })
+        self.control(|key| Control::Session { key, expiry_ms: LONG_EXPIRY_MS, terms, evicts: None })
     }
 
     /// Appends for the sessions in round-robin order, so that each request has a sequence range of its own.
@@ -83,18 +78,13 @@ impl Harness {
 #[test]
 fn largest_table_encodes_to_exactly_bytes_max() {
     let mut table = Harness::default();
-    let mut last_session = None;
     for token in 1..(ACQUISITION_KEYS_MAX + 100) as u64 {
         table.control(|key| Control::AcquireWriter { key, expiry_ms: LONG_EXPIRY_MS, token, window: 0 });
-        if token <= EVICTED_KEYS_MAX as u64 + 1 {
-            last_session = Some(table.open(0, last_session));
-        }
         if token % 1000 == 0 {
             table.save(0);
         }
     }
-    let sessions =
-        Vec::from_iter(last_session.into_iter().chain((1..SESSIONS_MAX).map(|_| table.open(0, None))));
+    let sessions = Vec::from_iter((0..SESSIONS_MAX).map(|_| table.open(0)));
     for token in 1..=FENCES_MAX as u64 {
         // The in-memory table retains the history of its newest entries, so those must include both appends and fences.
         if token == FENCES_MAX as u64 - 8 {
@@ -115,7 +105,7 @@ fn largest_table_encodes_to_exactly_bytes_max() {
 #[test]
 fn acknowledged_and_removed_results_are_pruned_first() {
     let mut table = Harness::default();
-    let sessions = [table.open(8, None), table.open(0, None)];
+    let sessions = [table.open(8), table.open(0)];
     table.append(&sessions, 1000);
     table.save(0);
     assert_eq!(sessions.map(|id| table.cached_results(id, 1000)), [8, 1000]);
@@ -128,7 +118,7 @@ fn acknowledged_and_removed_results_are_pruned_first() {
 #[test]
 fn pruning_retains_everything_truncation_may_roll_back() {
     let mut table = Harness::default();
-    let id = table.open(2, None);
+    let id = table.open(2);
     table.append(&[id], 20);
     table.control(|_| Control::SessionClose(SessionId(id)));
     table.sessions = table.sessions.pruned(Index(11), Index::ZERO);
