@@ -67,8 +67,7 @@ mod field_offset {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum RecordKind {
-    /// The empty entry that a leader appends at the start of its generation. With an extension, it is a
-    /// [`Control::SessionClose`] or a [`Control::ClearAlarm`] instead.
+    /// The empty entry that a leader appends at the start of its generation.
     Noop = 1,
     /// Entry with a batch of user records. If it belongs to a session, its extension holds the session id and the
     /// sequence number.
@@ -94,6 +93,12 @@ pub enum RecordKind {
     Import = 11,
     /// Entry with copies of the records that have survived a compaction: [`Control::Carried`].
     Carried = 12,
+    /// Entry that closes a session: [`Control::SessionClose`].
+    SessionClose = 13,
+    /// Entry that clears the alarm about a possible loss: [`Control::ClearAlarm`].
+    ClearAlarm = 14,
+    /// Entry that records which corrupt entries a recovery has skipped: [`Control::Skip`].
+    Skip = 15,
     /// The hard state: the generation and the vote, which must be durable before any message relies on them. `index`
     /// holds the node voted for, or 0 for none.
     HardState = 64,
@@ -170,6 +175,9 @@ impl RecordKind {
             10 => K::Cursor,
             11 => K::Import,
             12 => K::Carried,
+            13 => K::SessionClose,
+            14 => K::ClearAlarm,
+            15 => K::Skip,
             64 => K::HardState,
             65 => K::Truncate,
             66 => K::HighWater,
@@ -295,12 +303,18 @@ pub enum Control {
         /// The session that is evicted to make room for this one.
         evicts: Option<SessionId>,
     },
-    /// Closes a session at its client's request. It is encoded as a no-op rather than as a new record kind, because
-    /// reads return raw entries and an older client stops at a kind that it does not know.
+    /// Closes a session at its client's request.
     SessionClose(SessionId),
-    /// Clears the partition's [`PossibleLoss`](crate::PossibleLoss) at an operator's request. It is encoded as a no-op
-    /// for the same reason.
+    /// Clears the partition's [`PossibleLoss`](crate::PossibleLoss) at an operator's request.
     ClearAlarm,
+    /// Records an operator's decision to continue as if some committed entries had no effect, because they were corrupt
+    /// on every replica before any replica had read them.
+    Skip {
+        /// The first skipped entry.
+        first: Index,
+        /// The last skipped entry.
+        last: Index,
+    },
     /// Makes the client the partition's exclusive writer: opens a session and raises the fencing token of
     /// [`ResourceId::WRITER`], which fences all earlier writers.
     AcquireWriter {
@@ -356,7 +370,9 @@ impl Control {
         Some(match self {
             Control::None => return None,
             Control::Session { .. } => RecordKind::SessionOpen,
-            Control::SessionClose(_) | Control::ClearAlarm => RecordKind::Noop,
+            Control::SessionClose(_) => RecordKind::SessionClose,
+            Control::ClearAlarm => RecordKind::ClearAlarm,
+            Control::Skip { .. } => RecordKind::Skip,
             Control::AcquireWriter { .. } => RecordKind::AcquireWriter,
             Control::LogStart { .. } => RecordKind::LogStart,
             Control::Seal => RecordKind::Seal,
@@ -400,7 +416,7 @@ impl Control {
                 session_words(key, [expiry_ms, evicts.map_or(0, SessionId::get), terms.to_word()])
             }
             Control::SessionClose(session) => [session.0, 0, 0, 0, 0, 0, 0],
-            Control::ClearAlarm => [0, 1, 0, 0, 0, 0, 0],
+            Control::Skip { first, last } => [first.0, last.0, 0, 0, 0, 0, 0],
             Control::AcquireWriter { key, expiry_ms, token, window } => {
                 session_words(key, [expiry_ms, token, window.into()])
             }
@@ -410,7 +426,7 @@ impl Control {
                 [index.0, offset.0, first, last, end, bytes, oldest_tombstone]
             }
             Control::Carried(carried) => carried.extension().0,
-            Control::Seal | Control::Delete => [0; 7],
+            Control::Seal | Control::Delete | Control::ClearAlarm => [0; 7],
             Control::Import(import) => import.extension().0,
             Control::Settings { version, settings } => {
                 let [age, bytes, quota, record_max, flags] = settings.to_words();
@@ -436,8 +452,11 @@ impl Control {
                 terms: SessionTerms::from_word(word4)?,
                 evicts: (word3 > 0).then_some(SessionId(word3)),
             },
-            RecordKind::Noop if word0 > 0 => Control::SessionClose(SessionId(word0)),
-            RecordKind::Noop if word1 == 1 => Control::ClearAlarm,
+            RecordKind::SessionClose if word0 > 0 => Control::SessionClose(SessionId(word0)),
+            RecordKind::ClearAlarm => Control::ClearAlarm,
+            RecordKind::Skip if (1..=word1).contains(&word0) => {
+                Control::Skip { first: Index(word0), last: Index(word1) }
+            }
             RecordKind::AcquireWriter => {
                 Control::AcquireWriter { key, expiry_ms: word2, token: word3, window: word4.try_into().ok()? }
             }

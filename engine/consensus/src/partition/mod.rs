@@ -67,8 +67,9 @@ impl Replica {
     ///
     /// # Panics
     /// If the configuration or the log is not valid. The caller must have checked both ([`RestoredState::check`]).
-    pub fn new(config: Config, restored: RestoredState, clock: Clock) -> Replica {
+    pub fn new(config: Config, mut restored: RestoredState, clock: Clock) -> Replica {
         assert!(restored.check().is_ok(), "the restored log must be consistent");
+        restored.repeat_skips();
         let RestoredState { log, generation, vote, added, removed, ticket, .. } = restored;
         let durable =
             DurableState { log, generation, vote, added_at: added, removed, creation_ticket: ticket };

@@ -15,6 +15,7 @@ use crate::partition::log::sessions::SessionFault;
 use crate::partition::log::snapshot::{SnapshotMeta, SnapshotPoint};
 use crate::raft::DerivedState;
 use crate::raft::log::corruption::CorruptRange;
+use crate::raft::log::index_set::IndexSet;
 use crate::raft::membership::{Configuration, Reconfiguration};
 use tidelog_types::{Control, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
 
@@ -159,6 +160,8 @@ pub struct RestoredState {
     /// The highest high-water mark found. Within a WAL batch, the mark may precede its entries, so it counts only up to
     /// the end of the log.
     pub(crate) high_water_hint: Index,
+    /// The entries that this replica has skipped in a recovery, according to the replayed [`Control::Skip`] entries.
+    pub(crate) skipped: IndexSet,
     pub(crate) fault: Option<RestoreFault>,
 }
 
@@ -294,8 +297,28 @@ impl RestoredState {
                     self.log.configure(found, reconfiguration.configuration);
                 }
                 self.high_water(self.log.arrived(awaited_entry));
+                // A recovery makes the replica that it chooses a new member, in the generation of its skips.
+                if let Control::Skip { first, last } = entry.control
+                    && found.generation == self.added.generation
+                    && last < self.added.index
+                {
+                    self.skipped.insert(first, last);
+                }
             }
             Err(fault) => self.fault = Some(fault),
+        }
+    }
+
+    /// Ends the replay by skipping the unknown entries again, if a recovery has skipped all of them. If another entry is
+    /// unknown too, the replica waits for a repair or for an operator, because nobody has accepted that loss.
+    pub(crate) fn repeat_skips(&mut self) {
+        let unknown = self.log.sessions().unknown();
+        let Some((_, last_unknown)) = unknown.iter().last() else { return };
+        let is_skipped =
+            |(first, last): (Index, Index)| self.skipped.count_within(first, last) > last.0 - first.0;
+        if unknown.iter().all(is_skipped) {
+            self.high_water(last_unknown); // a recovery skips only committed entries
+            self.log.skip_unknown();
         }
     }
 

@@ -94,9 +94,9 @@ impl DerivedState for EntryList {
         self.entries.retain(|_, entry| entry.is_some());
     }
 
-    fn entry_after_skip(&self, _: ReplicatedMs) -> Result<EntryMeta, &'static str> {
+    fn entries_after_skip(&self, _: ReplicatedMs) -> Result<Vec<EntryMeta>, &'static str> {
         let (payload_len, is_extended) = (0, false);
-        Ok(blank_entry(RecordKind::Noop, payload_len, is_extended))
+        Ok(vec![blank_entry(RecordKind::Noop, payload_len, is_extended)])
     }
 
     fn snapshot_at(&self, covered: Index) -> Option<EntryList> {

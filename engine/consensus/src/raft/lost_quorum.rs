@@ -214,14 +214,19 @@ impl<S: DerivedState> Raft<S> {
         if !could_lead {
             return Err(RecoveryRejected::Corrupt);
         }
-        derived.entry_after_skip(self.log.newest_timestamp()).map(drop).map_err(RecoveryRejected::UnsafeSkip)
+        derived
+            .entries_after_skip(self.log.newest_timestamp())
+            .map(drop)
+            .map_err(RecoveryRejected::UnsafeSkip)
     }
 
     /// Becomes the only voter and the leader, once the recovery's hard state is durable.
     pub(super) fn lead_as_sole_voter(&mut self, clock: Clock, survivors: &[NodeId], effects: &mut Effects) {
         tidelog_types::Branch::MajorityRecovered.mark();
-        let skips_entries = self.log.first_unusable().is_some();
-        if skips_entries {
+        let mut entries_after_skip = Vec::new();
+        if self.log.first_unusable().is_some() {
+            entries_after_skip =
+                self.log.derived().entries_after_skip(self.log.newest_timestamp()).unwrap_or_default();
             self.log.skip_unknown();
         }
         let node = self.settings.node;
@@ -239,7 +244,7 @@ impl<S: DerivedState> Raft<S> {
         let replaces = self.log.configured_at();
         let reconfiguration = Reconfiguration { replaces, configuration, is_forced_recovery: true };
         self.append_reconfiguration(clock, reconfiguration, effects);
-        if skips_entries && let Ok(entry) = self.log.derived().entry_after_skip(self.log.newest_timestamp()) {
+        for entry in entries_after_skip {
             self.append_control_entry(clock, entry, effects);
         }
     }

@@ -33,7 +33,6 @@ const BATCH_FLAG_DONE: u32 = 2;
 
 /// The record kinds that the checkers distinguish (see `docs/internals/formats/record.md`).
 pub(crate) mod kind {
-    pub(crate) const NOOP: u8 = 1;
     pub(crate) const DATA: u8 = 2;
     pub(crate) const SESSION_OPEN: u8 = 3;
     pub(crate) const LOG_START: u8 = 4;
@@ -46,6 +45,7 @@ pub(crate) mod kind {
     pub(crate) const CURSOR: u8 = 10;
     /// Copies of the records that have survived compaction.
     pub(crate) const CARRIED: u8 = 12;
+    pub(crate) const SESSION_CLOSE: u8 = 13;
     pub(crate) const HARD_STATE: u8 = 64;
     pub(crate) const TRUNCATE: u8 = 65;
     pub(crate) const HIGH_WATER: u8 = 66;

@@ -160,6 +160,9 @@ impl DerivedState for PartitionLog {
                                 && set.end <= entry.offset
                         })
                 }
+                (RecordKind::Skip, Control::Skip { last, .. }) => {
+                    has_no_records() && *last < entry.position.index
+                }
                 (RecordKind::Import, Control::Import(Import::Gap { end })) => entry.offsets().end == *end,
                 (kind, control) => has_no_records() && control.kind() == Some(kind),
             }
@@ -268,23 +271,22 @@ impl DerivedState for PartitionLog {
         self.sessions.skip_unknown(high_water);
     }
 
-    /// Returns an entry that sets a cursor at the start of the log, which the operator deletes later. An unknown entry
-    /// that a forced recovery has skipped may have set a cursor, and without a replacement, retention would immediately
-    /// remove the records that this cursor protected. A forced recovery is an operator's restart of a partition that
-    /// has lost its quorum, which may lose the tail of its log.
-    fn entry_after_skip(&self, now: ReplicatedMs) -> Result<EntryMeta, &'static str> {
+    /// Returns an entry that sets a cursor at the start of the log, followed by a record of each skipped range. A
+    /// restart relies on these records, so they must not become durable before the cursor.
+    ///
+    /// The operator deletes the cursor later. A skipped entry may have set a cursor, and without a replacement, retention
+    /// would immediately remove the records that this cursor protected.
+    fn entries_after_skip(&self, now: ReplicatedMs) -> Result<Vec<EntryMeta>, &'static str> {
         const _: () = assert!(CURSORS_MAX == 64, "the error message states this limit");
         let name: CursorName = "tidelog-recovery".parse().expect("the name is valid");
         let state = self.history.newest();
         if !state.has_room_for(name, now) {
             return Err("the partition has reached its limit of 64 cursors, and the recovery needs one more");
         }
-        Ok(control_entry(Control::Cursor {
-            name: name.pack(),
-            offset: Some(state.start()),
-            expiry_ms: 0,
-            token: 0,
-        }))
+        let cursor =
+            Control::Cursor { name: name.pack(), offset: Some(state.start()), expiry_ms: 0, token: 0 };
+        let skips = self.sessions.unknown().iter().map(|(first, last)| Control::Skip { first, last });
+        Ok(core::iter::once(cursor).chain(skips).map(control_entry).collect())
     }
 
     fn snapshot_at(&self, covered: Index) -> Option<PartitionSnapshot> {

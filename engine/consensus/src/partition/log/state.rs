@@ -94,13 +94,17 @@ impl StateChange {
     }
 
     /// Returns the state change of an entry, if it has one. The first entry of a recovery epoch has one, and so do all
-    /// control entries except session entries and carried entries.
+    /// control entries except session entries, carried entries and skips.
     #[inline]
     pub(crate) fn from_entry(entry: &EntryMeta) -> Option<StateChange> {
         let (index, recovery_epoch) = (entry.position.index, entry.position.generation.recovery_epoch());
         let is_ordinary = matches!(
             entry.control,
-            Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Carried(_)
+            Control::None
+                | Control::Session { .. }
+                | Control::SessionClose(_)
+                | Control::Carried(_)
+                | Control::Skip { .. }
         );
         if is_ordinary && recovery_epoch == entry.prev_generation.recovery_epoch() {
             return None;
@@ -309,7 +313,11 @@ impl PartitionState {
         }
         self.cursors.retain(|cursor| cursor.is_live(change.timestamp));
         match change.control {
-            Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Carried(_) => {}
+            Control::None
+            | Control::Session { .. }
+            | Control::SessionClose(_)
+            | Control::Carried(_)
+            | Control::Skip { .. } => {}
             Control::AcquireWriter { token, .. } => {
                 (self.writer, self.awaits_new_writer) = (self.writer.max(token), false)
             }

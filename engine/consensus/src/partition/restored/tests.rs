@@ -182,6 +182,40 @@ fn low_water_mark_requires_snapshot_or_log_start() {
     assert!(matches!(state.check(), Err(RestoreFault::LowWater { .. })));
 }
 
+/// Replays the entries 1 to 3, of which `unknown` are corrupt, and a recovery that has skipped entry 2. Returns whether
+/// any entry is still unknown afterwards.
+fn is_unknown_after_skip(unknown: &[u64], is_chosen: bool) -> bool {
+    let mut state = RestoredState::new();
+    state.hard_state(Generation(2), None);
+    for index in 1..=3 {
+        if unknown.contains(&index) {
+            state.corrupt_range(CorruptRange {
+                first: Index(index),
+                last: Index(index),
+                generation: Generation(1),
+            });
+        } else {
+            state.entry(&entry(index, 1, index.min(2) - 1));
+        }
+    }
+    // Entry 4 stands for the configuration entry of the recovery.
+    state.entry(&entry(4, 2, 1));
+    if is_chosen {
+        state.added = position(4, 2);
+    }
+    state.entry(&with_control(Control::Skip { first: Index(2), last: Index(2) }, entry(5, 2, 2)));
+    state.repeat_skips();
+    assert_eq!(state.check(), Ok(()));
+    state.log.sessions().has_unknown()
+}
+
+#[test]
+fn restart_repeats_only_the_skips_of_the_replicas_own_recovery() {
+    assert!(!is_unknown_after_skip(&[2], true));
+    assert!(is_unknown_after_skip(&[2], false), "another replica was chosen");
+    assert!(is_unknown_after_skip(&[2, 3], true), "entry 3 became corrupt after the recovery");
+}
+
 /// Earlier versions could write a snapshot mark while the write of a higher low-water mark was still in flight.
 #[test]
 fn snapshot_mark_may_follow_higher_low_water_mark() {

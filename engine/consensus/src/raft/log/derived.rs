@@ -70,12 +70,13 @@ pub trait DerivedState: Clone + Debug + Default {
     /// because no replica has an intact copy.
     fn skip_unknown(&mut self, last: Index, high_water: Index);
 
-    /// Returns the entry that a leader must append after [`Self::skip_unknown`], to limit the harm of the lost effects.
+    /// Returns the entries that a leader must append after [`Self::skip_unknown`], to limit the harm of the lost effects
+    /// and to record the skip. Call it before that method, while the entries are still unknown.
     ///
     /// # Errors
-    /// Returns the reason why the log cannot accept that entry at the time `now`. Raft then rejects the operator's
+    /// Returns the reason why the log cannot accept these entries at the time `now`. Raft then rejects the operator's
     /// request.
-    fn entry_after_skip(&self, now: ReplicatedMs) -> Result<EntryMeta, &'static str>;
+    fn entries_after_skip(&self, now: ReplicatedMs) -> Result<Vec<EntryMeta>, &'static str>;
 
     /// Returns the state as of the committed entry `covered`, or `None` if it is no longer known.
     fn snapshot_at(&self, covered: Index) -> Option<Self::Snapshot>;

@@ -51,7 +51,6 @@ impl IndexSet {
         Ok(set)
     }
 
-    #[cfg(test)]
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Index, Index)> {
         self.ranges.iter().copied()
     }

@@ -94,6 +94,7 @@ impl ModelHistory {
             | Control::Session { .. }
             | Control::SessionClose(_)
             | Control::ClearAlarm
+            | Control::Skip { .. }
             | Control::Delete => true,
             Control::Carried(carried) => carried.offsets.end <= next_state.end,
             Control::Import(_) => false,

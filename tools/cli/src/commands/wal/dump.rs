@@ -239,6 +239,10 @@ enum StateChange {
     Import {
         import: String,
     },
+    Skip {
+        first_skipped: u64,
+        last_skipped: u64,
+    },
     SessionEnd {
         ended_session: u64,
     },
@@ -287,6 +291,9 @@ impl StateChange {
             Content::ClearAlarm => {
                 StateChange::ClearAlarm { cleared_alarm: tidelog::status::AlarmKind::PossibleLoss.name() }
             }
+            Content::Skip { first, last } => {
+                StateChange::Skip { first_skipped: first.get(), last_skipped: last.get() }
+            }
             Content::Import(import) => StateChange::Import { import: format!("{import:?}") },
             Content::None
             | Content::Session { .. }
@@ -301,6 +308,9 @@ impl std::fmt::Display for StateChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             StateChange::Import { import } => f.write_str(import),
+            StateChange::Skip { first_skipped, last_skipped } => {
+                write!(f, "skips the entries {first_skipped} to {last_skipped}")
+            }
             StateChange::SessionEnd { ended_session } => write!(f, "ends session {ended_session}"),
             StateChange::ClearAlarm { cleared_alarm } => write!(f, "clears the alarm {cleared_alarm}"),
             StateChange::AcquireWriter { writer_token } => {

@@ -24,9 +24,9 @@ pub(super) struct Selection {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Kind {
-    /// Any entry of a partition's Raft log: the kinds from `noop` to `import`
+    /// Any entry of a partition's Raft log: the kinds from `noop` to `skip`
     Entry,
-    /// Empty entry that a new leader appends first, or that closes a session
+    /// Empty entry that a new leader appends first
     Noop,
     /// Batch of records that a client appended
     Data,
@@ -50,6 +50,12 @@ enum Kind {
     Import,
     /// Copies of the records that have survived a compaction
     Carried,
+    /// End of a client session, at the client's request
+    SessionClose,
+    /// An operator clears the alarm about a possible loss
+    ClearAlarm,
+    /// Range of corrupt entries that a disaster recovery has skipped
+    Skip,
     /// Raft hard state: the replica's current generation (Raft's term) and its vote
     HardState,
     /// Truncation of the entries after an index, because they conflict with the leader's log
@@ -112,6 +118,9 @@ impl Kind {
             Kind::AcquireWriter => kind == RecordKind::AcquireWriter,
             Kind::Import => kind == RecordKind::Import,
             Kind::Carried => kind == RecordKind::Carried,
+            Kind::SessionClose => kind == RecordKind::SessionClose,
+            Kind::ClearAlarm => kind == RecordKind::ClearAlarm,
+            Kind::Skip => kind == RecordKind::Skip,
             Kind::Seal => kind == RecordKind::Seal,
             Kind::Delete => kind == RecordKind::Delete,
             Kind::Settings => kind == RecordKind::Settings,

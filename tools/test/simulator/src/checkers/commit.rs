@@ -538,8 +538,8 @@ impl Commits {
         } else if matches!(content.kind, kind::SESSION_OPEN | kind::ACQUIRE_WRITER) {
             log.session_last_used.insert(index, index);
         }
-        // A no-op or the opening of a session can also end a session, whose id is then in the header extension.
-        if let (kind::NOOP, [ended_session @ (1..), ..])
+        // The opening of a session can end another one, as a close does. Its id is then in the header extension.
+        if let (kind::SESSION_CLOSE, [ended_session @ (1..), ..])
         | (kind::SESSION_OPEN, [_, _, _, ended_session @ (1..), ..]) = (content.kind, content.extension)
         {
             log.expired_sessions.insert(ended_session);

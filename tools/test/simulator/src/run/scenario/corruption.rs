@@ -243,10 +243,9 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
     }
 }
 
-/// Regression test: the node had removed the entry, but no checkpoint had saved the recovery, and a second recovery was
-/// rejected.
+/// The node has removed the entry, and no checkpoint has saved the recovery, so only the log records the skip.
 #[test]
-fn skip_can_be_repeated_after_trim_and_immediate_crash() {
+fn skip_survives_trim_and_immediate_crash() {
     let configure = |profile: &mut Profile| (profile.nodes, profile.replication) = (vec![1], 1);
     scenario_with(configure, |s| {
         let create = |name| s.wait(s.client().handle.cluster().create_log(name, LogOptions::until_trimmed()));
@@ -263,11 +262,6 @@ fn skip_can_be_repeated_after_trim_and_immediate_crash() {
         s.wait(s.client().partition(id).trim(corrupt_append.offsets.end)).unwrap();
         wait_until_removed(s, id, &corrupt_append);
         power_cycle_all(s);
-        assert!(
-            s.replica(1, id).is_none_or(|replica| !replica.is_leader()),
-            "no checkpoint has saved the recovery"
-        );
-        recovery::apply(s, []).unwrap();
         s.leader(id);
         s.wait(s.client().partition(id).append("later")).unwrap();
     });
