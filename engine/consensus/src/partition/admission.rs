@@ -307,7 +307,7 @@ impl Replica {
                 CompactionRules(self.raft.log()).check_compaction(request, hint, now)?
             }
             Proposal::Seal { authority } => rules.check_seal(authority)?,
-            Proposal::ClearAlarm { seen } => Some(rules.check_clear_alarm(seen)?),
+            Proposal::ClearAlarm { seen } => rules.check_clear_alarm(seen)?,
             Proposal::Delete => Some(Control::Delete),
             Proposal::Settings { version, settings } => {
                 (Some(version) > state.settings_version()).then_some(Control::Settings { version, settings })

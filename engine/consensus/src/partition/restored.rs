@@ -473,10 +473,7 @@ impl RestoredState {
         if covered == self.log.snapshot() {
             return; // a repeated mark
         }
-        // Earlier versions could mark a snapshot after a higher low-water mark.
-        let is_trimmed = covered.index < self.log.snapshot_point().index;
-        let is_in_log = is_trimmed || self.log.contains(covered);
-        if !is_in_log || covered < self.log.snapshot() {
+        if !self.log.contains(covered) || covered < self.log.snapshot() {
             let (previous, last) = (self.log.snapshot(), self.log.last());
             self.fault = Some(RestoreFault::Snapshot { previous, found: covered, last });
             return;

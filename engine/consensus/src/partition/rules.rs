@@ -203,13 +203,12 @@ impl AdmissionRules<'_> {
         Ok(self.0.newest_state().sealed().is_none().then_some(Control::Seal))
     }
 
-    /// Returns the control entry that clears the alarm, unless the alarm covers a recovery epoch after `seen`. The
-    /// entry is written even if this replica has no alarm, because another replica may have one: the checkpoints and
-    /// snapshots of version 0.3 record recovery epochs without their alarms.
-    pub(super) fn check_clear_alarm(self, seen: RecoveryEpoch) -> Result<Control, Rejection> {
+    /// Returns the control entry that clears the alarm, or `None` if there is no alarm. The request is rejected if the
+    /// alarm covers a recovery epoch after `seen`.
+    pub(super) fn check_clear_alarm(self, seen: RecoveryEpoch) -> Result<Option<Control>, Rejection> {
         match self.0.newest_state().possible_loss() {
             Some(loss) if loss.recovery_epoch > seen => Err(Rejection::Diverged { end: loss.first_offset }),
-            _ => Ok(Control::ClearAlarm),
+            loss => Ok(loss.map(|_| Control::ClearAlarm)),
         }
     }
 

@@ -173,6 +173,7 @@ fn replica_state_matches_documented_example() {
     assert_eq!(take(4), [1, 4, 6, 3], "entry 6 added the learner");
     assert_eq!(take(1), [0], "no members on joined nodes");
     assert_eq!(take(1), [0], "no configuration is lost");
+    assert_eq!(take(1), [0], "no carried entries");
     assert_eq!(offset, bytes.len());
 
     // The crate decodes the same state, and encodes it to the same bytes.

@@ -124,13 +124,10 @@ impl CarriedDirectory {
         first.map_or(Offset::ZERO, |entry| entry.offsets.start)
     }
 
-    /// Appends the entries from `first` on. Without any, it appends nothing, so that version 0.2 can read the
-    /// checkpoint.
+    /// Appends the entries from `first` on.
     pub(crate) fn encode(&self, first: Index, out: &mut Vec<u8>) {
         let entries = self.entries_from(first);
-        if !entries.is_empty() {
-            put_u64(out, entries.len() as u64);
-        }
+        put_u64(out, entries.len() as u64);
         for &CarriedEntry { index, offsets, round, newest, bytes } in entries {
             for number in [index.0, offsets.start.0, offsets.end.0, round, newest.0, bytes] {
                 put_u64(out, number);
@@ -138,16 +135,13 @@ impl CarriedDirectory {
         }
     }
 
-    /// Decodes the directory of a log whose last entry is `last`. It must be the last part of the input.
+    /// Decodes the directory of a log whose last entry is `last`.
     ///
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<CarriedDirectory, DecodeError> {
         const ENTRY_BYTES: usize = 48;
         let mut directory = CarriedDirectory::default();
-        if input.is_empty() {
-            return Ok(directory);
-        }
         for _ in 0..input.count(ENTRY_BYTES)? {
             let [index, start, end, round, newest, bytes] = input.numbers()?;
             let (index, offsets) = (Index(index), Offsets { start: Offset(start), end: Offset(end) });
@@ -156,6 +150,6 @@ impl CarriedDirectory {
             }
             directory.0.push(CarriedEntry { index, offsets, round, newest: ReplicatedMs(newest), bytes });
         }
-        if directory.0.is_empty() { Err(DecodeError::Length) } else { Ok(directory) }
+        Ok(directory)
     }
 }

@@ -216,13 +216,12 @@ fn restart_repeats_only_the_skips_of_the_replicas_own_recovery() {
     assert!(is_unknown_after_skip(&[2, 3], true), "entry 3 became corrupt after the recovery");
 }
 
-/// Earlier versions could write a snapshot mark while the write of a higher low-water mark was still in flight.
 #[test]
-fn snapshot_mark_may_follow_higher_low_water_mark() {
+fn snapshot_mark_of_removed_entry_is_a_fault() {
     let mut state = two_entries();
     state.entry(&with_control(log_start(3), entry(3, 1, 1)));
     state.high_water(Index(3));
     state.low_water(Index(3));
     state.snapshot_mark(position(1, 1));
-    assert_eq!(state.check(), Ok(()));
+    assert!(matches!(state.check(), Err(RestoreFault::Snapshot { .. })));
 }
