@@ -46,7 +46,7 @@ pub(crate) fn is_zstd(payload: &[u8]) -> bool {
 
 /// Validates one partition's records in a Produce request, and returns them as a batch to append. If `append_ms` is
 /// set, the batch is marked as `LogAppendTime`. Its time is then the timestamp of its entry, which is not known yet.
-/// `append_ms` is stored as an estimate of it, because version 0.2 reads the time from the batch.
+/// `append_ms` is stored as an estimate of it, because a fetch need not copy a batch whose estimate was right.
 ///
 /// Pass `keyless_records` if the topic requires keys. It collects the records without a key, using no more memory than
 /// the batch itself.

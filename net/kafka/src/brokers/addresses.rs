@@ -80,7 +80,7 @@ mod tests {
         assert_eq!(of_node(&addresses, 2), ["db:9092", "k2:1", ""]);
         addresses.record(NodeId(2), &[("kafka.listeners.fixed".into(), "lb-b:30002".into())].into());
         assert_eq!(of_node(&addresses, 2), ["db:9092", "", "lb-b:30002"]);
-        // A node of version 0.2 has only the default listener.
+        // The node now has only the default listener.
         addresses.record(NodeId(2), &[("kafka.listen".into(), "0.0.0.0:9092".into())].into());
         assert_eq!(of_node(&addresses, 2), ["db:9092", "", ""]);
     }

@@ -39,7 +39,7 @@ impl GroupRecord {
     }
 
     /// Lowers the record's time to the timestamp of its log entry. The coordinator stores an estimate that is slightly
-    /// ahead, and version 0.2 stored its wall clock, which may have been far ahead.
+    /// ahead.
     fn cap_time(&mut self, appended_at: ReplicatedMs) {
         if let GroupRecord::Membership(Membership { time_ms, .. })
         | GroupRecord::Offset(_, Some(Commit { time_ms, .. })) = self

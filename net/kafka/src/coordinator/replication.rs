@@ -15,8 +15,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the command that raises the number of replicas, if that is due.
 ///
-/// A log whose settings were ever altered is left alone, because its number may be an operator's choice. The catalog
-/// shows this also for a log that an older version has created. The command fails if an operator alters the log first.
+/// A log whose settings were ever altered is left alone, because its number may be an operator's choice. The command
+/// fails if an operator alters the log first.
 fn growth_command(map: &PartitionMap) -> Option<Command> {
     let (log, replicas) = (map.log_named(LogName::GROUPS)?, map.default_replicas());
     let is_unaltered = log.version == map.entry(log.partitions.get(0)?)?.created_version;

@@ -16,7 +16,7 @@ fn broker_reports_addresses_that_peers_announce_for_the_clients_listener() {
     let harness =
         &mut Harness::new(1, 3, &[("kafka.listeners", announced), ("kafka.advertise", "inside-{id}:{port}")]);
     // Broker 1 has an address from which those of its peers do not follow. It also has a listener that they do not
-    // have, as if they ran version 0.2.
+    // have.
     let own = "[{ name = 'outside', listen = '0.0.0.0:9094', advertise = 'own:1' }, \
                { name = 'new', listen = '0.0.0.0:9095', advertise = 'new-{id}:{port}' }]";
     harness.gateway_settings.push(("kafka.listeners", own));

@@ -178,7 +178,7 @@ fn offsets_committed_while_replicated_time_lagged_survive_its_leap() {
 #[test]
 fn commit_time_in_the_future_does_not_prevent_expiry() {
     let mut rig = Rig::new();
-    // The coordinator's time is far ahead of the log's, as the wall clock of version 0.2 could be.
+    // The coordinator's time is far ahead of the log's.
     rig.table.record_reading(rig.now, Reading::new(rig.now, rig.now, ReplicatedMs(u64::MAX / 2)));
     rig.commit("billing", 7, 0).unwrap();
     rig.fail_over();

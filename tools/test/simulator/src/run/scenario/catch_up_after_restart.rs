@@ -1,4 +1,4 @@
-//! Scenarios in which a leader has just caught up itself, and must then supply a snapshot point. Version 0.3 dropped
+//! Scenarios in which a leader has just caught up itself, and must then supply a snapshot point. A bug dropped
 //! retained records in them, or committed nothing.
 
 use super::*;
