@@ -21,7 +21,7 @@ const DELETED_MAX: usize = 1024;
 /// expires. A cursor is a named offset in a partition; records at or after it are never trimmed or expired.
 pub type InitialCursors = BTreeMap<CursorName, u64>;
 
-/// Named string properties that a log stores for the Kafka gateway. Their total size is at most 2 KiB.
+/// Named string properties that a log stores for the Kafka gateway. Their total size is at most 4 KiB.
 pub type Properties = BTreeMap<String, String>;
 
 /// The requested configuration of a log.

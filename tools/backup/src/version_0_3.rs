@@ -137,10 +137,20 @@ impl OldLog {
             owner: PrincipalId(self.owner),
             replicas: self.replicas,
             settings: self.settings.convert()?,
-            properties: self.properties,
+            properties: unpack_properties(self.properties),
             partitions: self.partitions.into_iter().map(OldPartition::convert).collect::<Option<_>>()?,
         })
     }
+}
+
+/// Gives each Kafka topic config its own property. If a topic had many configs, version 0.3 packed those without an effect
+/// into one property, as `name=value;name=value`. A separate property of the same name takes precedence.
+fn unpack_properties(mut properties: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let packed = properties.remove("other.configs").unwrap_or_default();
+    for (name, value) in packed.split(';').filter_map(|config| config.split_once('=')) {
+        properties.entry(name.into()).or_insert_with(|| value.into());
+    }
+    properties
 }
 
 #[derive(Deserialize)]
@@ -423,6 +433,15 @@ impl OldVerifier {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn packed_topic_configs_become_properties() {
+        let properties = |pairs: &[(&str, &str)]| {
+            BTreeMap::from_iter(pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())))
+        };
+        let packed = properties(&[("flush.ms", "7"), ("other.configs", "flush.ms=5;preallocate=true")]);
+        assert_eq!(unpack_properties(packed), properties(&[("flush.ms", "7"), ("preallocate", "true")]));
+    }
 
     /// The recorded backups have only some of the permissions and quotas, so this test covers the others.
     #[test]

@@ -26,8 +26,8 @@ use tidelog_types::{Incarnation, LogId, LogName, LogSettings, NodeId, PartitionI
 
 /// The number of replicas of a log whose creator specifies none, unless the cluster was bootstrapped with more.
 const REPLICAS_DEFAULT: u32 = 3;
-/// The maximum total size of a log's Kafka properties.
-const PROPERTY_BYTES_MAX: usize = 2 << 10;
+/// The maximum total size of a log's Kafka properties. All topic configs of Kafka fit, with their longest values.
+const PROPERTY_BYTES_MAX: usize = 4 << 10;
 /// The overhead that is counted for each property, in addition to its name and value.
 const PROPERTY_OVERHEAD_BYTES: usize = 32;
 /// The maximum number of pending partitions that the description of a log lists.

@@ -31,11 +31,6 @@ pub(crate) const OPERATION_DELETE: i8 = 1;
 const OPERATION_APPEND: i8 = 2;
 const OPERATION_SUBTRACT: i8 = 3;
 
-/// The consistent core counts an overhead for each property, so all configs do not fit as separate properties. Above
-/// this number, the configs that have no effect share [`PACKED_PROPERTY`], as `name=value;name=value`.
-const SEPARATE_PROPERTIES_MAX: usize = 16;
-const PACKED_PROPERTY: &str = "other.configs";
-
 pub(crate) fn has_append_time(log: &LogInfo) -> bool {
     log.properties.get(TIMESTAMP_TYPE).is_some_and(|value| value == "LogAppendTime")
 }
@@ -125,12 +120,7 @@ impl TopicConfig {
 
     /// The inverse of [`Self::to_log_settings`]. Native clients change only the log's settings, so those take precedence
     /// over the properties.
-    fn from_stored(settings: LogSettings, mut overrides: Properties, replicas: u32) -> TopicConfig {
-        let packed = overrides.remove(PACKED_PROPERTY).unwrap_or_default();
-        for (name, value) in packed.split(';').filter_map(|config| config.split_once('=')) {
-            // Version 0.2 does not unpack the configs, so it may have stored a newer value beside them.
-            overrides.entry(name.into()).or_insert_with(|| value.into());
-        }
+    fn from_stored(settings: LogSettings, overrides: Properties, replicas: u32) -> TopicConfig {
         let mut config = TopicConfig { overrides, replicas };
         if config.get(CLEANUP_POLICY).is_empty()
             && settings.retention_age_ms.or(settings.retention_bytes).is_some()
@@ -250,13 +240,6 @@ impl TopicConfig {
             if implied.limit(name) != limit && self.get(name) == format_limit(limit) {
                 properties.remove(name);
             }
-        }
-        if properties.len() > SEPARATE_PROPERTIES_MAX {
-            let without_effect = SETTINGS.iter().filter(|setting| setting.effect != Effect::Applied);
-            let packed = Vec::from_iter(without_effect.filter_map(|Setting { name, .. }| {
-                properties.remove(*name).map(|value| format!("{name}={value}"))
-            }));
-            properties.insert(PACKED_PROPERTY.into(), packed.join(";"));
         }
         (settings, properties)
     }

@@ -56,7 +56,6 @@ fn invalid_values_and_more_durability_than_a_majority_are_rejected() {
         &[(MIN_INSYNC_REPLICAS, "3")][..],
         &[("no.such.config", "1")],
         &[(LogInfo::TOPIC_ID, "1")],
-        &[(PACKED_PROPERTY, "cleanup.policy=compact")],
         &[(RETENTION_MS, "-2")],
         &[(CLEANUP_POLICY, "compact,shred")],
         &[("preallocate", "yes")],
@@ -116,10 +115,9 @@ fn resets_succeed_for_unknown_names_and_keep_other_properties() {
 }
 
 #[test]
-fn packed_configs_are_described_and_altered_like_separate_ones() {
+fn topic_with_all_configs_is_described_and_altered() {
     let configs = Vec::from_iter(SETTINGS.iter().filter_map(|it| Some((it.name, it.default?))));
     let stored = create(&configs).unwrap();
-    assert!(stored.1.len() <= SEPARATE_PROPERTIES_MAX && stored.1.contains_key(DELETE_RETENTION_MS));
     let mut config = load(stored.clone());
     assert_eq!(config.to_log_settings(stored.0), stored);
     config.apply(&[change("segment.jitter.ms", OPERATION_DELETE, "")]).unwrap();
@@ -130,7 +128,7 @@ fn packed_configs_are_described_and_altered_like_separate_ones() {
 }
 
 #[test]
-fn compaction_settings_have_kafka_defaults_and_are_never_packed() {
+fn compaction_settings_have_kafka_defaults_and_follow_the_configs() {
     let defaults = CompactionSettings {
         delete_retention_ms: DAY_MS,
         min_lag_ms: 0,
