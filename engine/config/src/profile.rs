@@ -47,7 +47,7 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "cloud-ssd",
         kind: ProfileKind::Device,
-        summary: "A virtual machine with a network or virtio disk. Such hosts stall now and then, so the heartbeat \
+        summary: "A virtual machine with a network or virtio disk. Such hosts pause now and then, so the heartbeat \
                   interval and the election timeout match etcd's defaults.",
         settings: &[("replication.heartbeat", "100ms"), ("replication.election_timeout", "1s")],
     },

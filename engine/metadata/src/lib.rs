@@ -41,7 +41,7 @@
 //! | `query`, `watches` | the queries of the state, and the index of those that wait for a change |
 //! | `authorization` | whether a client or a node may send a command |
 //! | `plan`, `targets`, `leaders` | the placement planner, which considers hosts, departing nodes, missing replicas, zones, disks and load; the candidate nodes for a replica; preferred leaders |
-//! | `stalls`, `stray_learners` | membership changes that wait for an operator, and learners left over from abandoned moves |
+//! | `blockers`, `stray_learners` | membership changes that wait for an operator, and learners left over from abandoned moves |
 //! | `forecast` | the final placement of partitions after a command, for dry runs |
 //! | `voters` | the membership of the core itself |
 //!
@@ -59,6 +59,7 @@
 
 mod access;
 mod authorization;
+mod blockers;
 mod catalog;
 mod claim;
 mod command;
@@ -88,7 +89,6 @@ mod registry;
 mod rereplication;
 mod ring;
 mod snapshot;
-mod stalls;
 mod state_machines;
 mod stray_learners;
 mod table;
@@ -98,6 +98,7 @@ mod voters;
 mod watches;
 
 pub use access::{Access, Account, AccountChange, EVERY_CLIENT, GRANTS_MAX, Grant, PermissionKind, Quota};
+pub use blockers::{Blocker, blockers};
 pub use catalog::{
     DesiredState, InitialCursors, LogInfo, LogRejection, LogSpec, LogState, OrphanPartition, Properties,
     check_log_name,
@@ -132,7 +133,6 @@ pub use query::{
 pub use registry::{DirectoryRegistration, NodeRegistry, RegisteredNode, Registration, Topology};
 pub use rereplication::{ClusterSettings, RereplicationHold, RereplicationState};
 pub use ring::HashRing;
-pub use stalls::{Stall, stalls};
 pub use state_machines::{StateMachineInfo, StateMachineReport};
 pub use stray_learners::LearnerTracker;
 pub use table::{PartitionEntry, RecoveryEpochs};

@@ -1,5 +1,5 @@
 //! Finds the nodes that could take a replica. The planner chooses among them. If there are none, the change is reported
-//! as a [stall](crate::Stall).
+//! as a [blocker](crate::Blocker).
 
 use crate::disk_forecast::DiskForecast;
 use crate::disks::DiskWatermark;

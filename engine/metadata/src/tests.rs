@@ -336,7 +336,7 @@ fn task_ids_do_not_overflow_for_any_group_name() {
     assert_eq!(last_task, Some(QueryResponse::Resource { id: Some(task_id(name, 1023)), lease: lease + 1 }));
 }
 
-/// Regression: one more name made the core evict 32,768 others in one command, and every node stalled for half a
+/// Regression: one more name made the core evict 32,768 others in one command, and every node paused for half a
 /// second.
 #[test]
 fn new_resource_evicts_only_longest_free_resource() {

@@ -82,7 +82,7 @@ branches! {
     LeaseExpired: "lease: expires",
     LateExpiry: "lease: renewed after the leader decided to end it",
     LeaseTimersRestarted: "lease: its timer restarts after an election or a pause of the leader",
-    CoreStalled: "core: the state machine fails at an entry",
+    CoreHalted: "core: the state machine fails at an entry",
     LeaseEndsWithKeys: "lease: ends with several keys",
     AttachRejected: "lease: attaching a key to an ended lease is rejected",
     TaskRevocationRequested: "task: revocation requested",

@@ -148,7 +148,7 @@ impl Frame<'_> {
         })
     }
 
-    /// Waits for the memory of the decoded elements. The frame holds memory meanwhile, so the wait counts as a stalled
+    /// Waits for the memory of the decoded elements. The frame holds memory meanwhile, so the wait counts as a stuck
     /// transfer. Otherwise such frames could wait for each other forever.
     async fn reserve_decoded(&mut self, bytes: usize) -> Result<(), CloseReason> {
         self.client

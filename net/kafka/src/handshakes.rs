@@ -21,7 +21,7 @@ const BURST: Duration = Duration::from_millis(20);
 const STEP_TIME_MIN: Duration = Duration::from_micros(20);
 const STEP_TIME_MAX: Duration = Duration::from_millis(50);
 /// A connection that has waited this long for its client is closed before one that has just arrived.
-const STALLED_AFTER: Duration = Duration::from_secs(1);
+const STUCK_AFTER: Duration = Duration::from_secs(1);
 
 /// Identifies a connection. Later connections have higher numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -100,19 +100,19 @@ impl Handshakes {
         (HandshakeId { host, number }, evicted)
     }
 
-    /// Chooses the connection to close, from the hosts that have the most: the one that has stalled longest, or else
+    /// Chooses the connection to close, from the hosts that have the most: the one that has been stuck longest, or else
     /// the newest. If no host has more than one, it is the oldest, because otherwise the connections of many hosts could
     /// keep out every newcomer.
     fn victim(&self, now: Monotonic) -> Option<HandshakeId> {
         let candidates = self.hosts.iter().flat_map(|(address, host)| {
             host.connections.iter().map(move |(number, connection)| {
-                let stalled_since = match connection.awaited {
-                    Awaited::Client(since) if now.since(since) >= STALLED_AFTER => Some(Reverse(since)),
+                let stuck_since = match connection.awaited {
+                    Awaited::Client(since) if now.since(since) >= STUCK_AFTER => Some(Reverse(since)),
                     _ => None,
                 };
                 let age_rank = if host.connections.len() == 1 { u64::MAX - number } else { *number };
                 (
-                    (host.connections.len(), stalled_since, age_rank),
+                    (host.connections.len(), stuck_since, age_rank),
                     HandshakeId { host: *address, number: *number },
                 )
             })
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn host_with_most_connections_loses_stalled_one_or_else_newest() {
+    fn host_with_most_connections_loses_stuck_one_or_else_newest() {
         let handshakes = &mut Handshakes::new(1);
         let mut connections = vec![begin(handshakes, 1, 0)];
         connections.extend((1..KafkaSection::HANDSHAKES_MAX as u32).map(|ms| begin(handshakes, 2, ms)));

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn stalled_receivers_pin_bounded_memory() {
+    fn stuck_receivers_pin_bounded_memory() {
         const SEND_BYTES: usize = 3 << 20;
         let (mut sends, buffers) = (ZeroCopySends::new(true), [Bytes::from(vec![0; SEND_BYTES])]);
         let started = (0..64).filter_map(|conn| sends.begin(SLOT, conn, &buffers, SEND_BYTES));

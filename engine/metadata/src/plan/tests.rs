@@ -1,6 +1,6 @@
 use super::*;
 use crate::registry::tests::set_zone;
-use crate::{Command, DiskReport, DiskUsage, Stall, stalls};
+use crate::{Blocker, Command, DiskReport, DiskUsage, blockers};
 use proptest::prelude::*;
 use tidelog_types::{Generation, Index, Position};
 
@@ -527,10 +527,10 @@ fn only_forced_removal_under_replicates_and_last_replica_stays() {
 }
 
 proptest! {
-    /// When the planner is done, each partition either has its desired members or is counted in a [`Stall`], a reason
+    /// When the planner is done, each partition either has its desired members or is counted in a [`Blocker`], a reason
     /// why its change waits for an operator.
     #[test]
-    fn every_unresolved_partition_is_reported_as_stall(steps in proptest::collection::vec((0u8..8, 1u64..6), 1..14)) {
+    fn every_unresolved_partition_is_reported_as_blocker(steps in proptest::collection::vec((0u8..8, 1u64..6), 1..14)) {
         let mut cluster = Cluster::new(3, 6, 3);
         for (directory, (action, node)) in (1..).zip(steps) {
             let id = NodeId(node);
@@ -548,9 +548,9 @@ proptest! {
             let needs_change = |members: &Members| {
                 members.voters.len() < 3 || members.all().any(|node| map.is_drained(node) || map.is_lost(members, node))
             };
-            let stalls: BTreeMap<Stall, _> = stalls(map, &cluster.placement_nodes);
-            let stalled_partitions: usize = stalls.values().map(|(_, partitions)| partitions).sum();
-            prop_assert_eq!(stalled_partitions, map.entries().filter(|(_, entry)| needs_change(&entry.members)).count(), "{:?}", stalls);
+            let blockers: BTreeMap<Blocker, _> = blockers(map, &cluster.placement_nodes);
+            let blocked_partitions: usize = blockers.values().map(|(_, partitions)| partitions).sum();
+            prop_assert_eq!(blocked_partitions, map.entries().filter(|(_, entry)| needs_change(&entry.members)).count(), "{:?}", blockers);
         }
     }
 }
@@ -639,7 +639,9 @@ fn state_copy_replaces_log_only_voter_but_not_vice_versa() {
     assert_eq!((cluster.settle(), cluster.loads()[&NodeId(3)]), (4, 0));
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
     assert_eq!(cluster.settle(), 0);
-    assert!(stalls(&cluster.map, &cluster.placement_nodes).contains_key(&Stall::NoStateMachine(NodeId(1))));
+    assert!(
+        blockers(&cluster.map, &cluster.placement_nodes).contains_key(&Blocker::NoStateMachine(NodeId(1)))
+    );
     for node in [1, 2, 4].map(NodeId) {
         cluster.map.apply(Command::Remove { node, force: true });
     }

@@ -14,7 +14,7 @@
 //! | `disk_usage` | for the controller: the reports of replica sizes and of disk usage |
 //! | `absences` | for the planner: the nodes that were offline in each interval, which triggers re-replication |
 //! | `failure_history` | for the planner: whether a node that keeps failing and returning counts as absent |
-//! | `stalls` | for the controller: changes that cannot be planned, and move requests that nobody executes |
+//! | `blockers` | for the controller: changes that cannot be planned, and move requests that nobody executes |
 //! | [`LeaderBalancer`] | which leaderships are transferred to other nodes |
 //! | [`LinkMonitor`] | for the planner and the balancer: whether a node is down, or only a link to it is cut |
 //! | [`Admission`] | the admission of a node to the cluster |
@@ -28,6 +28,7 @@
 mod absences;
 mod admission;
 mod balancer;
+mod blockers;
 mod controller;
 mod directories;
 mod disk_usage;
@@ -42,7 +43,6 @@ mod planner;
 mod reconciler;
 mod reports;
 mod routes;
-mod stalls;
 mod view;
 
 pub(crate) use admission::{Admission, AdmissionAction, check_members};

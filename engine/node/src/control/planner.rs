@@ -9,8 +9,8 @@
 //! log.
 
 use super::absences::AbsenceCounter;
+use super::blockers::BlockerTracker;
 use super::failure_history::{ABSENT_AFTER, FailureHistory, NodeSample};
-use super::stalls::StallTracker;
 use super::view::joined_node_in;
 use super::{ClusterNodes, ControlActions, LinkMonitor, MemberChange, NEVER, RETRY_INTERVAL, ReplicaView};
 use crate::request::WaitStatus;
@@ -70,7 +70,7 @@ pub(super) struct Planner {
     /// The end of the cooldown after the last plan, and whether another plan is waiting for it.
     cooldown_until: Monotonic,
     is_postponed: bool,
-    stalls: StallTracker,
+    blockers: BlockerTracker,
     absences: AbsenceCounter,
     /// Learners that moves may have left behind. Every node tracks them, because it may become the core's next leader.
     stray_learners: LearnerTracker,
@@ -87,9 +87,9 @@ impl Planner {
         *self = Planner { stray_learners: std::mem::take(&mut self.stray_learners), ..Planner::default() };
     }
 
-    /// Returns status entries for the stalled changes and the idle move requests.
+    /// Returns status entries for the blocked changes and the idle move requests.
     pub(super) fn wait_statuses(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
-        self.stalls.wait_statuses(now, map)
+        self.blockers.wait_statuses(now, map)
     }
 
     /// The time at which a plan that the last check postponed can be made, or `NEVER` if none was postponed.
@@ -204,7 +204,7 @@ impl Planner {
             self.is_postponed = true;
             return None;
         }
-        self.stalls.update(now, map, placement_nodes);
+        self.blockers.update(now, map, placement_nodes);
         // The map accepts only the first planned change for each partition.
         let planned_changes =
             [self.stray_learners.plan(map), plan(map, placement_nodes, disconnected_nodes)].concat();

@@ -42,7 +42,7 @@ pub enum Event {
     },
     /// A call to a state machine has not returned for ten seconds. Only its own partition is blocked. If the call is
     /// `apply`, this node transfers the partition's leadership.
-    StateMachineStalled {
+    StateMachineStuck {
         /// The partition.
         partition: PartitionId,
         /// The name of the method, or `read` for a read of a snapshot.

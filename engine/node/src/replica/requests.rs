@@ -112,9 +112,9 @@ impl PartitionReplica {
             }
             Request::Read(Read::Query { consistency, .. })
                 if consistency != ConsistencyLevel::Local
-                    && let Some(stall) = self.machine().stall() =>
+                    && let Some(halt) = self.machine().halt() =>
             {
-                cx.respond(reply_to, Err(stall.rejection()));
+                cx.respond(reply_to, Err(halt.rejection()));
             }
             Request::Read(Read::Query { consistency, wait_policy, ref query, .. }) => {
                 let wait_condition = if wait_policy.until == Until::NonEmptyResult {

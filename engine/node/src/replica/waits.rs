@@ -7,20 +7,20 @@ use core::time::Duration;
 use tidelog_types::{Monotonic, NodeId, filled};
 
 /// A leader that commits nothing for this long has a more serious problem than a slow disk.
-const COMMIT_STALL_THRESHOLD: Duration = Duration::from_secs(10);
+const COMMIT_STUCK_AFTER: Duration = Duration::from_secs(10);
 const RECOVER_PLAN_COMMAND: &str = "tidelog recover plan";
 
 /// Returns the reason why a replica that has a leader makes no progress. Unlike [`wait_status`], this is cheap.
-pub(crate) fn stall_reason(local_replica: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
-    let is_hung = local_replica.applier.machine().is_some_and(|machine| machine.stalled_for(now).is_some());
-    if is_hung || local_replica.machine().is_blocked() || local_replica.machine().stall().is_some() {
+pub(crate) fn stuck_reason(local_replica: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
+    let is_hung = local_replica.applier.machine().is_some_and(|machine| machine.stuck_for(now).is_some());
+    if is_hung || local_replica.machine().is_blocked() || local_replica.machine().halt().is_some() {
         return Some("its state machine is not applying entries");
     }
     if local_replica.replica.has_gap() {
         return Some("this node is missing records that were never trimmed, so it must be replaced");
     }
     let since = local_replica.replicator.uncommitted_since()?;
-    (now.since(since) >= COMMIT_STALL_THRESHOLD)
+    (now.since(since) >= COMMIT_STUCK_AFTER)
         .then_some("its entries are not being written by a majority of voters")
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn wait_status(
         let waits_for = format!("its state machine, which {reason}");
         return Some(make_status("state_machine", Duration::ZERO, waits_for, "tidelog status".into()));
     }
-    if let Some(waited) = local_replica.applier.machine().and_then(|machine| machine.stalled_for(now)) {
+    if let Some(waited) = local_replica.applier.machine().and_then(|machine| machine.stuck_for(now)) {
         let waits_for = "its state machine, which is hung in a call or keeps requesting retries".into();
         return Some(make_status("state_machine", waited, waits_for, "tidelog status".into()));
     }
@@ -56,7 +56,7 @@ pub(crate) fn wait_status(
         let since = local_replica
             .replicator
             .uncommitted_since()
-            .filter(|since| now.since(*since) >= COMMIT_STALL_THRESHOLD)?;
+            .filter(|since| now.since(*since) >= COMMIT_STUCK_AFTER)?;
         let lagging = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
         let lagging_leader = (status.durable <= status.high_water).then_some(node);
         let lagging_nodes = node_ids(&Vec::from_iter(

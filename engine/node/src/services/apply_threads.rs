@@ -27,10 +27,10 @@ const THREADS_MAX: usize = 32;
 /// on a new thread, glibc could give these threads one malloc arena after another, and every arena would retain the
 /// memory that such a call had used.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time after which a call counts as stalled.
-pub(crate) const CALL_STALL_THRESHOLD: Duration = Duration::from_secs(10);
-/// The interval between checks for stalled calls.
-const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The time after which a call counts as stuck.
+pub(crate) const CALL_STUCK_AFTER: Duration = Duration::from_secs(10);
+/// The interval between checks for stuck calls.
+const STUCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum time for which a node's shutdown waits for outstanding calls.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -46,9 +46,9 @@ pub(crate) struct ApplyThreads {
     /// Without threads, the time at which each lane's next call is due, and the earliest of these times.
     due_times: BTreeMap<LaneKey, Monotonic>,
     first_due_at: Option<Monotonic>,
-    /// The calls that were running at the last stall check.
+    /// The calls that were running at the last check.
     running: BTreeMap<LaneKey, RunningCall>,
-    next_stall_check: Monotonic,
+    next_check: Monotonic,
 }
 
 /// A call that has not returned yet.
@@ -60,7 +60,7 @@ pub(crate) struct RunningCall {
     pub(crate) since: Monotonic,
     /// Distinguishes this call from later calls in the same lane.
     sequence: u64,
-    is_stalled: bool,
+    is_stuck: bool,
 }
 
 /// The state that the shard shares with its apply threads.
@@ -221,7 +221,7 @@ impl ApplyThreads {
             due_times,
             first_due_at: None,
             running,
-            next_stall_check: Monotonic(0),
+            next_check: Monotonic(0),
         }
     }
 
@@ -276,17 +276,17 @@ impl ApplyThreads {
         }
     }
 
-    /// Periodically checks for stalled calls, and passes each of them to `report` once.
+    /// Periodically checks for stuck calls, and passes each of them to `report` once.
     #[inline]
-    pub(crate) fn check_stalls(&mut self, now: Monotonic, mut report: impl FnMut(&RunningCall)) {
-        if now < self.next_stall_check {
+    pub(crate) fn check_stuck_calls(&mut self, now: Monotonic, mut report: impl FnMut(&RunningCall)) {
+        if now < self.next_check {
             return;
         }
-        self.next_stall_check = now.after(STALL_CHECK_INTERVAL);
+        self.next_check = now.after(STUCK_CHECK_INTERVAL);
         let previously_running = std::mem::take(&mut self.running);
         for (key, queue) in &self.pool.lock().queues {
             let Some((call, sequence)) = queue.running else { continue };
-            let new_call = RunningCall { partition: key.0, call, since: now, sequence, is_stalled: false };
+            let new_call = RunningCall { partition: key.0, call, since: now, sequence, is_stuck: false };
             self.running.insert(
                 *key,
                 previously_running
@@ -299,16 +299,16 @@ impl ApplyThreads {
         for running in self
             .running
             .values_mut()
-            .filter(|running| !running.is_stalled && now.since(running.since) >= CALL_STALL_THRESHOLD)
+            .filter(|running| !running.is_stuck && now.since(running.since) >= CALL_STUCK_AFTER)
         {
-            running.is_stalled = true;
+            running.is_stuck = true;
             report(running);
         }
     }
 
-    /// The calls that were stalled at the last check.
-    pub(crate) fn stalled(&self) -> impl Iterator<Item = &RunningCall> {
-        self.running.values().filter(|running| running.is_stalled)
+    /// The calls that were stuck at the last check.
+    pub(crate) fn stuck(&self) -> impl Iterator<Item = &RunningCall> {
+        self.running.values().filter(|running| running.is_stuck)
     }
 
     /// Shuts the pool down and waits for the remaining calls. It waits by polling `io`, so that it does not block

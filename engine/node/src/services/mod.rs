@@ -31,7 +31,7 @@ mod sweeps;
 mod wal_load;
 
 pub(crate) use apply_threads::{
-    ApplyThreads, CALL_STALL_THRESHOLD, CallHandle, CallingThread, Lane, RunningCall,
+    ApplyThreads, CALL_STUCK_AFTER, CallHandle, CallingThread, Lane, RunningCall,
 };
 pub(crate) use batch_delay::BatchDelay;
 pub(crate) use disk_monitor::{DiskChange, DiskMonitor, RemoteCommit};

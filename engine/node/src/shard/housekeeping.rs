@@ -13,7 +13,7 @@ use super::stop::StopState;
 use super::wal_state::WalState;
 use crate::mailbox::events::Event;
 use crate::model::error::Error;
-use crate::services::{CALL_STALL_THRESHOLD, RunningCall};
+use crate::services::{CALL_STUCK_AFTER, RunningCall};
 use tidelog_io::Io;
 
 impl Shard {
@@ -42,9 +42,9 @@ impl Shard {
                 base.services.modify().disk.check_space_offline(io, base.clock.now, wal);
             }
         }
-        base.services.modify().replica_manager.state_machines.threads.check_stalls(base.clock.now, |&RunningCall { partition, call, .. }| {
-            tracing::warn!(%partition, call, "a state machine call has not returned for {} s", CALL_STALL_THRESHOLD.as_secs());
-            base.inbox.lifecycle.events.publish(Event::StateMachineStalled { partition, call });
+        base.services.modify().replica_manager.state_machines.threads.check_stuck_calls(base.clock.now, |&RunningCall { partition, call, .. }| {
+            tracing::warn!(%partition, call, "a state machine call has not returned for {} s", CALL_STUCK_AFTER.as_secs());
+            base.inbox.lifecycle.events.publish(Event::StateMachineStuck { partition, call });
         });
         Ok(())
     }

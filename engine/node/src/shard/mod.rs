@@ -356,10 +356,10 @@ impl Shard {
         self.state.as_open()?.core()?.core().map(tidelog_metadata::Core::map)
     }
 
-    /// The reason why the consistent core's state machine has stalled, if it is on this shard and has stalled. Used by
+    /// The reason why the consistent core's state machine has halted, if it is on this shard and has halted. Used by
     /// the simulator's checkers.
     pub fn core_failure(&self) -> Option<&str> {
-        Some(&self.state.as_open()?.core()?.machine().stall()?.reason)
+        Some(&self.state.as_open()?.core()?.machine().halt()?.reason)
     }
 
     /// The queues whose limits do not depend on the configuration, for the simulator's checkers.

@@ -54,10 +54,10 @@ fn hung_call_is_reported_and_does_not_block_shutdown() {
         let _waiting = (log.query("", ConsistencyLevel::Local), log.snapshot());
         if call == "apply" {
             drop(log.append("second"));
-            let is_stall = |event| {
-                matches!(event, Event::StateMachineStalled { partition: PartitionId(0), call: "apply" })
+            let is_stuck = |event| {
+                matches!(event, Event::StateMachineStuck { partition: PartitionId(0), call: "apply" })
             };
-            assert!(events.into_iter().any(is_stall));
+            assert!(events.into_iter().any(is_stuck));
         }
         store.await_call(call);
         engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap();

@@ -19,7 +19,7 @@ impl Wal {
         if self.core.failed {
             return;
         }
-        self.checkpoints.abandon_if_stalled(&mut self.core);
+        self.checkpoints.abandon_if_stuck(&mut self.core);
         if self.core.growing.is_empty()
             && let Some(save) = save
             && self.checkpoint_is_due()

@@ -77,8 +77,8 @@ pub(crate) struct WalCore {
     pub(super) idle_limits: IdleLimits,
     /// Whether a write or an fsync failed, or the WAL was closed. Nothing is reported after that.
     pub(super) failed: bool,
-    /// Whether new entries are stalled until a segment rewrite catches up.
-    pub(super) stalls_appends: bool,
+    /// Whether new entries are throttled until a segment rewrite catches up.
+    pub(super) throttles_appends: bool,
     /// The time of the last check that the active segment exists, or `None` while one is in flight.
     pub(super) segment_checked_at: Option<Monotonic>,
     pub(super) events: Vec<WalEvent>,
@@ -148,7 +148,7 @@ impl WalCore {
             arbiter: BatchArbiter::default(),
             idle_limits: IdleLimits::default(),
             failed: false,
-            stalls_appends: false,
+            throttles_appends: false,
             segment_checked_at: Some(clock.now),
             events: Vec::new(),
             stats: Stats::default(),
@@ -216,7 +216,7 @@ impl WalCore {
     #[inline]
     pub(super) fn admit_entries(&self, class: RecordClass, partition: PartitionId) -> Result<(), Busy> {
         self.admit_class(class)?;
-        if self.stalls_appends && class == RecordClass::Bulk && partition != PartitionId::CORE {
+        if self.throttles_appends && class == RecordClass::Bulk && partition != PartitionId::CORE {
             return Err(Busy { reason: WalBusyReason::RewriteLagging, room: 0 });
         }
         Ok(())

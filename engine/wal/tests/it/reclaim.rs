@@ -164,10 +164,10 @@ fn recovery_skips_checkpoint_that_begins_in_reclaimed_segment() {
     assert!(case_counts.iter().all(|n| *n > 0), "a case never occurred: {case_counts:?}");
 }
 
-/// Regression: a checkpoint of the untrimmed state exceeded the reserve and stalled, so no later one could start.
+/// Regression: a checkpoint of the untrimmed state exceeded the reserve and got stuck, so no later one could start.
 #[test]
-fn trim_frees_full_disk_although_large_checkpoint_has_stalled() {
-    // This checkpoint interval reproduces the stall.
+fn trim_frees_full_disk_although_large_checkpoint_has_stuck() {
+    // This checkpoint interval reproduces the problem.
     let mut harness = full_wal(Options { checkpoint_every: 148 << 10, ..tiny_options() });
     trim_and_reclaim(&mut harness, true);
     assert!(harness.await_space());

@@ -540,7 +540,7 @@ fn unlisted_file_is_retained_while_listed_file_is_missing() {
 }
 
 #[test]
-fn lagging_rewrite_stalls_appends_but_not_votes() {
+fn lagging_rewrite_throttles_appends_but_not_votes() {
     let options =
         Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(4 * LARGE_SEGMENT_BYTES) };
     let mut harness = SyntheticHarness::new(1, options, |_, _| 8000);

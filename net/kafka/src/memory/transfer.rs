@@ -56,7 +56,7 @@ impl Transfer {
     }
 
     /// Returns the time until which the transfer was on schedule, if the bytes so far were allowed to take `earned`.
-    /// It is never after the last progress, so a fast start does not excuse a later stall.
+    /// It is never after the last progress, so a fast start does not excuse a later pause.
     fn on_schedule_until(&self, earned: Duration) -> Monotonic {
         self.started_at.after(earned).min(self.progressed_at)
     }

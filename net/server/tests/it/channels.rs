@@ -325,7 +325,7 @@ fn suspended_node_does_not_time_out_its_peers() {
 }
 
 #[test]
-fn stalled_peer_uses_bounded_memory_and_heartbeats_overtake_bulk() {
+fn stuck_peer_uses_bounded_memory_and_heartbeats_overtake_bulk() {
     let mut cluster = Cluster::new(6);
     // The channel must survive the pause of node 2.
     cluster.channel_timeout = Duration::from_secs(3600);

@@ -232,7 +232,7 @@ fn longest_idle_client_is_evicted_for_new_client() {
 }
 
 #[test]
-fn stalled_uploads_do_not_block_other_clients() {
+fn stuck_uploads_do_not_block_other_clients() {
     let limits = Limits { client_bytes_max: 4 << 20, ..Limits::default() };
     let mut cluster = cluster_with(60, limits.clone());
     // Sixty clients each announce a payload of 2 MiB. They send nothing, a little or half of it, and none sends the

@@ -1,9 +1,9 @@
 //! Planner tests for hosts with several nodes, nodes with several shards, disks of different sizes, and re-replication.
 //!
-//! Most tests compare `settle()`, the number of replicas that moved, with an expected count. A *stall* is a required
-//! change that the planner cannot make. Disks have 1000 GiB unless a test reports another size, and the default
-//! watermarks apply: balancing fills a disk to 70 %, drains and re-replication fill it to 80 %, and a disk above 85 %
-//! sheds replicas until it is at 75 %.
+//! Most tests compare `settle()`, the number of replicas that moved, with an expected count. A *blocker* prevents a
+//! required change. Disks have 1000 GiB unless a test reports another size, and the default watermarks apply: balancing
+//! fills a disk to 70 %, drains and re-replication fill it to 80 %, and a disk above 85 % sheds replicas until it is at
+//! 75 %.
 
 use super::*;
 use crate::registry::tests::set_topology;
@@ -123,8 +123,8 @@ impl Cluster {
         });
     }
 
-    fn stalls(&self) -> Vec<Stall> {
-        stalls(&self.map, &self.placement_nodes).into_keys().collect()
+    fn blockers(&self) -> Vec<Blocker> {
+        blockers(&self.map, &self.placement_nodes).into_keys().collect()
     }
 }
 
@@ -224,8 +224,8 @@ fn no_command_puts_two_voters_on_one_host() {
     cluster.map.apply(Command::Move { partition, from: NodeId(5), to: NodeId(2) });
     cluster.map.apply(Command::Drain { node: NodeId(5), drained: true });
     assert_eq!(
-        (cluster.map.move_requests().count(), cluster.settle(), cluster.stalls()),
-        (0, 0, vec![Stall::NoTarget(NodeId(5))])
+        (cluster.map.move_requests().count(), cluster.settle(), cluster.blockers()),
+        (0, 0, vec![Blocker::NoTarget(NodeId(5))])
     );
     cluster.map.apply(Command::Move { partition, from: NodeId(1), to: NodeId(2) });
     assert!(cluster.map.move_request(partition).is_some(), "a replica moves between the drives of its host");
@@ -237,11 +237,11 @@ fn voters_found_to_share_host_are_separated() {
     cluster.create("a", 9, 0);
     // Node 2 registers again, now on the host of node 1.
     cluster.add_node(2, 0, 1);
-    assert_eq!((cluster.settle(), cluster.stalls()), (0, vec![Stall::SharedHost]));
+    assert_eq!((cluster.settle(), cluster.blockers()), (0, vec![Blocker::SharedHost]));
     cluster.add_node(4, 4, 1);
     cluster.settle();
     assert!(
-        cluster.stalls().is_empty()
+        cluster.blockers().is_empty()
             && cluster
                 .map
                 .entries()
@@ -263,8 +263,8 @@ fn balancing_stops_at_seventy_percent_and_drain_at_eighty() {
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
     cluster.settle();
     assert_eq!(
-        (cluster.report_usage(4, 1000 * GIB, 200 * GIB), cluster.stalls()),
-        (80, vec![Stall::NoTarget(NodeId(1))])
+        (cluster.report_usage(4, 1000 * GIB, 200 * GIB), cluster.blockers()),
+        (80, vec![Blocker::NoTarget(NodeId(1))])
     );
 }
 
@@ -280,7 +280,7 @@ fn replicas_leave_disk_above_watermark_and_do_not_return() {
     assert_eq!((cluster.report_usage(1, 1000 * GIB, 560 * GIB), cluster.settle()), (75, 0));
     (2..=4).for_each(|node| _ = cluster.report_usage(node, 1000 * GIB, 470 * GIB));
     cluster.report_usage(1, 1000 * GIB, 700 * GIB);
-    assert_eq!((cluster.settle(), cluster.stalls()), (0, vec![Stall::DiskPressure(NodeId(1))]));
+    assert_eq!((cluster.settle(), cluster.blockers()), (0, vec![Blocker::DiskPressure(NodeId(1))]));
 }
 
 /// Regression: too many replicas moved off the disk because their sizes were stale, and balancing moved them back. Now
@@ -337,9 +337,12 @@ fn rereplicating_entire_host_needs_fourth_host() {
     let mut cluster = fleet(6, 2, 1);
     cluster.create("a", 10, GIB);
     cluster.fail_nodes(&[1, 2]);
-    assert_eq!((cluster.settle(), cluster.stalls()), (0, [1, 2].map(NodeId).map(Stall::NoTarget).to_vec()));
+    assert_eq!(
+        (cluster.settle(), cluster.blockers()),
+        (0, [1, 2].map(NodeId).map(Blocker::NoTarget).to_vec())
+    );
     cluster.add_node(7, 7, 1);
-    assert_eq!((cluster.settle(), cluster.stalls()), (10, vec![]));
+    assert_eq!((cluster.settle(), cluster.blockers()), (10, vec![]));
 }
 
 #[test]
@@ -348,7 +351,7 @@ fn rereplication_preserves_zone_spread_but_drain_does_not() {
     (1..).zip(["a", "b", "c", "c"]).for_each(|(node, zone)| set_zone(&mut cluster.map, NodeId(node), zone));
     cluster.create("a", 6, 0);
     cluster.fail_nodes(&[1]);
-    assert_eq!((cluster.settle(), cluster.stalls()), (0, vec![Stall::NoTarget(NodeId(1))]));
+    assert_eq!((cluster.settle(), cluster.blockers()), (0, vec![Blocker::NoTarget(NodeId(1))]));
     cluster.map.apply(Command::Drain { node: NodeId(1), drained: true });
     assert_eq!(cluster.settle(), 6);
 }
@@ -373,11 +376,11 @@ fn rereplication_drops_no_voter_and_needs_majority() {
 
 /// Two of six hosts fail. That counts as an outage, which puts re-replication on hold.
 #[test]
-fn rereplication_hold_is_reported_as_stall() {
+fn rereplication_hold_is_reported_as_blocker() {
     let mut cluster = fleet(6, 1, 1);
     cluster.create("a", 2, 0);
     cluster.fail_nodes(&[1, 4]);
     let expected =
-        [1, 4].map(|node| Stall::RereplicationOnHold(NodeId(node), crate::RereplicationHold::Outage));
-    assert_eq!((cluster.settle(), cluster.stalls()), (0, expected.to_vec()));
+        [1, 4].map(|node| Blocker::RereplicationOnHold(NodeId(node), crate::RereplicationHold::Outage));
+    assert_eq!((cluster.settle(), cluster.blockers()), (0, expected.to_vec()));
 }

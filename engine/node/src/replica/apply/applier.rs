@@ -12,9 +12,9 @@
 //! position after which the log begins.
 
 use super::core_machine::CoreMachine;
+use super::halt::CoreHalt;
 use super::machine::Machine;
 use super::machine_slot::GuardedMachine;
-use super::stall::CoreStall;
 use super::waiters::{Waiter, WaitingList};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::lifecycle::panic_message;
@@ -156,7 +156,7 @@ impl Applier {
             applied: self.applied_or_floor(),
             is_on_disk: machine.is_on_disk(),
             is_loading: is_restoring_locally || machine.is_opening() || machine.has_unmarked_snapshot(),
-            failed_at: machine.stall().map(CoreStall::index),
+            failed_at: machine.halt().map(CoreHalt::index),
         })
     }
 
@@ -325,7 +325,7 @@ impl Applier {
 
     // --- applying -------------------------------------------------------------------------------------------
 
-    /// The last entry that was applied or, during a [`CoreStall`], scanned for the skip command.
+    /// The last entry that was applied or, during a [`CoreHalt`], scanned for the skip command.
     pub(super) fn processed_to(&self) -> Index {
         self.machine().map_or(self.log_floor, |machine| machine.processed_to().max(self.log_floor))
     }
@@ -423,9 +423,9 @@ impl Applier {
         }
     }
 
-    /// The stall of the consistent core's state machine, if it has failed at an entry.
-    pub(crate) fn stall(&self) -> Option<&CoreStall> {
-        self.machine()?.stall()
+    /// The halt of the consistent core's state machine, if it has failed at an entry.
+    pub(crate) fn halt(&self) -> Option<&CoreHalt> {
+        self.machine()?.halt()
     }
 
     /// See [`Machine::should_transfer_leadership`].

@@ -2,7 +2,7 @@
 //!
 //! Every node applies the same commands, so a panic in one command would crash all nodes, and would do so again at each
 //! restart. This module therefore turns the panic into an error and rolls the command back. The replica then
-//! [stalls](super::stall).
+//! [halts](super::halt).
 
 use crate::mailbox::lifecycle::panic_message;
 use crate::model::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine};

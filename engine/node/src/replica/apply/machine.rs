@@ -18,17 +18,17 @@
 
 use super::budget::ApplyRangeSize;
 use super::core_machine::CoreMachine;
+use super::halt::CoreHalt;
 use super::imported_state;
 use super::machine_slot::{GuardedMachine, MachineSlot};
 use super::snapshot_files::{self, InstallOutcome, InstallRequest};
-use super::stall::CoreStall;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::snapshot_format::SnapshotHeader;
 use crate::model::state_machine::{
     Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
 };
 use crate::request::NoResult;
-use crate::services::{CALL_STALL_THRESHOLD, CallHandle, Lane};
+use crate::services::{CALL_STUCK_AFTER, CallHandle, Lane};
 use std::any::Any;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -104,7 +104,7 @@ pub(crate) struct Machine {
     bytes_since_snapshot: u64,
     range_size: ApplyRangeSize,
     /// Set if this is the consistent core's state machine and it has failed at an entry.
-    stall: Option<Box<CoreStall>>,
+    halt: Option<Box<CoreHalt>>,
     /// The time since which the state machine has been unable to serve, and the time of the next leadership transfer.
     transfer_backoff: Option<(Monotonic, Monotonic)>,
     /// The time since which its calls have returned `RetryAfter`, or since which its replica has been leader while the
@@ -172,7 +172,7 @@ impl Machine {
             retry_at: None,
             bytes_since_snapshot: 0,
             range_size: ApplyRangeSize::default(),
-            stall: None,
+            halt: None,
             transfer_backoff: None,
             deferred_since: None,
             flush_deferred_since: None,
@@ -191,9 +191,9 @@ impl Machine {
         self.end_offset
     }
 
-    /// The last entry that was applied or, during a [`CoreStall`], scanned for the skip command.
+    /// The last entry that was applied or, during a [`CoreHalt`], scanned for the skip command.
     pub(super) fn processed_to(&self) -> Index {
-        self.stall.as_ref().map_or(self.applied, |stall| stall.last_scanned())
+        self.halt.as_ref().map_or(self.applied, |halt| halt.last_scanned())
     }
 
     /// The record bytes applied since the last snapshot began.
@@ -223,8 +223,8 @@ impl Machine {
         self.retry_at
     }
 
-    pub(super) fn stall(&self) -> Option<&CoreStall> {
-        self.stall.as_deref()
+    pub(super) fn halt(&self) -> Option<&CoreHalt> {
+        self.halt.as_deref()
     }
 
     /// The state machine, if it may be called on the shard now.
@@ -345,8 +345,7 @@ impl Machine {
     }
 
     /// How long the state machine has been stuck at its next entries, if that is long enough to count as hung.
-    /// This is unrelated to [`Self::stall`], which is a failure of the consistent core.
-    pub(crate) fn stalled_for(&self, now: Monotonic) -> Option<Duration> {
+    pub(crate) fn stuck_for(&self, now: Monotonic) -> Option<Duration> {
         let apply_started_at = if let Some(MachineCall::Apply { started_at: since, .. }) = self.call {
             Some(since)
         } else {
@@ -355,7 +354,7 @@ impl Machine {
         self.deferred_since
             .or(apply_started_at)
             .map(|since| now.since(since))
-            .filter(|time| *time >= CALL_STALL_THRESHOLD)
+            .filter(|time| *time >= CALL_STUCK_AFTER)
     }
 
     /// Returns whether a leader should try to transfer its leadership now, because its state machine cannot serve.
@@ -368,9 +367,9 @@ impl Machine {
         if self.is_opening() {
             self.deferred_since.get_or_insert(now);
         }
-        let is_hung = self.stalled_for(now).is_some();
+        let is_hung = self.stuck_for(now).is_some();
         if !(is_hung
-            || self.stall.is_some()
+            || self.halt.is_some()
             || self.is_halted()
             || self.needs_peer_snapshot(snapshot_mark, log_floor))
         {
@@ -650,7 +649,7 @@ impl Machine {
             _ if self.is_halted() => {}
             InstallOutcome::Unneeded => self.applied = covered_index,
             InstallOutcome::Done(end) => {
-                (self.applied, self.end_offset, self.health, self.stall) =
+                (self.applied, self.end_offset, self.health, self.halt) =
                     (covered_index, end, MachineHealth::Healthy, None);
                 // An on-disk state takes a snapshot immediately. That snapshot is only a flush, and it replaces the
                 // installed file, which is a second copy of the state.
@@ -679,9 +678,9 @@ impl Machine {
         }
     }
 
-    /// Records that the entries up to `log_floor` will not be applied. This ends a stall at any of them.
+    /// Records that the entries up to `log_floor` will not be applied. This ends a halt at any of them.
     pub(super) fn skip_to(&mut self, log_floor: Index) {
-        self.stall.take_if(|_| self.applied < log_floor);
+        self.halt.take_if(|_| self.applied < log_floor);
     }
 
     /// The state that a restore from backup has written into the log, if it is not installed yet. The state machine is
@@ -765,7 +764,7 @@ impl Machine {
         (replica, now): (&Replica, Monotonic),
     ) -> bool {
         let index = header.index;
-        if self.stall.is_some() && !self.resumes_at(header, payload) {
+        if self.halt.is_some() && !self.resumes_at(header, payload) {
             // The range of indexes is empty, so the entry has no result.
             results.reset(index, index.prev());
             return true;
@@ -780,11 +779,11 @@ impl Machine {
             results.reset(index, index.prev());
             match self.partition {
                 PartitionId::CORE => {
-                    self.stall = Some(Box::new(CoreStall::begin(index, error.to_string(), now)))
+                    self.halt = Some(Box::new(CoreHalt::begin(index, error.to_string(), now)))
                 }
                 _ => self.handle_machine_error("apply", error, replica, now),
             }
-            return self.stall.is_some();
+            return self.halt.is_some();
         }
         if header.kind == RecordKind::Data && header.session().is_some() {
             cache_result(self.slot.lane(), &Entry::new(header, payload), results);
@@ -794,17 +793,17 @@ impl Machine {
         true
     }
 
-    /// Scans the next entry during a stall. Returns whether the state machine resumes with this entry.
+    /// Scans the next entry during a halt. Returns whether the state machine resumes with this entry.
     fn resumes_at(&mut self, header: &RecordHeader, payload: &[u8]) -> bool {
-        let Some(stall) = self.stall.take_if(|stall| stall.scan_for_skip(header, payload)) else {
+        let Some(halt) = self.halt.take_if(|halt| halt.scan_for_skip(header, payload)) else {
             return false;
         };
-        tracing::warn!(first = %stall.index(), last = %header.index.prev(), "the consistent core skips these entries");
+        tracing::warn!(first = %halt.index(), last = %header.index.prev(), "the consistent core skips these entries");
         let core = self
             .slot
             .on_shard_mut()
             .and_then(|machine| (machine as &mut dyn Any).downcast_mut::<CoreMachine>());
-        core.expect("only the consistent core stalls").skip(stall.index());
+        core.expect("only the consistent core halts").skip(halt.index());
         // Force a snapshot, because a restart after an upgrade could otherwise apply the skipped entries.
         (self.applied, self.bytes_since_snapshot) = (header.index.prev(), SNAPSHOT_DUE);
         true
@@ -840,7 +839,7 @@ impl Machine {
     }
 
     /// Requests a snapshot up to `covered_index`, which is [`Self::next_snapshot_index`] or a later entry. Returns
-    /// `None` if the snapshot cannot wait for that entry, because too many snapshots wait or the core is stalled.
+    /// `None` if the snapshot cannot wait for that entry, because too many snapshots wait or the core is halted.
     pub(crate) fn request_snapshot(
         &mut self,
         covered_index: Index,
@@ -849,7 +848,7 @@ impl Machine {
         let captured = CallHandle::default();
         if covered_index == self.next_snapshot_index(purpose) {
             self.capture(purpose, captured.clone());
-        } else if self.scheduled_snapshots.len() < SCHEDULED_SNAPSHOTS_MAX && self.stall.is_none() {
+        } else if self.scheduled_snapshots.len() < SCHEDULED_SNAPSHOTS_MAX && self.halt.is_none() {
             self.scheduled_snapshots.push((covered_index, purpose, captured.clone()));
         } else {
             return None;
@@ -862,7 +861,7 @@ impl Machine {
 
     /// Captures the scheduled snapshots whose entries the state has reached, and fails those that it cannot reach.
     fn capture_scheduled(&mut self) {
-        let can_progress = matches!(self.health, MachineHealth::Healthy) && self.stall.is_none();
+        let can_progress = matches!(self.health, MachineHealth::Healthy) && self.halt.is_none();
         for (covered_index, purpose, captured) in std::mem::take(&mut self.scheduled_snapshots) {
             if can_progress && (self.applied < covered_index || self.call.is_some()) {
                 self.scheduled_snapshots.push((covered_index, purpose, captured));

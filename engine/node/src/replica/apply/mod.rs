@@ -10,7 +10,7 @@
 //! | `machine_slot` | the thread on which a state machine is called |
 //! | `budget` | the time that state machines may use on the shard |
 //! | `core_machine` | the state machine of the consistent core |
-//! | `stall` | what happens when the consistent core fails to apply an entry |
+//! | `halt` | what happens when the consistent core fails to apply an entry |
 //! | `snapshot_files` | restoring a state from a snapshot file |
 //! | `imported_state` | restoring a state from the chunks that a restore from backup has written into the log |
 //!
@@ -20,11 +20,11 @@ mod applier;
 mod budget;
 mod core_machine;
 mod driver;
+mod halt;
 mod imported_state;
 mod machine;
 mod machine_slot;
 pub(crate) mod snapshot_files;
-mod stall;
 mod view;
 mod waiters;
 

@@ -1,7 +1,7 @@
 //! The condition of a replica's state machine, which depends on both the applier and the log.
 
 use super::applier::Applier;
-use super::stall::CoreStall;
+use super::halt::CoreHalt;
 use crate::request::{InvalidReason, RequestError};
 use tidelog_consensus::Replica;
 use tidelog_metadata::Command;
@@ -74,17 +74,17 @@ impl<'a> MachineView<'a> {
         self.applier.machine().is_some_and(|machine| machine.is_snapshot_corrupt(snapshot_mark))
     }
 
-    /// See [`Applier::stall`].
-    pub(crate) fn stall(self) -> Option<&'a CoreStall> {
-        self.applier.stall()
+    /// See [`Applier::halt`].
+    pub(crate) fn halt(self) -> Option<&'a CoreHalt> {
+        self.applier.halt()
     }
 
     /// Returns the error for a command of the consistent core that must be rejected. A leader that has failed to apply
-    /// an entry ([`CoreStall`]) accepts only the command that skips this entry, and no other leader accepts a skip.
+    /// an entry ([`CoreHalt`]) accepts only the command that skips this entry, and no other leader accepts a skip.
     pub(crate) fn command_rejection(self, command: &Command) -> Option<RequestError> {
-        match (self.stall(), command) {
+        match (self.halt(), command) {
             _ if !self.replica.is_leader() => None,
-            (Some(stall), Command::Skip(index)) if stall.index() == *index => None,
+            (Some(halt), Command::Skip(index)) if halt.index() == *index => None,
             (_, Command::Skip(index)) => Some(RequestError::invalid(
                 InvalidReason::NotPermitted,
                 format!(
@@ -92,7 +92,7 @@ impl<'a> MachineView<'a> {
                      see `tidelog status`"
                 ),
             )),
-            (stall, _) => stall.map(CoreStall::rejection),
+            (halt, _) => halt.map(CoreHalt::rejection),
         }
     }
 

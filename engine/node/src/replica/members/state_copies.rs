@@ -216,7 +216,7 @@ impl StateCopies {
 /// Classifies the local replica's copy of the state.
 pub(crate) fn local_copy(local: MachineView<'_>, now: Monotonic) -> StateCopy {
     let Some(machine) = local.applier.machine() else { return StateCopy::LogOnly };
-    if machine.is_stopped() || machine.stalled_for(now).is_some() {
+    if machine.is_stopped() || machine.stuck_for(now).is_some() {
         return StateCopy::Stopped;
     }
     let (log, marks) = (local.replica.log(), local.applier.watermarks(local.replica));

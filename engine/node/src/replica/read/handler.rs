@@ -33,7 +33,7 @@ use crate::request::{
     Bounds, ConsistencyLevel, InvalidReason, Records, Reply, RequestError, Response, Start,
     UnavailableReason, Until,
 };
-use crate::services::{CALL_STALL_THRESHOLD, PendingRead, SearchRange};
+use crate::services::{CALL_STUCK_AFTER, PendingRead, SearchRange};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_consensus::{Effects, Observation, ReadOutcome, Replica, RoundKind, Unavailable};
@@ -168,7 +168,7 @@ impl ReadHandler<'_> {
             // A query that may not wait for entries must still wait for its apply thread.
             if !read.may_wait(self.clock.now) && !self.applier.is_unavailable() {
                 (read.deadline, read.wait_condition) =
-                    (Some(self.clock.now.after(CALL_STALL_THRESHOLD)), Until::Applied);
+                    (Some(self.clock.now.after(CALL_STUCK_AFTER)), Until::Applied);
             }
             self.park(Condition::QueryExecuted, 0, read);
             return self.poll_queries();

@@ -13,7 +13,7 @@ use tidelog_types::{Index, Monotonic, NodeId, PartitionId};
 use tidelog_wal::RecordRange;
 
 /// A partition that has a working quorum commits its entries within this time.
-const COMMIT_STALL_THRESHOLD: Duration = Duration::from_millis(100);
+const COMMIT_STUCK_AFTER: Duration = Duration::from_millis(100);
 
 /// A disk read for a peer that lags beyond the tail cache.
 #[derive(Debug)]
@@ -110,8 +110,8 @@ impl Replicator {
 
     /// Whether entries have waited for a quorum for a long time. A lagging peer may be the one that the quorum needs,
     /// so disk reads for it then do not yield to log writes.
-    pub(super) fn is_commit_stalled(&self, now: Monotonic) -> bool {
-        self.commit_wait.is_some_and(|(_, since)| now.since(since) >= COMMIT_STALL_THRESHOLD)
+    pub(super) fn is_commit_stuck(&self, now: Monotonic) -> bool {
+        self.commit_wait.is_some_and(|(_, since)| now.since(since) >= COMMIT_STUCK_AFTER)
     }
 
     /// Frees unused memory.
@@ -150,13 +150,12 @@ mod tests {
     }
 
     #[test]
-    fn commit_is_stalled_only_while_high_water_is_stuck() {
-        let (mut replicator, stalled_at) =
-            (Replicator::default(), Monotonic(0).after(COMMIT_STALL_THRESHOLD));
+    fn commit_is_stuck_only_while_high_water_is_stuck() {
+        let (mut replicator, stuck_at) = (Replicator::default(), Monotonic(0).after(COMMIT_STUCK_AFTER));
         replicator.observe_commits(Monotonic(0), Index(3), Index(5));
-        replicator.observe_commits(stalled_at, Index(3), Index(6));
-        assert!(replicator.is_commit_stalled(stalled_at));
-        replicator.observe_commits(stalled_at, Index(4), Index(6));
-        assert!(!replicator.is_commit_stalled(stalled_at));
+        replicator.observe_commits(stuck_at, Index(3), Index(6));
+        assert!(replicator.is_commit_stuck(stuck_at));
+        replicator.observe_commits(stuck_at, Index(4), Index(6));
+        assert!(!replicator.is_commit_stuck(stuck_at));
     }
 }

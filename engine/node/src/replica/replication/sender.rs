@@ -114,7 +114,7 @@ impl EntrySender<'_> {
                     Some(range) if has_more_peers => shared_range.offer(range),
                     Some(_) => {}
                     None => {
-                        let is_urgent = self.replicator.is_commit_stalled(self.clock.now);
+                        let is_urgent = self.replicator.is_commit_stuck(self.clock.now);
                         let start_read = || {
                             self.may_read
                                 && self.log.read_for_peer(

@@ -290,10 +290,10 @@ impl<'a> StatusView<'a> {
             self.state
                 .as_open()
                 .and_then(OpenWal::core)
-                .and_then(|core| core.machine().stall())
-                .map(|stall| stall.wait_status(self.clock.now)),
+                .and_then(|core| core.machine().halt())
+                .map(|halt| halt.wait_status(self.clock.now)),
         );
-        waits.extend(self.apply_threads.stalled().map(|running| {
+        waits.extend(self.apply_threads.stuck().map(|running| {
             filled!(WaitStatus {
                 kind: "state_machine".into(),
                 partition: Some(running.partition),

@@ -33,7 +33,7 @@ const SKEW_MS_MAX: u64 = 1000;
 /// How long the alarm stays active after corruption has been repaired.
 const CORRUPTION_ALARM_DURATION: Duration = Duration::from_secs(600);
 /// A move, which is a membership change that relocates a replica, raises an alarm if it makes no progress this long.
-const MOVE_STALL_MAX: Duration = Duration::from_secs(10);
+const MOVE_STUCK_AFTER: Duration = Duration::from_secs(10);
 /// A certificate raises an alarm in the last tenth of its lifetime, but at most two weeks before it expires. Automatic
 /// issuers renew it earlier than that.
 const RENEW_LIFETIME_DIVISOR: u64 = 10;
@@ -318,7 +318,7 @@ impl Monitor {
         let lost_seconds = self.lost_time(AlarmKind::NodeSlow, |delays| delays.slow_tick_time)?.as_secs_f64();
         let longest_ms = self.delays.iter().map(|delays| delays.longest_tick).max()?.as_millis();
         Some(format!(
-            "the process is slow: shard {shard} recently stalled for {lost_seconds:.1} s, up to {longest_ms} ms at a \
+            "the process is slow: shard {shard} recently paused for {lost_seconds:.1} s, up to {longest_ms} ms at a \
              time"
         ))
     }
@@ -368,7 +368,7 @@ impl Monitor {
         let (previous_moves, open, mut stuck_move) = (std::mem::take(&mut self.moves), inputs.open?, None);
         // An idle move may merely be queued after other moves. Its leader reports any other reason.
         for wait in inputs.moves.iter().filter(|wait| wait.kind != "move_idle") {
-            let mut stalled_for = Duration::from_millis(wait.waited_ms);
+            let mut stuck_for = Duration::from_millis(wait.waited_ms);
             if let Some(local) = wait.partition.and_then(|id| open.replicas.partitions.get(id)) {
                 let (id, replica) = (local.id(), local.replica());
                 let learners =
@@ -381,9 +381,9 @@ impl Monitor {
                     .filter(|(previous_sum, _)| *previous_sum == matched_sum && !is_fetching_snapshot);
                 let since = unchanged_progress.map_or(inputs.now, |(_, since)| *since);
                 self.moves.insert(id, (matched_sum, since));
-                stalled_for = inputs.now.since(since);
+                stuck_for = inputs.now.since(since);
             }
-            stuck_move = stuck_move.or(Some(wait).filter(|_| stalled_for >= MOVE_STALL_MAX));
+            stuck_move = stuck_move.or(Some(wait).filter(|_| stuck_for >= MOVE_STUCK_AFTER));
         }
         let WaitStatus { subject, waits_for, waited_ms, command, .. } = stuck_move?;
         Some(format!("{subject} has waited {} s for {waits_for}; to resolve: `{command}`", waited_ms / 1000))

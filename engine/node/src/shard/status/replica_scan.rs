@@ -110,7 +110,7 @@ impl ScanResult {
         if replica.status().is_long_leaderless(now) {
             self.replicas.leaderless += 1;
         } else {
-            self.stuck = self.stuck.or_else(|| waits::stall_reason(local, now).map(|reason| (id, reason)));
+            self.stuck = self.stuck.or_else(|| waits::stuck_reason(local, now).map(|reason| (id, reason)));
             self.is_catching_up |=
                 !replica.status().has_been_up_to_date || local.machine().is_missing_state();
         }

@@ -272,7 +272,7 @@ impl Checkpoints {
 
     /// The record class with which a checkpoint may roll over to the next segment. `Control` records, such as votes,
     /// may use the reserve, so a checkpoint gets that class only if it frees space on a full disk and leaves half a
-    /// segment for votes. Otherwise it would exhaust the reserve and then stall.
+    /// segment for votes. Otherwise it would exhaust the reserve and then get stuck.
     fn roll_class(&self, core: &WalCore) -> RecordClass {
         let remaining_bytes =
             self.job.as_ref().map_or(0, |job| job.content.len() - job.appended_bytes) as u64;
@@ -499,10 +499,10 @@ impl Checkpoints {
         }
     }
 
-    /// Abandons a checkpoint that has stalled on a full disk because its remainder exceeds the reserve, provided that a
-    /// batch was written since it captured the state. That batch may have trimmed or deleted most of the state, so the
-    /// checkpoint that starts next may fit. Otherwise the stalled checkpoint would block reclamation forever.
-    pub(crate) fn abandon_if_stalled(&mut self, core: &mut WalCore) {
+    /// Abandons a checkpoint that has been stuck on a full disk because its remainder exceeds the reserve, provided
+    /// that a batch was written since it captured the state. That batch may have trimmed or deleted most of the state,
+    /// so the checkpoint that starts next may fit. Otherwise the stuck checkpoint would block reclamation forever.
+    pub(crate) fn abandon_if_stuck(&mut self, core: &mut WalCore) {
         let is_outdated = |job: &CheckpointJob| job.end_record.is_none() && job.lsn < core.growing.lsn;
         // The reserve looks smaller than it is while the allocator prepares or recycles a segment.
         let is_reserve_known = core.allocator.next.is_some() && !core.allocator.is_recycling();

@@ -214,7 +214,7 @@ macro_rules! tests_for_host {
             }
 
             #[test]
-            fn stalled_host_loses_leadership_but_no_records() {
+            fn paused_host_loses_leadership_but_no_records() {
                 check_leader_failure($host, "uring", /* is_killed */ false);
             }
 

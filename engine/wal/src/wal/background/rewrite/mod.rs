@@ -83,7 +83,7 @@ pub(crate) struct Rewriter {
     throttle: Throttle,
     schedule: Schedule,
     corrupt_sources: CorruptSources,
-    /// Set when the last tick stopped stalling appends, so that the stalled appends need another tick.
+    /// Set when the last tick stopped throttling appends, so that the throttled appends need another tick.
     has_unblocked_appends: bool,
     findings: RewriteFindings,
 }
@@ -145,7 +145,7 @@ impl Rewriter {
         Monotonic::earliest([
             step_at,
             write_at,
-            self.throttle.stall_appends_until().filter(|_| core.stalls_appends),
+            self.throttle.throttle_appends_until().filter(|_| core.throttles_appends),
         ])
     }
 
@@ -272,11 +272,11 @@ impl Rewriter {
             core.stats.rewrite_read_bytes += read.extent_bytes as u64;
         }
         let is_copying = matches!(&self.job, Some(Job::Rewrite(rewrite)) if rewrite.is_copying());
-        let stalls_appends = is_copying
+        let throttles_appends = is_copying
             && Self::is_far_behind(core)
-            && self.throttle.stall_appends_until().is_some_and(|until| now < until);
+            && self.throttle.throttle_appends_until().is_some_and(|until| now < until);
         self.has_unblocked_appends =
-            std::mem::replace(&mut core.stalls_appends, stalls_appends) && !stalls_appends;
+            std::mem::replace(&mut core.throttles_appends, throttles_appends) && !throttles_appends;
         read
     }
 

@@ -18,7 +18,7 @@ const RATE_MIN: u64 = 16 << 20;
 /// The bytes that a rewrite may read for each byte of foreground writes.
 const READ_RATIO: i64 = 2;
 /// The maximum read credit in bytes that a rewrite can accumulate. Once it has half of this unused, it is not keeping
-/// up, and appends may be stalled.
+/// up, and appends may be throttled.
 const READ_CREDIT_MAX: i64 = 2 * READ_RATIO * BATCH_BYTES_MAX as i64;
 /// The minimum work budget of one tick, in bytes. After a large batch, the budget is twice that batch's size.
 const TICK_BYTES_MIN: usize = 256 << 10;
@@ -28,8 +28,8 @@ const IDLE_AFTER: Duration = Duration::from_millis(100);
 /// leases and snapshots write even to the quietest WAL.
 const PAUSED_AFTER: Duration = Duration::from_secs(5);
 const TRICKLE_BYTES: u64 = 256 << 10;
-/// A rewrite that has read nothing for this long no longer stalls appends.
-const STALLED_AFTER: Duration = Duration::from_secs(1);
+/// A rewrite that has read nothing for this long no longer throttles appends.
+const STUCK_AFTER: Duration = Duration::from_secs(1);
 
 /// A token bucket for one kind of I/O, which foreground writes refill. Its rates are `FACTOR` times those of reads.
 #[derive(Debug)]
@@ -133,9 +133,10 @@ impl Throttle {
         self.busy_at.after(PAUSED_AFTER)
     }
 
-    /// The time until which appends are stalled for a rewrite that is far behind, unless the rewrite reads before then.
-    pub(super) fn stall_appends_until(&self) -> Option<Monotonic> {
-        (self.reads.credit >= READ_CREDIT_MAX / 2).then(|| self.reads.last_at.after(STALLED_AFTER))
+    /// The time until which appends are throttled for a rewrite that is far behind, unless the rewrite reads before
+    /// then.
+    pub(super) fn throttle_appends_until(&self) -> Option<Monotonic> {
+        (self.reads.credit >= READ_CREDIT_MAX / 2).then(|| self.reads.last_at.after(STUCK_AFTER))
     }
 }
 
@@ -183,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn appends_stall_only_while_lagging_rewrite_makes_progress() {
+    fn appends_are_throttled_only_while_lagging_rewrite_makes_progress() {
         let mut throttle = Throttle::new(Monotonic(0));
         // The fourth MiB of foreground writes brings the unused read credit to half of `READ_CREDIT_MAX`.
         throttle.record_traffic(3 * MIB as u64, Monotonic(1));
-        assert_eq!(throttle.stall_appends_until(), None);
+        assert_eq!(throttle.throttle_appends_until(), None);
         throttle.record_traffic(MIB as u64, Monotonic(2));
-        assert_eq!(throttle.stall_appends_until(), Some(Monotonic(0).after(STALLED_AFTER)));
+        assert_eq!(throttle.throttle_appends_until(), Some(Monotonic(0).after(STUCK_AFTER)));
         throttle.record_read(MIB, Monotonic(3));
-        assert_eq!(throttle.stall_appends_until(), None);
+        assert_eq!(throttle.throttle_appends_until(), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Commands that the state machine of the consistent core cannot apply.
 //!
 //! The simulator injects a bug that makes the state machine panic on a *poisoned* command, which is one that contains
-//! the word `poison`. The core on that node then *stalls* at the command's entry, until it fetches the state from a
+//! the word `poison`. The core on that node then *halts* at the command's entry, until it fetches the state from a
 //! peer or an operator skips the entry.
 
 use super::*;
@@ -14,9 +14,9 @@ fn failing_on(nodes: &[u64]) -> impl Fn(&mut Profile) {
     move |profile| profile.failing_cores = nodes.to_vec()
 }
 
-/// Returns the entry at which the node's core has stalled, taken from the `skip-entry` command that its status
+/// Returns the entry at which the node's core has halted, taken from the `skip-entry` command that its status
 /// suggests.
-fn stalled_at(s: &Scenario, node: u64) -> Option<Index> {
+fn halted_at(s: &Scenario, node: u64) -> Option<Index> {
     let wait = s.status(node).waits.into_iter().find(|wait| wait.kind == "core_entry")?;
     Some(Index(wait.command.strip_prefix("tidelog recover skip-entry ")?.parse().ok()?))
 }
@@ -54,15 +54,15 @@ fn operator_skips_entry_that_no_node_can_apply() {
         for failing_put in [put("poison"), put("poison too"), put("lost")] {
             assert!(s.wait(failing_put).is_err());
         }
-        s.wait_until(WAIT_TIMEOUT, "the node stalls", || stalled_at(s, 1).is_some());
-        let entry = stalled_at(s, 1).unwrap();
+        s.wait_until(WAIT_TIMEOUT, "the node halts", || halted_at(s, 1).is_some());
+        let entry = halted_at(s, 1).unwrap();
 
         // The data partitions remain available, even after a restart of all nodes.
         s.wait(client.partition(P0).append("a")).unwrap();
         s.kill_all();
         s.start_all();
-        s.wait_until(WAIT_TIMEOUT, "all nodes stall", || {
-            (1..=3).all(|node| stalled_at(s, node) == Some(entry))
+        s.wait_until(WAIT_TIMEOUT, "all nodes halt", || {
+            (1..=3).all(|node| halted_at(s, node) == Some(entry))
         });
         s.leader(P0);
         s.wait(s.client().partition(P0).append("b")).unwrap();
@@ -72,7 +72,7 @@ fn operator_skips_entry_that_no_node_can_apply() {
         // One node misses the skip command.
         s.stop(3);
         s.leader(CORE);
-        assert!(s.wait(core.skip_entry(entry.next())).is_err(), "the core has not stalled at this entry");
+        assert!(s.wait(core.skip_entry(entry.next())).is_err(), "the core has not halted at this entry");
         s.wait(core.skip_entry(entry)).unwrap();
         s.wait(core.put("later", "1")).unwrap();
         s.start(3);
@@ -91,7 +91,7 @@ fn single_node_skips_failed_entry() {
     scenario_with(configure, |s| {
         let client = s.client();
         assert!(s.wait(client.core().put("poison", "1")).is_err());
-        s.wait(client.core().skip_entry(stalled_at(s, 1).unwrap())).unwrap();
+        s.wait(client.core().skip_entry(halted_at(s, 1).unwrap())).unwrap();
         s.wait(client.core().put("later", "1")).unwrap();
         assert_keys_on_all_nodes(s, &client, &["later"]);
     });
@@ -104,13 +104,13 @@ fn only_failing_node_fetches_state_from_peer() {
             let client = s.client();
             s.make_leader(leader, CORE);
             let put = client.spawn(client.core().put("poison", "1"));
-            s.wait_until(secs(1), "the node stalls", || stalled_at(s, 1).is_some());
-            // A stalled leader cannot know the outcome of the command.
+            s.wait_until(secs(1), "the node halts", || halted_at(s, 1).is_some());
+            // A halted leader cannot know the outcome of the command.
             assert_eq!(
                 s.wait(put).err().map(|error| error.outcome()),
                 (leader == 1).then_some(tidelog::Outcome::Unknown)
             );
-            s.wait_until(secs(5), "the node resumes", || stalled_at(s, 1).is_none());
+            s.wait_until(secs(5), "the node resumes", || halted_at(s, 1).is_none());
             s.wait(client.core().put("later", "1")).unwrap();
             assert_keys_on_all_nodes(s, &client, &["later", "poison"]);
         });
@@ -125,13 +125,13 @@ fn node_that_applied_skipped_entry_fetches_state_from_peers() {
         s.make_leader(3, CORE);
         s.wait(client.core().put("poison", "1")).unwrap();
         s.pause(3);
-        s.wait_until(WAIT_TIMEOUT, "the others stall", || stalled_at(s, 1).and(stalled_at(s, 2)).is_some());
+        s.wait_until(WAIT_TIMEOUT, "the others halt", || halted_at(s, 1).and(halted_at(s, 2)).is_some());
         s.leader(CORE);
         let operator = s.client_of(&[1, 2]).core();
-        s.wait(operator.skip_entry(stalled_at(s, 1).unwrap())).unwrap();
+        s.wait(operator.skip_entry(halted_at(s, 1).unwrap())).unwrap();
         s.wait(operator.put("later", "1")).unwrap();
         s.resume(3);
-        s.wait_until(WAIT_TIMEOUT, "the node learns of the skip", || stalled_at(s, 3).is_some());
+        s.wait_until(WAIT_TIMEOUT, "the node learns of the skip", || halted_at(s, 3).is_some());
         assert_keys_on_all_nodes(s, &client, &["later"]);
     });
 }

@@ -1,15 +1,15 @@
-//! Tracks a stall of the consistent core: its state machine has failed to apply an entry. The replica and the rest of
+//! Tracks a halt of the consistent core: its state machine has failed to apply an entry. The replica and the rest of
 //! the node keep running.
 //!
 //! The state remains as it was before that entry. There are two ways to recover:
 //!
 //! - **A peer has applied the entry.** The replica fetches a snapshot that covers the entry. A leader cannot fetch
 //!   snapshots, so it transfers its leadership first.
-//! - **No node can apply the entry.** An operator appends [`Command::Skip`]. The stalled replica scans its log for that
+//! - **No node can apply the entry.** An operator appends [`Command::Skip`]. The halted replica scans its log for that
 //!   command only. It skips everything from the failed entry up to the command, because clients retry a command whose
 //!   outcome is unknown, so the bad command may occur several times.
 //!
-//! If a node has already applied a skipped entry, its state differs from that of its peers. It therefore stalls at the
+//! If a node has already applied a skipped entry, its state differs from that of its peers. It therefore halts at the
 //! skip command and fetches a snapshot.
 
 use crate::request::{RequestError, UnavailableReason, WaitStatus};
@@ -18,7 +18,7 @@ use tidelog_types::{Index, Monotonic, RecordHeader, RecordKind, filled};
 
 /// The state of a consistent core that has failed to apply an entry.
 #[derive(Debug)]
-pub(crate) struct CoreStall {
+pub(crate) struct CoreHalt {
     /// The index of the entry that could not be applied.
     index: Index,
     /// The last entry that was scanned for the skip command.
@@ -27,12 +27,12 @@ pub(crate) struct CoreStall {
     since: Monotonic,
 }
 
-impl CoreStall {
-    pub(super) fn begin(index: Index, reason: String, now: Monotonic) -> CoreStall {
-        let stall = CoreStall { index, last_scanned: index, reason, since: now };
-        tracing::error!("{}", stall.message());
-        tidelog_types::Branch::CoreStalled.mark();
-        stall
+impl CoreHalt {
+    pub(super) fn begin(index: Index, reason: String, now: Monotonic) -> CoreHalt {
+        let halt = CoreHalt { index, last_scanned: index, reason, since: now };
+        tracing::error!("{}", halt.message());
+        tidelog_types::Branch::CoreHalted.mark();
+        halt
     }
 
     pub(crate) fn index(&self) -> Index {
@@ -51,7 +51,7 @@ impl CoreStall {
     }
 
     fn message(&self) -> String {
-        let CoreStall { index, reason, .. } = self;
+        let CoreHalt { index, reason, .. } = self;
         format!(
             "the consistent core cannot apply entry {index} on this node: {reason}. The node is waiting for a peer's \
              snapshot. If `tidelog status` shows this on all nodes, run `tidelog recover skip-entry {index}`"
@@ -63,9 +63,9 @@ impl CoreStall {
         RequestError::unavailable(UnavailableReason::Other, self.message())
     }
 
-    /// Describes the stall for the node's status.
+    /// Describes the halt for the node's status.
     pub(crate) fn wait_status(&self, now: Monotonic) -> WaitStatus {
-        let CoreStall { index, reason, since, .. } = self;
+        let CoreHalt { index, reason, since, .. } = self;
         filled!(WaitStatus {
             kind: "core_entry".into(),
             partition: None,

@@ -1,4 +1,5 @@
-//! Stalls: required membership changes that the planner cannot advance. A stalled change waits indefinitely.
+//! Blockers: the reasons why the planner cannot advance a required membership change. A blocked change waits
+//! indefinitely.
 //!
 //! A *drained* node is a node whose replicas must move elsewhere, because an operator requested it or because the node
 //! has been offline for too long.
@@ -15,7 +16,7 @@ use tidelog_types::{NodeId, PartitionId};
 
 /// A reason why partitions do not have their desired members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Stall {
+pub enum Blocker {
     /// No node can take the replicas of this drained or failed node. A target must be up, not drained, have disk space,
     /// and be on a host without another voter.
     NoTarget(NodeId),
@@ -39,24 +40,24 @@ pub enum Stall {
     DiskPressure(NodeId),
 }
 
-/// Returns all stalls, each with the first affected partition and the number of affected partitions.
-pub fn stalls(
+/// Returns all blockers, each with the first affected partition and the number of affected partitions.
+pub fn blockers(
     map: &PartitionMap,
     placement_nodes: &BTreeMap<NodeId, PlacementNode>,
-) -> BTreeMap<Stall, (PartitionId, usize)> {
+) -> BTreeMap<Blocker, (PartitionId, usize)> {
     let is_up = |node: NodeId| placement_nodes.get(&node).is_some_and(|status| status.is_up);
     let placement = PlacementTargets::new(map, placement_nodes);
-    let stall_of = |partition, entry: &PartitionEntry| {
+    let blocker_of = |partition, entry: &PartitionEntry| {
         let members = &entry.members;
         if let Some(request) = map.move_request(partition) {
             return match request.reason {
-                MoveReason::Replaced(node) if !is_up(node) => Some(Stall::Offline(node)),
+                MoveReason::Replaced(node) if !is_up(node) => Some(Blocker::Offline(node)),
                 _ => request
                     .targets_and_sources()
                     .0
                     .into_iter()
                     .find(|node| map.nodes().is_full(*node))
-                    .map(Stall::DiskFull),
+                    .map(Blocker::DiskFull),
             };
         }
         // A member is lost if its data directory has been replaced, so that its replica must be rebuilt.
@@ -77,34 +78,36 @@ pub fn stalls(
         let voters = || members.voters.iter().copied();
         let colocated_voters =
             || voters().filter(|voter| voters().any(|other| map.nodes().share_host(*voter, other)));
-        let hold_stall = || {
+        let hold_blocker = || {
             voters().find_map(|node| {
-                Some(Stall::RereplicationOnHold(node, map.nodes().rereplication(node).hold?))
+                Some(Blocker::RereplicationOnHold(node, map.nodes().rereplication(node).hold?))
             })
         };
         match (lost_member, drained_voter) {
-            _ if !entry.reported => lost_member.or(drained_voter).map(|_| Stall::Unreported),
-            (Some(node), _) if !is_up(node) => Some(Stall::Offline(node)),
-            (_, Some(node)) if targets_lack_state_machine(drained_voter) => Some(Stall::NoStateMachine(node)),
-            (_, Some(node)) if !has_target(drained_voter) => Some(Stall::NoTarget(node)),
+            _ if !entry.reported => lost_member.or(drained_voter).map(|_| Blocker::Unreported),
+            (Some(node), _) if !is_up(node) => Some(Blocker::Offline(node)),
+            (_, Some(node)) if targets_lack_state_machine(drained_voter) => {
+                Some(Blocker::NoStateMachine(node))
+            }
+            (_, Some(node)) if !has_target(drained_voter) => Some(Blocker::NoTarget(node)),
             _ if !entry.is_missing_voters() => {
                 let is_stuck = colocated_voters().next().is_some()
                     && (map.is_frozen() || !colocated_voters().any(|voter| has_target(Some(voter))));
-                is_stuck.then_some(Stall::SharedHost).or_else(hold_stall)
+                is_stuck.then_some(Blocker::SharedHost).or_else(hold_blocker)
             }
-            _ if map.is_frozen() => Some(Stall::Frozen),
+            _ if map.is_frozen() => Some(Blocker::Frozen),
             _ if promotable_learners().any(is_up) => None,
             _ => promotable_learners()
                 .next()
-                .map(Stall::Offline)
-                .or_else(|| (!has_target(None)).then_some(Stall::TooFewNodes)),
+                .map(Blocker::Offline)
+                .or_else(|| (!has_target(None)).then_some(Blocker::TooFewNodes)),
         }
     };
-    let mut stalls = BTreeMap::new();
-    for (partition, stall) in map.entries().filter_map(|(id, entry)| Some((id, stall_of(id, entry)?))) {
-        stalls.entry(stall).or_insert((partition, 0)).1 += 1;
+    let mut blockers = BTreeMap::new();
+    for (partition, blocker) in map.entries().filter_map(|(id, entry)| Some((id, blocker_of(id, entry)?))) {
+        blockers.entry(blocker).or_insert((partition, 0)).1 += 1;
     }
-    // A node whose disk is too full is stalled if none of its non-empty replicas can move.
+    // A node whose disk is too full is blocked if none of its non-empty replicas can move.
     for node in placement.eligible.iter().copied().filter(|node| placement.disks.must_shed(*node)) {
         let partitions =
             || map.entries().filter(|(_, entry)| entry.members.voters.contains(&node) && entry.bytes > 0);
@@ -114,8 +117,8 @@ pub fn stalls(
                 && placement.candidates(replica).any(|to| placement.keeps_zone_spread(replica, to))
         };
         if let Some((first_partition, _)) = partitions().next().filter(|_| !partitions().any(can_move)) {
-            stalls.insert(Stall::DiskPressure(node), (first_partition, partitions().count()));
+            blockers.insert(Blocker::DiskPressure(node), (first_partition, partitions().count()));
         }
     }
-    stalls
+    blockers
 }

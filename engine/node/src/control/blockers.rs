@@ -1,38 +1,38 @@
 //! Tracks the blocked work that only the leader of the consistent core can see: membership changes that cannot be
-//! planned (stalls), and move requests (reassignments of a partition's replicas) that no leader carries out.
+//! planned, and move requests (reassignments of a partition's replicas) that no leader carries out.
 
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog_metadata::{PartitionMap, PlacementNode, RereplicationHold, Stall, stalls};
+use tidelog_metadata::{Blocker, PartitionMap, PlacementNode, RereplicationHold, blockers};
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position, filled};
 
 /// The node's status lists move requests that have made no progress for this long. If their partitions have leaders,
 /// those leaders report the reason.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
-/// The stalled changes and idle move requests, as seen by the core's leader.
+/// The blocked changes and idle move requests, as seen by the core's leader.
 #[derive(Debug, Default)]
-pub(super) struct StallTracker {
-    /// For each cause of a stall: its start time, the first partition that it blocks, and how many it blocks.
-    stalls: BTreeMap<Stall, (Monotonic, PartitionId, usize)>,
+pub(super) struct BlockerTracker {
+    /// For each blocker: its start time, the first partition that it blocks, and how many it blocks.
+    blockers: BTreeMap<Blocker, (Monotonic, PartitionId, usize)>,
     /// The start time of each move request's current step, keyed by partition, request number and configuration
     /// position.
     steps: BTreeMap<(PartitionId, u64, Position), Monotonic>,
 }
 
-impl StallTracker {
-    /// Updates the stalls after a change of the map or of the nodes.
+impl BlockerTracker {
+    /// Updates the blockers after a change of the map or of the nodes.
     pub(super) fn update(
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
         placement_nodes: &BTreeMap<NodeId, PlacementNode>,
     ) {
-        let since = |stall| self.stalls.get(&stall).map_or(now, |(since, ..)| *since);
-        let current_stalls = stalls(map, placement_nodes).into_iter();
-        self.stalls = current_stalls
-            .map(|(stall, (first_partition, count))| (stall, (since(stall), first_partition, count)))
+        let since = |blocker| self.blockers.get(&blocker).map_or(now, |(since, ..)| *since);
+        let current_blockers = blockers(map, placement_nodes).into_iter();
+        self.blockers = current_blockers
+            .map(|(blocker, (first_partition, count))| (blocker, (since(blocker), first_partition, count)))
             .collect();
         let steps = map
             .move_requests()
@@ -40,7 +40,7 @@ impl StallTracker {
         self.steps = steps.map(|step| (step, self.steps.get(&step).copied().unwrap_or(now))).collect();
     }
 
-    /// Returns status entries for the stalls and the idle move requests.
+    /// Returns status entries for the blockers and the idle move requests.
     pub(super) fn wait_statuses(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
         let wait_status = |kind: &str,
                            (since, first_partition, count): (Monotonic, PartitionId, usize),
@@ -62,10 +62,10 @@ impl StallTracker {
             false => format!("tidelog node undrain {node}"),
         };
         let mut waits = Vec::new();
-        for (stall, partitions) in &self.stalls {
+        for (blocker, partitions) in &self.blockers {
             // Each status says what the change waits for, and suggests a CLI command to the operator.
-            let (kind, waits_for, command) = match *stall {
-                Stall::NoTarget(node) => (
+            let (kind, waits_for, command) = match *blocker {
+                Blocker::NoTarget(node) => (
                     "no_target",
                     format!(
                         "another node that is up and has room for the replicas of node {node}, on a host that does \
@@ -78,28 +78,28 @@ impl StallTracker {
                     ),
                     remedy_command(node),
                 ),
-                Stall::NoStateMachine(node) => (
+                Blocker::NoStateMachine(node) => (
                     "no_state_machine",
                     format!("another node that runs the state machines of the replicas on node {node}"),
                     remedy_command(node),
                 ),
-                Stall::TooFewNodes => (
+                Blocker::TooFewNodes => (
                     "too_few_nodes",
                     "a node that is up and has room for a missing replica".into(),
                     add_command.into(),
                 ),
-                Stall::Frozen => (
+                Blocker::Frozen => (
                     "balancing_off",
                     "balancing to be turned on, so that missing replicas can be added".into(),
                     "tidelog cluster set --balancing on".into(),
                 ),
-                Stall::Offline(node) => {
+                Blocker::Offline(node) => {
                     ("node_offline", format!("node {node} to start"), format!("tidelog node remove {node}"))
                 }
-                Stall::DiskFull(node) => {
+                Blocker::DiskFull(node) => {
                     ("node_full", format!("disk space on node {node}"), format!("tidelog node drain {node}"))
                 }
-                Stall::RereplicationOnHold(node, hold) => {
+                Blocker::RereplicationOnHold(node, hold) => {
                     let event = match hold {
                         RereplicationHold::Maintenance => "its maintenance window to end",
                         RereplicationHold::BalancingOff => "balancing to be turned on",
@@ -113,12 +113,12 @@ impl StallTracker {
                         format!("tidelog node drain {node}"),
                     )
                 }
-                Stall::SharedHost => (
+                Blocker::SharedHost => (
                     "shared_host",
                     "balancing and an additional host, because two voters share a host".into(),
                     add_command.into(),
                 ),
-                Stall::DiskPressure(node) => (
+                Blocker::DiskPressure(node) => (
                     "disk_high",
                     format!(
                         "balancing and a node with free space, because the disk of node {node} is above the disk-high \
@@ -126,7 +126,7 @@ impl StallTracker {
                     ),
                     add_command.into(),
                 ),
-                Stall::Unreported => (
+                Blocker::Unreported => (
                     "unreported",
                     "a partition leader to report the current membership".into(),
                     recover_command.into(),
