@@ -75,23 +75,25 @@ pub enum ConnectStatus {
 
 /// The reason why a connection has ended, or could not be established.
 #[derive(Debug)]
-pub(crate) struct LinkFailure {
+pub(crate) struct ConnectionFailure {
     /// The meaning of the failure if it happens before the node's hello.
     pub(crate) status: ConnectStatus,
     pub(crate) reason: String,
 }
 
-impl LinkFailure {
-    pub(crate) fn new(status: ConnectStatus, reason: impl Into<String>) -> LinkFailure {
-        LinkFailure { status, reason: reason.into() }
+impl ConnectionFailure {
+    pub(crate) fn new(status: ConnectStatus, reason: impl Into<String>) -> ConnectionFailure {
+        ConnectionFailure { status, reason: reason.into() }
     }
 
     /// Classifies a connect that the operating system has failed.
-    pub(crate) fn from_connect(error: IoError) -> LinkFailure {
+    pub(crate) fn from_connect(error: IoError) -> ConnectionFailure {
         match error.kind {
-            IoErrorKind::ConnectionRefused => LinkFailure::new(ConnectStatus::Refused, "connection refused"),
-            IoErrorKind::Cancelled => LinkFailure::new(ConnectStatus::Unresponsive, error.message),
-            _ => LinkFailure::new(ConnectStatus::HostUnreachable, error.message),
+            IoErrorKind::ConnectionRefused => {
+                ConnectionFailure::new(ConnectStatus::Refused, "connection refused")
+            }
+            IoErrorKind::Cancelled => ConnectionFailure::new(ConnectStatus::Unresponsive, error.message),
+            _ => ConnectionFailure::new(ConnectStatus::HostUnreachable, error.message),
         }
     }
 }

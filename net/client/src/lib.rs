@@ -42,6 +42,7 @@ pub mod admin;
 mod coalescer;
 mod commands;
 mod connect_error;
+mod connection;
 mod consistent_core;
 mod core;
 mod driver;
@@ -50,7 +51,6 @@ mod groups;
 mod handle;
 mod key_space;
 mod leases;
-mod link;
 mod options;
 mod request;
 mod result_sinks;
@@ -78,7 +78,7 @@ pub mod wire {
     };
 }
 
-use link::Lanes;
+use connection::Lanes;
 use wire::{ClientCore, ClientRequest, FinishedRequest, Reply};
 
 pub use admin::Admin;

@@ -46,7 +46,7 @@ pub struct ClientOptions {
     pub back_off: (Duration, Duration),
     /// A connection with requests in flight is closed when nothing arrives for this time. Nodes send a keepalive every
     /// 0.4 s.
-    pub link_timeout: Duration,
+    pub connection_timeout: Duration,
     /// The idle time after which a connection sends a keepalive.
     pub keepalive: Duration,
     /// The TLS credentials for all connections, or `None` for plaintext. See [`Self::tls`].
@@ -77,7 +77,7 @@ impl ClientOptions {
             in_flight_max: 16 << 10,
             in_flight_bytes_max: 64 << 20,
             back_off: (Duration::from_millis(5), Duration::from_millis(200)),
-            link_timeout: Duration::from_secs(3),
+            connection_timeout: Duration::from_secs(3),
             keepalive: Duration::from_secs(5),
             tls: None,
         }
@@ -145,8 +145,8 @@ impl ClientOptions {
 
     /// Sets how long a connection with requests in flight may receive nothing before it is closed.
     #[must_use]
-    pub fn link_timeout(self, link_timeout: Duration) -> ClientOptions {
-        ClientOptions { link_timeout, ..self }
+    pub fn connection_timeout(self, connection_timeout: Duration) -> ClientOptions {
+        ClientOptions { connection_timeout, ..self }
     }
 
     /// Sets the idle time after which a connection sends a keepalive.

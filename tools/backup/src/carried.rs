@@ -4,7 +4,7 @@
 //! reuses the files of the same round that the destination has, and lists all files of the set in its manifest.
 
 use crate::Result;
-use crate::file::{BackupFile, Link, SetFile};
+use crate::file::{BackupFile, Fingerprint, SetFile};
 use crate::manifest::SavedSet;
 use crate::remote::{RemotePartition, VerifiedEntry};
 use crate::uploader::{CHUNK_BYTES, Uploader};
@@ -18,7 +18,7 @@ pub(crate) struct SetCopy {
     /// The partition's start offset.
     start: Offset,
     round: u64,
-    link: Link,
+    fingerprint: Fingerprint,
     /// The files of this round that the destination has.
     stored_files: Vec<SetFile>,
 }
@@ -56,9 +56,10 @@ impl SetCopy {
             return Err(remote.compacted_error(set.end));
         }
         let (Carried { round, .. }, _) = read_entry(remote, set, start).await?;
-        let link = Link::from_round(round, &uploader.public_keys());
-        let stored_files = files.iter().filter_map(SetFile::parse).filter(|file| file.link == link).collect();
-        Ok(Some(SetCopy { set, start, round, link, stored_files }))
+        let fingerprint = Fingerprint::from_round(round, &uploader.public_keys());
+        let stored_files =
+            files.iter().filter_map(SetFile::parse).filter(|file| file.fingerprint == fingerprint).collect();
+        Ok(Some(SetCopy { set, start, round, fingerprint, stored_files }))
     }
 
     pub(crate) fn start(&self) -> Offset {
@@ -130,7 +131,7 @@ impl SetCopy {
                 break carried.newest;
             }
         };
-        let stem = SetFile::stem(dir, offsets, newest, self.link);
+        let stem = SetFile::stem(dir, offsets, newest, self.fingerprint);
         Ok((offsets.end, uploader.write(&stem, uploader.encode(&content)?).await?))
     }
 }

@@ -1,17 +1,18 @@
 //! The backup chunks of one partition, which form chains through their file names. A chunk is a file that holds a range
 //! of log entries.
 //!
-//! An entry is identified by its *link*, a hash of its header. A manifest has only the link of the partition's last
-//! entry. The name of the chunk that ends with this entry has the link of the entry before the chunk's first one, which
-//! leads to the previous chunk, and so on. Chunks that end with the same entry are interchangeable. Chunks from a
-//! divergent history (records that the partition has since lost and replaced) are never reached.
+//! An entry is identified by its *fingerprint*, a hash of its header. A manifest has only the fingerprint of the
+//! partition's last entry. The name of the chunk that ends with this entry has the fingerprint of the entry before the
+//! chunk's first one, which leads to the previous chunk, and so on. Chunks that end with the same entry are
+//! interchangeable. Chunks from a divergent history (records that the partition has since lost and replaced) are never
+//! reached.
 
-use crate::file::{BackupFile, Chunk, Link};
+use crate::file::{BackupFile, Chunk, Fingerprint};
 use std::collections::BTreeMap;
 use tidelog_types::Offset;
 
-/// The end of a chain: the offset after its last entry, and the link of this entry.
-pub(crate) type Tip = (Offset, Link);
+/// The end of a chain: the offset after its last entry, and the fingerprint of this entry.
+pub(crate) type Tip = (Offset, Fingerprint);
 
 /// Maps each tip to the lowest offset that a chain from this tip reaches, and to the last chunk of that chain.
 pub(crate) struct Chains(BTreeMap<Tip, (Offset, Chunk)>);
@@ -60,12 +61,12 @@ mod tests {
 
     #[test]
     fn chain_skips_dead_ends_and_divergent_histories() {
-        // The fields of a name are: start, end, recovery epoch, timestamp, link of the previous entry, link of the last
-        // entry. The chunk that starts at 7 is from a killed backup, and the chunk with link 99 is from a divergent
-        // history.
+        // The fields of a name are: start, end, recovery epoch, timestamp, fingerprint of the previous entry,
+        // fingerprint of the last entry. The chunk that starts at 7 is from a killed backup, and the chunk with
+        // fingerprint 99 is from a divergent history.
         let names = ["7-9-0-0-17-19", "0-5-0-0-0-99", "5-9-0-0-15-19", "2-5-0-0-12-15"];
         let files = names.map(|name| BackupFile(format!("dir/records-{name}")));
-        let (chains, tip) = (Chains::new(&files), (Offset(9), Link(19)));
+        let (chains, tip) = (Chains::new(&files), (Offset(9), Fingerprint(19)));
         let chunk_starts = |min_offset| {
             Vec::from_iter(chains.walk_back(tip, Offset(min_offset)).map(|it| it.offsets.start.0))
         };

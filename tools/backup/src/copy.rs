@@ -1,15 +1,15 @@
 //! Copies one partition into a backup. [`crate::create`] calls the steps in order.
 //!
-//! Records are stored in *chunks*: files that hold a range of log entries. The name of a chunk has the *links* (hashes)
-//! of its last entry and of the entry before its first, so chunks form *chains*, and the end of a chain is its *tip*. A
-//! copy reuses the chains that match the partition's history, and reads only the remaining ranges.
+//! Records are stored in *chunks*: files that hold a range of log entries. The name of a chunk has the *fingerprints*
+//! (hashes) of its last entry and of the entry before its first, so chunks form *chains*, and the end of a chain is its
+//! *tip*. A copy reuses the chains that match the partition's history, and reads only the remaining ranges.
 //!
 //! A *cursor* is a named offset, at or after which no record is trimmed. A partition's *recovery epoch* increases with
 //! each disaster recovery, which may lose records.
 
 use crate::carried::SetCopy;
 use crate::chain::{Chains, Tip};
-use crate::file::{BackupFile, Chunk, Link};
+use crate::file::{BackupFile, Chunk, Fingerprint};
 use crate::holds::Holds;
 use crate::manifest::{SavedPartition, SavedState};
 use crate::remote::{RemotePartition, VerifiedEntry};
@@ -39,8 +39,8 @@ pub(crate) struct PartitionCopy<'a> {
     set: Option<SetCopy>,
     /// The offset ranges that the destination already has, latest first.
     stored_ranges: Vec<Offsets>,
-    /// For each offset at which a new chunk may have to begin, the link of the entry before that offset.
-    links: RefCell<BTreeMap<Offset, Link>>,
+    /// For each offset at which a new chunk may have to begin, the fingerprint of the entry before that offset.
+    fingerprints: RefCell<BTreeMap<Offset, Fingerprint>>,
     /// An estimate of the bytes to copy.
     pub(crate) missing_bytes: u64,
 }
@@ -65,10 +65,10 @@ impl<'a> PartitionCopy<'a> {
             saved,
             set,
             stored_ranges: Vec::new(),
-            links: RefCell::default(),
+            fingerprints: RefCell::default(),
             missing_bytes: 0,
         };
-        for tip @ (end, link) in chains.tips().take_while(|(end, _)| *end > bounds.start) {
+        for tip @ (end, fingerprint) in chains.tips().take_while(|(end, _)| *end > bounds.start) {
             // Skip a chain that ends beyond the partition or overlaps an accepted range, or that is from another
             // history.
             if end > copy.stored_ranges.last().map_or(bounds.end, |next_range| next_range.start)
@@ -77,12 +77,12 @@ impl<'a> PartitionCopy<'a> {
                 continue;
             }
             let chunks = Vec::from_iter(chains.walk_back(tip, bounds.start));
-            let (start, previous_link) =
+            let (start, previous_fingerprint) =
                 chunks.last().map_or(tip, |first| (first.offsets.start, first.previous));
-            // A new chunk before this chain must end with the entry that the chain's first chunk links to.
-            if start <= bounds.start || copy.contains_entry((start, previous_link)).await? {
+            // A new chunk before this chain must end with the entry that the chain's first chunk refers to.
+            if start <= bounds.start || copy.contains_entry((start, previous_fingerprint)).await? {
                 copy.stored_ranges.push(Offsets { start, end });
-                copy.links.get_mut().insert(end, link);
+                copy.fingerprints.get_mut().insert(end, fingerprint);
                 copy.saved.chain_bytes += chunks.iter().map(|chunk| chunk.file.bytes()).sum::<u64>();
             }
         }
@@ -90,15 +90,15 @@ impl<'a> PartitionCopy<'a> {
         {
             // If the last backup belongs to the same history, its snapshot can be reused, provided that all its files
             // still exist.
-            if copy.link_before(last_backup.bounds.end) == last_backup.last
-                && last_backup.last != Link::default()
+            if copy.fingerprint_before(last_backup.bounds.end) == last_backup.last
+                && last_backup.last != Fingerprint::default()
             {
                 copy.saved.state =
                     last_backup.state.clone().filter(|it| it.chunks.iter().all(|file| files.contains(file)));
             }
-            // The last backup's final entry may have been trimmed by now, so take its link from that backup's manifest.
-            // Only a point-in-time restore follows this link.
-            copy.links.get_mut().entry(last_backup.bounds.end).or_insert(last_backup.last);
+            // The last backup's final entry may have been trimmed by now, so take its fingerprint from that backup's
+            // manifest. Only a point-in-time restore follows this fingerprint.
+            copy.fingerprints.get_mut().entry(last_backup.bounds.end).or_insert(last_backup.last);
         }
         Ok(copy)
     }
@@ -106,18 +106,20 @@ impl<'a> PartitionCopy<'a> {
     /// Whether the partition contains the entry at the given tip, and therefore the history that leads to it. The
     /// offset alone does not prove this, because it may belong to a different record after a disaster recovery, or
     /// after a restart from an older copy of a data directory. The latter does not even change the recovery epoch.
-    async fn contains_entry(&self, (end, link): Tip) -> Result<bool> {
+    async fn contains_entry(&self, (end, fingerprint): Tip) -> Result<bool> {
         let response = match self.remote.read(Offset(end.0 - 1).into(), Some(end), /* bytes_max */ 1).await {
             Err(error) if error.is_trimmed() => return Ok(false),
             response => response?,
         };
         let entry = self.remote.entries(response).next().transpose()?;
-        Ok(entry.is_some_and(|entry| Link::from_entry(&entry.header, &self.uploader.public_keys()) == link))
+        Ok(entry.is_some_and(|entry| {
+            Fingerprint::from_entry(&entry.header, &self.uploader.public_keys()) == fingerprint
+        }))
     }
 
-    /// Returns the link of the entry that ends at `end`, or the default link if that entry is unknown.
-    fn link_before(&self, end: Offset) -> Link {
-        self.links.borrow().get(&end).copied().unwrap_or_default()
+    /// Returns the fingerprint of the entry that ends at `end`, or the default fingerprint if that entry is unknown.
+    fn fingerprint_before(&self, end: Offset) -> Fingerprint {
+        self.fingerprints.borrow().get(&end).copied().unwrap_or_default()
     }
 
     /// Returns the first range of offsets at or after `from` that is missing from the destination.
@@ -247,17 +249,24 @@ impl<'a> PartitionCopy<'a> {
                 return Ok(None);
             }
             let (start, last_header, content) = self.read_chunk(&mut fetcher, missing).await?;
-            let (end, link) =
-                (last_header.offsets().end, Link::from_entry(&last_header, &self.uploader.public_keys()));
-            self.links.borrow_mut().insert(end, link);
-            let stem = Chunk::stem(&self.saved.dir, start, &last_header, [self.link_before(start), link]);
+            let (end, fingerprint) = (
+                last_header.offsets().end,
+                Fingerprint::from_entry(&last_header, &self.uploader.public_keys()),
+            );
+            self.fingerprints.borrow_mut().insert(end, fingerprint);
+            let stem = Chunk::stem(
+                &self.saved.dir,
+                start,
+                &last_header,
+                [self.fingerprint_before(start), fingerprint],
+            );
             Ok(Some(((stem, self.uploader.encode(&content)?), (end, fetcher))))
         });
         let uploads = chunks
             .map_ok(async |(stem, file): (String, _)| Ok(self.uploader.write(&stem, file).await?.bytes()));
         let sizes: Result<Vec<u64>> = uploads.try_buffered(WRITES_MAX).try_collect().await;
         self.saved.chain_bytes += sizes?.iter().sum::<u64>();
-        self.saved.last = self.link_before(self.saved.bounds.end);
+        self.saved.last = self.fingerprint_before(self.saved.bounds.end);
         drop(holds.release(self.remote.id).await);
         Ok(())
     }

@@ -75,31 +75,32 @@ impl BackupFile {
     }
 }
 
-/// A fingerprint of a log entry, which also identifies the history that leads to the entry. The names of chunks (files
-/// of log entries) contain links, so that chunks can be chained. The default value, 0, stands for an unknown entry.
+/// A hash of a log entry, which also identifies the history that leads to the entry. The names of chunks (files
+/// of log entries) contain fingerprints, so that chunks can be chained. The default value, 0, stands for an unknown
+/// entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Link(pub(crate) u64);
+pub(crate) struct Fingerprint(pub(crate) u64);
 
-impl Link {
-    /// Computes the link of `entry`. The hash is seeded with `recipients`, the backup's public keys, so files that are
-    /// encrypted for other keys get different links. It does not cover the payload's checksum, because file names are
-    /// not encrypted and must not reveal anything about payloads.
-    pub(crate) fn from_entry(entry: &RecordHeader, recipients: &[String]) -> Link {
+impl Fingerprint {
+    /// Computes the fingerprint of `entry`. The hash is seeded with `recipients`, the backup's public keys, so files
+    /// that are encrypted for other keys get different fingerprints. It does not cover the payload's checksum, because
+    /// file names are not encrypted and must not reveal anything about payloads.
+    pub(crate) fn from_entry(entry: &RecordHeader, recipients: &[String]) -> Fingerprint {
         let (end, payload_len) = (entry.offsets().end.0, entry.payload_len.into());
         let fields =
             [end, entry.index.0, entry.generation.0, entry.timestamp.0, payload_len].map(u64::to_le_bytes);
-        Link::hash(fields.as_flattened(), recipients)
+        Fingerprint::hash(fields.as_flattened(), recipients)
     }
 
-    /// Computes the link that the files of one round of compaction share.
-    pub(crate) fn from_round(round: u64, recipients: &[String]) -> Link {
-        Link::hash(&round.to_le_bytes(), recipients)
+    /// Computes the fingerprint that the files of one round of compaction share.
+    pub(crate) fn from_round(round: u64, recipients: &[String]) -> Fingerprint {
+        Fingerprint::hash(&round.to_le_bytes(), recipients)
     }
 
-    fn hash(bytes: &[u8], recipients: &[String]) -> Link {
+    fn hash(bytes: &[u8], recipients: &[String]) -> Fingerprint {
         let seed = XxHash64::oneshot(0, recipients.concat().as_bytes());
         // Keep the upper 53 bits, because many JSON parsers preserve no more of a number. 0 is reserved.
-        Link((XxHash64::oneshot(seed, bytes) >> 11).max(1))
+        Fingerprint((XxHash64::oneshot(seed, bytes) >> 11).max(1))
     }
 }
 
@@ -110,14 +111,19 @@ pub(crate) struct SetFile {
     pub(crate) offsets: Offsets,
     /// See [`tidelog_types::Carried::newest`], for the last entry.
     pub(crate) newest: ReplicatedMs,
-    /// The link of the round.
-    pub(crate) link: Link,
+    /// The fingerprint of the round.
+    pub(crate) fingerprint: Fingerprint,
     pub(crate) file: BackupFile,
 }
 
 impl SetFile {
-    pub(crate) fn stem(dir: &str, offsets: Offsets, newest: ReplicatedMs, link: Link) -> String {
-        format!("{dir}/carried-{}-{}-{}-{}", offsets.start, offsets.end, newest.0, link.0)
+    pub(crate) fn stem(
+        dir: &str,
+        offsets: Offsets,
+        newest: ReplicatedMs,
+        fingerprint: Fingerprint,
+    ) -> String {
+        format!("{dir}/carried-{}-{}-{}-{}", offsets.start, offsets.end, newest.0, fingerprint.0)
     }
 
     /// Parses a file's name. Returns `None` if the file has other contents.
@@ -125,8 +131,8 @@ impl SetFile {
         let mut fields = file.0.rsplit_once("/carried-")?.1.split('-');
         let mut next_field = || fields.next()?.parse().ok();
         let offsets = Offsets { start: Offset(next_field()?), end: Offset(next_field()?) };
-        let (newest, link) = (ReplicatedMs(next_field()?), Link(next_field()?));
-        (!offsets.is_empty()).then(|| SetFile { offsets, newest, link, file: file.clone() })
+        let (newest, fingerprint) = (ReplicatedMs(next_field()?), Fingerprint(next_field()?));
+        (!offsets.is_empty()).then(|| SetFile { offsets, newest, fingerprint, file: file.clone() })
     }
 
     /// Whether `entries` are the entries that the file's name describes.
@@ -151,25 +157,28 @@ pub(crate) struct Chunk {
     pub(crate) recovery_epoch: RecoveryEpoch,
     /// The timestamp of the last entry.
     pub(crate) time_ms: u64,
-    /// The link of the data entry that precedes the first one.
-    pub(crate) previous: Link,
-    /// The link of the last entry.
-    pub(crate) last: Link,
+    /// The fingerprint of the data entry that precedes the first one.
+    pub(crate) previous: Fingerprint,
+    /// The fingerprint of the last entry.
+    pub(crate) last: Fingerprint,
     pub(crate) file: BackupFile,
 }
 
 impl Chunk {
-    /// Returns the path prefix for a chunk that starts at `start` and ends with `last_entry`. The links are those of
-    /// the entry before the chunk and of `last_entry`.
+    /// Returns the path prefix for a chunk that starts at `start` and ends with `last_entry`. The fingerprints are
+    /// those of the entry before the chunk and of `last_entry`.
     pub(crate) fn stem(
         dir: &str,
         start: Offset,
         last_entry: &RecordHeader,
-        [previous_link, last_link]: [Link; 2],
+        [previous_fingerprint, last_fingerprint]: [Fingerprint; 2],
     ) -> String {
         let (end, recovery_epoch, time) =
             (last_entry.offsets().end, last_entry.generation.recovery_epoch(), last_entry.timestamp.0);
-        format!("{dir}/records-{start}-{end}-{recovery_epoch}-{time}-{}-{}", previous_link.0, last_link.0)
+        format!(
+            "{dir}/records-{start}-{end}-{recovery_epoch}-{time}-{}-{}",
+            previous_fingerprint.0, last_fingerprint.0
+        )
     }
 
     /// Parses a file's name. Returns `None` if the file is not a chunk.
@@ -177,8 +186,12 @@ impl Chunk {
         let mut fields = file.0.rsplit_once("/records-")?.1.split('-');
         let mut next_field = || fields.next()?.parse().ok();
         let offsets = Offsets { start: Offset(next_field()?), end: Offset(next_field()?) };
-        let (recovery_epoch, time_ms, previous, last) =
-            (RecoveryEpoch(next_field()?), next_field()?, Link(next_field()?), Link(next_field()?));
+        let (recovery_epoch, time_ms, previous, last) = (
+            RecoveryEpoch(next_field()?),
+            next_field()?,
+            Fingerprint(next_field()?),
+            Fingerprint(next_field()?),
+        );
         (offsets.start < offsets.end).then(|| Chunk {
             offsets,
             recovery_epoch,

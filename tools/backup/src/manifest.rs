@@ -8,7 +8,7 @@
 //! such as a device or a role.
 
 use crate::chain::Tip;
-use crate::file::{BackupFile, Link, SetFile};
+use crate::file::{BackupFile, Fingerprint, SetFile};
 use crate::{Result, Store, version_0_3};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,8 +107,8 @@ pub(crate) struct SavedPartition {
     /// The records below `bounds.start` that have survived compaction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) carried: Option<SavedSet>,
-    /// The link (fingerprint) of the last data entry.
-    pub(crate) last: Link,
+    /// The fingerprint of the last data entry.
+    pub(crate) last: Fingerprint,
     /// The total size of the chain of chunks that leads to the last entry.
     pub(crate) chain_bytes: u64,
     /// The highest fencing token of each resource, including that of the partition's exclusive writer.
@@ -266,7 +266,7 @@ impl SavedPartition {
         self.carried.as_ref().map_or(self.bounds.start, |set| set.start)
     }
 
-    /// The end of the partition's chain of chunks: the end offset, and the link of the last entry.
+    /// The end of the partition's chain of chunks: the end offset, and the fingerprint of the last entry.
     pub(crate) fn tip(&self) -> Tip {
         (self.bounds.end, self.last)
     }

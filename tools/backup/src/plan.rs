@@ -8,15 +8,15 @@
 //! Terms:
 //!
 //! - A *manifest* describes one backup. A *prune* removes old backups.
-//! - A *chunk* is a backup file with a range of a partition's entries. Its name has the *links* (hashes) of its last
-//!   entry and of the entry before its first, so chunks form a *chain*, whose end is its *tip*.
+//! - A *chunk* is a backup file with a range of a partition's entries. Its name has the *fingerprints* (hashes) of its
+//!   last entry and of the entry before its first, so chunks form a *chain*, whose end is its *tip*.
 //! - A *cursor* is a named offset, at or after which no record is trimmed. A *sealed* partition accepts no more
 //!   appends.
 //! - A *recovery epoch* is a number that increases with each disaster recovery, which may lose records.
 //! - The *consistent core* is the Raft group that stores the cluster's metadata.
 
 use crate::chain::Chains;
-use crate::file::{BackupFile, Chunk, Link};
+use crate::file::{BackupFile, Chunk, Fingerprint};
 use crate::history::BackupHistory;
 use crate::manifest::{
     BackupKind, Manifest, RECOVERY_EPOCHS_SKIPPED, SavedCore, SavedLog, SavedPartition, SavedState,
@@ -559,7 +559,7 @@ impl Planner<'_> {
                 .read_headers(&chunk.file)
                 .await?
                 .iter()
-                .any(|it| Link::from_entry(it, recipients) == base_partition.last),
+                .any(|it| Fingerprint::from_entry(it, recipients) == base_partition.last),
             None => false,
         })
     }

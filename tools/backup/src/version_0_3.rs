@@ -8,7 +8,7 @@
 //! This version never adds a backup to a destination of 0.3 and never prunes one, because a cluster of 0.3 may still be
 //! using it, and could not read the new entries.
 
-use crate::file::{BackupFile, Link};
+use crate::file::{BackupFile, Fingerprint};
 use crate::history::{Entry, PruneEntry};
 use crate::manifest::{
     BackupKind, Manifest, SavedCore, SavedLog, SavedPartition, SavedSet, SavedState, SavedUsers,
@@ -210,7 +210,7 @@ impl OldPartition {
             dir: self.dir,
             bounds: self.bounds.convert(),
             carried: self.carried.map(OldSet::convert),
-            last: Link(self.last),
+            last: Fingerprint(self.last),
             chain_bytes: self.chain_bytes,
             tokens: self.tokens.into_iter().map(OldFence::convert).collect(),
             cursors: self.cursors.into_iter().map(OldCursor::convert).collect::<Option<_>>()?,

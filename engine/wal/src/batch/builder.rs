@@ -10,7 +10,7 @@
 //! is reserved for them, so that they still fit when entries have filled the batch.
 
 use crate::batch::chunk::Chunk;
-use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch, OffsetBuffers};
+use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchPointer, FrozenBatch, OffsetBuffers};
 use crate::batch::headers::HeadersChecksum;
 use crate::batch::layout::{RecordClass, RecordShape, measure, round_up_to_page};
 use crate::batch::spans::{BatchSpans, ENTRY_SPANS_MAX, EntrySpan, SPANS_MAX};
@@ -395,7 +395,7 @@ impl GrowingBatch {
 
     /// Finishes the batch and begins the next one, which has no LSN until [`Self::start_at`] is called.
     #[inline]
-    pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchLink, flags: u32) -> FrozenBatch {
+    pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchPointer, flags: u32) -> FrozenBatch {
         if self.offset == 0 {
             let min_bytes = PAGE_BYTES + self.spans.footer_bytes(0);
             self.apply_plan(RecordPlacement { new_chunk_bytes: Some(min_bytes) });
@@ -464,7 +464,7 @@ impl GrowingBatch {
         }
         last_chunk.freeze(&mut pages, &mut buffers);
 
-        let link = BatchLink { lsn: self.lsn, crc, seq: self.seq };
+        let pointer = BatchPointer { lsn: self.lsn, crc, seq: self.seq };
         // The prediction follows a larger batch at once, but shrinks by at most an eighth for each batch.
         self.predicted_bytes =
             (total_len - self.borrowed_bytes).max(self.predicted_bytes - self.predicted_bytes / 8);
@@ -474,7 +474,7 @@ impl GrowingBatch {
         (self.limit, self.offset, self.borrowed_bytes) = (0, 0, 0);
         FrozenBatch {
             extent: BatchExtent {
-                link,
+                pointer,
                 bytes: total_len as u64,
                 memory_bytes: std::mem::take(&mut self.memory_bytes),
                 payload_bytes: std::mem::take(&mut self.payload_bytes),
@@ -638,7 +638,7 @@ mod tests {
         let mut growing = growing(0x40_2000, 5, 1 << 20);
         let mut log = PartitionLog::default();
         assert!(put(&mut growing, &mut log, &entry(6, 1, 1, b"", false), b""));
-        let previous = growing.freeze(&identity(0x40_2000), BatchLink::default(), FLAG_OPEN | FLAG_DONE);
+        let previous = growing.freeze(&identity(0x40_2000), BatchPointer::default(), FLAG_OPEN | FLAG_DONE);
         growing.start_at(previous.extent.end(), 1 << 20);
         let hard_state = RecordHeader {
             cluster: 0xc1a5_7e12,
@@ -649,8 +649,8 @@ mod tests {
         growing.apply_plan(plan);
         growing.put_control(&hard_state);
         assert!(put(&mut growing, &mut log, &entry(7, 2, 1, b"hello", true), b"hello"));
-        let link = BatchLink { crc: 0xb0a7_0001, ..previous.extent.link };
-        let encoded = batch_bytes(&growing.freeze(&identity(0x40_3000), link, 0));
+        let pointer = BatchPointer { crc: 0xb0a7_0001, ..previous.extent.pointer };
+        let encoded = batch_bytes(&growing.freeze(&identity(0x40_3000), pointer, 0));
         crate::worked::assert_matches_example(document, 0, &encoded);
     }
 
@@ -667,7 +667,7 @@ mod tests {
                     log.footer_span = (growing.seq, 0)
                 }
             }
-            let frozen = growing.freeze(&identity(8192), BatchLink::default(), 0);
+            let frozen = growing.freeze(&identity(8192), BatchPointer::default(), 0);
             assert!(frozen.extent.bytes as f64 <= 1.1 * 256.0 * 1024.0, "{} bytes", frozen.extent.bytes);
             growing.start_at(frozen.extent.end(), 4 << 20);
         }
@@ -707,7 +707,7 @@ mod tests {
                     break;
                 }
             }
-            let frozen = growing.freeze(&identity(8192), BatchLink::default(), FLAG_OPEN);
+            let frozen = growing.freeze(&identity(8192), BatchPointer::default(), FLAG_OPEN);
             let batch = batch_bytes(&frozen);
             prop_assert!(batch.len() <= limit);
             let header = BatchHeader::decode(&batch).unwrap();

@@ -1,4 +1,4 @@
-//! A finished batch, and the link by which the next batch refers to it.
+//! A finished batch, and the pointer by which the next batch refers to it.
 
 use bytes::Bytes;
 use tidelog_types::{Incarnation, Lsn, PartitionId, Ticket, WallMs};
@@ -8,7 +8,7 @@ pub(crate) type OffsetBuffers = smallvec::SmallVec<[(usize, Bytes); 1]>;
 
 /// The identity of a batch, as the next batch refers to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct BatchLink {
+pub(crate) struct BatchPointer {
     pub(crate) lsn: Lsn,
     pub(crate) crc: u32,
     pub(crate) seq: u64,
@@ -31,7 +31,7 @@ pub(crate) struct BatchIdentity {
 /// The location and the sizes of a finished batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchExtent {
-    pub(crate) link: BatchLink,
+    pub(crate) pointer: BatchPointer,
     pub(crate) bytes: u64,
     /// The bytes of memory that the batch's buffers keep allocated.
     pub(crate) memory_bytes: usize,
@@ -41,7 +41,7 @@ pub(crate) struct BatchExtent {
 
 impl BatchExtent {
     pub(crate) fn end(&self) -> Lsn {
-        self.link.lsn.plus(self.bytes)
+        self.pointer.lsn.plus(self.bytes)
     }
 }
 

@@ -366,7 +366,7 @@ impl Inspector<'_> {
         let ranges = retained_ranges(&headers, newest_epoch);
         let mut findings = Vec::new();
         for (range_index, segment_range) in ranges.iter().enumerate() {
-            // The batch before this range may have been reclaimed, so there is no link to check.
+            // The batch before this range may have been reclaimed, so there is no pointer to check.
             let mut scanner = Scanner::new(sources, segment_range, None);
             let (mut current_segment, mut reread_lsn) = (None, None);
             loop {
@@ -374,7 +374,7 @@ impl Inspector<'_> {
                     Ok(event) => event,
                     Err(OpenError::BatchesLost { file, offset }) => {
                         // Batches are missing, so restart the chain at the next batch.
-                        scanner.link = None;
+                        scanner.pointer = None;
                         let lsn = scanner.lsn;
                         findings.push(Finding {
                             classification: Classification::Unknown,
@@ -434,7 +434,7 @@ impl Inspector<'_> {
                         findings.push(finding);
                         match evidence.end {
                             _ if is_end_of_log => break,
-                            Some((end, link)) => scanner.step_over(end, link, evidence.next_header),
+                            Some((end, pointer)) => scanner.step_over(end, pointer, evidence.next_header),
                             None => scanner.skip(evidence.next_header),
                         }
                     }

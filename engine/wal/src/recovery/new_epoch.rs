@@ -148,8 +148,8 @@ impl WalOpener<'_, '_> {
         let Some(active) = allocator.roll() else {
             return Err(OpenError::SegmentMissing { dir, lsn: first_header.base });
         };
-        let growing = GrowingBatch::new(pool, first_header.start(), scan_result.link.seq + 1);
-        Ok(Wal::new(self.options.clone(), epoch, growing, active, allocator, scan_result.link, clock))
+        let growing = GrowingBatch::new(pool, first_header.start(), scan_result.pointer.seq + 1);
+        Ok(Wal::new(self.options.clone(), epoch, growing, active, allocator, scan_result.pointer, clock))
     }
 
     /// Prepares segments synchronously: only the next one if `next_only`, and otherwise all spares too. Returns `Some`

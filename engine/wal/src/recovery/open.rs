@@ -10,13 +10,13 @@
 //! new epoch counts only when that batch is durable. An earlier crash leaves an epoch without `FLAG_DONE`, which the
 //! next recovery discards before it examines the same tail again.
 //!
-//! Each batch header *links* to the previous batch by its LSN, checksum and sequence number, so the batches form a
+//! Each batch header *points* to the previous batch by its LSN, checksum and sequence number, so the batches form a
 //! chain. Each batch footer lists the batch's contents as *spans*, and repeats the previous batch's spans (the *echo*).
 //! That is how recovery can know what a batch contained even if the batch cannot be read.
 //!
 //! The classification of an invalid batch decides how recovery continues:
 //! - *torn* (the write never completed): the WAL is truncated there.
-//! - *superseded* (it held nothing that is needed): the batch is skipped, but remains a link in the chain of batches.
+//! - *superseded* (it held nothing that is needed): the batch is skipped, but remains part of the chain of batches.
 //! - *corrupt* (known durable, with known contents): the WAL continues after it. Its intact entries are salvaged, its
 //!   control records are rebuilt from the spans in its footer, and its other entries are reported as corrupt.
 //! - *suspect* (known contents, but either torn or corrupt): it is treated as corrupt, a copy is quarantined, and
@@ -34,7 +34,7 @@
 //!
 //! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
-use crate::batch::frozen::BatchLink;
+use crate::batch::frozen::BatchPointer;
 use crate::error::{Classification, Finding, OpenError};
 use crate::format::BatchHeader;
 use crate::options::{Options, SHORT_EPOCH_BYTES_MAX};
@@ -115,7 +115,7 @@ pub(crate) struct ScanResult {
     /// The LSN at which the earlier epochs end, as the new epoch will record it.
     pub(crate) end: Lsn,
     /// The last batch before `end`.
-    pub(crate) link: BatchLink,
+    pub(crate) pointer: BatchPointer,
     /// The unconfirmed tail: the batches after `end`, which are rewritten into the new epoch.
     pub(crate) tail: Vec<UnconfirmedBatch>,
     /// Partitions whose hard state or marks are known only from the footer spans of an invalid batch.
@@ -136,7 +136,7 @@ pub(crate) struct UnconfirmedBatch {
     /// and, if its contents are known only from the echo in the next batch's footer, that next batch too, because the
     /// next recovery cannot see an echo after the end of the epoch.
     required_durable_lsn: Lsn,
-    link: BatchLink,
+    pointer: BatchPointer,
     /// Whether the batch has any records.
     has_records: bool,
     pub(crate) contents: TailBatch,
@@ -242,8 +242,10 @@ impl WalOpener<'_, '_> {
         self.replay_epochs(disk, &sources, &chain, marked_end, scan_result)
             .map_err(|e| search.attribute_to_checkpoint(&dir, e))?;
         self.report.read_duration = disk.clock().now.since(read_start);
-        self.report.last_recovered_batch =
-            (newest_epoch, scan_result.tail.last().map_or(scan_result.link.seq, |batch| batch.link.seq));
+        self.report.last_recovered_batch = (
+            newest_epoch,
+            scan_result.tail.last().map_or(scan_result.pointer.seq, |batch| batch.pointer.seq),
+        );
         let replayed_from = sources.first().map_or(Lsn(0), |s| s.header.base);
         self.check_old_files(disk, &directory, replayed_from, &mut scan_result.state.files)?;
         let (segment_count, _sorted_count) = scan_result.state.files.counts();
@@ -359,7 +361,7 @@ impl WalOpener<'_, '_> {
                 }
                 state.files.insert(base, file);
             }
-            (scan_result.link, scan_result.end) = (loaded.content.link, loaded.location.lsn);
+            (scan_result.pointer, scan_result.end) = (loaded.content.pointer, loaded.location.lsn);
             state.load(loaded.location, loaded.content, self.replay);
         }
         old_segments
@@ -403,19 +405,19 @@ impl WalOpener<'_, '_> {
         marked_end: Lsn,
         scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
-        // The link to the previous batch is known unless that batch is invalid. It carries over from the scanner of
+        // The pointer to the previous batch is known unless that batch is invalid. It carries over from the scanner of
         // one epoch to that of the next.
-        let mut link = Some(scan_result.link);
+        let mut pointer = Some(scan_result.pointer);
         // The batches before a checkpoint are known to have been durable.
         let checkpoint_lsn = scan_result.end;
         let mut torn_writes = TornWrites::default();
         // Each part is one epoch. Only the newest epoch has no recorded end (`part.end` is `None`).
         for part in &chain.parts {
-            let link_before_epoch = link.unwrap_or(scan_result.link);
-            let mut scanner = Scanner::new(sources, part, link);
+            let pointer_before_epoch = pointer.unwrap_or(scan_result.pointer);
+            let mut scanner = Scanner::new(sources, part, pointer);
             let mut known_durable_lsn = part.start;
             let mut unconfirmed_batches: VecDeque<UnconfirmedBatch> = VecDeque::new();
-            let mut last_durable_link = None;
+            let mut last_durable_pointer = None;
             let mut durable_nonempty_batches = 0;
             let mut epoch_batches = Vec::new();
             // A short newest epoch is rewritten in full, so that its segment can be freed and restarts do not use up
@@ -441,21 +443,23 @@ impl WalOpener<'_, '_> {
                         rewrite_whole_epoch &=
                             epoch_bytes <= rewrite_bytes_max && header.checkpoint < part.start;
                         if rewrite_whole_epoch {
-                            let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
+                            let pointer =
+                                BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
                             let contents = TailBatch::Valid(source.clone(), header);
                             epoch_batches.push(UnconfirmedBatch {
                                 required_durable_lsn: header.end(),
-                                link,
+                                pointer,
                                 has_records: true,
                                 contents,
                             });
                         }
                         known_durable_lsn = known_durable_lsn.max(header.durable);
-                        let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
+                        let pointer =
+                            BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
                         let (required_durable_lsn, has_records) = (header.end(), header.record_count > 0);
                         unconfirmed_batches.push_back(UnconfirmedBatch {
                             required_durable_lsn,
-                            link,
+                            pointer,
                             has_records,
                             contents: TailBatch::Valid(source, header),
                         });
@@ -464,7 +468,7 @@ impl WalOpener<'_, '_> {
                         }) && let Some(confirmed_batch) = unconfirmed_batches.pop_front()
                         {
                             durable_nonempty_batches += u64::from(confirmed_batch.has_records);
-                            last_durable_link = Some(confirmed_batch.link);
+                            last_durable_pointer = Some(confirmed_batch.pointer);
                         }
                     }
                     ScanEvent::Invalid(invalid_batch) => {
@@ -499,7 +503,7 @@ impl WalOpener<'_, '_> {
                         {
                             scan_result.state.files.set_written_end(end);
                         }
-                        if let (true, Some((end, link))) = (is_salvageable, evidence.end) {
+                        if let (true, Some((end, pointer))) = (is_salvageable, evidence.end) {
                             rewrite_whole_epoch = false;
                             let suspect = finding.classification == Classification::Suspect;
                             if suspect && !self.dry_run {
@@ -534,12 +538,12 @@ impl WalOpener<'_, '_> {
                             );
                             unconfirmed_batches.push_back(UnconfirmedBatch {
                                 required_durable_lsn,
-                                link,
+                                pointer,
                                 has_records: true,
                                 contents,
                             });
                             self.report.findings.push(finding);
-                            scanner.step_over(end, link, evidence.next_header);
+                            scanner.step_over(end, pointer, evidence.next_header);
                             continue;
                         }
                         // Recovery fails at a corrupt or suspect batch that could not be salvaged above.
@@ -549,21 +553,21 @@ impl WalOpener<'_, '_> {
                             }
                             Classification::Superseded => {
                                 rewrite_whole_epoch = false;
-                                let Some((end, link)) = evidence.end else {
+                                let Some((end, pointer)) = evidence.end else {
                                     return Err(OpenError::Corrupt(Box::new(finding)));
                                 };
                                 // The batch has nothing to rewrite, but it keeps its position in the chain. If it is
-                                // the last batch that stays in place, the new epoch must link to it.
+                                // the last batch that stays in place, the new epoch must point to it.
                                 let (lsn, required_durable_lsn) = (invalid_batch.lsn, evidence.evidence_end);
                                 let contents =
                                     TailBatch::Invalid { lsn, bytes: Vec::new(), items: Vec::new() };
                                 unconfirmed_batches.push_back(UnconfirmedBatch {
                                     required_durable_lsn,
-                                    link,
+                                    pointer,
                                     has_records: false,
                                     contents,
                                 });
-                                scanner.step_over(end, link, evidence.next_header);
+                                scanner.step_over(end, pointer, evidence.next_header);
                                 self.report.findings.push(finding);
                                 continue;
                             }
@@ -592,12 +596,12 @@ impl WalOpener<'_, '_> {
                 let dir = self.options.dir.clone();
                 return Err(OpenError::EndLost { dir, found: scanner.lsn, known: marked_end });
             }
-            link = scanner.link;
+            pointer = scanner.pointer;
             if part.end.is_some()
                 && let Some(last) = unconfirmed_batches.drain(..).next_back()
             {
-                // The epoch ends with an invalid batch, which the next epoch links to.
-                last_durable_link = Some(last.link);
+                // The epoch ends with an invalid batch, which the next epoch points to.
+                last_durable_pointer = Some(last.pointer);
             }
             if part.end.is_none() {
                 // An epoch without any record that is known to be durable is dropped entirely. The previous epoch then
@@ -606,18 +610,18 @@ impl WalOpener<'_, '_> {
                     scan_result.end = unconfirmed_batches
                         .front()
                         .map_or(known_durable_lsn, |oldest| known_durable_lsn.min(oldest.contents.lsn()));
-                    scan_result.link = last_durable_link.unwrap_or(link_before_epoch);
+                    scan_result.pointer = last_durable_pointer.unwrap_or(pointer_before_epoch);
                 } else {
                     scan_result.end = part.prev_epoch_end;
-                    scan_result.link = link_before_epoch;
+                    scan_result.pointer = pointer_before_epoch;
                 }
                 scan_result.tail = unconfirmed_batches.into();
                 if rewrite_whole_epoch && durable_nonempty_batches > 0 {
-                    (scan_result.end, scan_result.link) = (part.prev_epoch_end, link_before_epoch);
+                    (scan_result.end, scan_result.pointer) = (part.prev_epoch_end, pointer_before_epoch);
                     scan_result.tail = epoch_batches;
                 }
             } else {
-                scan_result.link = link.unwrap_or(last_durable_link.unwrap_or(link_before_epoch));
+                scan_result.pointer = pointer.unwrap_or(last_durable_pointer.unwrap_or(pointer_before_epoch));
             }
         }
         scan_result.torn_records = torn_writes.into_records(&scan_result.state.partitions);

@@ -14,7 +14,7 @@
 //! A batch footer lists the batch's contents as *spans*, and repeats the previous batch's spans (the *echo*). An
 //! *epoch* is the part of the WAL that was written between one open and the next.
 
-use crate::batch::frozen::BatchLink;
+use crate::batch::frozen::BatchPointer;
 use crate::error::{BatchDefect, Classification, OpenError};
 use crate::format::{BatchHeader, Footer, Span};
 use crate::scan::disk::BlockingDisk;
@@ -33,9 +33,9 @@ pub(crate) struct Evidence {
     pub(crate) spans: Option<Vec<Span>>,
     /// The next valid batch header with the index of its segment, where the scan may continue.
     pub(crate) next_header: Option<(usize, BatchHeader)>,
-    /// The batch's end LSN and its link (the identity by which the next batch refers to it). Both are known whenever
+    /// The batch's end LSN and its pointer (the identity by which the next batch refers to it). Both are known whenever
     /// its spans are.
-    pub(crate) end: Option<(Lsn, BatchLink)>,
+    pub(crate) end: Option<(Lsn, BatchPointer)>,
     /// The end of the batch whose footer supplied the spans: this batch, or the next one, which echoes them.
     pub(crate) evidence_end: Lsn,
     /// Whether an unreadable page, here or at the start of a later segment, may hide a complete batch or its footer.
@@ -74,9 +74,9 @@ impl Scanner<'_> {
         evidence.may_hide_batch = invalid_batch.reason == BatchDefect::Unreadable
             && self.may_hide_batch(disk, self.segment_index, invalid_batch)?;
         self.search_later_headers(disk, invalid_batch, &mut evidence)?;
-        if let Some((footer, end, link)) = self.find_own_footer(disk, invalid_batch, &mut evidence)? {
+        if let Some((footer, end, pointer)) = self.find_own_footer(disk, invalid_batch, &mut evidence)? {
             evidence.spans = Some(footer.current);
-            (evidence.end, evidence.evidence_end) = (Some((end, link)), end);
+            (evidence.end, evidence.evidence_end) = (Some((end, pointer)), end);
         }
         // Without the batch's own footer, fall back to the echo in the footer of the batch that directly follows it.
         if evidence.spans.is_none()
@@ -85,12 +85,12 @@ impl Scanner<'_> {
         {
             let footer = self.read_footer(disk, segment_index, &next)?;
             evidence.spans = footer.filter(|f| f.echo_batch_seq + 1 == next.batch_seq).map(|f| f.echo);
-            let link = BatchLink {
+            let pointer = BatchPointer {
                 lsn: invalid_batch.lsn,
                 crc: next.prev_crc,
                 seq: next.batch_seq.saturating_sub(1),
             };
-            evidence.end = evidence.spans.as_ref().map(|_| (next.lsn, link));
+            evidence.end = evidence.spans.as_ref().map(|_| (next.lsn, pointer));
             evidence.evidence_end = next.end();
         }
         Ok(evidence)
@@ -186,16 +186,18 @@ impl Scanner<'_> {
         Ok(self.reader(disk, segment_index)?.has_unreadable_page(after_first_page, len))
     }
 
-    /// Finds the invalid batch's own footer. Returns it with the batch's end LSN and its link in the chain.
+    /// Finds the invalid batch's own footer. Returns it with the batch's end LSN and its pointer.
     fn find_own_footer(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         invalid_batch: &RejectedBatch,
         evidence: &mut Evidence,
-    ) -> Result<Option<(Footer, Lsn, BatchLink)>, OpenError> {
+    ) -> Result<Option<(Footer, Lsn, BatchPointer)>, OpenError> {
         if let Some(header) = &invalid_batch.header {
-            let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
-            return Ok(self.read_footer(disk, self.segment_index, header)?.map(|f| (f, header.end(), link)));
+            let pointer = BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
+            return Ok(self
+                .read_footer(disk, self.segment_index, header)?
+                .map(|f| (f, header.end(), pointer)));
         }
         let Some(source) = self.current_source() else { return Ok(None) };
         let search_bytes = match evidence.next_header {
@@ -217,9 +219,9 @@ impl Scanner<'_> {
                 None => evidence.written_ranges.insert(0, (self.segment_index, from, to)),
             }
         }
-        let link = BatchLink { lsn: invalid_batch.lsn, crc: footer.header_crc, seq: footer.batch_seq };
+        let pointer = BatchPointer { lsn: invalid_batch.lsn, crc: footer.header_crc, seq: footer.batch_seq };
         let end = invalid_batch.lsn.plus((end - invalid_batch.lsn.0).next_multiple_of(PAGE));
-        Ok(Some((footer, end, link)))
+        Ok(Some((footer, end, pointer)))
     }
 
     /// The footer of a batch with a valid header, if the footer is valid and matches the header.

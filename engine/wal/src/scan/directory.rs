@@ -191,7 +191,7 @@ pub(crate) fn newest_epoch_in_use(
         if epoch_headers.iter().any(|h| h.durable > Lsn(0)) {
             return Ok(epoch);
         }
-        // Only this epoch's own segments matter here, so ignore the link to the previous epoch.
+        // Only this epoch's own segments matter here, so ignore the pointer to the previous epoch.
         let detached_headers: Vec<_> =
             epoch_headers.iter().map(|h| SegmentHeader { prev_epoch_end: Lsn(0), ..*h }).collect();
         let epoch_sources: Vec<_> = sources.iter().filter(|s| s.header.epoch == epoch).cloned().collect();

@@ -4,11 +4,11 @@
 //! `docs/internals/formats/batch.md` describes the algorithm, and the `classify` module decides what an invalid batch
 //! means. Both recovery and inspection use the scanner, which never writes.
 //!
-//! Each batch header *links* to the previous batch by its LSN, checksum and sequence number, which is how the scanner
+//! Each batch header *points* to the previous batch by its LSN, checksum and sequence number, which is how the scanner
 //! notices a missing batch. A *recycled* segment reuses the file of an older segment, so its unwritten pages hold stale
 //! data instead of zeros.
 
-use crate::batch::frozen::BatchLink;
+use crate::batch::frozen::BatchPointer;
 use crate::error::{BatchDefect, OpenError};
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, FOOTER_MAGIC, Footer, FormatError, SegmentHeader};
 use crate::scan::disk::BlockingDisk;
@@ -68,8 +68,8 @@ pub(crate) struct Scanner<'a> {
     pub(crate) segment_index: usize,
     /// The current position, at which the next batch is expected.
     pub(crate) lsn: Lsn,
-    /// The link to the previous batch, or `None` if that is unknown after an invalid batch.
-    pub(crate) link: Option<BatchLink>,
+    /// The pointer to the previous batch, or `None` if that is unknown after an invalid batch.
+    pub(crate) pointer: Option<BatchPointer>,
     current: Option<OpenSegment>,
     /// A second open segment, usually the next one, which is being prefetched.
     prefetched: Option<OpenSegment>,
@@ -90,14 +90,14 @@ impl<'a> Scanner<'a> {
     pub(crate) fn new(
         sources: &'a [SegmentSource],
         part: &'a EpochPart,
-        link: Option<BatchLink>,
+        pointer: Option<BatchPointer>,
     ) -> Scanner<'a> {
         Scanner {
             sources,
             part,
             segment_index: 0,
             lsn: part.start,
-            link,
+            pointer,
             current: None,
             prefetched: None,
             closed_bytes_read: 0,
@@ -240,12 +240,14 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    /// Whether the batch of `header` links to the previous batch. This is `true` if the previous batch is unknown.
+    /// Whether the batch of `header` points to the previous batch. This is `true` if the previous batch is unknown.
     fn follows(&self, header: &BatchHeader) -> bool {
-        let follows = |link: BatchLink| {
-            header.prev == link.lsn && header.prev_crc == link.crc && header.batch_seq == link.seq + 1
+        let follows = |pointer: BatchPointer| {
+            header.prev == pointer.lsn
+                && header.prev_crc == pointer.crc
+                && header.batch_seq == pointer.seq + 1
         };
-        self.link.is_none_or(follows)
+        self.pointer.is_none_or(follows)
     }
 
     /// Examines the current position, and advances past the batch there if it is valid.
@@ -281,9 +283,9 @@ impl<'a> Scanner<'a> {
             let next_start = next.header.start();
             let next_header = self.read_header(disk, self.segment_index + 1, next_start)?;
             let next_header_follows =
-                next_header.as_ref().is_ok_and(|header| self.link.is_some() && self.follows(header));
-            // A valid header in the next segment that does not link to the previous batch means that a batch is missing
-            // here. If no batch was started here and one was started there, the WAL had rolled over, unless the
+                next_header.as_ref().is_ok_and(|header| self.pointer.is_some() && self.follows(header));
+            // A valid header in the next segment that does not point to the previous batch means that a batch is
+            // missing here. If no batch was started here and one was started there, the WAL had rolled over, unless the
             // sequence number of that batch shows that it is not the next one.
             let continues_in_next = next_header_follows
                 || is_segment_full
@@ -340,7 +342,7 @@ impl<'a> Scanner<'a> {
         Ok(true)
     }
 
-    /// The sequence number of the batch at `lsn`, if the next valid header links to it.
+    /// The sequence number of the batch at `lsn`, if the next valid header points to it.
     fn seq_from_successor(
         &mut self,
         disk: &mut BlockingDisk<'_>,
@@ -360,21 +362,21 @@ impl<'a> Scanner<'a> {
     }
 
     /// Whether the WAL continued at `lsn`, which has no valid header. A batch must have been started there, or the
-    /// following batch must link to it. If its sequence number shows that it is not the next batch, then the next batch
-    /// was one of several in flight and never reached the disk.
+    /// following batch must point to it. If its sequence number shows that it is not the next batch, then the next
+    /// batch was one of several in flight and never reached the disk.
     fn continued_at(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         segment_index: usize,
         lsn: Lsn,
     ) -> Result<bool, OpenError> {
-        let linked_seq = self.seq_from_successor(disk, segment_index, lsn)?;
-        if linked_seq.is_none() && self.is_unwritten(disk, segment_index, lsn)? {
+        let successor_seq = self.seq_from_successor(disk, segment_index, lsn)?;
+        if successor_seq.is_none() && self.is_unwritten(disk, segment_index, lsn)? {
             return Ok(false);
         }
         let footer = self.find_footer(disk, segment_index, lsn, u64::MAX)?;
-        let seq = footer.map(|(footer, _)| footer.batch_seq).or(linked_seq);
-        Ok(self.link.is_none_or(|link| seq.is_none_or(|seq| seq == link.seq + 1)))
+        let seq = footer.map(|(footer, _)| footer.batch_seq).or(successor_seq);
+        Ok(self.pointer.is_none_or(|pointer| seq.is_none_or(|seq| seq == pointer.seq + 1)))
     }
 
     /// Searches up to `len` bytes for the footer of the batch at `lsn`, whose header is unknown. Returns the footer and
@@ -426,7 +428,7 @@ impl<'a> Scanner<'a> {
         match checked {
             Ok(()) => {
                 self.lsn = header.end();
-                self.link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
+                self.pointer = Some(BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
                 Ok(ScanEvent::Valid(header))
             }
             Err(BatchDefect::Record {
@@ -469,8 +471,8 @@ impl<'a> Scanner<'a> {
     }
 
     /// Continues after an invalid batch whose end is known. `next` is the next valid header, if there is one.
-    pub(crate) fn step_over(&mut self, end: Lsn, link: BatchLink, next: Option<(usize, BatchHeader)>) {
-        self.link = Some(link);
+    pub(crate) fn step_over(&mut self, end: Lsn, pointer: BatchPointer, next: Option<(usize, BatchHeader)>) {
+        self.pointer = Some(pointer);
         self.lsn = end;
         if let Some((segment_index, header)) = next
             && header.lsn == end
@@ -480,9 +482,9 @@ impl<'a> Scanner<'a> {
     }
 
     /// Continues after an invalid batch whose end is unknown: at the next valid header, or else at the end of the
-    /// epoch. The link to the previous batch is then unknown.
+    /// epoch. The pointer to the previous batch is then unknown.
     pub(crate) fn skip(&mut self, next: Option<(usize, BatchHeader)>) {
-        self.link = None;
+        self.pointer = None;
         match next {
             Some((segment_index, header)) => (self.segment_index, self.lsn) = (segment_index, header.lsn),
             None => self.segment_index = self.part.segments.len(),

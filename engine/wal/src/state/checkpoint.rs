@@ -10,7 +10,7 @@
 //! [`Boundary`], the record offset and the time at which the range begins. A *sorted segment* is the output of a
 //! segment rewrite.
 
-use crate::batch::frozen::BatchLink;
+use crate::batch::frozen::BatchPointer;
 use crate::format::{Boundary, ChunkStart, FieldReader, FormatError, varint};
 use crate::index::partition::PartitionLog;
 use crate::index::refs::Refs;
@@ -44,7 +44,7 @@ pub(crate) struct StoredCheckpoint {
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointContent {
     /// The last batch before the checkpoint's LSN.
-    pub(crate) link: BatchLink,
+    pub(crate) pointer: BatchPointer,
     /// The newest retained checkpoint at the time when this one was started.
     pub(crate) older: Option<StoredCheckpoint>,
     /// How far the shard has followed the catalog, which is the cluster's list of logs and partitions.
@@ -78,11 +78,11 @@ pub(crate) struct CheckpointEncoder {
 }
 
 impl CheckpointEncoder {
-    /// Starts the checkpoint at `lsn`, after the batch that `link` identifies. The caller must then call
+    /// Starts the checkpoint at `lsn`, after the batch that `pointer` identifies. The caller must then call
     /// [`Self::add_partition`] `partition_count` times.
     pub(crate) fn new(
         mut out: Vec<u8>,
-        (lsn, link): (Lsn, BatchLink),
+        (lsn, pointer): (Lsn, BatchPointer),
         older: Option<StoredCheckpoint>,
         catalog_mark: Position,
         files: &SegmentTable,
@@ -90,7 +90,7 @@ impl CheckpointEncoder {
     ) -> CheckpointEncoder {
         let (segment_count, sorted_count) = files.counts();
         let files_remaining = segment_count + sorted_count;
-        let header_fields = [CONTENT_VERSION, link.lsn.0, u64::from(link.crc), link.seq].into_iter();
+        let header_fields = [CONTENT_VERSION, pointer.lsn.0, u64::from(pointer.crc), pointer.seq].into_iter();
         let header_fields = header_fields.chain(
             older.map_or([0; 3], |checkpoint| [checkpoint.lsn.0, checkpoint.end_batch.0, checkpoint.bytes]),
         );
@@ -229,7 +229,11 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<CheckpointContent, FormatError> {
         return Err(FormatError::Version(u32::try_from(version).unwrap_or(u32::MAX)));
     }
     let mut content = CheckpointContent {
-        link: BatchLink { lsn: Lsn(fields.varint()?), crc: fields.varint_u32()?, seq: fields.varint()? },
+        pointer: BatchPointer {
+            lsn: Lsn(fields.varint()?),
+            crc: fields.varint_u32()?,
+            seq: fields.varint()?,
+        },
         ..CheckpointContent::default()
     };
     let (lsn, end_batch, bytes) = (Lsn(fields.varint()?), Lsn(fields.varint()?), fields.varint()?);
@@ -444,7 +448,7 @@ mod tests {
         files.reserve_sorted_until(SORTED_START.plus(0x80_0000));
         files.set_written_end(Lsn(0x40_0000));
         files.set_written_end(Lsn(0x40_4000));
-        let link = BatchLink { lsn: Lsn(0x40_3000), crc: 0xdead_beef, seq: 6 };
+        let pointer = BatchPointer { lsn: Lsn(0x40_3000), crc: 0xdead_beef, seq: 6 };
         let older = StoredCheckpoint { lsn: Lsn(0x2000), end_batch: Lsn(0x4000), bytes: 300 };
         let mut log_with_entries = PartitionLog {
             last: Position::new(Index(9), Generation(2)),
@@ -483,7 +487,7 @@ mod tests {
         let hard_state_only = PartitionLog { generation: Generation(1), ..PartitionLog::default() };
         let mark = Position::new(Index(40), Generation(6));
         let mut encoder =
-            CheckpointEncoder::new(Vec::new(), (Lsn(0x40_4000), link), Some(older), mark, &files, 2);
+            CheckpointEncoder::new(Vec::new(), (Lsn(0x40_4000), pointer), Some(older), mark, &files, 2);
         encoder.add_partition(PartitionId(3), &log_with_entries, b"busy");
         encoder.add_partition(PartitionId(200), &hard_state_only, b"");
         // The WAL keeps changing between the steps.
@@ -566,7 +570,7 @@ mod tests {
 
         // The crate's decoder reads the same values, and rejects every shorter prefix.
         let decoded = decode(&bytes).expect("the example is a valid checkpoint");
-        assert_eq!((decoded.link.seq, decoded.files.len(), decoded.partitions.len()), (6, 3, 2));
+        assert_eq!((decoded.pointer.seq, decoded.files.len(), decoded.partitions.len()), (6, 3, 2));
         let (id, log, state) = &decoded.partitions[0];
         assert_eq!(
             (*id, log.spans.len(), log.refs.len(), state.as_slice()),

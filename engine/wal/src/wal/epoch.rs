@@ -196,7 +196,7 @@ impl Wal {
     /// Records that a batch written by recovery is durable.
     pub(crate) fn on_recovery_batch_durable(&mut self, extent: &BatchExtent) {
         self.core.durable = extent.end();
-        self.core.durable_seq = extent.link.seq;
+        self.core.durable_seq = extent.pointer.seq;
     }
 
     /// Puts the epoch into use, which every segment header records from now on. `is_tail_confirmed` means that nothing

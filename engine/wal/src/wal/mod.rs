@@ -39,7 +39,7 @@ pub use scrub::ScrubStats;
 pub use slow::{SlowBatchStats, SlowCause};
 
 use crate::batch::builder::GrowingBatch;
-use crate::batch::frozen::{BatchExtent, BatchLink, FrozenBatch, OffsetBuffers};
+use crate::batch::frozen::{BatchExtent, BatchPointer, FrozenBatch, OffsetBuffers};
 use crate::batch::layout::RecordClass;
 use crate::error::WalError;
 use crate::event::{CloseOutcome, Stats, WalEvent};
@@ -97,7 +97,7 @@ impl Wal {
         growing: GrowingBatch,
         active: Segment,
         allocator: SegmentAllocator,
-        link: BatchLink,
+        pointer: BatchPointer,
         clock: Clock,
     ) -> Wal {
         let writer = || FileWriter::new(options.dir.clone(), allocator.pool());
@@ -110,7 +110,7 @@ impl Wal {
             scrubber: Scrubber::new(clock.now),
             is_tail_confirmed: false,
             marker_at: clock.now,
-            core: WalCore::new(options, epoch, growing, active, allocator, link, clock),
+            core: WalCore::new(options, epoch, growing, active, allocator, pointer, clock),
         }
     }
 
@@ -587,7 +587,7 @@ impl Wal {
         pages: Vec<bytes::Bytes>,
         buffers: OffsetBuffers,
     ) -> Op {
-        self.checkpoints.record_references(self.checkpoints.references(), extent.link, &self.core.active);
+        self.checkpoints.record_references(self.checkpoints.references(), extent.pointer, &self.core.active);
         self.reader.cache_batch(extent, buffers, self.core.durable, self.core.clock.now);
         self.core.advance(extent, pages)
     }
@@ -597,7 +597,7 @@ impl Wal {
         let FrozenBatch { extent, pages, buffers, tickets } =
             self.core.freeze(self.checkpoints.references(), flags);
         let op = self.register_batch(&extent, pages, buffers);
-        let (seq, bytes, now) = (extent.link.seq, extent.bytes, self.core.clock.now);
+        let (seq, bytes, now) = (extent.pointer.seq, extent.bytes, self.core.clock.now);
         // Only a batch with tickets counts as foreground traffic, because only then is a caller waiting for it.
         if self.core.writes.register(&extent, tickets, now) {
             self.rewriter.record_traffic(bytes, now);

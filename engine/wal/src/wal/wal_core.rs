@@ -18,7 +18,7 @@ use super::slow::SlowBatches;
 use super::space::SpaceState;
 use super::writes::BatchWrites;
 use crate::batch::builder::{GrowingBatch, RecordPlacement};
-use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch};
+use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchPointer, FrozenBatch};
 use crate::batch::layout::{RecordClass, RecordShape};
 use crate::batch::spans::EntrySpan;
 use crate::error::{Busy, WalBusyReason};
@@ -61,8 +61,8 @@ pub(crate) struct WalCore {
     /// Prepares the next segment and the spares.
     pub(super) allocator: SegmentAllocator,
     pub(super) growing: GrowingBatch,
-    /// Identifies the last finished batch, to which the header of the next batch links.
-    pub(super) link: BatchLink,
+    /// Identifies the last finished batch, to which the header of the next batch points.
+    pub(super) pointer: BatchPointer,
     /// Everything before this LSN is durable.
     pub(super) durable: Lsn,
     /// The sequence number of the last batch before `durable`.
@@ -120,7 +120,7 @@ impl WalCore {
         growing: GrowingBatch,
         active: Segment,
         allocator: SegmentAllocator,
-        link: BatchLink,
+        pointer: BatchPointer,
         clock: Clock,
     ) -> WalCore {
         let first_segment = active.clone();
@@ -140,7 +140,7 @@ impl WalCore {
             durable_seq: growing.seq.saturating_sub(1),
             reported_seq: 0,
             growing,
-            link,
+            pointer,
             end_mark: EndMarkWriter::default(),
             writes: BatchWrites::default(),
             operations: Operations::new(epoch),
@@ -380,7 +380,7 @@ impl WalCore {
         }
         self.stats.markers += u64::from(flags & FLAG_MARKER != 0);
         let is_needed = self.growing.is_needed();
-        let frozen = self.growing.freeze(&identity, self.link, flags);
+        let frozen = self.growing.freeze(&identity, self.pointer, flags);
         if is_needed {
             self.end_mark.needed_end = Some(frozen.extent.end());
         }
@@ -391,7 +391,7 @@ impl WalCore {
     #[inline]
     pub(super) fn advance(&mut self, extent: &BatchExtent, pages: Vec<Bytes>) -> Op {
         self.arbiter.set_has_background(false);
-        self.link = extent.link;
+        self.pointer = extent.pointer;
         self.idle_limits.on_batch(extent.end());
         self.files.set_written_end(extent.end());
         self.stats.batches += 1;
@@ -400,7 +400,7 @@ impl WalCore {
         self.stats.payload_bytes += extent.payload_bytes;
         let op = Op::WriteDurable {
             file: self.active.file,
-            offset: extent.link.lsn.0 - self.active.base().0,
+            offset: extent.pointer.lsn.0 - self.active.base().0,
             data: pages,
         };
         self.reset_batch_limit();

@@ -107,8 +107,8 @@ impl BatchWrites {
         let has_tickets = !tickets.is_empty();
         self.is_overdue = false;
         self.in_flight.push_back(BatchWrite {
-            seq: extent.link.seq,
-            lsn: extent.link.lsn,
+            seq: extent.pointer.seq,
+            lsn: extent.pointer.lsn,
             end: extent.end(),
             tickets,
             submitted_at: now,

@@ -1,8 +1,8 @@
 //! Whatever one recovery accepts, the following ones accept too (invariant 51).
 //!
-//! Each batch links to the batch before it. Each recovery begins a new *WAL epoch*, whose first batch links to the end
-//! of the previous epoch. A corrupt batch is *superseded* if it held nothing that recovery needs, for example only a
-//! checkpoint (a copy of the WAL's state that shortens recovery).
+//! Each batch points to the batch before it. Each recovery begins a new *WAL epoch*, whose first batch points to the
+//! end of the previous epoch. A corrupt batch is *superseded* if it held nothing that recovery needs, for example only
+//! a checkpoint (a copy of the WAL's state that shortens recovery).
 
 use crate::common::{NODE, SyntheticHarness};
 use tidelog_wal::format::{BATCH_HEADER_BYTES, BatchHeader};
@@ -63,7 +63,7 @@ fn restarts_succeed_after_corruption_of_any_recent_batch() {
 
 /// Regression test: a new WAL epoch was linked to the batch before a corrupt checkpoint, so the next recovery failed.
 #[test]
-fn new_epoch_links_to_corrupt_checkpoint_and_not_around_it() {
+fn new_epoch_pointers_to_corrupt_checkpoint_and_not_around_it() {
     let mut harness = closed_with_checkpoint();
     // Corrupt the checkpoint, which is the last batch but one.
     let [.., (_, _, before_checkpoint), (file, offset, _), _] = &harness.batches()[..] else {
@@ -73,7 +73,7 @@ fn new_epoch_links_to_corrupt_checkpoint_and_not_around_it() {
     harness.open().unwrap();
     let (file, offset, header) = harness.batches().pop().unwrap();
     assert!(header.epoch == 2 && header.prev > before_checkpoint.lsn, "{header:?}");
-    // A link around the checkpoint is a gap in the chain.
+    // A pointer around the checkpoint is a gap in the chain.
     let linked_around = BatchHeader {
         prev: before_checkpoint.lsn,
         prev_crc: before_checkpoint.crc,

@@ -88,9 +88,13 @@ impl ClientCore {
         self.coalesced_appends_max
     }
 
-    /// Returns the key of the request that a response from `link` belongs to. An append that gets its own response is
-    /// split off from its coalesced request here.
-    pub(super) fn resolve_request(&mut self, request_id: WireRequestId, link: SlabKey) -> Option<SlabKey> {
+    /// Returns the key of the request that a response from `connection` belongs to. An append that gets its own
+    /// response is split off from its coalesced request here.
+    pub(super) fn resolve_request(
+        &mut self,
+        request_id: WireRequestId,
+        connection: SlabKey,
+    ) -> Option<SlabKey> {
         let key = request_id.key();
         let pending = self.requests.get_mut(key)?;
         let Some(index) = request_id.append_index() else {
@@ -98,8 +102,10 @@ impl ClientCore {
                 pending.split.is_none() && request_count(&pending.request) == request_id.request_count();
             return is_whole.then_some(key);
         };
-        let batch =
-            pending.request.as_coalesced().filter(|_| pending.location == RequestLocation::Sent(link))?;
+        let batch = pending
+            .request
+            .as_coalesced()
+            .filter(|_| pending.location == RequestLocation::Sent(connection))?;
         let split = pending.split.get_or_insert_with(|| Box::new(SplitAppends::new(batch)));
         let record = split.records.get_mut(index)?.take()?;
         split.pending_count -= 1;
@@ -114,7 +120,7 @@ impl ClientCore {
                 record.into(),
             ),
             split: None,
-            earlier_links: Vec::new(),
+            earlier_connections: Vec::new(),
             ..*pending
         };
         if is_last {

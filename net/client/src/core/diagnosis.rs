@@ -4,7 +4,7 @@
 use super::suspicion::HELLO_TIMEOUT_MAX;
 use super::{ClientCore, PendingRequest, RequestLocation};
 use crate::connect_error::{ConnectAttempt, ConnectError, ConnectStatus, group_by_reason};
-use crate::link::LinkState;
+use crate::connection::ConnectionState;
 use crate::route::{AddressId, AddressState, RouteKey};
 use std::collections::BTreeSet;
 use tidelog_io::Io;
@@ -17,7 +17,7 @@ impl ClientCore {
     /// # Errors
     /// If no connection is established yet. The error has the last attempt for each address.
     pub fn check_connection(&mut self, io: &mut dyn Io) -> Result<String, ConnectError> {
-        if self.links.iter().any(|(_, link)| link.state == LinkState::Up) {
+        if self.connections.iter().any(|(_, connection)| connection.state == ConnectionState::Up) {
             return Ok(self.cluster_name.clone());
         }
         let (now, mut attempts) = (io.clock().now, Vec::new());
@@ -27,7 +27,7 @@ impl ClientCore {
             let (back_off, address_count) = (self.options.back_off, self.addresses.len());
             if state.is_none_or(|state| state.next_connect_at(now, back_off, address_count) <= now) {
                 let lane = 0;
-                self.get_or_open_link(io, address, lane, now);
+                self.get_or_open_connection(io, address, lane, now);
             }
             let reason = self.describe_last_outcome(address, now);
             attempts.push(ConnectAttempt { address: self.address_table[address].clone(), status, reason });
@@ -39,7 +39,9 @@ impl ClientCore {
     pub(super) fn describe_timeout(&self, pending: &PendingRequest, now: Monotonic) -> String {
         let timed_out = format!("timed out after {} ms", pending.timeout.as_millis());
         let sent_to = match pending.location {
-            RequestLocation::Sent(link) => self.links.get(link).map(|link| link.address),
+            RequestLocation::Sent(connection) => {
+                self.connections.get(connection).map(|connection| connection.address)
+            }
             RequestLocation::Waiting | RequestLocation::Queued(_) => None,
         };
         // A request for one specific node does not depend on the others.
@@ -94,15 +96,17 @@ impl ClientCore {
     fn describe_last_outcome(&self, address: AddressId, now: Monotonic) -> String {
         let state = self.address_states.get(&address);
         let last_outcome = state.map(|state| &state.last_outcome).filter(|outcome| !outcome.is_empty());
-        let links = self.links_by_lane.range((address, 0)..=(address, u32::MAX));
-        let connecting_link = links
-            .filter_map(|(_, key)| self.links.get(*key))
-            .find(|link| !matches!(link.state, LinkState::Up | LinkState::Closed))
+        let connections = self.connections_by_lane.range((address, 0)..=(address, u32::MAX));
+        let connecting_connection = connections
+            .filter_map(|(_, key)| self.connections.get(*key))
+            .find(|connection| !matches!(connection.state, ConnectionState::Up | ConnectionState::Closed))
             .filter(|_| !state.is_some_and(AddressState::denies_client))
             // An attempt that has only just begun is less informative than the outcome of the previous one.
-            .filter(|link| last_outcome.is_none() || now.since(link.state_since) >= HELLO_TIMEOUT_MAX);
-        match (connecting_link, last_outcome) {
-            (Some(link), _) => link.state.describe_silence(now.since(link.state_since)),
+            .filter(|connection| {
+                last_outcome.is_none() || now.since(connection.state_since) >= HELLO_TIMEOUT_MAX
+            });
+        match (connecting_connection, last_outcome) {
+            (Some(connection), _) => connection.state.describe_silence(now.since(connection.state_since)),
             (None, Some(outcome)) => outcome.clone(),
             (None, None) => "not tried".into(),
         }

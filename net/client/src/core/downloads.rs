@@ -1,16 +1,16 @@
 //! Keeps reads from timing out while their records are arriving over a slow connection.
 //!
-//! A response can have several MiB, which a narrow link may not carry within the request's timeout. A retry would only
-//! queue the same bytes again, so the reader would never make progress. The deadline of a read is therefore extended
-//! while bytes of its own response arrive, or of a response that it may be queued behind.
+//! A response can have several MiB, which a narrow connection may not carry within the request's timeout. A retry would
+//! only queue the same bytes again, so the reader would never make progress. The deadline of a read is therefore
+//! extended while bytes of its own response arrive, or of a response that it may be queued behind.
 //!
 //! The deadline cannot be extended forever, because a download counts only if its request was sent at most one timeout
 //! after the read. A read that the node never answers thus times out even if the connection stays busy with later
 //! reads.
 
 use super::coalescing::WireRequestId;
-use super::{ClientCore, LINK_CHECK_INTERVAL, RequestLocation};
-use crate::link::Download;
+use super::{CONNECTION_CHECK_INTERVAL, ClientCore, RequestLocation};
+use crate::connection::Download;
 use tidelog_connection::SlabKey;
 use tidelog_protocol::frame::FrameKind;
 use tidelog_protocol::{Read, Request};
@@ -18,14 +18,15 @@ use tidelog_types::Monotonic;
 
 impl ClientCore {
     /// Notes the progress of a response with records, after a receive that has left it incomplete.
-    pub(super) fn record_download(&mut self, link: SlabKey) {
-        if let Some(link) = self.links.get_mut(link)
-            && let Some(pipe) = &link.pipe
+    pub(super) fn record_download(&mut self, connection: SlabKey) {
+        if let Some(connection) = self.connections.get_mut(connection)
+            && let Some(pipe) = &connection.pipe
             && let Some(header) = pipe.inbound.arriving_header()
             && let (FrameKind::Records, [request_id, ..]) = (header.kind, header.fields)
             && let Some(pending) = self.requests.get(WireRequestId(request_id).key())
         {
-            link.download = Some(Download { requested_at: pending.sent_at, received_at: pipe.last_received });
+            connection.download =
+                Some(Download { requested_at: pending.sent_at, received_at: pipe.last_received });
         }
     }
 
@@ -33,17 +34,20 @@ impl ClientCore {
     /// Returns whether it has done so.
     pub(super) fn extend_for_download(&mut self, request: SlabKey, now: Monotonic) -> bool {
         let Some(pending) = self.requests.get_mut(request) else { return false };
-        let (RequestLocation::Sent(link), Request::Read(Read::Records { .. } | Read::Export { .. })) =
+        let (RequestLocation::Sent(connection), Request::Read(Read::Records { .. } | Read::Export { .. })) =
             (pending.location, &pending.request)
         else {
             return false;
         };
-        let is_downloading = self.links.get(link).and_then(|link| link.download).is_some_and(|download| {
-            now.since(download.received_at) < pending.timeout.min(self.options.link_timeout)
-                && download.requested_at.since(pending.sent_at) < pending.timeout
-        });
+        let is_downloading =
+            self.connections.get(connection).and_then(|connection| connection.download).is_some_and(
+                |download| {
+                    now.since(download.received_at) < pending.timeout.min(self.options.connection_timeout)
+                        && download.requested_at.since(pending.sent_at) < pending.timeout
+                },
+            );
         if is_downloading {
-            pending.deadline = now.after(pending.timeout.min(LINK_CHECK_INTERVAL));
+            pending.deadline = now.after(pending.timeout.min(CONNECTION_CHECK_INTERVAL));
         }
         is_downloading
     }

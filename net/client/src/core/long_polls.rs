@@ -33,9 +33,12 @@ impl ClientCore {
         for (key, location) in
             cancelled_reads.map(|(key, pending)| (key, pending.location)).collect::<Vec<_>>()
         {
-            if let RequestLocation::Sent(link) = location {
-                self.links.get_mut(link).into_iter().for_each(|link| link.cancelled.push(key));
-                self.mark_dirty(link);
+            if let RequestLocation::Sent(connection) = location {
+                self.connections
+                    .get_mut(connection)
+                    .into_iter()
+                    .for_each(|connection| connection.cancelled.push(key));
+                self.mark_dirty(connection);
             }
             self.finish(key, Err(Error::Unavailable { reason: "the request was cancelled".into() }));
         }

@@ -2,8 +2,8 @@
 //! documentation lists its guarantees.
 //!
 //! A request waits in its *route* (the queue for one destination, such as a partition's leader) until the client has an
-//! address to try. It is then queued on a *link*, which is a connection to that address, and is sent with the next
-//! flush. The client may have several links to an address, and the request's *lane* selects one of them.
+//! address to try. It is then queued on a connection to that address, and is sent with the next
+//! flush. The client may have several connections to an address, and the request's *lane* selects one of them.
 //!
 //! - A *seed* is an address that the client was configured with.
 //! - The *hello* is a node's first frame on a connection. It names the node's cluster and lists the other nodes.
@@ -13,9 +13,9 @@
 //! - A *long poll* is a read that waits at the node until there is new data.
 
 mod coalescing;
+mod connections;
 mod diagnosis;
 mod downloads;
-mod links;
 mod long_polls;
 mod outcomes;
 mod routing;
@@ -25,7 +25,7 @@ mod wait_policy;
 
 pub use routing::RoutingStats;
 
-use super::link::{Link, LinkState};
+use super::connection::{Connection, ConnectionState};
 use super::request::{URGENT_LANE, partition_of};
 use super::route::{AddressId, AddressState, Addresses, Route, RouteKey};
 use super::{ClientOptions, ClientRequest, Error};
@@ -50,7 +50,7 @@ const CONNECTS_MAX: usize = 64;
 /// The shortest interval between two scans for requests that have passed their deadline.
 const DEADLINE_SCAN_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval between checks of the connections.
-const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum RequestLocation {
@@ -82,7 +82,7 @@ struct PendingRequest {
     /// The time of the latest send.
     sent_at: Monotonic,
     /// Slow connections that carried earlier attempts, and may still deliver a response.
-    earlier_links: Vec<SlabKey>,
+    earlier_connections: Vec<SlabKey>,
     /// Whether this is an internal request to find leaders; see [`suspicion`] and [`routing`].
     is_internal: bool,
     /// Whether an earlier attempt was sent and its outcome is unknown.
@@ -286,17 +286,17 @@ pub struct ClientCore {
     waiting_routes: BTreeSet<RouteKey>,
     /// No route in `waiting_routes` becomes ready before this time.
     dispatch_at: Monotonic,
-    links: Slab<Link>,
-    links_by_lane: BTreeMap<(AddressId, u32), SlabKey>,
-    /// The links that wait to connect, because `CONNECTS_MAX` connects are in flight.
+    connections: Slab<Connection>,
+    connections_by_lane: BTreeMap<(AddressId, u32), SlabKey>,
+    /// The connections that wait to connect, because `CONNECTS_MAX` connects are in flight.
     connect_queue: VecDeque<SlabKey>,
     /// The connects in flight, by attempt number.
     pending_connects: BTreeMap<u64, SlabKey>,
     /// Connects that the client has given up on but that have not completed yet, by attempt number.
     abandoned_connects: BTreeMap<u64, AddressId>,
     connect_attempts: u64,
-    /// The links that may have something to send at the next flush.
-    dirty_links: Vec<SlabKey>,
+    /// The connections that may have something to send at the next flush.
+    dirty_connections: Vec<SlabKey>,
     requests: Slab<PendingRequest>,
     /// The number of submitted requests without a result.
     in_flight: usize,
@@ -318,7 +318,7 @@ pub struct ClientCore {
     response_buffer: Vec<DecodedResponse>,
     /// The time of the next scan for requests that have passed their deadline.
     deadline_scan_at: Option<Monotonic>,
-    last_link_check: Monotonic,
+    last_connection_check: Monotonic,
     /// The time of the next check for silent connections.
     suspicion_check_at: Option<Monotonic>,
 }
@@ -343,13 +343,13 @@ impl ClientCore {
             refresh_at: None,
             waiting_routes: BTreeSet::new(),
             dispatch_at: Monotonic(u64::MAX),
-            links: Slab::new(),
-            links_by_lane: BTreeMap::new(),
+            connections: Slab::new(),
+            connections_by_lane: BTreeMap::new(),
             connect_queue: VecDeque::new(),
             pending_connects: BTreeMap::new(),
             abandoned_connects: BTreeMap::new(),
             connect_attempts: 0,
-            dirty_links: Vec::new(),
+            dirty_connections: Vec::new(),
             requests: Slab::new(),
             in_flight: 0,
             coalesced_appends_max: 1,
@@ -361,7 +361,7 @@ impl ClientCore {
             finished: Vec::new(),
             response_buffer: Vec::new(),
             deadline_scan_at: None,
-            last_link_check: Monotonic(0),
+            last_connection_check: Monotonic(0),
             suspicion_check_at: None,
             options,
         }
@@ -477,7 +477,7 @@ impl ClientCore {
             location: RequestLocation::Waiting,
             timeout,
             sent_at: now,
-            earlier_links: Vec::new(),
+            earlier_connections: Vec::new(),
             is_internal: false,
             is_ambiguous: false,
             no_retry: submitted.no_retry,
@@ -544,19 +544,21 @@ impl ClientCore {
         let Some(address) = redirect_shard.or_else(|| self.choose_address(io, route, now)) else {
             return false;
         };
-        let link_key = self.get_or_open_link(io, address, lane, now);
-        if let (Some(link), Some(pending)) = (self.links.get_mut(link_key), self.requests.get_mut(key)) {
-            link.queue.push_back(key);
-            pending.location = RequestLocation::Queued(link_key);
+        let connection_key = self.get_or_open_connection(io, address, lane, now);
+        if let (Some(connection), Some(pending)) =
+            (self.connections.get_mut(connection_key), self.requests.get_mut(key))
+        {
+            connection.queue.push_back(key);
+            pending.location = RequestLocation::Queued(connection_key);
             if matches!(pending.request, Request::Write(Write::Append { .. } | Write::Command { .. })) {
                 self.routes.entry(route).or_default().newest_append = Some(key);
             }
-            if link.state != LinkState::Up && matches!(route, RouteKey::Leader(_)) {
+            if connection.state != ConnectionState::Up && matches!(route, RouteKey::Leader(_)) {
                 let deadline = pending.deadline;
-                self.start_suspicion_timer(link_key, deadline, now);
+                self.start_suspicion_timer(connection_key, deadline, now);
             }
         }
-        self.mark_dirty(link_key);
+        self.mark_dirty(connection_key);
         true
     }
 
@@ -593,11 +595,11 @@ impl ClientCore {
             // then sent or rejected. The client connects to several nodes concurrently, because the first one may hang.
             route.start_backoff(now, back_off, Duration::ZERO, io.random());
             let next_address = candidates.into_iter().find(|address| {
-                next_connect_at(address) <= now && !self.links_by_lane.contains_key(&(*address, 0))
+                next_connect_at(address) <= now && !self.connections_by_lane.contains_key(&(*address, 0))
             });
             if let Some(address) = next_address {
                 route.rotate_past(address, &self.addresses);
-                self.get_or_open_link(io, address, 0, now);
+                self.get_or_open_connection(io, address, 0, now);
             }
             return None;
         }
@@ -616,18 +618,18 @@ impl ClientCore {
     }
 
     /// Returns the connection to an address for a lane, and opens it if there is none.
-    fn get_or_open_link(
+    fn get_or_open_connection(
         &mut self,
         io: &mut dyn Io,
         address: AddressId,
         lane: u32,
         now: Monotonic,
     ) -> SlabKey {
-        if let Some(key) = self.links_by_lane.get(&(address, lane)) {
+        if let Some(key) = self.connections_by_lane.get(&(address, lane)) {
             return *key;
         }
-        let key = self.links.insert(Link::new(address, lane, now));
-        self.links_by_lane.insert((address, lane), key);
+        let key = self.connections.insert(Connection::new(address, lane, now));
+        self.connections_by_lane.insert((address, lane), key);
         self.connect_queue.push_back(key);
         self.start_connects(io);
         key
@@ -637,26 +639,28 @@ impl ClientCore {
     fn start_connects(&mut self, io: &mut dyn Io) {
         while self.pending_connects.len() < CONNECTS_MAX {
             let Some(key) = self.connect_queue.pop_front() else { return };
-            let Some(link) = self.links.get_mut(key).filter(|link| link.state == LinkState::Idle) else {
+            let Some(connection) =
+                self.connections.get_mut(key).filter(|connection| connection.state == ConnectionState::Idle)
+            else {
                 continue;
             };
             self.connect_attempts += 1;
-            link.state = LinkState::Connecting;
-            link.state_since = io.clock().now;
+            connection.state = ConnectionState::Connecting;
+            connection.state_since = io.clock().now;
             self.pending_connects.insert(self.connect_attempts, key);
             io.submit(
                 io_tag(NetOp::Connect, SlabKey(self.connect_attempts)),
-                Op::Connect { address: self.address_table[link.address].clone() },
+                Op::Connect { address: self.address_table[connection.address].clone() },
             );
         }
     }
 
     /// Adds a connection to the list that the next flush processes.
     fn mark_dirty(&mut self, key: SlabKey) {
-        if let Some(link) = self.links.get_mut(key)
-            && !std::mem::replace(&mut link.dirty, true)
+        if let Some(connection) = self.connections.get_mut(key)
+            && !std::mem::replace(&mut connection.dirty, true)
         {
-            self.dirty_links.push(key);
+            self.dirty_connections.push(key);
         }
     }
 
@@ -693,19 +697,20 @@ impl ClientCore {
         self.compare_seeds(io);
         self.dispatch_waiting(io);
         let now = io.clock().now;
-        // The links and requests that must be retried, because the link's node has not joined a cluster yet.
+        // The connections and requests that must be retried, because the connection's node has not joined a cluster
+        // yet.
         let mut unbootstrapped = Vec::new();
-        for index in 0..self.dirty_links.len() {
-            let key = self.dirty_links[index];
-            let Some(link) = self.links.get_mut(key) else { continue };
-            link.dirty = false;
+        for index in 0..self.dirty_connections.len() {
+            let key = self.dirty_connections[index];
+            let Some(connection) = self.connections.get_mut(key) else { continue };
+            connection.dirty = false;
             // Nothing is sent to a cluster until all seeds are known to belong to that cluster.
-            if !link.is_ready() || link.is_bootstrapped && !self.seeds.has_passed() {
+            if !connection.is_ready() || connection.is_bootstrapped && !self.seeds.has_passed() {
                 continue; // it is marked dirty again when it becomes ready
             }
-            let send_buffer = &mut link.send_buffer;
-            let cancel_count = link.cancelled.len().min(long_polls::CANCELS_PER_SEND_MAX);
-            for cancelled_key in link.cancelled.drain(..cancel_count) {
+            let send_buffer = &mut connection.send_buffer;
+            let cancel_count = connection.cancelled.len().min(long_polls::CANCELS_PER_SEND_MAX);
+            for cancelled_key in connection.cancelled.drain(..cancel_count) {
                 send_buffer.frame(
                     FrameKind::Cancel,
                     [WireRequestId::new(cancelled_key, 1).0, 0, 0, 0, 0],
@@ -713,15 +718,15 @@ impl ClientCore {
                 );
             }
             let mut earliest_deadline = Monotonic(u64::MAX);
-            if link.in_flight == 0 {
-                link.in_flight_since = now;
-                link.suspicion_timer = None;
+            if connection.in_flight == 0 {
+                connection.in_flight_since = now;
+                connection.suspicion_timer = None;
             }
             while send_buffer.bytes() < SEND_BYTES_MAX
                 && send_buffer.buffer_count() < SEND_BUFFERS_MAX
-                && link.in_flight < link.in_flight_max
+                && connection.in_flight < connection.in_flight_max
             {
-                let Some(request) = link.queue.pop_front() else { break };
+                let Some(request) = connection.queue.pop_front() else { break };
                 let Some(pending) = self
                     .requests
                     .get_mut(request)
@@ -729,14 +734,15 @@ impl ClientCore {
                 else {
                     continue; // the request has timed out
                 };
-                if !link.is_bootstrapped && pending.request.partition().is_some() {
+                if !connection.is_bootstrapped && pending.request.partition().is_some() {
                     unbootstrapped.push((key, request));
                     continue;
                 }
                 assert!(pending.split.is_none(), "appends that a node has received must not be sent again");
                 let request_count = request_count(&pending.request);
-                if link.in_flight > 0 && link.in_flight + request_count > link.in_flight_max {
-                    link.queue.push_front(request);
+                if connection.in_flight > 0 && connection.in_flight + request_count > connection.in_flight_max
+                {
+                    connection.queue.push_front(request);
                     break;
                 }
                 let wire_request = wait_policy::fit_to_deadline(
@@ -746,10 +752,10 @@ impl ClientCore {
                 );
                 pending.location = RequestLocation::Sent(key);
                 pending.sent_at = now;
-                if link.in_flight == 0 {
-                    link.round_trip.on_sent_while_idle(request);
+                if connection.in_flight == 0 {
+                    connection.round_trip.on_sent_while_idle(request);
                 }
-                link.in_flight += request_count;
+                connection.in_flight += request_count;
                 if matches!(pending.route, RouteKey::Leader(_)) {
                     earliest_deadline = earliest_deadline.min(pending.deadline);
                 }
@@ -769,16 +775,16 @@ impl ClientCore {
                 }
             }
             let frames = send_buffer.finish();
-            if let Some(pipe) = &mut link.pipe {
+            if let Some(pipe) = &mut connection.pipe {
                 pipe.send(io, frames);
             }
             if earliest_deadline < Monotonic(u64::MAX) {
                 self.start_suspicion_timer(key, earliest_deadline, now);
             }
         }
-        self.dirty_links.clear();
-        for (link, request) in unbootstrapped {
-            self.retry_after_unbootstrapped_hello(io, link, request);
+        self.dirty_connections.clear();
+        for (connection, request) in unbootstrapped {
+            self.retry_after_unbootstrapped_hello(io, connection, request);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Handling of responses, timeouts and broken connections. Each request either succeeds, is rejected, is retried, or
 //! ends with an unknown outcome. A request is *ambiguous* once an earlier attempt may have taken effect.
 //!
-//! A *route* holds the known leader and the waiting requests of one destination, and a *link* is a connection. A
+//! A *route* holds the known leader and the waiting requests of one destination. A
 //! route's *ordering barrier* holds requests back after a redirect, so that they do not overtake appends that are still
 //! pending at the old node. A node is *suspected* when it has been silent for too long.
 
@@ -9,8 +9,8 @@ use super::coalescing::WireRequestId;
 use super::routing::may_exist;
 use super::{ClientCore, RequestLocation};
 use crate::Error;
-use crate::connect_error::{ConnectStatus, LinkFailure};
-use crate::link::LinkState;
+use crate::connect_error::{ConnectStatus, ConnectionFailure};
+use crate::connection::ConnectionState;
 use crate::request::is_long_poll;
 use crate::route::{AddressId, AddressState, RouteKey};
 use core::time::Duration;
@@ -78,30 +78,30 @@ impl ClientCore {
         self.give_up(key, &cause);
     }
 
-    /// Handles a response that arrived on `link`, by finishing its request or scheduling a retry.
-    pub(super) fn on_response(&mut self, io: &mut dyn Io, link: SlabKey, mut decoded: DecodedResponse) {
+    /// Handles a response that arrived on `connection`, by finishing its request or scheduling a retry.
+    pub(super) fn on_response(&mut self, io: &mut dyn Io, connection: SlabKey, mut decoded: DecodedResponse) {
         let request_id = WireRequestId(decoded.request_id);
-        let Some(source_link) = self.links.get_mut(link) else { return };
-        source_link.in_flight = source_link.in_flight.saturating_sub(request_id.request_count());
-        let address = source_link.address;
+        let Some(source_connection) = self.connections.get_mut(connection) else { return };
+        source_connection.in_flight = source_connection.in_flight.saturating_sub(request_id.request_count());
+        let address = source_connection.address;
         // Late responses to requests that have already finished are dropped.
-        let Some(key) = self.resolve_request(request_id, link) else { return };
+        let Some(key) = self.resolve_request(request_id, connection) else { return };
         let Some(pending) = self.requests.get_mut(key) else { return };
-        if pending.location != RequestLocation::Sent(link) {
+        if pending.location != RequestLocation::Sent(connection) {
             // This node was slow, so the request has been rerouted to another node. A successful reply is valid from
             // either node.
             if let Ok(reply) = decoded.response
-                && pending.earlier_links.contains(&link)
+                && pending.earlier_connections.contains(&connection)
             {
                 self.finish(key, Ok(reply));
             }
             return;
         }
-        if let (Request::Read(_), Ok(reply), Some(source_link)) =
-            (&pending.request, &mut decoded.response, self.links.get_mut(link))
+        if let (Request::Read(_), Ok(reply), Some(source_connection)) =
+            (&pending.request, &mut decoded.response, self.connections.get_mut(connection))
         {
             let latency = io.clock().now.since(pending.sent_at);
-            let round_trip = source_link.round_trip.on_read(key, &pending.request, reply, latency);
+            let round_trip = source_connection.round_trip.on_read(key, &pending.request, reply, latency);
             if let Reply::Records(page) = reply {
                 page.round_trip = round_trip;
             }
@@ -143,7 +143,7 @@ impl ClientCore {
                 let route = pending.route;
                 match &reply {
                     Reply::Routes(routes) => self.apply_routes(routes, address, now),
-                    _ => self.refresh_routes_if_due(link, route, now),
+                    _ => self.refresh_routes_if_due(connection, route, now),
                 }
                 self.finish(key, Ok(reply));
             }
@@ -196,10 +196,10 @@ impl ClientCore {
                     }
                 }
                 let route = pending.route;
-                self.on_redirect(link, route, now);
+                self.on_redirect(connection, route, now);
                 self.record_outcome(address, description);
                 self.requeue(key);
-                self.raise_barrier(route, link, now);
+                self.raise_barrier(route, connection, now);
             }
             Err(error @ (RequestError::Busy { .. } | RequestError::Unavailable { .. })) => {
                 let delay_min = match &error {
@@ -238,7 +238,7 @@ impl ClientCore {
                     route.start_backoff(now, back_off, Duration::ZERO, random);
                 }
                 let route = pending.route;
-                self.request_routes(link, route, now);
+                self.request_routes(connection, route, now);
                 self.record_outcome(address, error.to_string());
                 self.requeue(key);
             }
@@ -291,14 +291,14 @@ impl ClientCore {
         }
     }
 
-    /// Raises the route's ordering barrier if its newest append is still pending on `link`, whose node is not the
+    /// Raises the route's ordering barrier if its newest append is still pending on `connection`, whose node is not the
     /// leader. Otherwise retried and new requests could overtake the appends that the node has yet to reject.
-    fn raise_barrier(&mut self, route: RouteKey, link: SlabKey, now: Monotonic) {
+    fn raise_barrier(&mut self, route: RouteKey, connection: SlabKey, now: Monotonic) {
         let route = self.routes.entry(route).or_default();
         let newest = route.newest_append.and_then(|key| self.requests.get(key));
         if newest.is_some_and(|pending| {
-            pending.location == RequestLocation::Queued(link)
-                || pending.location == RequestLocation::Sent(link)
+            pending.location == RequestLocation::Queued(connection)
+                || pending.location == RequestLocation::Sent(connection)
         }) {
             route.barrier_until = now.after(BARRIER_TIMEOUT);
         }
@@ -315,36 +315,41 @@ impl ClientCore {
         };
         route.barrier_until = Monotonic(0);
         if let Some(newest) = route.newest_append.and_then(|key| self.requests.get(key))
-            && let RequestLocation::Queued(link) | RequestLocation::Sent(link) = newest.location
-            && self.links.get(link).is_some_and(|link| !self.is_suspected(link.address))
+            && let RequestLocation::Queued(connection) | RequestLocation::Sent(connection) = newest.location
+            && self
+                .connections
+                .get(connection)
+                .is_some_and(|connection| !self.is_suspected(connection.address))
         {
-            self.raise_barrier(key, link, now);
+            self.raise_barrier(key, connection, now);
         }
     }
 
     /// Handles a connection that broke or could not be established. Its requests are rerouted, or end with an unknown
     /// outcome.
-    pub(super) fn on_link_lost(&mut self, io: &mut dyn Io, key: SlabKey, failure: LinkFailure) {
-        let Some(link) = self.links.get_mut(key).filter(|link| link.state != LinkState::Closed) else {
+    pub(super) fn on_connection_lost(&mut self, io: &mut dyn Io, key: SlabKey, failure: ConnectionFailure) {
+        let Some(connection) =
+            self.connections.get_mut(key).filter(|connection| connection.state != ConnectionState::Closed)
+        else {
             return;
         };
-        let (address, lane) = (link.address, link.lane);
-        let was_connecting = link.state == LinkState::Connecting;
-        let LinkFailure { status, reason } = failure;
-        let status = match link.state {
-            LinkState::Up => ConnectStatus::Pending,
-            _ if link.pipe.as_ref().is_some_and(Pipe::has_layer_failed) => ConnectStatus::Denied,
+        let (address, lane) = (connection.address, connection.lane);
+        let was_connecting = connection.state == ConnectionState::Connecting;
+        let ConnectionFailure { status, reason } = failure;
+        let status = match connection.state {
+            ConnectionState::Up => ConnectStatus::Pending,
+            _ if connection.pipe.as_ref().is_some_and(Pipe::has_layer_failed) => ConnectStatus::Denied,
             _ => status,
         };
-        link.state = LinkState::Closed;
-        link.queue.clear();
-        match &mut link.pipe {
+        connection.state = ConnectionState::Closed;
+        connection.queue.clear();
+        match &mut connection.pipe {
             Some(pipe) => pipe.close(io),
             None => {
-                self.links.remove(key);
+                self.connections.remove(key);
             }
         }
-        self.links_by_lane.remove(&(address, lane));
+        self.connections_by_lane.remove(&(address, lane));
         if was_connecting {
             self.abandon_connect(key, address);
         }
@@ -357,7 +362,7 @@ impl ClientCore {
             .requests
             .iter()
             .filter(
-                |(_, pending)| matches!(pending.location, RequestLocation::Queued(link) | RequestLocation::Sent(link) if link == key),
+                |(_, pending)| matches!(pending.location, RequestLocation::Queued(at) | RequestLocation::Sent(at) if at == key),
             )
             .map(|(request, _)| request)
             .collect();
@@ -388,9 +393,10 @@ impl ClientCore {
     fn fail_denied_requests(&mut self, address: AddressId) {
         let reason =
             format!("{}: {}", self.address_table[address], self.address_states[&address].last_outcome);
-        let all_deny = self.addresses.iter().all(|known_address| {
-            self.address_states.get(known_address).is_some_and(AddressState::denies_client)
-        }) && self.links.iter().all(|(_, link)| link.state != LinkState::Up);
+        let all_deny =
+            self.addresses.iter().all(|known_address| {
+                self.address_states.get(known_address).is_some_and(AddressState::denies_client)
+            }) && self.connections.iter().all(|(_, connection)| connection.state != ConnectionState::Up);
         for key in self.requests.keys() {
             match self.requests.get(key).filter(|pending| {
                 all_deny

@@ -3,7 +3,7 @@
 //!
 //! A *route* holds the address of a partition's leader, and a redirect corrects the route of one partition. After a few
 //! redirects, the client requests all routes from the shard that sent them. (A shard is one thread of a node, with its
-//! own address. The client's connection to it is a *link*.) No other request waits for that response.
+//! own address.) No other request waits for that response.
 //!
 //! A client that is never redirected also refreshes its routes periodically, because all nodes that it knows may be
 //! replaced over time.
@@ -61,34 +61,37 @@ impl ClientCore {
         RoutingStats { map_version, redirects: self.redirects }
     }
 
-    /// Counts a redirect from the shard at the other end of `link`, and requests its routes after several redirects.
-    pub(super) fn on_redirect(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
+    /// Counts a redirect from the shard at the other end of `connection`, and requests its routes after several
+    /// redirects.
+    pub(super) fn on_redirect(&mut self, connection: SlabKey, route: RouteKey, now: Monotonic) {
         self.redirects += 1;
-        let Some(address) = self.links.get(link).map(|link| link.address) else { return };
+        let Some(address) = self.connections.get(connection).map(|connection| connection.address) else {
+            return;
+        };
         let state = self.address_states.entry(address).or_default();
         state.redirects = state.redirects.saturating_add(1);
         if state.redirects >= REDIRECTS_BEFORE_REFRESH {
-            self.request_routes(link, route, now);
+            self.request_routes(connection, route, now);
         }
     }
 
-    /// Refreshes the routes, if a refresh is due, after the shard at the other end of `link` has responded to a
+    /// Refreshes the routes, if a refresh is due, after the shard at the other end of `connection` has responded to a
     /// request.
-    pub(super) fn refresh_routes_if_due(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
+    pub(super) fn refresh_routes_if_due(&mut self, connection: SlabKey, route: RouteKey, now: Monotonic) {
         if now >= *self.refresh_at.get_or_insert_with(|| now.after(REFRESH_INTERVAL)) {
-            self.request_routes(link, route, now);
+            self.request_routes(connection, route, now);
         }
     }
 
     /// Requests the cluster's nodes, and the routes of a range of partitions that includes the partition of `route`,
-    /// from the shard at the other end of `link`.
-    pub(super) fn request_routes(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
-        let Some(link) = self.links.get(link) else { return };
+    /// from the shard at the other end of `connection`.
+    pub(super) fn request_routes(&mut self, connection: SlabKey, route: RouteKey, now: Monotonic) {
+        let Some(connection) = self.connections.get(connection) else { return };
         let RouteKey::Leader(around) = route else { return };
         let (shard_route, lane, state) = (
-            RouteKey::Address(link.address),
-            link.lane,
-            self.address_states.entry(link.address).or_default(),
+            RouteKey::Address(connection.address),
+            connection.lane,
+            self.address_states.entry(connection.address).or_default(),
         );
         if now >= state.next_routes_request_at {
             (state.redirects, state.next_routes_request_at) = (0, now.after(ROUTES_REQUEST_INTERVAL_MIN));

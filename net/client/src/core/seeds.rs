@@ -8,7 +8,7 @@
 
 use super::ClientCore;
 use crate::Error;
-use crate::link::LinkState;
+use crate::connection::ConnectionState;
 use crate::route::AddressId;
 use tidelog_io::Io;
 use tidelog_protocol::frame::ServerHello;
@@ -89,9 +89,9 @@ impl ClientCore {
         let now = io.clock().now;
         let until = until.unwrap_or_else(|| {
             for seed in self.seed_addresses().to_vec() {
-                if self.link_states(seed).next().is_none() {
+                if self.connection_states(seed).next().is_none() {
                     let lane = 0;
-                    self.get_or_open_link(io, seed, lane, now);
+                    self.get_or_open_connection(io, seed, lane, now);
                 }
             }
             // The wait is derived from the earliest deadline of a request, or else from the default timeout.
@@ -100,8 +100,10 @@ impl ClientCore {
         });
         // A seed is awaited while a connection to it is being set up, unless it is suspected of being down.
         let is_awaited = |seed: &AddressId| {
-            let mut states = self.link_states(*seed).peekable();
-            states.peek().is_some() && states.all(|state| state != LinkState::Up) && !self.is_suspected(*seed)
+            let mut states = self.connection_states(*seed).peekable();
+            states.peek().is_some()
+                && states.all(|state| state != ConnectionState::Up)
+                && !self.is_suspected(*seed)
         };
         let keeps_waiting = now < until && self.seed_addresses().iter().any(is_awaited);
         match &mut self.seeds {
@@ -109,7 +111,7 @@ impl ClientCore {
             seeds => {
                 *seeds = SeedCheck::Agree;
                 // Let the next flush send the requests that were held back.
-                self.links.keys().into_iter().for_each(|key| self.mark_dirty(key));
+                self.connections.keys().into_iter().for_each(|key| self.mark_dirty(key));
             }
         }
     }
@@ -120,8 +122,8 @@ impl ClientCore {
     }
 
     /// Returns the states of the connections to an address. There is at most one connection for each lane number.
-    fn link_states(&self, address: AddressId) -> impl Iterator<Item = LinkState> {
-        let lanes = self.links_by_lane.range((address, 0)..=(address, u32::MAX));
-        lanes.filter_map(|(_, key)| Some(self.links.get(*key)?.state))
+    fn connection_states(&self, address: AddressId) -> impl Iterator<Item = ConnectionState> {
+        let lanes = self.connections_by_lane.range((address, 0)..=(address, u32::MAX));
+        lanes.filter_map(|(_, key)| Some(self.connections.get(*key)?.state))
     }
 }

@@ -6,11 +6,11 @@
 //! waits until the node responds, the request times out, the connection is closed, or another node responds as the
 //! leader.
 //!
-//! A *link* is a connection, and a node's *hello* is its first frame on it. A *route* holds the known leader and the
+//! A node's *hello* is its first frame on a connection. A *route* holds the known leader and the
 //! waiting requests of one destination.
 
 use super::{ClientCore, PendingRequest, RequestLocation};
-use crate::link::LinkState;
+use crate::connection::ConnectionState;
 use crate::route::AddressId;
 use crate::route::RouteKey;
 use core::time::Duration;
@@ -26,7 +26,7 @@ pub(super) const HELLO_TIMEOUT_MAX: Duration = Duration::from_millis(250);
 /// Lower bound of the silence that is tolerated after a node's hello.
 const SILENCE_MIN: Duration = Duration::from_millis(50);
 /// The maximum number of slow connections that a request remembers. Responses from further connections are ignored.
-const EARLIER_LINKS_MAX: usize = 8;
+const EARLIER_CONNECTIONS_MAX: usize = 8;
 
 impl ClientCore {
     pub(super) fn is_suspected(&self, address: AddressId) -> bool {
@@ -48,21 +48,21 @@ impl ClientCore {
     /// Returns the longest silence that is tolerated from a node with requests in flight. Such a node sends a keepalive
     /// every 0.4 s. The default of 0.6 s is a little less than the usual time to fail over from an unreachable leader.
     fn silence_max(&self) -> Duration {
-        self.options.link_timeout / 5
+        self.options.connection_timeout / 5
     }
 
     /// Starts timing the node's silence, after a request was queued for a connection or sent over it.
-    pub(super) fn start_suspicion_timer(&mut self, link: SlabKey, deadline: Monotonic, now: Monotonic) {
+    pub(super) fn start_suspicion_timer(&mut self, connection: SlabKey, deadline: Monotonic, now: Monotonic) {
         let (share, silence_max) = (self.timeout_share(deadline, now), self.silence_max());
         let hello_timeout = self.hello_timeout(deadline, now);
-        let Some(link) = self.links.get_mut(link) else { return };
-        let timeout = match link.state {
-            LinkState::Up => share.max(SILENCE_MIN).min(silence_max),
+        let Some(connection) = self.connections.get_mut(connection) else { return };
+        let timeout = match connection.state {
+            ConnectionState::Up => share.max(SILENCE_MIN).min(silence_max),
             _ => hello_timeout,
         };
-        if link.suspicion_timer.is_none_or(|(_, current_timeout)| timeout < current_timeout) {
-            let since = link.suspicion_timer.map_or(now, |(since, _)| since);
-            link.suspicion_timer = Some((since, timeout));
+        if connection.suspicion_timer.is_none_or(|(_, current_timeout)| timeout < current_timeout) {
+            let since = connection.suspicion_timer.map_or(now, |(since, _)| since);
+            connection.suspicion_timer = Some((since, timeout));
             let suspect_at = since.after(timeout);
             self.suspicion_check_at =
                 Some(self.suspicion_check_at.map_or(suspect_at, |check_at| check_at.min(suspect_at)));
@@ -76,23 +76,25 @@ impl ClientCore {
         }
         self.suspicion_check_at = None;
         let mut suspects = Vec::new();
-        for key in self.links.keys() {
-            let Some(link) = self.links.get_mut(key) else { continue };
-            let is_waiting = match link.state {
-                LinkState::Up => link.in_flight > 0,
-                LinkState::Closed => false,
-                LinkState::Idle | LinkState::Connecting | LinkState::AwaitingHello => !link.queue.is_empty(),
+        for key in self.connections.keys() {
+            let Some(connection) = self.connections.get_mut(key) else { continue };
+            let is_waiting = match connection.state {
+                ConnectionState::Up => connection.in_flight > 0,
+                ConnectionState::Closed => false,
+                ConnectionState::Idle | ConnectionState::Connecting | ConnectionState::AwaitingHello => {
+                    !connection.queue.is_empty()
+                }
             };
-            let Some((since, timeout)) = link.suspicion_timer.filter(|_| is_waiting) else {
-                link.suspicion_timer = None;
+            let Some((since, timeout)) = connection.suspicion_timer.filter(|_| is_waiting) else {
+                connection.suspicion_timer = None;
                 continue;
             };
-            let last_activity = link.pipe.as_ref().map_or(since, |pipe| pipe.last_received.max(since));
-            let since = if link.state == LinkState::Up { last_activity } else { since };
+            let last_activity = connection.pipe.as_ref().map_or(since, |pipe| pipe.last_received.max(since));
+            let since = if connection.state == ConnectionState::Up { last_activity } else { since };
             let suspect_at = since.after(timeout);
             if suspect_at <= now {
-                link.suspicion_timer = None;
-                suspects.push((link.address, link.state, now.since(since)));
+                connection.suspicion_timer = None;
+                suspects.push((connection.address, connection.state, now.since(since)));
             } else {
                 self.suspicion_check_at =
                     Some(self.suspicion_check_at.map_or(suspect_at, |check_at| check_at.min(suspect_at)));
@@ -130,24 +132,26 @@ impl ClientCore {
         let mut rerouted = Vec::new();
         for key in self.requests.keys() {
             let Some(pending) = self.requests.get(key) else { continue };
-            let (link, was_sent) = match pending.location {
-                RequestLocation::Queued(link) => (link, false),
-                RequestLocation::Sent(link) => (link, true),
+            let (connection, was_sent) = match pending.location {
+                RequestLocation::Queued(connection) => (connection, false),
+                RequestLocation::Sent(connection) => (connection, true),
                 RequestLocation::Waiting => continue,
             };
-            let Some(link) = self.links.get(link).filter(|link| self.is_suspected(link.address)) else {
+            let Some(connection) =
+                self.connections.get(connection).filter(|connection| self.is_suspected(connection.address))
+            else {
                 continue;
             };
             if matches!(pending.route, RouteKey::Leader(_)) && !(was_sent && pending.is_non_idempotent()) {
-                rerouted.push((key, link.address, pending.location));
+                rerouted.push((key, connection.address, pending.location));
             }
         }
         for (key, address, location) in rerouted {
             let Some(pending) = self.requests.get_mut(key) else { continue };
-            if let RequestLocation::Sent(link) = location {
+            if let RequestLocation::Sent(connection) = location {
                 pending.is_ambiguous |= pending.is_write();
-                if pending.earlier_links.len() < EARLIER_LINKS_MAX {
-                    pending.earlier_links.push(link);
+                if pending.earlier_connections.len() < EARLIER_CONNECTIONS_MAX {
+                    pending.earlier_connections.push(connection);
                 }
             }
             let route = self.routes.entry(pending.route).or_default();
@@ -160,8 +164,8 @@ impl ClientCore {
     /// Returns the non-idempotent appends that suspected nodes may have accepted, with the addresses of these nodes.
     fn stuck_appends(&self) -> impl Iterator<Item = (SlabKey, &PendingRequest, AddressId)> {
         self.requests.iter().filter_map(|(key, pending)| {
-            let RequestLocation::Sent(link) = pending.location else { return None };
-            let address = self.links.get(link)?.address;
+            let RequestLocation::Sent(connection) = pending.location else { return None };
+            let address = self.connections.get(connection)?.address;
             (pending.is_non_idempotent() && self.is_suspected(address)).then_some((key, pending, address))
         })
     }
@@ -224,7 +228,7 @@ impl ClientCore {
             location: RequestLocation::Waiting,
             timeout: self.options.timeout,
             sent_at: Monotonic(0),
-            earlier_links: Vec::new(),
+            earlier_connections: Vec::new(),
             is_internal: true,
             is_ambiguous: false,
             no_retry: false,
@@ -262,9 +266,9 @@ impl ClientCore {
     }
 
     /// Abandons a connect that is still in progress in the kernel.
-    pub(super) fn abandon_connect(&mut self, link: SlabKey, address: AddressId) {
+    pub(super) fn abandon_connect(&mut self, connection: SlabKey, address: AddressId) {
         let attempt =
-            self.pending_connects.iter().find(|(_, key)| **key == link).map(|(attempt, _)| *attempt);
+            self.pending_connects.iter().find(|(_, key)| **key == connection).map(|(attempt, _)| *attempt);
         if let Some(attempt) = attempt {
             self.pending_connects.remove(&attempt);
             self.abandoned_connects.insert(attempt, address);
@@ -291,16 +295,15 @@ impl ClientCore {
     /// Marks a node as suspected if a request timed out and the node has been silent since the request was sent.
     pub(super) fn suspect_after_timeout(&mut self, key: SlabKey, io: &dyn Io) {
         let Some(pending) = self.requests.get(key) else { return };
-        let RequestLocation::Sent(link) = pending.location else { return };
-        let silent_link = self
-            .links
-            .get(link)
-            .filter(|link| link.pipe.as_ref().is_some_and(|pipe| pipe.last_received <= pending.sent_at));
-        let Some(address) = silent_link.map(|link| link.address) else { return };
+        let RequestLocation::Sent(connection) = pending.location else { return };
+        let silent_connection = self.connections.get(connection).filter(|connection| {
+            connection.pipe.as_ref().is_some_and(|pipe| pipe.last_received <= pending.sent_at)
+        });
+        let Some(address) = silent_connection.map(|connection| connection.address) else { return };
         // The deadline may pass just after a retry was sent. The node's earlier rejection then remains the cause.
         let reason = match self.address_states.get(&address) {
             Some(state) if pending.rejected_by == Some(address) => state.last_outcome.clone(),
-            _ => LinkState::Up.describe_silence(io.clock().now.since(pending.sent_at)),
+            _ => ConnectionState::Up.describe_silence(io.clock().now.since(pending.sent_at)),
         };
         self.suspect(address, &reason);
     }

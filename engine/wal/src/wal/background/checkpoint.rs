@@ -15,7 +15,7 @@
 //! free than a full set of preallocated segments takes, and the disk is *full* once entries are rejected. A *WAL epoch*
 //! lasts from one open of the WAL to the next.
 
-use crate::batch::frozen::BatchLink;
+use crate::batch::frozen::BatchPointer;
 use crate::batch::layout::{RecordClass, RecordShape};
 use crate::format::{BATCHES_START, CheckpointEnd, ChunkLocation, Span};
 use crate::options::CHECKPOINT_SHARE;
@@ -148,13 +148,18 @@ impl Checkpoints {
         (end_batch(&self.newest), end_batch(&self.older))
     }
 
-    /// Records that the batch of `link`, in the segment `active`, carries the checkpoint `references`.
-    pub(crate) fn record_references(&mut self, references: (Lsn, Lsn), link: BatchLink, active: &Segment) {
-        if link.lsn == active.header.start() {
+    /// Records that the batch of `pointer`, in the segment `active`, carries the checkpoint `references`.
+    pub(crate) fn record_references(
+        &mut self,
+        references: (Lsn, Lsn),
+        pointer: BatchPointer,
+        active: &Segment,
+    ) {
+        if pointer.lsn == active.header.start() {
             self.segment_reference = references.0;
         }
         if self.last_references.0 != references {
-            self.last_references = (references, link.seq);
+            self.last_references = (references, pointer.seq);
         }
     }
 
@@ -295,7 +300,7 @@ impl Checkpoints {
         let content = Vec::with_capacity(expected_bytes + expected_bytes / 8);
         let mut encoder = CheckpointEncoder::new(
             content,
-            (captured_lsn, core.link),
+            (captured_lsn, core.pointer),
             self.newest,
             core.catalog_mark,
             &core.files,

@@ -61,7 +61,7 @@ impl TailCache {
     ) {
         self.memory_bytes += batch.memory_bytes;
         self.batches.push_back(CachedBatch {
-            lsn: batch.link.lsn,
+            lsn: batch.pointer.lsn,
             end: batch.end(),
             memory_bytes: batch.memory_bytes,
             buffers,

@@ -2,7 +2,7 @@
 //! the entries.
 //!
 //! Each scrub pass walks the WAL from the oldest segment up to the durable end. It verifies both copies of each
-//! segment's header, and each batch's header, link to the previous batch, records and footer (`verifier`). Only one
+//! segment's header, and each batch's header, pointer to the previous batch, records and footer (`verifier`). Only one
 //! read of at most [`CHUNK_BYTES`] is in flight at a time, and reads are limited to the configured rate. A read waits
 //! up to [`IDLE_WAIT_MAX`] for a moment when no batch is in flight, and then runs alongside the batches, so load slows
 //! down the scrubber rather than the WAL.
@@ -34,7 +34,7 @@ pub(crate) mod live_entries;
 mod records;
 pub(crate) mod verifier;
 
-use crate::batch::frozen::BatchLink;
+use crate::batch::frozen::BatchPointer;
 use crate::event::RecordRange;
 use crate::format::{BATCHES_START, BatchHeader, SegmentHeader};
 use crate::scan::record_walk::RecordWalk;
@@ -128,7 +128,7 @@ pub(crate) struct Scrubber {
     /// The WAL's durable end when the scrub pass began. The pass stops there.
     pass_end: Lsn,
     /// The end LSN, WAL epoch and last batch of the previous segment.
-    prev_segment: Option<(Lsn, u64, BatchLink)>,
+    prev_segment: Option<(Lsn, u64, BatchPointer)>,
     verifier: Option<Verifier>,
     /// The walk over the records of the file at `position`.
     records: Option<RecordWalk>,
@@ -277,9 +277,9 @@ impl Scrubber {
         self.corrupt_ranges.clear();
         self.entries_to_read.clear();
         if let Some(verifier) = self.verifier.take() {
-            // The link is unknown if the segment was reclaimed before the walk reached its end.
-            let link = if verifier.is_finished() { verifier.link() } else { None };
-            self.prev_segment = link.map(|link| (verifier.end(), verifier.epoch(), link));
+            // The pointer is unknown if the segment was reclaimed before the walk reached its end.
+            let pointer = if verifier.is_finished() { verifier.pointer() } else { None };
+            self.prev_segment = pointer.map(|pointer| (verifier.end(), verifier.epoch(), pointer));
             self.position = verifier.base().plus(1);
         }
     }
@@ -423,17 +423,17 @@ impl Scrubber {
                 self.queue_header_repair(base, copy, *header, page.clone());
             }
         }
-        // The link to the previous segment is checked only within a WAL epoch (the time from one opening of the WAL to
-        // the next). An epoch's first batch links to the previous epoch's last batch that is known durable, which need
-        // not be the last batch in the previous segment.
-        let link =
+        // The pointer to the previous segment is checked only within a WAL epoch (the time from one opening of the WAL
+        // to the next). An epoch's first batch points to the previous epoch's last batch that is known durable, which
+        // need not be the last batch in the previous segment.
+        let pointer =
             self.prev_segment.take().filter(|(end, epoch, _)| (*end, *epoch) == (base, expected.epoch));
-        let link = link.map(|(_, _, link)| link);
+        let pointer = pointer.map(|(_, _, pointer)| pointer);
         // The active segment has no successor, even if it is full, so it is verified up to where it ended when the
         // scrub pass began.
         let is_active = base == core.active.base();
         let segment_end = if is_active { SegmentEnd::At(self.pass_end) } else { SegmentEnd::Unknown };
-        self.verifier = Some(Verifier::new(expected, segment_end, link));
+        self.verifier = Some(Verifier::new(expected, segment_end, pointer));
         self.single_pages_remaining = 0;
         self.phase = if is_active { ScrubPhase::Batches } else { ScrubPhase::NextHeader };
     }

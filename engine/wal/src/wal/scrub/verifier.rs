@@ -1,15 +1,15 @@
 //! Verifies the batches of one segment from a stream of its bytes.
 //!
 //! The verifier consumes the segment's bytes in order, in chunks of whole pages, and reports the ranges that differ
-//! from what was written: a batch whose header, link to the previous batch, records or footer are corrupt, or a range
-//! in which no batch is found. It buffers only the current record, so a large batch needs no large buffer, and the work
-//! per call is bounded by the chunk.
+//! from what was written: a batch whose header, pointer to the previous batch, records or footer are corrupt, or a
+//! range in which no batch is found. It buffers only the current record, so a large batch needs no large buffer, and
+//! the work per call is bounded by the chunk.
 //!
 //! It does no I/O and, unlike the index, does not know which entries are live. The caller specifies where the segment's
 //! batches end ([`SegmentEnd`]). If that is unknown, the bytes after the last batch are reported like any other range,
 //! and the index then finds no entry in them.
 
-use crate::batch::frozen::BatchLink;
+use crate::batch::frozen::BatchPointer;
 use crate::error::BatchDefect;
 use crate::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader, Span};
 use crate::scan::scanner::{check_placement, footer_of};
@@ -22,7 +22,7 @@ const PAGE: u64 = PAGE_BYTES as u64;
 /// The end of a segment's batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum SegmentEnd {
-    /// After the batch at this LSN, to which the next segment's first batch links.
+    /// After the batch at this LSN, to which the next segment's first batch points.
     AfterBatch(Lsn),
     /// At this LSN.
     At(Lsn),
@@ -67,7 +67,7 @@ pub(crate) struct Verifier {
     /// The LSN up to which the segment may be read.
     read_limit: Lsn,
     /// The previous batch, if it is known.
-    prev_link: Option<BatchLink>,
+    prev_pointer: Option<BatchPointer>,
     current: Option<CurrentBatch>,
     /// A range without a valid batch, which is extended until the next valid batch tells what it contained.
     gap: Option<ScrubCorruption>,
@@ -81,14 +81,19 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Creates a verifier for `segment`. `link` identifies the batch before the segment's first batch, if it is known.
-    pub(crate) fn new(segment: SegmentHeader, batches_end: SegmentEnd, link: Option<BatchLink>) -> Verifier {
+    /// Creates a verifier for `segment`. `pointer` identifies the batch before the segment's first batch, if it is
+    /// known.
+    pub(crate) fn new(
+        segment: SegmentHeader,
+        batches_end: SegmentEnd,
+        pointer: Option<BatchPointer>,
+    ) -> Verifier {
         let start = segment.start();
         Verifier {
             segment,
             batches_end,
             read_limit: segment.end(),
-            prev_link: link,
+            prev_pointer: pointer,
             current: None,
             gap: None,
             buffer: Vec::new(),
@@ -122,8 +127,8 @@ impl Verifier {
     }
 
     /// The last batch seen.
-    pub(crate) const fn link(&self) -> Option<BatchLink> {
-        self.prev_link
+    pub(crate) const fn pointer(&self) -> Option<BatchPointer> {
+        self.prev_pointer
     }
 
     fn lsn(&self) -> Lsn {
@@ -156,8 +161,8 @@ impl Verifier {
         }
         match self.batches_end {
             SegmentEnd::At(end) => lsn >= end,
-            SegmentEnd::AfterBatch(last) => match self.prev_link {
-                Some(link) if self.gap.is_none() => link.lsn == last,
+            SegmentEnd::AfterBatch(last) => match self.prev_pointer {
+                Some(pointer) if self.gap.is_none() => pointer.lsn == last,
                 // The WAL moved on without writing a batch to this segment.
                 _ => last < self.segment.start() && lsn == self.segment.start(),
             },
@@ -228,10 +233,10 @@ impl Verifier {
             if self.unreadable_pages.contains(&lsn) { Err(BatchDefect::Unreadable) } else { decoded };
         match decoded {
             Ok(header) => {
-                let follows_previous = self.prev_link.is_none_or(|link| {
-                    header.prev == link.lsn
-                        && header.prev_crc == link.crc
-                        && header.batch_seq == link.seq.wrapping_add(1)
+                let follows_previous = self.prev_pointer.is_none_or(|pointer| {
+                    header.prev == pointer.lsn
+                        && header.prev_crc == pointer.crc
+                        && header.batch_seq == pointer.seq.wrapping_add(1)
                 });
                 let reason = (!follows_previous).then(|| "it does not follow the batch before it".to_owned());
                 let remaining_records = header.record_count;
@@ -260,8 +265,8 @@ impl Verifier {
                         });
                     }
                 }
-                // After a gap, the next batch's link cannot be checked.
-                self.prev_link = None;
+                // After a gap, the next batch's pointer cannot be checked.
+                self.prev_pointer = None;
                 self.buffer_offset += PAGE_BYTES;
             }
         }
@@ -351,7 +356,7 @@ impl Verifier {
                 is_suspect: false,
             });
         }
-        self.prev_link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
+        self.prev_pointer = Some(BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
         self.buffer_offset += total_bytes - header.footer_offset as usize;
         true
     }

@@ -67,7 +67,7 @@ fn appends_in_flight_to_paused_leader_do_not_block_failover() {
         assert_eq!(append_64(), [Some(Outcome::Unknown); 64]);
         assert_eq!(append_64(), [None; 64]);
         assert!(
-            s.now() - paused_at < options.link_timeout,
+            s.now() - paused_at < options.connection_timeout,
             "the client does not wait for the connection to time out"
         );
         s.resume(leader);
@@ -104,7 +104,7 @@ fn session_continues_at_next_leader() {
             }
             append_all(&client, &[3, 4, 5]);
             assert!(
-                s.now() - paused_at < options.link_timeout,
+                s.now() - paused_at < options.connection_timeout,
                 "the client does not wait for the connection to time out"
             );
             let read = s

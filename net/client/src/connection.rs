@@ -1,5 +1,5 @@
-//! A link is one of the client's connections to a node, with the requests that are queued for it. The client may have
-//! several links to an address, and a request's *lane* number selects one of them. Each connection begins with a
+//! One of the client's connections to a node, with the requests that are queued for it. The client may have
+//! several connections to an address, and a request's *lane* number selects one of them. Each connection begins with a
 //! *hello* frame from both sides.
 
 use crate::ClientOptions;
@@ -40,7 +40,7 @@ impl Lanes {
 
 /// The state of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum LinkState {
+pub(super) enum ConnectionState {
     /// The connection waits until fewer connects are in flight.
     Idle,
     /// The connect is in flight.
@@ -53,13 +53,13 @@ pub(super) enum LinkState {
     Closed,
 }
 
-impl LinkState {
+impl ConnectionState {
     /// Describes a node that has been silent for this long in this state, for error messages.
     pub(super) fn describe_silence(self, silence: Duration) -> String {
         let silence_ms = silence.as_millis();
         match self {
-            LinkState::Up => format!("no response for {silence_ms} ms"),
-            LinkState::AwaitingHello => format!("connected, but no handshake within {silence_ms} ms"),
+            ConnectionState::Up => format!("no response for {silence_ms} ms"),
+            ConnectionState::AwaitingHello => format!("connected, but no handshake within {silence_ms} ms"),
             _ => format!("connection not accepted within {silence_ms} ms"),
         }
     }
@@ -74,10 +74,10 @@ pub(super) struct Download {
 }
 
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct Connection {
     pub(super) address: AddressId,
     pub(super) lane: u32,
-    pub(super) state: LinkState,
+    pub(super) state: ConnectionState,
     /// The time from which the timeout for connecting or for the hello is measured.
     pub(super) state_since: Monotonic,
     /// The framed socket, once the connect has succeeded.
@@ -107,12 +107,12 @@ pub(super) struct Link {
     pub(super) round_trip: RoundTrip,
 }
 
-impl Link {
-    pub(super) fn new(address: AddressId, lane: u32, now: Monotonic) -> Link {
-        Link {
+impl Connection {
+    pub(super) fn new(address: AddressId, lane: u32, now: Monotonic) -> Connection {
+        Connection {
             address,
             lane,
-            state: LinkState::Idle,
+            state: ConnectionState::Idle,
             state_since: now,
             pipe: None,
             send_buffer: SendBuffer::new(),
@@ -131,7 +131,7 @@ impl Link {
 
     /// Whether a request or cancellation is queued and can be sent now.
     pub(super) fn is_ready(&self) -> bool {
-        self.state == LinkState::Up
+        self.state == ConnectionState::Up
             && (!self.queue.is_empty() && self.in_flight < self.in_flight_max || !self.cancelled.is_empty())
             && self.pipe.as_ref().is_some_and(|p| !p.is_sending() && !p.is_closing())
     }

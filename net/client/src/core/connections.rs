@@ -1,12 +1,12 @@
-//! The client's connections (*links*): I/O completions, received frames, the hello exchange, and timeouts.
+//! The client's connections: I/O completions, received frames, the hello exchange, and timeouts.
 //!
-//! A link's `Pipe` does its socket I/O. Each connection begins with a *hello* from both sides, in which the node
+//! A connection's `Pipe` does its socket I/O. Each connection begins with a *hello* from both sides, in which the node
 //! reports its ID, its cluster and the addresses of the other nodes. A *seed* is an address that the client was
 //! configured with. A node is *suspected* when it has been silent for too long, and requests then try other nodes.
 
-use super::{ClientCore, DEADLINE_SCAN_INTERVAL, LINK_CHECK_INTERVAL};
-use crate::connect_error::{ConnectStatus, LinkFailure};
-use crate::link::LinkState;
+use super::{CONNECTION_CHECK_INTERVAL, ClientCore, DEADLINE_SCAN_INTERVAL};
+use crate::connect_error::{ConnectStatus, ConnectionFailure};
+use crate::connection::ConnectionState;
 use crate::route::{AddressId, RouteKey};
 use bytes::Bytes;
 use core::time::Duration;
@@ -32,14 +32,21 @@ impl ClientCore {
             NetOp::Send => self.on_send_complete(io, key, completion),
             NetOp::Connect => self.on_connect_complete(io, key.0, completion.result),
             NetOp::Close => {
-                if let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) {
+                if let Some(pipe) =
+                    self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut())
+                {
                     pipe.complete_close();
                 }
             }
             NetOp::Accept | NetOp::Detached => {}
         }
-        if self.links.get(key).and_then(|link| link.pipe.as_ref()).is_some_and(Pipe::is_finished) {
-            self.links.remove(key);
+        if self
+            .connections
+            .get(key)
+            .and_then(|connection| connection.pipe.as_ref())
+            .is_some_and(Pipe::is_finished)
+        {
+            self.connections.remove(key);
         }
     }
 
@@ -47,10 +54,11 @@ impl ClientCore {
     fn on_connect_complete(&mut self, io: &mut dyn Io, attempt: u64, result: Result<Output, IoError>) {
         let key = self.pending_connects.remove(&attempt);
         self.on_abandoned_connect_done(attempt, result.is_ok());
-        let link =
-            key.and_then(|key| self.links.get_mut(key)).filter(|link| link.state == LinkState::Connecting);
-        match (result, link, key) {
-            (Ok(Output::Connected { conn, .. }), Some(link), Some(key)) => {
+        let connection = key
+            .and_then(|key| self.connections.get_mut(key))
+            .filter(|connection| connection.state == ConnectionState::Connecting);
+        match (result, connection, key) {
+            (Ok(Output::Connected { conn, .. }), Some(connection), Some(key)) => {
                 let (size_min, size_max) = RECV_BUFFER_BOUNDS;
                 let inbound = Inbound::new(io.buffers(), size_min, size_max);
                 let mut pipe = Pipe::new(conn, key, inbound, io.clock().now);
@@ -59,61 +67,68 @@ impl ClientCore {
                 frame::put_client_hello(&mut hello, &self.options.cluster);
                 pipe.send(io, [Bytes::from(hello)].into());
                 pipe.receive(io);
-                link.pipe = Some(pipe);
-                link.state = LinkState::AwaitingHello;
-                link.state_since = io.clock().now;
+                connection.pipe = Some(pipe);
+                connection.state = ConnectionState::AwaitingHello;
+                connection.state_since = io.clock().now;
             }
-            // The link was given up while the connect was in flight.
+            // The connection was given up while the connect was in flight.
             (Ok(Output::Connected { conn, .. }), _, _) => close_stray(io, conn),
-            (Err(error), Some(_), Some(key)) => self.on_link_lost(io, key, LinkFailure::from_connect(error)),
+            (Err(error), Some(_), Some(key)) => {
+                self.on_connection_lost(io, key, ConnectionFailure::from_connect(error))
+            }
             _ => {}
         }
         self.start_connects(io);
     }
 
     fn on_send_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
-        let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) else { return };
+        let Some(pipe) = self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut()) else {
+            return;
+        };
         match pipe.complete_send(io, completion) {
             Ok(_) => self.mark_dirty(key),
-            Err(error) => self.on_link_broken(io, key, &error.message),
+            Err(error) => self.on_connection_broken(io, key, &error.message),
         }
     }
 
     fn on_receive_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
-        let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) else { return };
+        let Some(pipe) = self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut()) else {
+            return;
+        };
         match pipe.complete_receive(io, completion) {
-            Ok(0) => self.on_link_broken(io, key, "connection closed"),
+            Ok(0) => self.on_connection_broken(io, key, "connection closed"),
             Ok(_) => {
-                if let Some((address, LinkState::Up)) =
-                    self.links.get(key).map(|link| (link.address, link.state))
+                if let Some((address, ConnectionState::Up)) =
+                    self.connections.get(key).map(|connection| (connection.address, connection.state))
                 {
                     self.clear_suspicion(address);
                 }
                 if let Err(error) = self.process_received(io, key) {
-                    self.on_link_lost(io, key, error);
+                    self.on_connection_lost(io, key, error);
                 }
             }
-            Err(error) => self.on_link_broken(io, key, &error.message),
+            Err(error) => self.on_connection_broken(io, key, &error.message),
         }
     }
 
     /// Handles a connection that the other side has closed or reset. A node explains why it rejects a client, so a
     /// close before its hello suggests another protocol. For example, a Kafka broker closes the connection.
-    fn on_link_broken(&mut self, io: &mut dyn Io, key: SlabKey, reason: &str) {
-        let is_unexplained = self.links.get(key).is_some_and(|link| {
-            link.state == LinkState::AwaitingHello && !link.pipe.as_ref().is_some_and(Pipe::has_layer_failed)
+    fn on_connection_broken(&mut self, io: &mut dyn Io, key: SlabKey, reason: &str) {
+        let is_unexplained = self.connections.get(key).is_some_and(|connection| {
+            connection.state == ConnectionState::AwaitingHello
+                && !connection.pipe.as_ref().is_some_and(Pipe::has_layer_failed)
         });
         let reason = if is_unexplained { "connection closed without a Tidelog handshake" } else { reason };
-        self.on_link_lost(io, key, LinkFailure::new(ConnectStatus::WrongProtocol, reason));
+        self.on_connection_lost(io, key, ConnectionFailure::new(ConnectStatus::WrongProtocol, reason));
     }
 
     /// Handles the complete frames of a connection, and then starts the next receive. Responses that precede an invalid
     /// frame are still processed.
-    fn process_received(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), LinkFailure> {
+    fn process_received(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), ConnectionFailure> {
         let mut responses = std::mem::take(&mut self.response_buffer);
         let outcome = self.decode_frames(key, io.clock().now, &mut responses);
         if outcome.is_ok()
-            && let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut())
+            && let Some(pipe) = self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut())
         {
             pipe.receive(io);
         }
@@ -131,19 +146,20 @@ impl ClientCore {
         key: SlabKey,
         now: Monotonic,
         responses: &mut Vec<DecodedResponse>,
-    ) -> Result<(), LinkFailure> {
+    ) -> Result<(), ConnectionFailure> {
         let to_failure = |error: WireError| match error {
-            WireError::Magic => {
-                LinkFailure::new(ConnectStatus::WrongProtocol, "the response is not in Tidelog's protocol")
-            }
+            WireError::Magic => ConnectionFailure::new(
+                ConnectStatus::WrongProtocol,
+                "the response is not in Tidelog's protocol",
+            ),
             WireError::OldNode | WireError::Version(_) => {
-                LinkFailure::new(ConnectStatus::WrongVersion, error.to_string())
+                ConnectionFailure::new(ConnectStatus::WrongVersion, error.to_string())
             }
-            _ => LinkFailure::new(ConnectStatus::WrongProtocol, error.to_string()),
+            _ => ConnectionFailure::new(ConnectStatus::WrongProtocol, error.to_string()),
         };
-        while let Some(link) = self.links.get_mut(key) {
-            let state = link.state;
-            let Some(inbound) = link.pipe.as_mut().map(|pipe| &mut pipe.inbound) else { break };
+        while let Some(connection) = self.connections.get_mut(key) {
+            let state = connection.state;
+            let Some(inbound) = connection.pipe.as_mut().map(|pipe| &mut pipe.inbound) else { break };
             let Some(header) = inbound.frame().map_err(to_failure)? else { break };
             match (state, header.kind) {
                 (_, FrameKind::Keepalive) => {}
@@ -155,19 +171,20 @@ impl ClientCore {
                         Some(RejectionCode::Protocol) => ConnectStatus::WrongProtocol,
                         _ => ConnectStatus::Unresponsive,
                     };
-                    return Err(LinkFailure::new(status, rejection.reason));
+                    return Err(ConnectionFailure::new(status, rejection.reason));
                 }
-                (LinkState::AwaitingHello, FrameKind::ServerHello) => {
+                (ConnectionState::AwaitingHello, FrameKind::ServerHello) => {
                     let hello = ServerHello::decode(&header, inbound.meta()).map_err(to_failure)?;
-                    link.round_trip.on_probe(now.since(link.state_since));
+                    connection.round_trip.on_probe(now.since(connection.state_since));
                     self.on_hello(key, &hello)?;
                 }
-                (LinkState::Up, kind) => {
+                (ConnectionState::Up, kind) => {
                     decode_frame_responses(kind, inbound, &header, responses).map_err(to_failure)?
                 }
                 (_, kind) => return Err(to_failure(WireError::Unexpected(kind))),
             }
-            if let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) {
+            if let Some(pipe) = self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut())
+            {
                 pipe.inbound.advance();
             }
         }
@@ -184,20 +201,20 @@ impl ClientCore {
 
     /// Checks the identity and the cluster of the node that sent `hello`, and makes the connection ready for requests.
     /// An error ends the connection.
-    fn on_hello(&mut self, key: SlabKey, hello: &ServerHello) -> Result<(), LinkFailure> {
-        if let Some(link) = self.links.get(key)
-            && let Some(identity) = link.pipe.as_ref().and_then(Pipe::peer_identity)
+    fn on_hello(&mut self, key: SlabKey, hello: &ServerHello) -> Result<(), ConnectionFailure> {
+        if let Some(connection) = self.connections.get(key)
+            && let Some(identity) = connection.pipe.as_ref().and_then(Pipe::peer_identity)
             && let expected_node =
-                self.address_states.get(&link.address).and_then(|state| state.expected_node)
+                self.address_states.get(&connection.address).and_then(|state| state.expected_node)
             && let Some(node) =
                 expected_node.into_iter().chain([hello.node]).find(|node| identity.node() != Some(*node))
         {
             let reason = format!("expected node {node}, but found the certificate of {}", identity.principal);
-            return Err(LinkFailure::new(ConnectStatus::WrongNode, reason));
+            return Err(ConnectionFailure::new(ConnectStatus::WrongNode, reason));
         }
         // Only seeds take part in the check that all seeds belong to one cluster. The exception is the first hello that
         // names a cluster, because a seed that is not bootstrapped yet may have pointed the client to that node.
-        let address = self.links.get(key).map(|link| link.address);
+        let address = self.connections.get(key).map(|connection| connection.address);
         if let Some(address) = address.filter(|node_address| {
             self.seeds.is_cluster_unknown() || self.seed_addresses().contains(node_address)
         }) {
@@ -207,26 +224,26 @@ impl ClientCore {
             && our_cluster != their_cluster
         {
             let reason = format!("node {} belongs to a different cluster than the other nodes", hello.node);
-            return Err(LinkFailure::new(ConnectStatus::WrongNode, reason));
+            return Err(ConnectionFailure::new(ConnectStatus::WrongNode, reason));
         }
         self.cluster_tag = self.cluster_tag.or(hello.cluster);
         self.cluster_name.clone_from(&hello.cluster_name);
         self.bootstrap_partitions = self
             .bootstrap_partitions
             .or(NonZeroU64::new(hello.partitions).filter(|_| hello.cluster.is_some()));
-        let Some(link) = self.links.get_mut(key) else { return Ok(()) };
-        link.state = LinkState::Up;
-        link.is_bootstrapped = hello.cluster.is_some();
+        let Some(connection) = self.connections.get_mut(key) else { return Ok(()) };
+        connection.state = ConnectionState::Up;
+        connection.is_bootstrapped = hello.cluster.is_some();
         // A node stops reading from a connection that is at its in-flight limit, so a long-poll connection reserves one
         // slot for its cancellations. Long polls use the lanes (connection numbers) from `connections_per_node` on.
-        let reserved_slots = u32::from(link.lane >= self.options.connections_per_node.max(1));
-        link.in_flight_max =
+        let reserved_slots = u32::from(connection.lane >= self.options.connections_per_node.max(1));
+        connection.in_flight_max =
             usize::try_from(hello.in_flight_max.saturating_sub(reserved_slots)).unwrap_or(usize::MAX).max(1);
         // A coalesced request, which carries several appends, is sent only when there is a free slot for each of them.
         // It is limited to an eighth of the slots, so that it does not have to wait for those that slow requests
         // occupy.
-        self.coalesced_appends_max = link.in_flight_max.div_ceil(8).min(COALESCED_APPENDS_MAX);
-        let address = link.address;
+        self.coalesced_appends_max = connection.in_flight_max.div_ceil(8).min(COALESCED_APPENDS_MAX);
+        let address = connection.address;
         self.address_states.entry(address).or_default().connect_status = ConnectStatus::Pending;
         // The reconnect backoff is reset only if the node has joined a cluster, and otherwise keeps growing.
         if hello.cluster.is_some() {
@@ -260,17 +277,19 @@ impl ClientCore {
     pub(super) fn retry_after_unbootstrapped_hello(
         &mut self,
         io: &mut dyn Io,
-        link_key: SlabKey,
+        connection_key: SlabKey,
         request: SlabKey,
     ) {
         const REASON: &str = "the cluster is not bootstrapped yet, or this node has not joined it";
-        let (Some(link), Some(pending)) = (self.links.get(link_key), self.requests.get(request)) else {
+        let (Some(connection), Some(pending)) =
+            (self.connections.get(connection_key), self.requests.get(request))
+        else {
             return;
         };
-        if link.in_flight == 0 {
-            return self.on_link_lost(io, link_key, unresponsive(REASON));
+        if connection.in_flight == 0 {
+            return self.on_connection_lost(io, connection_key, unresponsive(REASON));
         }
-        let (address, route) = (link.address, self.routes.entry(pending.route).or_default());
+        let (address, route) = (connection.address, self.routes.entry(pending.route).or_default());
         route.record_miss(address, &self.addresses);
         route.start_backoff(io.clock().now, self.options.back_off, Duration::ZERO, io.random());
         self.record_outcome(address, REASON);
@@ -293,11 +312,18 @@ impl ClientCore {
     /// Returns the time at which [`Self::tick`] must be called next, or `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Monotonic> {
         let dispatch_at = (!self.waiting_routes.is_empty()).then_some(self.dispatch_at);
-        let link_check_at = (!self.links.is_empty()).then(|| self.last_link_check.after(LINK_CHECK_INTERVAL));
-        [self.deadline_scan_at, dispatch_at, link_check_at, self.suspicion_check_at, self.seeds.deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        let connection_check_at = (!self.connections.is_empty())
+            .then(|| self.last_connection_check.after(CONNECTION_CHECK_INTERVAL));
+        [
+            self.deadline_scan_at,
+            dispatch_at,
+            connection_check_at,
+            self.suspicion_check_at,
+            self.seeds.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Handles all timers that are due.
@@ -320,8 +346,8 @@ impl ClientCore {
             let earliest_deadline = self.requests.iter().map(|(_, pending)| pending.deadline).min();
             self.deadline_scan_at = earliest_deadline.map(|at| at.max(now.after(DEADLINE_SCAN_INTERVAL)));
         }
-        if now >= self.last_link_check.after(LINK_CHECK_INTERVAL) {
-            self.check_links(io, now);
+        if now >= self.last_connection_check.after(CONNECTION_CHECK_INTERVAL) {
+            self.check_connection_timeouts(io, now);
         }
         self.compare_seeds(io);
         self.detect_silent_nodes(now);
@@ -329,31 +355,37 @@ impl ClientCore {
     }
 
     /// Closes the connections that have timed out, and sends keepalives on idle ones.
-    fn check_links(&mut self, io: &mut dyn Io, now: Monotonic) {
+    fn check_connection_timeouts(&mut self, io: &mut dyn Io, now: Monotonic) {
         // A check that is this late means that the process was suspended, so the silence is not the nodes' fault.
-        let was_suspended = now.since(self.last_link_check) > LINK_CHECK_INTERVAL * 4;
-        self.last_link_check = now;
-        for key in self.links.keys() {
-            let Some(link) = self.links.get_mut(key) else { continue };
+        let was_suspended = now.since(self.last_connection_check) > CONNECTION_CHECK_INTERVAL * 4;
+        self.last_connection_check = now;
+        for key in self.connections.keys() {
+            let Some(connection) = self.connections.get_mut(key) else { continue };
             if was_suspended {
-                link.state_since = now;
-                link.pipe.iter_mut().for_each(|pipe| pipe.reset_timeouts(now));
+                connection.state_since = now;
+                connection.pipe.iter_mut().for_each(|pipe| pipe.reset_timeouts(now));
             }
-            let (in_flight, elapsed) = (link.in_flight, now.since(link.state_since));
-            let silence_of = |pipe: &Pipe| now.since(pipe.last_received.max(link.in_flight_since));
-            let silence = link.pipe.as_ref().map_or(Duration::ZERO, silence_of);
-            let timeout = self.options.link_timeout;
-            match link.state {
-                state @ (LinkState::Idle | LinkState::Connecting | LinkState::AwaitingHello)
+            let (in_flight, elapsed) = (connection.in_flight, now.since(connection.state_since));
+            let silence_of = |pipe: &Pipe| now.since(pipe.last_received.max(connection.in_flight_since));
+            let silence = connection.pipe.as_ref().map_or(Duration::ZERO, silence_of);
+            let timeout = self.options.connection_timeout;
+            match connection.state {
+                state @ (ConnectionState::Idle
+                | ConnectionState::Connecting
+                | ConnectionState::AwaitingHello)
                     if elapsed >= timeout =>
                 {
-                    self.on_link_lost(io, key, unresponsive(state.describe_silence(elapsed)));
+                    self.on_connection_lost(io, key, unresponsive(state.describe_silence(elapsed)));
                 }
-                LinkState::Up if in_flight > 0 && silence >= timeout => {
-                    self.on_link_lost(io, key, unresponsive(LinkState::Up.describe_silence(silence)));
+                ConnectionState::Up if in_flight > 0 && silence >= timeout => {
+                    self.on_connection_lost(
+                        io,
+                        key,
+                        unresponsive(ConnectionState::Up.describe_silence(silence)),
+                    );
                 }
-                LinkState::Up => {
-                    if let Some(pipe) = &mut link.pipe
+                ConnectionState::Up => {
+                    if let Some(pipe) = &mut connection.pipe
                         && !pipe.is_sending()
                         && now.since(pipe.last_sent) >= self.options.keepalive
                     {
@@ -368,8 +400,8 @@ impl ClientCore {
     }
 }
 
-fn unresponsive(reason: impl Into<String>) -> LinkFailure {
-    LinkFailure::new(ConnectStatus::Unresponsive, reason)
+fn unresponsive(reason: impl Into<String>) -> ConnectionFailure {
+    ConnectionFailure::new(ConnectStatus::Unresponsive, reason)
 }
 
 /// Appends the responses in the current frame to `out`.
