@@ -34,7 +34,7 @@ pub struct StoredRecord<'a> {
     pub offset: Offset,
     /// The replicated time at which the record was appended.
     pub appended_at: ReplicatedMs,
-    /// For a tombstone that has been carried, the time of the first round that carried it.
+    /// For a tombstone that has been carried, the time of the first cycle that carried it.
     pub carried_since: Option<ReplicatedMs>,
     /// Whether the record was appended through Tidelog's native protocol. It then has neither a key nor headers.
     pub is_native: bool,
@@ -239,10 +239,10 @@ fn compress(_: &[u8]) -> Option<(u16, Vec<u8>)> {
     None
 }
 
-/// Builds the carried entries of one round, which cover all offsets from its start on.
+/// Builds the carried entries of one cycle, which cover all offsets from its start on.
 #[derive(Debug)]
 pub struct SetBuilder {
-    round: u64,
+    cycle: u64,
     /// The offsets from the end of the last finished entry up to the last record that was added.
     open_offsets: Offsets,
     open_entry: OpenEntry,
@@ -252,10 +252,10 @@ pub struct SetBuilder {
 }
 
 impl SetBuilder {
-    /// Begins the entries of the round with this number.
-    pub fn new(round: u64, start: Offset) -> SetBuilder {
+    /// Begins the entries of the cycle with this number.
+    pub fn new(cycle: u64, start: Offset) -> SetBuilder {
         SetBuilder {
-            round,
+            cycle,
             open_offsets: Offsets::new(start, 0),
             open_entry: OpenEntry::default(),
             newest: ReplicatedMs(0),
@@ -273,7 +273,7 @@ impl SetBuilder {
         if offset < self.open_offsets.end {
             return Err(Malformed);
         }
-        // A large record gets an entry that covers only its own offset, so that its size is the same in every round.
+        // A large record gets an entry that covers only its own offset, so that its size is the same in every cycle.
         let is_large = bytes > ENTRY_BYTES;
         if is_large || offset.0 - self.open_offsets.start.0 >= Carried::OFFSETS_MAX {
             self.finish_at(offset)?;
@@ -314,7 +314,7 @@ impl SetBuilder {
         }
         let offsets = Offsets { start: self.open_offsets.start, end };
         let carried =
-            Carried { offsets, round: self.round, newest: self.newest, batch_bytes: batch_bytes as u32 };
+            Carried { offsets, cycle: self.cycle, newest: self.newest, batch_bytes: batch_bytes as u32 };
         let header = RecordHeader::of_control(Control::Carried(carried), Offset::ZERO);
         self.finished.push(header.with_payload(payload).into());
         self.open_offsets = Offsets::new(end, 0);

@@ -74,7 +74,7 @@ pub enum Operation {
         /// key.
         session: SessionId,
     },
-    /// Ends a round of compaction, whose entries have been [imported](crate::Write::Import). The response is
+    /// Ends a compaction cycle, whose entries have been [imported](crate::Write::Import). The response is
     /// [`Bounds`].
     #[doc(hidden)]
     Compact(Compaction),

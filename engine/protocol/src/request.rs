@@ -214,7 +214,7 @@ pub enum Write {
     },
     /// Append entries from a backup to a partition that is being restored, skipping entries that it already has. The
     /// response is [`crate::Bounds`]. After a rejection, the partition may still contain a prefix of the entries.
-    /// A round of compaction appends its carried entries in the same way, to a partition in any state.
+    /// A compaction cycle appends its carried entries in the same way, to a partition in any state.
     Import {
         /// The partition.
         partition: PartitionId,

@@ -1,6 +1,6 @@
 //! The entries with which a log is compacted by key. `docs/internals/design/compaction.md` explains the design.
 //!
-//! A *round* of compaction appends copies of the records that survive it, in *carried entries*. A log start then makes
+//! A *compaction cycle* appends copies of the records that survive it, in *carried entries*. A log start then makes
 //! these entries the log's *carried set*, which replaces all records below its end.
 
 use crate::record::Extension;
@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 pub struct Carried {
     /// The offsets that the entry covers. Its payload has the surviving records among them.
     pub offsets: Offsets,
-    /// The random number of the round that wrote the entry.
-    pub round: u64,
-    /// No record in this entry, or in an earlier entry of the round, was appended after this time. In the last entry of
-    /// a round, that also holds for the records that were dropped.
+    /// The random number of the cycle that wrote the entry.
+    pub cycle: u64,
+    /// No record in this entry, or in an earlier entry of the cycle, was appended after this time. In the last entry of
+    /// a cycle, that also holds for the records that were dropped.
     pub newest: ReplicatedMs,
     /// The length of the Kafka batch with which the payload begins, or 0 if the payload is a single native record.
     pub batch_bytes: u32,
@@ -27,17 +27,17 @@ impl Carried {
     pub const OFFSETS_MAX: u64 = 1 << 30;
 
     pub(crate) fn extension(self) -> Extension {
-        let Carried { offsets, round, newest, batch_bytes } = self;
-        Extension([offsets.start.0, offsets.end.0, round, newest.0, batch_bytes.into(), 0, 0])
+        let Carried { offsets, cycle, newest, batch_bytes } = self;
+        Extension([offsets.start.0, offsets.end.0, cycle, newest.0, batch_bytes.into(), 0, 0])
     }
 
     /// The inverse of `extension`. Returns `None` if the words are invalid.
     pub(crate) fn decode(extension: &Extension) -> Option<Carried> {
-        let [start, end, round, newest, batch_bytes, 0, 0] = extension.0 else { return None };
+        let [start, end, cycle, newest, batch_bytes, 0, 0] = extension.0 else { return None };
         let (offsets, batch_bytes) =
             (Offsets { start: Offset(start), end: Offset(end) }, batch_bytes.try_into().ok()?);
         let offsets_max = if batch_bytes == 0 { 1 } else { Carried::OFFSETS_MAX };
-        let carried = Carried { offsets, round, newest: ReplicatedMs(newest), batch_bytes };
+        let carried = Carried { offsets, cycle, newest: ReplicatedMs(newest), batch_bytes };
         (1..=offsets_max).contains(&offsets.len()).then_some(carried)
     }
 }
@@ -75,18 +75,18 @@ impl CarriedSet {
     }
 }
 
-/// The request that ends a round, and makes its carried entries the log's set.
+/// The request that ends a cycle, and makes its carried entries the log's set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Compaction {
-    /// The number in the round's carried entries.
-    pub round: u64,
+    /// The number in the cycle's carried entries.
+    pub cycle: u64,
     /// The start offset of a log that is being restored. Any other log keeps its start offset.
     pub start: Offset,
     /// The end of the new set.
     pub end: OffsetAndEpoch,
-    /// The [last entry](CarriedSet::last) of the set that the round has read, or 0 if there was none.
+    /// The [last entry](CarriedSet::last) of the set that the cycle has read, or 0 if there was none.
     pub replaces: Index,
-    /// The version of the log's settings that the round has followed. A log that is being restored ignores it.
+    /// The version of the log's settings that the cycle has followed. A log that is being restored ignores it.
     pub settings_version: u64,
     /// See [`CarriedSet::oldest_tombstone`].
     pub oldest_tombstone: ReplicatedMs,

@@ -1,7 +1,7 @@
 //! Copies the *carried set* of a compacted partition: the entries that hold the surviving records up to some offset.
 //!
-//! Each *round* of compaction replaces the whole set, so its files form no chain with those of other rounds. A backup
-//! reuses the files of the same round that the destination has, and lists all files of the set in its manifest.
+//! Each *compaction cycle* replaces the whole set, so its files form no chain with those of other cycles. A backup
+//! reuses the files of the same cycle that the destination has, and lists all files of the set in its manifest.
 
 use crate::Result;
 use crate::file::{BackupFile, Fingerprint, SetFile};
@@ -17,13 +17,13 @@ pub(crate) struct SetCopy {
     set: CarriedSet,
     /// The partition's start offset.
     start: Offset,
-    round: u64,
+    cycle: u64,
     fingerprint: Fingerprint,
-    /// The files of this round that the destination has.
+    /// The files of this cycle that the destination has.
     stored_files: Vec<SetFile>,
 }
 
-/// Reads the entry of `set` that covers `offset`. Fails if another round has replaced the set.
+/// Reads the entry of `set` that covers `offset`. Fails if another cycle has replaced the set.
 async fn read_entry(
     remote: &RemotePartition,
     set: CarriedSet,
@@ -55,11 +55,11 @@ impl SetCopy {
         if set.end > bounds.end {
             return Err(remote.compacted_error(set.end));
         }
-        let (Carried { round, .. }, _) = read_entry(remote, set, start).await?;
-        let fingerprint = Fingerprint::from_round(round, &uploader.public_keys());
+        let (Carried { cycle, .. }, _) = read_entry(remote, set, start).await?;
+        let fingerprint = Fingerprint::from_cycle(cycle, &uploader.public_keys());
         let stored_files =
             files.iter().filter_map(SetFile::parse).filter(|file| file.fingerprint == fingerprint).collect();
-        Ok(Some(SetCopy { set, start, round, fingerprint, stored_files }))
+        Ok(Some(SetCopy { set, start, cycle, fingerprint, stored_files }))
     }
 
     pub(crate) fn start(&self) -> Offset {
@@ -104,7 +104,7 @@ impl SetCopy {
         }
         Ok(SavedSet {
             start: self.start,
-            round: self.round,
+            cycle: self.cycle,
             oldest_tombstone: self.set.oldest_tombstone,
             files,
         })
@@ -121,7 +121,7 @@ impl SetCopy {
         let (mut content, mut offsets) = (Vec::new(), Offsets::new(from, 0));
         let newest = loop {
             let (carried, entry) = read_entry(remote, self.set, offsets.end).await?;
-            if carried.round != self.round {
+            if carried.cycle != self.cycle {
                 return Err(remote.compacted_error(self.set.end));
             }
             uploader.throttle(entry.bytes.len()).await;

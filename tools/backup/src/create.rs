@@ -361,7 +361,7 @@ impl BackupAttempt<'_> {
             // has reserved for emergencies, and the hold would block the trims that free space.
             let may_hold =
                 !self.options.stale && !members.iter().any(|node| nodes_with_full_disk.contains(node));
-            // A round of compaction must not replace the records while they are compared with the destination.
+            // A compaction cycle must not replace the records while they are compared with the destination.
             if may_hold
                 && map.entry(remote.id).and_then(|it| map.log(it.log)).is_some_and(LogInfo::is_compacted)
             {

@@ -92,9 +92,9 @@ impl Fingerprint {
         Fingerprint::hash(fields.as_flattened(), recipients)
     }
 
-    /// Computes the fingerprint that the files of one round of compaction share.
-    pub(crate) fn from_round(round: u64, recipients: &[String]) -> Fingerprint {
-        Fingerprint::hash(&round.to_le_bytes(), recipients)
+    /// Computes the fingerprint that the files of one compaction cycle share.
+    pub(crate) fn from_cycle(cycle: u64, recipients: &[String]) -> Fingerprint {
+        Fingerprint::hash(&cycle.to_le_bytes(), recipients)
     }
 
     fn hash(bytes: &[u8], recipients: &[String]) -> Fingerprint {
@@ -104,14 +104,14 @@ impl Fingerprint {
     }
 }
 
-/// A backup file that contains consecutive carried entries, with records that survived one round of compaction.
+/// A backup file that contains consecutive carried entries, with records that survived one compaction cycle.
 #[derive(Clone, Debug)]
 pub(crate) struct SetFile {
     /// The offsets that the entries cover.
     pub(crate) offsets: Offsets,
     /// See [`tidelog_types::Carried::newest`], for the last entry.
     pub(crate) newest: ReplicatedMs,
-    /// The fingerprint of the round.
+    /// The fingerprint of the cycle.
     pub(crate) fingerprint: Fingerprint,
     pub(crate) file: BackupFile,
 }
@@ -141,7 +141,7 @@ impl SetFile {
             return false;
         };
         entries
-            .is_sorted_by(|entry, next| entry.round == next.round && entry.offsets.end == next.offsets.start)
+            .is_sorted_by(|entry, next| entry.cycle == next.cycle && entry.offsets.end == next.offsets.start)
             && entries.first().is_some_and(|first| first.offsets.start == self.offsets.start)
             && entries
                 .last()

@@ -125,13 +125,13 @@ pub(crate) struct SavedPartition {
     pub(crate) lost: bool,
 }
 
-/// The carried set of a compacted log: the entries with the records that have survived its last round of compaction.
+/// The carried set of a compacted log: the entries with the records that have survived its last compaction cycle.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedSet {
     /// The partition's start offset.
     pub(crate) start: Offset,
-    /// The number of the round.
-    pub(crate) round: u64,
+    /// The number of the cycle.
+    pub(crate) cycle: u64,
     /// See [`tidelog_types::CarriedSet::oldest_tombstone`].
     pub(crate) oldest_tombstone: ReplicatedMs,
     /// The files, in order. Two of them may share entries.

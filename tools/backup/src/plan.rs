@@ -696,7 +696,7 @@ impl PartitionPlan {
     /// Returns the request that makes the imported carried entries the partition's set, if there are any.
     pub(crate) fn compaction(&self) -> Option<Compaction> {
         self.saved.carried.as_ref().map(|set| Compaction {
-            round: set.round,
+            cycle: set.cycle,
             start: set.start,
             end: self.saved.bounds.start.into(),
             oldest_tombstone: set.oldest_tombstone,

@@ -252,7 +252,7 @@ impl OldSet {
     fn convert(self) -> SavedSet {
         SavedSet {
             start: Offset(self.start),
-            round: self.round,
+            cycle: self.round,
             oldest_tombstone: ReplicatedMs(self.oldest_tombstone),
             files: self.files.into_iter().map(BackupFile).collect(),
         }

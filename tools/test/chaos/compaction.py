@@ -12,7 +12,7 @@ from tidelog import crc, now
 TOPIC, VALUE_BYTES, STEPS = 'accounts', 600, 15
 # Kafka never compacts its newest segment, so the segments are as small as it allows. The dirty ratio keeps its default.
 TOPIC_SETTINGS = {'cleanup.policy': 'compact', 'segment.bytes': str(MIB), 'delete.retention.ms': '60000'}
-# At this rate, a round takes several seconds, so that a fault can hit it.
+# At this rate, a cycle takes several seconds, so that a fault can hit it.
 SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB'}
 HOOKS = {'kafka.compaction_rate': '16MiB'}
 # Twice the WAL's budget, and four segments that are being written or are spare. A million updates have three times as much.
@@ -27,7 +27,7 @@ def value_of(number):
 class Updates:
     """Generates the updates, and checks a consumer's records against the acknowledged ones.
 
-    A tenth of the keys is deleted at random steps, and another tenth is no longer updated, so it must be carried through many rounds."""
+    A tenth of the keys is deleted at random steps, and another tenth is no longer updated, so it must be carried through many cycles."""
 
     def __init__(self, rig, keys):
         self.rig, self.sent, self.acked, self.newest = rig, 0, {}, {}
@@ -80,18 +80,18 @@ async def leader_status(rig):
     return max(((rig.nodes[id], it) for id, it in replicas), key=lambda pair: pair[1]['generation'], default=None)
 
 
-async def fault_during_round(rig):
-    """Waits until a round appends its first entry, and injects a fault. The producer must be idle. Counts the fault if it has hit a round."""
-    (leader, previous), deadline, is_in_round = await until('a leader', lambda: leader_status(rig)), now() + 30, False
-    while not is_in_round and now() < deadline:
+async def fault_during_cycle(rig):
+    """Waits until a cycle appends its first entry, and injects a fault. The producer must be idle. Counts the fault if it has hit a cycle."""
+    (leader, previous), deadline, is_in_cycle = await until('a leader', lambda: leader_status(rig)), now() + 30, False
+    while not is_in_cycle and now() < deadline:
         leader, current = await until('a leader', lambda: leader_status(rig))
-        # Only a round appends entries now, and its last entry moves the log start.
-        is_in_round = current['high_water'] > previous['high_water'] and all(current[it] == previous[it] for it in ('generation', 'log_start'))
+        # Only a cycle appends entries now, and its last entry moves the log start.
+        is_in_cycle = current['high_water'] > previous['high_water'] and all(current[it] == previous[it] for it in ('generation', 'log_start'))
         previous = current
-        await asyncio.sleep(0 if is_in_round else 0.05)
+        await asyncio.sleep(0 if is_in_cycle else 0.05)
     kind = rig.least_frequent(FAULTS)
-    rig.counts[kind if is_in_round else 'fault between rounds'] += 1
-    info(kind, 'during a round' if is_in_round else 'between rounds')
+    rig.counts[kind if is_in_cycle else 'fault between cycles'] += 1
+    info(kind, 'during a cycle' if is_in_cycle else 'between cycles')
     if 'replacement' in kind:
         await rig.replace(leader)
     else:
@@ -140,7 +140,7 @@ async def check_replicas(rig, client, updates):
         await run_checked(*rig.commands.line('partition', 'transfer-leader', '--all', to=node.id), retry_seconds=60)
 
         async def are_equal():
-            """A round may end between the two reads."""
+            """A cycle may end between the two reads."""
             updates.check(records := await client.read(TOPIC))
             native = await run_json(rig, 'read', TOPIC, partition=0, node=node.id, timeout='60s')
             return [line['offset'] for line in native if 'payload' in line] == [record[0] for record in records]
@@ -149,7 +149,7 @@ async def check_replicas(rig, client, updates):
 
 
 async def compaction(rig, system: System = 'tidelog', updates=1_000_000, keys=10_000):
-    """A compacted topic gets a million updates to 10,000 keys, while kills, power cuts and replacements hit its rounds. Then it is backed up and restored.
+    """A compacted topic gets a million updates to 10,000 keys, while kills, power cuts and replacements hit its cycles. Then it is backed up and restored.
 
     A new consumer must always get each key's newest value at its original offset, and no deleted key. In the end, the log must hold less than
     three times the live bytes, and the disk space must come back. Apache Kafka is only killed. Needs root."""
@@ -168,7 +168,7 @@ async def compaction(rig, system: System = 'tidelog', updates=1_000_000, keys=10
     for step in range(STEPS):
         await client.produce(TOPIC, updates.next_step(per_step, retires=step < STEPS // 2), updates.on_ack)
         if not control:
-            await fault_during_round(rig)
+            await fault_during_cycle(rig)
         elif step % 5 == 2:
             await control.restart()
         updates.check(await client.read(TOPIC))
@@ -177,7 +177,7 @@ async def compaction(rig, system: System = 'tidelog', updates=1_000_000, keys=10
     await check_compacted(rig, client, updates)
     if control:
         return
-    require(all(rig.counts[kind] for kind in FAULTS), 'a kind of fault has never hit a round, so the run proves too little')
+    require(all(rig.counts[kind] for kind in FAULTS), 'a kind of fault has never hit a cycle, so the run proves too little')
     await check_replicas(rig, client, updates)
 
     await run_json(rig, 'backup', 'create', to=(backups := f'{rig.root}/backups'))
@@ -225,7 +225,7 @@ async def streams_restore(rig, system: System = 'tidelog', words=1000, waves=12)
     require((await client.topic_settings(changelog))['cleanup.policy'] == 'compact', 'the changelog is not a compacted topic')
     await client.alter(changelog, {'segment.ms': '1000', 'min.cleanable.dirty.ratio': '0.01'})
     for _ in range(waves):
-        # The last word is never sent again, so its only record must survive every round.
+        # The last word is never sent again, so its only record must survive every cycle.
         await count(rig.random.sample(names[:-1], words // 2))
         await asyncio.sleep(1)
 

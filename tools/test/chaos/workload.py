@@ -111,7 +111,7 @@ class CompactedTopic:
     the newest value of every key at any end of the log. The number of keys is bounded, so the topic's size must level off."""
 
     NAME, SETTINGS = 'accounts', {'cleanup.policy': 'compact', 'delete.retention.ms': '60000'}
-    # The first keys are written only once, so every round must carry them. Rare keys stay deleted until their tombstones have expired.
+    # The first keys are written only once, so every cycle must carry them. Rare keys stay deleted until their tombstones have expired.
     CONSTANT_KEYS, RARE_KEYS, FREQUENT_KEYS = 20, 200, 50
 
     def __init__(self, rig):

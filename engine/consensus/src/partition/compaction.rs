@@ -1,7 +1,7 @@
 //! The admission rules for compaction by key, which `docs/internals/design/compaction.md` explains.
 //!
-//! A *round* appends copies of the surviving records as *carried entries*, and then asks for the log start that makes
-//! them the log's *carried set*. These rules ensure that a set is complete, and that it replaces what its round has
+//! A *cycle* appends copies of the surviving records as *carried entries*, and then asks for the log start that makes
+//! them the log's *carried set*. These rules ensure that a set is complete, and that it replaces what its cycle has
 //! read. They know nothing of keys, so the caller alone decides which records survive.
 
 use super::log::Log;
@@ -19,23 +19,23 @@ fn require(condition: bool, reason: &'static str) -> Result<(), Rejection> {
 
 impl CompactionRules<'_> {
     /// Returns the content of a carried entry, or `None` if the log already has the entry. An entry continues the last
-    /// carried entry of the log, or else begins a new round, after which an unfinished earlier round can no longer
+    /// carried entry of the log, or else begins a new cycle, after which an unfinished earlier cycle can no longer
     /// succeed.
     pub(super) fn check_carried(self, carried: Carried) -> Result<Option<Control>, Rejection> {
         let end = AdmissionRules(self.0).end();
         if carried.offsets.end > end {
             return Err(Rejection::BeyondEnd { end });
         }
-        if let Some(last) = self.0.carried().last().filter(|last| last.round == carried.round) {
+        if let Some(last) = self.0.carried().last().filter(|last| last.cycle == carried.cycle) {
             if carried.offsets.end <= last.offsets.end {
                 return Ok(None);
             }
-            require(carried.offsets.start == last.offsets.end, "an entry does not continue its round")?;
+            require(carried.offsets.start == last.offsets.end, "an entry does not continue its cycle")?;
         }
         Ok(Some(Control::Carried(carried)))
     }
 
-    /// Returns the log start that ends a round, or `None` if the round has already ended. `hint` is the caller's guess
+    /// Returns the log start that ends a cycle, or `None` if the cycle has already ended. `hint` is the caller's guess
     /// at an entry at or before the one that holds the first record after the set.
     pub(super) fn check_compaction(
         self,
@@ -43,16 +43,16 @@ impl CompactionRules<'_> {
         hint: Index,
         now: ReplicatedMs,
     ) -> Result<Option<Control>, Rejection> {
-        const INCOMPLETE: Rejection = Rejection::Compaction("the log does not have all entries of the round");
+        const INCOMPLETE: Rejection = Rejection::Compaction("the log does not have all entries of the cycle");
         let (log, rules, state) = (self.0, AdmissionRules(self.0), self.0.newest_state());
-        let last = log.carried().last().filter(|last| last.round == request.round).ok_or(INCOMPLETE)?;
+        let last = log.carried().last().filter(|last| last.cycle == request.cycle).ok_or(INCOMPLETE)?;
         if state.carried().is_some_and(|set| set.last == last.index) {
             return Ok(None);
         }
         let end = rules.check_position(request.end)?;
         require(
             state.carried().is_none_or(|set| set.last == request.replaces && set.end <= end),
-            "another round has ended since this one began",
+            "another cycle has ended since this one began",
         )?;
         let is_suspended = state.settings().suspended != Suspended::Nothing;
         let has_same_settings = state.settings_version() == Some(request.settings_version) && !is_suspended;

@@ -67,11 +67,11 @@ pub enum Proposal {
         /// The caller's fencing token, or a request to force the operation.
         authority: Authority,
     },
-    /// Ends a round of compaction, whose carried entries then replace the records that they cover.
+    /// Ends a compaction cycle, whose carried entries then replace the records that they cover.
     Compact {
-        /// The round.
+        /// The cycle.
         request: Compaction,
-        /// An entry at or before the one that holds the first record after the round's entries, or [`Index::ZERO`].
+        /// An entry at or before the one that holds the first record after the cycle's entries, or [`Index::ZERO`].
         hint: Index,
     },
     /// Seals the log, so that it accepts no more records.
@@ -269,7 +269,7 @@ pub enum Rejection {
     /// An entry from a backup cannot be imported, for the given reason.
     #[error("import rejected: {0}")]
     Import(&'static str),
-    /// A round of compaction cannot continue, for the given reason.
+    /// A compaction cycle cannot continue, for the given reason.
     #[error("compaction rejected: {0}")]
     Compaction(&'static str),
 }

@@ -119,18 +119,18 @@ pub(super) struct Progress {
     pub(super) clock_report: Option<ClockReport>,
     /// The state of the peer's disk, as last reported.
     pub(super) disk: Option<DiskState>,
-    catch_up: CatchUpRound,
+    catch_up: CatchUpAttempt,
 }
 
-/// A measure of how fast the peer catches up. A catch-up round ends when the peer has everything that the leader had at
-/// the start of the round. After a round that took less than an election timeout, the partition can afford to wait for
-/// the remaining entries (Ongaro's thesis, 4.2.1).
+/// A measure of how fast the peer catches up. A catch-up attempt ends when the peer has everything that the leader had
+/// at the start of the attempt. After an attempt that took less than an election timeout, the partition can afford to
+/// wait for the remaining entries (Ongaro's thesis, 4.2.1).
 #[derive(Clone, Copy, Debug, Default)]
-struct CatchUpRound {
-    /// The round ends when the peer confirms this index.
+struct CatchUpAttempt {
+    /// The attempt ends when the peer confirms this index.
     target: Index,
     started_at: Monotonic,
-    /// Whether the previous round took less than an election timeout.
+    /// Whether the previous attempt took less than an election timeout.
     previous_was_fast: bool,
 }
 
@@ -171,16 +171,16 @@ impl Progress {
             sent_replicated: Index::ZERO,
             clock_report,
             disk: None,
-            catch_up: CatchUpRound { target: last, started_at: now, previous_was_fast: false },
+            catch_up: CatchUpAttempt { target: last, started_at: now, previous_was_fast: false },
         }
     }
 
-    /// Starts the next catch-up round, up to the leader's `last` entry, if the current one is complete. Called on a
+    /// Starts the next catch-up attempt, up to the leader's `last` entry, if the current one is complete. Called on a
     /// confirmation and when a heartbeat is due.
     pub(super) fn update_catch_up(&mut self, last: Index, now: Monotonic, timeout: Duration) {
         if self.matched >= self.catch_up.target {
             let previous_was_fast = now < self.catch_up.started_at.after(timeout);
-            self.catch_up = CatchUpRound { target: last, started_at: now, previous_was_fast };
+            self.catch_up = CatchUpAttempt { target: last, started_at: now, previous_was_fast };
         }
     }
 
@@ -188,7 +188,7 @@ impl Progress {
     /// caught up.
     pub(super) fn update_idle_catch_up(&mut self, last: Index, now: Monotonic, timeout: Duration) {
         if self.matched >= last {
-            self.catch_up = CatchUpRound { target: last, started_at: now, previous_was_fast: true };
+            self.catch_up = CatchUpAttempt { target: last, started_at: now, previous_was_fast: true };
         } else {
             self.update_catch_up(last, now, timeout);
         }

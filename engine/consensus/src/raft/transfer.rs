@@ -2,11 +2,11 @@
 //!
 //! | Stage | Appends | Ends when |
 //! |---|---|---|
-//! | catching up | are admitted | the target finishes a catch-up round within the election timeout divided by [`CATCH_UP_DIVISOR`] |
+//! | catching up | are admitted | the target finishes a catch-up attempt within the election timeout divided by [`CATCH_UP_DIVISOR`] |
 //! | final stage | are rejected as busy | everything is committed and durable at the target, which is then requested to campaign ([`ImmediateMessage::TransferLeadership`]); its vote request ends the leadership |
 //!
-//! A *catch-up round* ends when the target has acknowledged the entries that the log held when the round began. If a
-//! round takes too long, another round follows.
+//! A *catch-up attempt* ends when the target has acknowledged the entries that the log held when the attempt began. If
+//! an attempt takes too long, another attempt follows.
 //!
 //! Each stage takes at most an election timeout. A transfer is aborted if a stage takes longer, or if the target
 //! rejects it, disconnects or stops responding. The leader then admits appends again. In the final stage a leader
@@ -38,8 +38,8 @@ use crate::raft::transfer_error::TransferError;
 use core::cmp::Reverse;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 
-/// The final stage begins once the target finishes a catch-up round within the election timeout divided by this. That
-/// stage needs one more round and one more round trip, so it then fits into its own timeout. A stricter limit would
+/// The final stage begins once the target finishes a catch-up attempt within the election timeout divided by this. That
+/// stage needs one more attempt and one more round trip, so it then fits into its own timeout. A stricter limit would
 /// keep a leader under load from ever leaving a node whose network has become slow.
 const CATCH_UP_DIVISOR: u32 = 2;
 /// A peer's disk counts as healthy while its oldest pending write is younger than the stall timeout divided by this.
@@ -49,8 +49,8 @@ const HEALTHY_DISK_DIVISOR: u32 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum TransferStage {
-    /// The target must acknowledge the log up to `end`, the last index when the round began at `round_started_at`.
-    CatchingUp { round_started_at: Monotonic, end: Index },
+    /// The target must acknowledge the log up to `end`, the last index when the attempt began at `attempt_started_at`.
+    CatchingUp { attempt_started_at: Monotonic, end: Index },
     /// The final stage, in which the leader creates no entries. `request_sent` is set once the target was requested to
     /// campaign.
     Final { request_sent: bool },
@@ -151,7 +151,7 @@ impl<S: DerivedState> Raft<S> {
         leader.transfers.active = Some(Transfer {
             number: leader.transfers.count,
             to,
-            stage: TransferStage::CatchingUp { round_started_at: clock.now, end },
+            stage: TransferStage::CatchingUp { attempt_started_at: clock.now, end },
             stage_started_at: clock.now,
             channel_broken: false,
         });
@@ -272,12 +272,12 @@ impl<S: DerivedState> Raft<S> {
             _ if transfer.channel_broken => Some(TransferError::Disconnected(to)),
             TransferStage::CatchingUp { .. } if timed_out => Some(TransferError::TooSlow(to)),
             TransferStage::Final { .. } if timed_out => Some(TransferError::TimedOut(to)),
-            TransferStage::CatchingUp { round_started_at, end } if matched >= *end => {
-                if now.since(*round_started_at) <= timeout / CATCH_UP_DIVISOR {
+            TransferStage::CatchingUp { attempt_started_at, end } if matched >= *end => {
+                if now.since(*attempt_started_at) <= timeout / CATCH_UP_DIVISOR {
                     (transfer.stage, transfer.stage_started_at) =
                         (TransferStage::Final { request_sent: false }, now);
                 } else {
-                    (*round_started_at, *end) = (now, last);
+                    (*attempt_started_at, *end) = (now, last);
                 }
                 None
             }

@@ -1,4 +1,4 @@
-//! Tests of the payload of carried entries. Each builds the entries of a round, and reads them back.
+//! Tests of the payload of carried entries. Each builds the entries of a cycle, and reads them back.
 
 use super::*;
 use tidelog_types::record::records_in_buffers;
@@ -18,7 +18,7 @@ fn keyed(offset: u64, value: Option<&[u8]>) -> StoredRecord<'_> {
     StoredRecord { offset, appended_at, carried_since: None, is_native: false, is_compressed: false, view }
 }
 
-/// Returns the header and the payload of each entry of a round that covers the offsets from 2 up to `end`.
+/// Returns the header and the payload of each entry of a cycle that covers the offsets from 2 up to `end`.
 fn build(records: &[StoredRecord<'_>], end: u64) -> Vec<(RecordHeader, Bytes)> {
     let mut builder = SetBuilder::new(7, Offset(2));
     records.iter().try_for_each(|record| builder.push(record)).unwrap();

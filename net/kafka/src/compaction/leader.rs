@@ -15,7 +15,7 @@ use tidelog_types::{Compaction, Offset, Offsets, RecordHeader};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const BUSY_PAUSE_MIN: Duration = Duration::from_millis(10);
 
-/// The reason why a round has not happened. It is only logged.
+/// The reason why a cycle has not happened. It is only logged.
 pub(super) type Failure = Box<dyn std::error::Error>;
 
 /// The result of one read.
@@ -98,7 +98,7 @@ impl Leader<'_> {
         Ok(())
     }
 
-    pub(super) async fn end_round(&self, compaction: Compaction) -> Result<(), Failure> {
+    pub(super) async fn end_cycle(&self, compaction: Compaction) -> Result<(), Failure> {
         let request = Request::operate(self.replica.id(), Operation::Compact(compaction));
         Ok(self.call(|| self.replica.request(request.clone(), |_| Ok(()))).await?)
     }

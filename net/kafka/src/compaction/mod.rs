@@ -1,24 +1,24 @@
 //! Compaction by key, for the partitions that this node leads. `docs/internals/design/compaction.md` explains it.
 //!
-//! A *round* replaces the first records of a partition with a *carried set*, which has only the newest record of each
+//! A *cycle* replaces the first records of a partition with a *carried set*, which has only the newest record of each
 //! key. The records after the set are *dirty*. The engine guarantees that a set takes effect entirely or not at all, so
-//! a round may fail at any point, and is then simply repeated.
+//! a cycle may fail at any point, and is then simply repeated.
 //!
 //! The decisions are made by [`Policy`], [`Schedule`] and [`Survivors`], which do no I/O. This module passes them what
-//! it reads, and runs one [`Round`] at a time.
+//! it reads, and runs one [`Cycle`] at a time.
 
+mod cycle;
 mod leader;
 mod policy;
-mod round;
 mod schedule;
 mod survivors;
 #[cfg(test)]
 mod tests;
 
 use crate::node::LocalNode;
+use cycle::Cycle;
 use leader::{Failure, Leader};
 use policy::{Backlog, Policy};
-use round::Round;
 use schedule::{Observation, Schedule, Throttle};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +29,7 @@ use tidelog_types::{Compaction, Index, NodeId, OffsetAndEpoch, Offsets, Partitio
 
 /// The interval at which a node looks for partitions that have changed.
 const TICK: Duration = Duration::from_secs(1);
-/// The keys of a round may take `kafka.memory` divided by this number, in addition to that memory.
+/// The keys of a cycle may take `kafka.memory` divided by this number, in addition to that memory.
 const KEYS_MEMORY_DIVISOR: usize = 4;
 
 /// Compacts the partitions that this node leads whenever they need it. Never returns.
@@ -59,7 +59,7 @@ fn compacted_partitions(map: &PartitionMap, node: NodeId) -> BTreeSet<PartitionI
         .collect()
 }
 
-/// Runs a round on a partition if this node leads it, and a round is due.
+/// Runs a cycle on a partition if this node leads it, and a cycle is due.
 async fn visit(node: &LocalNode, id: PartitionId, schedule: &mut Schedule, throttle: &mut Throttle) {
     let (map, replica) = (node.catalog().map, node.handles.replica(id));
     let Some(log) = map.entry(id).and_then(|entry| map.log(entry.log)) else { return };
@@ -77,7 +77,7 @@ async fn visit(node: &LocalNode, id: PartitionId, schedule: &mut Schedule, throt
         }
         // One failure is normal, for example after an election.
         Err(error) => match schedule.on_failed(node.now()) {
-            1 => tracing::debug!(log = log.name, partition = %id, %error, "a round of compaction has failed"),
+            1 => tracing::debug!(log = log.name, partition = %id, %error, "a compaction cycle has failed"),
             failures => {
                 tracing::warn!(log = log.name, partition = %id, failures, %error, "compaction keeps failing");
             }
@@ -85,7 +85,7 @@ async fn visit(node: &LocalNode, id: PartitionId, schedule: &mut Schedule, throt
     }
 }
 
-/// Returns the offsets that a round has compacted, or `None` if no round was due.
+/// Returns the offsets that a cycle has compacted, or `None` if no cycle was due.
 async fn compact_if_due(
     mut leader: Leader<'_>,
     schedule: &mut Schedule,
@@ -118,30 +118,30 @@ async fn compact_if_due(
         node.random(),
         node.options.memory / KEYS_MEMORY_DIVISOR,
     );
-    let mut round = Round { leader, survivors, backlog };
-    let end = round.scan().await?;
+    let mut cycle = Cycle { leader, survivors, backlog };
+    let end = cycle.scan().await?;
     // The limit is a cursor within the first dirty batch.
     if end == backlog.dirty.start && !policy.are_tombstones_due(&backlog, now) {
         schedule.on_idle(observation, node.now());
         return Ok(None);
     }
-    let set_bytes = backlog.set_bytes() + round.survivors.surviving_bytes(backlog.dirty_bytes_below(end));
+    let set_bytes = backlog.set_bytes() + cycle.survivors.surviving_bytes(backlog.dirty_bytes_below(end));
     if !has_disk_space(&node.catalog().map, id, node.id, set_bytes.saturating_mul(2)) {
         return Err(format!("the disks have too little space for a copy of {set_bytes} bytes").into());
     }
     let (offsets, random) = (Offsets { start: description.bounds.start, end }, node.random());
     let number = (random ^ random >> 64) as u64;
-    round.carry(number, offsets).await?;
+    cycle.carry(number, offsets).await?;
     let compaction = Compaction {
-        round: number,
+        cycle: number,
         start: offsets.start,
         end: OffsetAndEpoch::new(end, description.bounds.recovery_epoch),
         replaces: backlog.set.map_or(Index::ZERO, |set| set.last),
         settings_version,
-        oldest_tombstone: round.survivors.oldest_tombstone(),
+        oldest_tombstone: cycle.survivors.oldest_tombstone(),
     };
-    round.leader.end_round(compaction).await?;
-    schedule.end_at_last_round = backlog.dirty.end;
+    cycle.leader.end_cycle(compaction).await?;
+    schedule.end_at_last_cycle = backlog.dirty.end;
     Ok(Some(offsets))
 }
 
@@ -172,12 +172,12 @@ async fn observe(
             dirty_bytes,
             oldest_dirty,
             limit,
-            end_at_last_round: schedule.end_at_last_round,
+            end_at_last_cycle: schedule.end_at_last_cycle,
         },
     })
 }
 
-/// Whether the leader and a majority of the voters have `bytes` free, as far as they have reported it. A round that
+/// Whether the leader and a majority of the voters have `bytes` free, as far as they have reported it. A cycle that
 /// filled their disks could not end, and would leave them full. Any other replica catches up from the new log start.
 fn has_disk_space(map: &PartitionMap, id: PartitionId, leader: NodeId, bytes: u64) -> bool {
     let has_space = |node: NodeId| {

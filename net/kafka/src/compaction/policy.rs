@@ -1,4 +1,4 @@
-//! [`Policy`] decides when a partition needs a round of compaction, and how long old records are kept. It does no I/O
+//! [`Policy`] decides when a partition needs a compaction cycle, and how long old records are kept. It does no I/O
 //! and reads no clock. All times are the partition's replicated time.
 
 use crate::topic_config::CompactionSettings;
@@ -8,24 +8,24 @@ use tidelog_types::{CarriedSet, LogSettings, Offset, Offsets, ReplicatedMs, Susp
 
 /// The age below which records are normally not compacted, so that a consumer that keeps up sees every record.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// Fewer dirty bytes than this wait for `segment.ms`, because a round would hardly free anything.
+/// Fewer dirty bytes than this wait for `segment.ms`, because a cycle would hardly free anything.
 const DIRTY_BYTES_MIN: u64 = 64 << 10;
 
-/// The part of a partition that a round could compact.
+/// The part of a partition that a cycle could compact.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Backlog {
-    /// The survivors of the last round.
+    /// The survivors of the last cycle.
     pub(super) set: Option<CarriedSet>,
-    /// The records that no round has seen.
+    /// The records that no cycle has seen.
     pub(super) dirty: Offsets,
     pub(super) dirty_bytes: u64,
     /// The time at which the first dirty record was appended, if there is one.
     pub(super) oldest_dirty: Option<ReplicatedMs>,
-    /// The offset that a round must not pass. A cursor can put it below the dirty records.
+    /// The offset that a cycle must not pass. A cursor can put it below the dirty records.
     pub(super) limit: Offset,
-    /// The end that the log had when this node's last round began, or 0. That round's entries come after this offset,
-    /// so they stay on the disks until a later round has passed it.
-    pub(super) end_at_last_round: Offset,
+    /// The end that the log had when this node's last cycle began, or 0. That cycle's entries come after this offset,
+    /// so they stay on the disks until a later cycle has passed it.
+    pub(super) end_at_last_cycle: Offset,
 }
 
 impl Backlog {
@@ -40,19 +40,19 @@ impl Backlog {
         u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
-    /// Whether a round may end at `end`, and leave the rest to the next one. Its set then stays on the disks until all
-    /// dirty records are compacted. So the round must free at least the size of a set, and the rest must be large
-    /// enough for another round.
+    /// Whether a cycle may end at `end`, and leave the rest to the next one. Its set then stays on the disks until all
+    /// dirty records are compacted. So the cycle must free at least the size of a set, and the rest must be large
+    /// enough for another cycle.
     pub(super) fn may_divide_at(&self, end: Offset) -> bool {
         let (taken_bytes, set_bytes) = (self.dirty_bytes_below(end), self.set_bytes());
         let rest_bytes = self.dirty_bytes_below(self.limit).saturating_sub(taken_bytes);
         taken_bytes >= set_bytes && rest_bytes >= set_bytes.saturating_add(taken_bytes)
     }
 
-    /// Whether a round frees about as much as it writes. Otherwise, sets would pile up on the disks while a minimum lag
+    /// Whether a cycle frees about as much as it writes. Otherwise, sets would pile up on the disks while a minimum lag
     /// or a cursor keeps the limit far below the end of the log.
     fn frees_a_set(&self) -> bool {
-        self.limit >= self.end_at_last_round.min(self.dirty.end)
+        self.limit >= self.end_at_last_cycle.min(self.dirty.end)
             || self.dirty_bytes_below(self.limit) >= self.set_bytes()
     }
 }
@@ -76,7 +76,7 @@ impl Policy {
         Some(Policy { compaction, settings: log.settings })
     }
 
-    /// The age that a record must have before a round may see it.
+    /// The age that a record must have before a cycle may see it.
     pub(super) fn lag_ms(&self) -> u64 {
         let settle_ms = SETTLE_TIME.as_millis() as u64;
         self.compaction
@@ -107,8 +107,8 @@ impl Policy {
         backlog.limit > backlog.dirty.start && (is_requested && backlog.frees_a_set() || nears_quota)
     }
 
-    /// Whether a round is due only to remove tombstones. It waits a quarter longer than `delete.retention.ms`, because
-    /// otherwise every earlier round would be followed by a second one, just for its tombstones.
+    /// Whether a cycle is due only to remove tombstones. It waits a quarter longer than `delete.retention.ms`, because
+    /// otherwise every earlier cycle would be followed by a second one, just for its tombstones.
     pub(super) fn are_tombstones_due(&self, backlog: &Backlog, now: ReplicatedMs) -> bool {
         let wait_ms =
             self.compaction.delete_retention_ms.saturating_add(self.compaction.delete_retention_ms / 4);

@@ -1,15 +1,15 @@
-//! The timing of compaction: [`Schedule`] says when to look at a partition, and [`Throttle`] how fast a round may
+//! The timing of compaction: [`Schedule`] says when to look at a partition, and [`Throttle`] how fast a cycle may
 //! proceed. Neither does I/O or reads a clock.
 
 use super::policy::{Backlog, Policy, SETTLE_TIME};
 use std::time::Duration;
 use tidelog_types::{Index, Monotonic, Offset, ReplicatedMs};
 
-/// The longest pause after failed rounds. Each of them may have left a copy of the set on the disks.
+/// The longest pause after failed cycles. Each of them may have left a copy of the set on the disks.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 /// The longest pause while the dirty records are too young.
 const LAG_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// How far the throttle lets a round catch up after it has been slower than the rate.
+/// How far the throttle lets a cycle catch up after it has been slower than the rate.
 const BURST: Duration = Duration::from_millis(50);
 
 /// A partition as it was at one moment.
@@ -25,19 +25,19 @@ pub(super) struct Observation {
 }
 
 /// The state of one partition that this node leads. An idle partition costs no request, however long it has to wait for
-/// its next round.
+/// its next cycle.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     settings_version: u64,
     not_before: Monotonic,
     failures: u32,
     observation: Option<Observation>,
-    /// See [`Backlog::end_at_last_round`].
-    pub(super) end_at_last_round: Offset,
+    /// See [`Backlog::end_at_last_cycle`].
+    pub(super) end_at_last_cycle: Offset,
 }
 
 impl Schedule {
-    /// Whether the partition has changed since it was observed, or enough time has passed to make a round due.
+    /// Whether the partition has changed since it was observed, or enough time has passed to make a cycle due.
     pub(super) fn needs_inspection(
         &mut self,
         (policy, settings_version): (&Policy, u64),
@@ -62,24 +62,24 @@ impl Schedule {
         self.observation.filter(|seen| seen.backlog.dirty.start == offset)?.backlog.oldest_dirty
     }
 
-    /// Records an observation that does not call for a round.
+    /// Records an observation that does not call for a cycle.
     pub(super) fn on_idle(&mut self, observation: Observation, now: Monotonic) {
         (self.observation, self.not_before) = (Some(observation), now.after(SETTLE_TIME));
     }
 
-    /// Records that a round would be due if more of the dirty records were old enough. Finding that out takes a read.
+    /// Records that a cycle would be due if more of the dirty records were old enough. Finding that out takes a read.
     pub(super) fn on_too_young(&mut self, observation: Observation, policy: &Policy, now: Monotonic) {
         let pause = Duration::from_millis(policy.lag_ms() / 16).clamp(SETTLE_TIME, LAG_PAUSE_MAX);
         (self.observation, self.not_before) = (Some(observation), now.after(pause));
     }
 
-    /// Records a successful round. The pause lets the next round see the records up to this round's entries, and so
+    /// Records a successful cycle. The pause lets the next cycle see the records up to this cycle's entries, and so
     /// release them.
     pub(super) fn on_compacted(&mut self, now: Monotonic) {
         (self.observation, self.failures, self.not_before) = (None, 0, now.after(SETTLE_TIME));
     }
 
-    /// Records a failure, and returns how many there have been since the last successful round.
+    /// Records a failure, and returns how many there have been since the last successful cycle.
     pub(super) fn on_failed(&mut self, now: Monotonic) -> u32 {
         let pause = SETTLE_TIME.saturating_mul(2u32.saturating_pow(self.failures)).min(BACKOFF_MAX);
         (self.observation, self.not_before) = (None, now.after(pause));
@@ -88,7 +88,7 @@ impl Schedule {
     }
 }
 
-/// Limits the bytes that the rounds of one node read and append.
+/// Limits the bytes that the cycles of one node read and append.
 #[derive(Debug)]
 pub(super) struct Throttle {
     bytes_per_second: u64,

@@ -1,4 +1,4 @@
-//! [`Survivors`] decides which records a round carries. It does no I/O and reads no clock.
+//! [`Survivors`] decides which records a cycle carries. It does no I/O and reads no clock.
 
 use super::policy::Policy;
 use std::hash::{DefaultHasher, Hasher};
@@ -8,12 +8,12 @@ use tidelog_types::{FixedMap, Offset, ReplicatedMs};
 /// An upper bound on the memory for each key, including the spare slots of the table and its copy while it grows.
 const BYTES_PER_KEY: usize = 96;
 
-/// The newest offset of each key among the dirty records of one round.
+/// The newest offset of each key among the dirty records of one cycle.
 pub(super) struct Survivors {
     policy: Policy,
-    /// The time of the round.
+    /// The time of the cycle.
     now: ReplicatedMs,
-    /// The end of the log when the round began.
+    /// The end of the log when the cycle began.
     log_end: Offset,
     /// A collision of two hashes would drop a key, so producers must not be able to compute them.
     salt: u128,
@@ -105,8 +105,8 @@ impl Survivors {
         }
         // As in Kafka, the last record of the log stays. Karapace and goka wait for its offset when they start.
         if record.view.value.is_none() && record.offset.next() < self.log_end {
-            // A tombstone survives its first round in any case, because a consumer may just have read the value that
-            // this round drops.
+            // A tombstone survives its first cycle in any case, because a consumer may just have read the value that
+            // this cycle drops.
             if record.carried_since.is_some_and(|since| self.policy.has_tombstone_expired(since, self.now)) {
                 return None;
             }

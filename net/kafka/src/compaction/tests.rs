@@ -1,4 +1,4 @@
-//! Tests of the decisions of compaction. `tests/it/compaction.rs` runs whole rounds.
+//! Tests of the decisions of compaction. `tests/it/compaction.rs` runs whole cycles.
 
 use super::policy::{Backlog, Policy, SETTLE_TIME};
 use super::schedule::{Observation, Schedule, Throttle};
@@ -30,11 +30,11 @@ fn backlog(dirty_bytes: u64, oldest_tombstone: u64) -> Backlog {
         dirty_bytes,
         oldest_dirty: Some(ReplicatedMs(0)),
         limit: Offset(200),
-        end_at_last_round: Offset::ZERO,
+        end_at_last_cycle: Offset::ZERO,
     }
 }
 
-/// Returns the first whole second at which a round is due, within a minute.
+/// Returns the first whole second at which a cycle is due, within a minute.
 fn due_at(policy: &Policy, backlog: &Backlog) -> Option<u64> {
     (0..60).find(|second| policy.is_due(backlog, ReplicatedMs(1000 * second)))
 }
@@ -50,7 +50,7 @@ fn record(offset: u64, key: Option<&'static str>, has_value: bool) -> StoredReco
 }
 
 #[test]
-fn round_is_due_by_ratio_lag_or_quota() {
+fn cycle_is_due_by_ratio_lag_or_quota() {
     let (half_dirty, less_dirty) = (backlog(MIB, 0), backlog(MIB / 2, 0));
     assert_eq!([half_dirty, less_dirty].map(|backlog| due_at(&policy(&[]), &backlog)), [Some(5), None]);
     assert_eq!(due_at(&policy(&[("min.cleanable.dirty.ratio", "0.3")]), &less_dirty), Some(5));
@@ -63,11 +63,11 @@ fn round_is_due_by_ratio_lag_or_quota() {
 }
 
 #[test]
-fn round_that_cannot_release_the_last_set_must_free_as_much() {
+fn cycle_that_cannot_release_the_last_set_must_free_as_much() {
     let policy = policy(&[("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "1")]);
     for (dirty_bytes, limit, is_due) in [(MIB, 150, false), (MIB, 180, true), (2 * MIB, 150, true)] {
         let backlog =
-            Backlog { limit: Offset(limit), end_at_last_round: Offset(180), ..backlog(dirty_bytes, 1) };
+            Backlog { limit: Offset(limit), end_at_last_cycle: Offset(180), ..backlog(dirty_bytes, 1) };
         assert_eq!(due_at(&policy, &backlog).is_some(), is_due, "{backlog:?}");
     }
 }
@@ -82,7 +82,7 @@ fn backlog_is_divided_only_into_parts_that_outweigh_their_sets() {
 }
 
 #[test]
-fn expired_tombstone_causes_a_round_unless_a_cursor_is_in_the_set() {
+fn expired_tombstone_causes_a_cycle_unless_a_cursor_is_in_the_set() {
     let (policy, backlog) = (policy(&[("delete.retention.ms", "8000")]), backlog(0, 1000));
     assert_eq!(due_at(&policy, &backlog), Some(11));
     assert_eq!(due_at(&policy, &Backlog { limit: Offset(99), ..backlog }), None);
@@ -100,14 +100,14 @@ fn newest_record_of_each_key_and_keyless_records_survive() {
 }
 
 #[test]
-fn tombstone_expires_from_its_first_round() {
+fn tombstone_expires_from_its_first_cycle() {
     let policy = policy(&[("delete.retention.ms", "100")]);
-    let round_at = |time| Survivors::new(policy, ReplicatedMs(time), Offset(100), 7, 1000);
-    let mut first_round = round_at(5000);
-    let carried = first_round.select(record(0, Some("a"), false)).unwrap();
-    assert_eq!(first_round.oldest_tombstone(), ReplicatedMs(5000));
-    assert_eq!(round_at(5099).select(carried).unwrap().carried_since, Some(ReplicatedMs(5000)));
-    assert!(round_at(5100).select(carried).is_none());
+    let cycle_at = |time| Survivors::new(policy, ReplicatedMs(time), Offset(100), 7, 1000);
+    let mut first_cycle = cycle_at(5000);
+    let carried = first_cycle.select(record(0, Some("a"), false)).unwrap();
+    assert_eq!(first_cycle.oldest_tombstone(), ReplicatedMs(5000));
+    assert_eq!(cycle_at(5099).select(carried).unwrap().carried_since, Some(ReplicatedMs(5000)));
+    assert!(cycle_at(5100).select(carried).is_none());
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn table_of_keys_is_bounded() {
 }
 
 #[test]
-fn idle_partition_is_inspected_only_after_a_change_or_when_a_round_is_due() {
+fn idle_partition_is_inspected_only_after_a_change_or_when_a_cycle_is_due() {
     let (policy, mut schedule) = (policy(&[("max.compaction.lag.ms", "50000")]), Schedule::default());
     let (time, high_water) = (ReplicatedMs(0), Index(9));
     assert!(schedule.needs_inspection((&policy, 1), high_water, at(0)));
@@ -143,7 +143,7 @@ fn idle_partition_is_inspected_only_after_a_change_or_when_a_round_is_due() {
 }
 
 #[test]
-fn failed_rounds_back_off() {
+fn failed_cycles_back_off() {
     let (policy, mut schedule) = (policy(&[]), Schedule::default());
     for factor in [1, 2, 4] {
         schedule.on_failed(at(0));

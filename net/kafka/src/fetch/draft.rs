@@ -114,7 +114,7 @@ impl Draft {
         records.reserve(page.records.iter().map(|buffer| buffer.len()).sum());
         for (header, payload) in batches::data_entries(page)? {
             let (old_len, offsets) = (records.len(), header.covered_offsets());
-            // A round of compaction has ended since the previous read, and this entry repeats records of the response.
+            // A compaction cycle has ended since the previous read, and this entry repeats records of the response.
             if old_len > 0 && offsets.start < *next_offset {
                 break;
             }

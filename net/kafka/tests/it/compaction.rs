@@ -132,8 +132,8 @@ fn compacted_topic_keeps_newest_values_at_their_offsets_on_every_replica() {
     let log = harness.log();
     harness.run(log.append("no key")).unwrap();
     produced.insert(0, (None, Some("no key".into())));
-    for round in 0..20 {
-        produce(&mut harness, &mut produced, round..50, 100);
+    for cycle in 0..20 {
+        produce(&mut harness, &mut produced, cycle..50, 100);
     }
     produce(&mut harness, &mut produced, 45..50, 0);
     harness.wait(14 * SECOND);
@@ -188,7 +188,7 @@ fn more_keys_than_the_table_holds_are_compacted_into_one_set() {
 }
 
 #[test]
-fn native_read_that_a_round_overtakes_misses_no_key() {
+fn native_read_that_a_cycle_overtakes_misses_no_key() {
     let (mut harness, mut produced) = (start(5), Records::new());
     (0..3).for_each(|key| produce(&mut harness, &mut produced, key..key + 1, 10));
     let mut reader = harness.log().read(..).at_most(1);
@@ -200,7 +200,7 @@ fn native_read_that_a_round_overtakes_misses_no_key() {
 }
 
 #[test]
-fn read_from_a_time_before_a_round_begins_at_the_next_record() {
+fn read_from_a_time_before_a_cycle_begins_at_the_next_record() {
     let (mut harness, mut produced) = (start(6), Records::new());
     let log = harness.log();
     produce(&mut harness, &mut produced, 0..1, 10);
@@ -214,11 +214,11 @@ fn read_from_a_time_before_a_round_begins_at_the_next_record() {
 }
 
 #[test]
-fn power_loss_during_a_round_loses_no_key() {
+fn power_loss_during_a_cycle_loses_no_key() {
     let (mut harness, mut produced) = (start(3), Records::new());
     let id = harness.log().id();
     produce(&mut harness, &mut produced, 0..200, 1000);
-    // The throttle pauses a round between its carried entry and its log start, which are its only two entries.
+    // The throttle pauses a cycle between its carried entry and its log start, which are its only two entries.
     for (entries, is_whole_cluster) in [(1, false), (2, false), (1, true), (2, true)] {
         produce(&mut harness, &mut produced, 0..10, 10);
         let leader = harness.leader();

@@ -13,8 +13,8 @@ use tidelog_protocol::{Operation, Request, Write};
 use tidelog_testing::TestCluster;
 use tidelog_types::{Compaction, Index};
 
-/// Runs a round over the whole log, which keeps every third record in an entry of its own. Returns the last entry of
-/// the new set, which the next round `replaces`.
+/// Runs a cycle over the whole log, which keeps every third record in an entry of its own. Returns the last entry of
+/// the new set, which the next cycle `replaces`.
 fn compact(cluster: &mut TestCluster, log: &Partition, replaces: Index) -> Index {
     let (client, description) = (cluster.client(), cluster.run(log.describe()).unwrap());
     let (start, end) = (description.bounds.start, description.bounds.end);
@@ -26,7 +26,7 @@ fn compact(cluster: &mut TestCluster, log: &Partition, replaces: Index) -> Index
     }
     let settings_version = description.settings_version;
     let compaction =
-        Compaction { round: end.0, end: end.into(), replaces, settings_version, ..Compaction::default() };
+        Compaction { cycle: end.0, end: end.into(), replaces, settings_version, ..Compaction::default() };
     let import = |entries| Request::Write(Write::Import { partition: log.id(), entries });
     let imports = builder.take_entries().into_iter().map(import);
     for request in imports.chain([Request::operate(log.id(), Operation::Compact(compaction))]) {
@@ -81,7 +81,7 @@ fn restore_recovers_the_set_and_the_records_after_it() {
 
     compact(&mut source, &log, set);
     append_batches(&mut source, &log, 1, 10);
-    check_backup(&mut source, "second-round", 5 + 3);
+    check_backup(&mut source, "second-cycle", 5 + 3);
     destination.prune(&[]).unwrap();
     assert_eq!(destination.faults(), Vec::<String>::new());
 }

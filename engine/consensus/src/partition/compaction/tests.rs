@@ -28,21 +28,21 @@ impl Partition {
     /// Returns whether the entry is new.
     fn carry_bytes(
         &mut self,
-        round: u64,
+        cycle: u64,
         offsets: Range<u64>,
         payload_len: usize,
     ) -> Result<bool, Rejection> {
-        let (meta, mut effects) = (carried_entry(1, round, offsets), Effects::default());
+        let (meta, mut effects) = (carried_entry(1, cycle, offsets), Effects::default());
         let result = self.replica.import(self.clock, &meta, payload_len, &mut effects);
         self.commit(&effects);
         result.map(|entry| entry.is_some())
     }
 
-    fn carry(&mut self, round: u64, offsets: Range<u64>) -> Result<bool, Rejection> {
-        self.carry_bytes(round, offsets, 64)
+    fn carry(&mut self, cycle: u64, offsets: Range<u64>) -> Result<bool, Rejection> {
+        self.carry_bytes(cycle, offsets, 64)
     }
 
-    /// Runs round 1, whose entries 6 and 7 cover the offsets 0 to 8 and 8 to 20.
+    /// Runs cycle 1, whose entries 6 and 7 cover the offsets 0 to 8 and 8 to 20.
     fn compacted(settings: LogSettings) -> Partition {
         let mut log = Partition::with_records(settings);
         assert_eq!([log.carry(1, 0..8), log.carry(1, 8..20)], [Ok(true); 2]);
@@ -56,22 +56,22 @@ impl Partition {
     }
 
     #[track_caller]
-    fn expect_failed_round(&mut self, proposal: Proposal) {
+    fn expect_failed_cycle(&mut self, proposal: Proposal) {
         let rejection = self.expect_rejection(proposal);
         assert!(matches!(rejection, Rejection::Compaction(_)), "{rejection:?}");
     }
 }
 
-fn carried_entry(index: u64, round: u64, offsets: Range<u64>) -> EntryMeta {
+fn carried_entry(index: u64, cycle: u64, offsets: Range<u64>) -> EntryMeta {
     let newest = ReplicatedMs(if offsets.end <= 10 { 0 } else { 1000 });
     let offsets = Offsets { start: Offset(offsets.start), end: Offset(offsets.end) };
-    let control = Control::Carried(Carried { offsets, round, newest, batch_bytes: 40 });
+    let control = Control::Carried(Carried { offsets, cycle, newest, batch_bytes: 40 });
     EntryMeta { batch: BatchHead::NONE, ..with_control(control, entry(index, 1, 0)) }
 }
 
-fn compact(round: u64, end: u64, replaces: u64) -> Proposal {
+fn compact(cycle: u64, end: u64, replaces: u64) -> Proposal {
     let (end, replaces) = (Offset(end).into(), Index(replaces));
-    let request = Compaction { round, end, replaces, settings_version: 1, ..Compaction::default() };
+    let request = Compaction { cycle, end, replaces, settings_version: 1, ..Compaction::default() };
     Proposal::Compact { request, hint: Index::ZERO }
 }
 
@@ -80,7 +80,7 @@ fn set(first: u64, last: u64, end: u64) -> Option<CarriedSet> {
 }
 
 #[test]
-fn round_releases_entries_but_no_offsets() {
+fn cycle_releases_entries_but_no_offsets() {
     let mut log = Partition::compacted(LogSettings::default());
     assert_eq!(log.layout(), (5, 0, set(6, 7, 20)));
     assert!(matches!(log.propose(compact(1, 20, 0)), Ok(Admitted::Existing(_))));
@@ -93,29 +93,29 @@ fn round_releases_entries_but_no_offsets() {
 }
 
 #[test]
-fn incomplete_round_has_no_effect() {
+fn incomplete_cycle_has_no_effect() {
     let mut log = Partition::with_records(LogSettings::default());
     assert_eq!(log.carry(1, 0..31), Err(Rejection::BeyondEnd { end: Offset(30) }));
     log.carry(1, 0..8).unwrap();
     assert!(log.carry(1, 9..20).is_err(), "offset 8 would be missing");
-    log.expect_failed_round(compact(1, 20, 0));
-    // Another round comes between the two entries of round 1.
+    log.expect_failed_cycle(compact(1, 20, 0));
+    // Another cycle comes between the two entries of cycle 1.
     assert_eq!([log.carry(2, 0..8), log.carry(1, 8..20)], [Ok(true); 2]);
-    log.expect_failed_round(compact(1, 20, 0));
-    log.expect_failed_round(compact(2, 8, 0));
+    log.expect_failed_cycle(compact(1, 20, 0));
+    log.expect_failed_cycle(compact(2, 8, 0));
     assert_eq!(log.replica.state().carried(), None);
 }
 
 #[test]
-fn round_that_read_an_older_set_or_older_settings_has_no_effect() {
+fn cycle_that_read_an_older_set_or_older_settings_has_no_effect() {
     let mut log = Partition::compacted(LogSettings::default());
     log.carry(2, 0..30).unwrap();
-    log.expect_failed_round(compact(2, 30, 0));
+    log.expect_failed_cycle(compact(2, 30, 0));
     log.carry(3, 0..10).unwrap();
-    log.expect_failed_round(compact(3, 10, 7));
+    log.expect_failed_cycle(compact(3, 10, 7));
     log.carry(4, 0..30).unwrap();
     log.request_receipt(Proposal::Settings { version: 2, settings: LogSettings::default() }).unwrap();
-    log.expect_failed_round(compact(4, 30, 7));
+    log.expect_failed_cycle(compact(4, 30, 7));
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn retention_removes_only_expired_entries_of_the_set() {
 }
 
 #[test]
-fn quota_counts_the_set_but_blocks_no_round() {
+fn quota_counts_the_set_but_blocks_no_cycle() {
     let mut log =
         Partition::with_records(LogSettings { quota_bytes: NonZeroU64::new(700), ..LogSettings::default() });
     log.carry_bytes(1, 0..30, 640).unwrap();
@@ -181,7 +181,7 @@ fn missing_entry_is_neither_skipped_nor_released() {
 }
 
 #[test]
-fn round_that_read_records_which_a_recovery_has_lost_has_no_effect() {
+fn cycle_that_read_records_which_a_recovery_has_lost_has_no_effect() {
     let mut log = Partition::with_records(LogSettings::default());
     let (last, generation) = (log.replica.log().last(), Generation::PER_RECOVERY_EPOCH);
     let first_of_epoch =
@@ -196,14 +196,14 @@ fn round_that_read_records_which_a_recovery_has_lost_has_no_effect() {
         log.replica.log_mut().append(&EntryMeta { timestamp: ReplicatedMs(1000), ..entry }).unwrap();
     }
     let end = OffsetAndEpoch::new(Offset(31), RecoveryEpoch(0));
-    let request = Compaction { round: 1, end, settings_version: 1, ..Compaction::default() };
+    let request = Compaction { cycle: 1, end, settings_version: 1, ..Compaction::default() };
     let result =
         super::CompactionRules(log.replica.log()).check_compaction(request, Index::ZERO, ReplicatedMs(1000));
     assert_eq!(result, Err(Rejection::Diverged { end: Offset(30) }));
 }
 
 #[test]
-fn garbage_of_a_failed_round_is_released_by_the_next_round_even_after_a_seal() {
+fn garbage_of_a_failed_cycle_is_released_by_the_next_cycle_even_after_a_seal() {
     let mut log = Partition::with_records(LogSettings::default());
     log.carry(1, 0..8).unwrap();
     log.request_receipt(Proposal::Seal { authority: Authority::Force }).unwrap();

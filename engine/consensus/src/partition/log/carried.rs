@@ -1,7 +1,7 @@
 //! The directory of a log's carried entries, which hold the records that have survived compaction.
 //!
 //! A carried entry takes no offsets, so the WAL cannot find it by the offsets that it covers. The directory lists every
-//! carried entry that the log retains, including those of failed and unfinished rounds. A [`CarriedSet`] selects the
+//! carried entry that the log retains, including those of failed and unfinished cycles. A [`CarriedSet`] selects the
 //! ones that readers see.
 //!
 //! An entry is missing here if it was corrupt before this replica read it, until it is repaired. Every result is then
@@ -17,7 +17,7 @@ use tidelog_types::{CarriedSet, Control, EntryMeta, Index, Offset, Offsets, Repl
 pub(crate) struct CarriedEntry {
     pub(crate) index: Index,
     pub(crate) offsets: Offsets,
-    pub(crate) round: u64,
+    pub(crate) cycle: u64,
     newest: ReplicatedMs,
     bytes: u64,
 }
@@ -34,12 +34,12 @@ impl CarriedDirectory {
     /// Records a new or repaired entry, if it is a carried entry that is not recorded yet.
     #[inline(never)]
     pub(crate) fn insert(&mut self, entry: &EntryMeta) {
-        let Control::Carried(tidelog_types::Carried { offsets, round, newest, .. }) = entry.control else {
+        let Control::Carried(tidelog_types::Carried { offsets, cycle, newest, .. }) = entry.control else {
             return;
         };
         let (index, bytes) = (entry.position.index, entry.record_bytes.into());
         if let Err(slot) = self.0.binary_search_by_key(&index, |entry| entry.index) {
-            self.0.insert(slot, CarriedEntry { index, offsets, round, newest, bytes });
+            self.0.insert(slot, CarriedEntry { index, offsets, cycle, newest, bytes });
         }
     }
 
@@ -72,12 +72,12 @@ impl CarriedDirectory {
         &entries[..entries.partition_point(|entry| entry.index <= set.last)]
     }
 
-    /// Returns the set that the last entries form, if they belong to one round and cover all offsets from `start` on.
+    /// Returns the set that the last entries form, if they belong to one cycle and cover all offsets from `start` on.
     pub(crate) fn newest_set(&self, start: Offset, oldest_tombstone: ReplicatedMs) -> Option<CarriedSet> {
         let last = self.last().filter(|last| start < last.offsets.end)?;
         let entries = &self.0[self.0.iter().rposition(|entry| entry.offsets.start <= start)?..];
         let is_contiguous = entries
-            .is_sorted_by(|entry, next| entry.round == next.round && entry.offsets.end == next.offsets.start);
+            .is_sorted_by(|entry, next| entry.cycle == next.cycle && entry.offsets.end == next.offsets.start);
         is_contiguous.then_some(CarriedSet {
             first: entries[0].index,
             last: last.index,
@@ -128,8 +128,8 @@ impl CarriedDirectory {
     pub(crate) fn encode(&self, first: Index, out: &mut Vec<u8>) {
         let entries = self.entries_from(first);
         put_u64(out, entries.len() as u64);
-        for &CarriedEntry { index, offsets, round, newest, bytes } in entries {
-            for number in [index.0, offsets.start.0, offsets.end.0, round, newest.0, bytes] {
+        for &CarriedEntry { index, offsets, cycle, newest, bytes } in entries {
+            for number in [index.0, offsets.start.0, offsets.end.0, cycle, newest.0, bytes] {
                 put_u64(out, number);
             }
         }
@@ -143,12 +143,12 @@ impl CarriedDirectory {
         const ENTRY_BYTES: usize = 48;
         let mut directory = CarriedDirectory::default();
         for _ in 0..input.count(ENTRY_BYTES)? {
-            let [index, start, end, round, newest, bytes] = input.numbers()?;
+            let [index, start, end, cycle, newest, bytes] = input.numbers()?;
             let (index, offsets) = (Index(index), Offsets { start: Offset(start), end: Offset(end) });
             if index > last || directory.last().is_some_and(|previous| previous.index >= index) {
                 return Err(DecodeError::Contradiction("carried entries"));
             }
-            directory.0.push(CarriedEntry { index, offsets, round, newest: ReplicatedMs(newest), bytes });
+            directory.0.push(CarriedEntry { index, offsets, cycle, newest: ReplicatedMs(newest), bytes });
         }
         Ok(directory)
     }

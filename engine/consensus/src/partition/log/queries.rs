@@ -95,7 +95,7 @@ impl Log {
         self.carried().end_before(set, time)
     }
 
-    /// Whether a round of compaction may have ended without taking effect here. That is possible if the log has carried
+    /// Whether a compaction cycle may have ended without taking effect here. That is possible if the log has carried
     /// entries, and also an uncommitted log start or an entry that was corrupt before this replica read it.
     pub fn may_await_compaction(&self) -> bool {
         self.carried().last().is_some() && (self.log_starts().is_pending() || self.sessions().has_unknown())

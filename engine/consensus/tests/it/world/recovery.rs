@@ -118,7 +118,7 @@ impl World {
         });
     }
 
-    /// Begins a round of compaction on node `id` with one carried entry, which holds the survivors of all records.
+    /// Begins a compaction cycle on node `id` with one carried entry, which holds the survivors of all records.
     pub fn carry(&mut self, id: u64) {
         let Some(replica) = &self.node(id).replica else { return };
         let start = replica.log().newest_state().start();
@@ -126,7 +126,7 @@ impl World {
             let offsets = Offsets { start, end: last.offsets().end };
             let control = Control::Carried(Carried {
                 offsets,
-                round: last.position.index.0,
+                cycle: last.position.index.0,
                 newest: last.timestamp,
                 batch_bytes: 40,
             });
@@ -135,7 +135,7 @@ impl World {
         });
     }
 
-    /// Ends the newest round of compaction in the log of node `id`.
+    /// Ends the newest compaction cycle in the log of node `id`.
     pub fn compact(&mut self, id: u64) {
         let node = self.node(id);
         let carried = node.disk.log().iter().rev().find_map(|entry| match entry.meta.control {
@@ -145,7 +145,7 @@ impl World {
         let (Some(carried), Some(replica)) = (carried, &node.replica) else { return };
         let state = replica.log().newest_state();
         let request = Compaction {
-            round: carried.round,
+            cycle: carried.cycle,
             end: carried.offsets.end.into(),
             replaces: state.carried().map_or(Index::ZERO, |set| set.last),
             settings_version: state.settings_version().unwrap_or(0),

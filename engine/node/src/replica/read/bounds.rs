@@ -102,7 +102,7 @@ pub(super) enum Source {
 pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> Source {
     let (log, marks) = (replica.log(), replica.watermarks());
     // A restart can forget that a log start was committed, although the entries below it are gone. If that log start
-    // ended a round of compaction, their records are not trimmed: they are in a carried set that the committed state
+    // ended a compaction cycle, their records are not trimmed: they are in a carried set that the committed state
     // does not name yet.
     if marks.low_water > replica.log_start() && log.may_await_compaction() {
         return log

@@ -729,7 +729,7 @@ impl ReadHandler<'_> {
 
     /// Continues a client's read after its disk read.
     pub(crate) fn on_disk_read(&mut self, mut read: PendingRead, result: Result<RecordRange, ReadError>) {
-        // If a round of compaction has replaced the records during the disk read, the WAL has continued its search at the
+        // If a compaction cycle has replaced the records during the disk read, the WAL has continued its search at the
         // first retained entry. The reader would miss the survivors, or get the error for a trim.
         let is_replaced = self.replica.state().carried().is_some_and(|set| read.min_offset < set.end);
         if is_replaced && !read.search.is_carried {
@@ -890,7 +890,7 @@ mod tests {
             (
                 11,
                 RecordKind::Carried,
-                Control::Carried(Carried { offsets, round: 1, newest, batch_bytes: 40 }),
+                Control::Carried(Carried { offsets, cycle: 1, newest, batch_bytes: 40 }),
             ),
             (
                 12,

@@ -136,7 +136,7 @@ impl OperationHandler<'_> {
         WriteOutcome::Admitted(awaited)
     }
 
-    /// Proposes an entry from a backup, or from a round of compaction. Returns the new entry, or `None` if there is
+    /// Proposes an entry from a backup, or from a compaction cycle. Returns the new entry, or `None` if there is
     /// nothing to write.
     pub(crate) fn import(
         &mut self,
@@ -212,7 +212,7 @@ impl OperationHandler<'_> {
 
     /// Whether an operation is charged to the [`FullDiskBudget`] on a full disk. Seals and cursor
     /// deletions are exempt, because a partition has only one seal, and no more cursors to delete than were set. So is
-    /// the end of a round of compaction, because a full disk accepts no further round.
+    /// the end of a compaction cycle, because a full disk accepts no further cycle.
     fn uses_full_disk_budget(&self, operation: &Operation) -> bool {
         match operation {
             Operation::Trim { before, .. } => {

@@ -40,10 +40,10 @@ impl Set {
         entries.iter().filter(|entry| entry.kind == kind::CARRIED)
     }
 
-    /// Whether the entries belong to one round, cover every offset from `start` to the end, and are within the stated
+    /// Whether the entries belong to one cycle, cover every offset from `start` to the end, and are within the stated
     /// size.
     pub(super) fn is_complete(self, log: &[CommittedEntry], start: u64) -> bool {
-        // The words of a carried entry begin with its two offsets and its round.
+        // The words of a carried entry begin with its two offsets and its cycle.
         let words = Vec::from_iter(self.entries(log).map(|entry| entry.extension));
         words.first().is_some_and(|first| first[0] <= start)
             && words.is_sorted_by(|entry, next| entry[1] == next[0] && entry[2] == next[2])

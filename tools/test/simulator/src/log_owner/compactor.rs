@@ -1,7 +1,7 @@
-//! The rounds of compaction that a log owner runs, with the requests that the Kafka gateway uses.
+//! The compaction cycles that a log owner runs, with the requests that the Kafka gateway uses.
 //!
-//! The two owners compact the same logs, so their rounds overlap with each other, and with trims, cursors and changes
-//! of the settings. A round ignores all of that, and leaves it to the leader to reject the round if it must.
+//! The two owners compact the same logs, so their cycles overlap with each other, and with trims, cursors and changes
+//! of the settings. A cycle ignores all of that, and leaves it to the leader to reject the cycle if it must.
 
 use super::{OwnerEvent, OwnerState};
 use crate::checkers::is_superseded;
@@ -11,22 +11,22 @@ use tidelog_protocol::carried::{SetBuilder, StoredRecord};
 use tidelog_protocol::{Operation, Request, Write};
 use tidelog_types::{Compaction, Index, OffsetAndEpoch};
 
-/// Runs a round on a random partition. A round that fails needs no check, because it must change nothing.
+/// Runs a cycle on a random partition. A cycle that fails needs no check, because it must change nothing.
 pub(super) async fn compact(owner: &OwnerState) {
     let Some(partition) = owner.pick_partition() else { return };
-    if let Ok(true) = run_round(owner, &partition).await {
+    if let Ok(true) = run_cycle(owner, &partition).await {
         owner.count_event(OwnerEvent::Compacted);
     }
 }
 
-/// Returns whether the round has ended successfully.
-async fn run_round(owner: &OwnerState, partition: &Partition) -> Result<bool, Error> {
-    let (id, round) = (partition.id(), owner.random.borrow_mut().bits());
+/// Returns whether the cycle has ended successfully.
+async fn run_cycle(owner: &OwnerState, partition: &Partition) -> Result<bool, Error> {
+    let (id, cycle) = (partition.id(), owner.random.borrow_mut().bits());
     let set =
         owner.check(move |checkers| Ok(checkers.commits_mut().state(id.0).and_then(|state| state.set))).await;
     let description = partition.describe().await?;
     let (start, end) = (description.bounds.start, description.bounds.end);
-    let (mut builder, mut from) = (SetBuilder::new(round, start), start);
+    let (mut builder, mut from) = (SetBuilder::new(cycle, start), start);
     while from < end {
         let page = partition.read_page(from..end, ConsistencyLevel::Linearizable).await?;
         if page.next.offset <= from || page.bounds.recovery_epoch != description.bounds.recovery_epoch {
@@ -51,7 +51,7 @@ async fn run_round(owner: &OwnerState, partition: &Partition) -> Result<bool, Er
         from = page.next.offset;
     }
     let compaction = Compaction {
-        round,
+        cycle,
         end: OffsetAndEpoch::new(end, description.bounds.recovery_epoch),
         replaces: Index(set.map_or(0, |set| set.last)),
         settings_version: description.settings_version,

@@ -1,7 +1,7 @@
-//! [`Round`] reads a partition twice: once to find the newest record of each key, and once to carry the survivors.
+//! [`Cycle`] reads a partition twice: once to find the newest record of each key, and once to carry the survivors.
 //!
-//! If the dirty records have more keys than the table holds, the round divides the log into *windows* whose keys fit. It
-//! then reads the rest of the dirty records once more for each window, and still appends only one set.
+//! If the dirty records have more keys than the table holds, the cycle divides the log into *windows* whose keys fit.
+//! It then reads the rest of the dirty records once more for each window, and still appends only one set.
 
 use super::leader::{Entries, Failure, Leader};
 use super::policy::Backlog;
@@ -11,13 +11,13 @@ use tidelog_types::{Offset, Offsets, ReplicatedMs};
 
 const PAGE_BYTES: usize = 1 << 20;
 
-pub(super) struct Round<'a> {
+pub(super) struct Cycle<'a> {
     pub(super) leader: Leader<'a>,
     pub(super) survivors: Survivors,
     pub(super) backlog: Backlog,
 }
 
-impl Round<'_> {
+impl Cycle<'_> {
     async fn read(&mut self, from: Offset) -> Result<Entries, Failure> {
         let page = self.leader.read(from.into(), PAGE_BYTES).await?;
         if page.offsets.end <= from {
@@ -26,7 +26,7 @@ impl Round<'_> {
         Ok(page)
     }
 
-    /// Notes the keys of the dirty batches below the backlog's limit, and returns the offset at which the round ends.
+    /// Notes the keys of the dirty batches below the backlog's limit, and returns the offset at which the cycle ends.
     pub(super) async fn scan(&mut self) -> Result<Offset, Failure> {
         let (start, limit) = (self.backlog.dirty.start, self.backlog.limit);
         let mut end = start;
@@ -59,7 +59,7 @@ impl Round<'_> {
         Ok(end)
     }
 
-    /// Appends the carried entries of the round with this `number`, which cover `offsets`.
+    /// Appends the carried entries of the cycle with this `number`, which cover `offsets`.
     pub(super) async fn carry(&mut self, number: u64, offsets: Offsets) -> Result<(), Failure> {
         let (mut builder, mut last_appended_at) = (SetBuilder::new(number, offsets.start), ReplicatedMs(0));
         let (mut rest, needs_windows) = (offsets, self.survivors.has_missed_keys());
