@@ -2,7 +2,7 @@
 //! loop, until the log has stopped.
 //!
 //! The driver connects two parts that it shares with the callers' threads. The *frontend* accepts their writes and
-//! reads. The *core* holds the WAL, and queues I/O operations in its *outbox* for the driver to submit.
+//! reads. The *storage* holds the WAL, and queues I/O operations in its *outbox* for the driver to submit.
 
 use crate::Error;
 use crate::clean_close::CleanCloseState;
@@ -10,10 +10,10 @@ use crate::committer::Committer;
 use crate::frontend::{Frontend, POLL_INTERVAL, WriteWaiter, notify};
 use crate::identity::StoreIdentity;
 use crate::journal::Journal;
-use crate::log_core::LogCore;
 use crate::options::Options;
 use crate::shared::SharedLog;
 use crate::space::SpaceMonitor;
+use crate::storage::LogStorage;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,7 @@ impl Driver {
         let frontend = Frontend::new(state.table.clone(), options, chunk_bytes, io.waker());
         frontend.set_disk_full(wal.is_full());
         let committer = Committer::new(state, &wal, chunk_bytes)?;
-        let log = Arc::new(SharedLog::new(frontend, LogCore::new(wal, committer, &*io, space)));
+        let log = Arc::new(SharedLog::new(frontend, LogStorage::new(wal, committer, &*io, space)));
         let mut driver = Driver {
             log,
             io,
@@ -87,7 +87,7 @@ impl Driver {
         let hard_deadline = self.io.clock().now.after(RESERVE_TIMEOUT);
         let (mut previous_counters, mut idle_deadline) = (None, hard_deadline);
         loop {
-            let (stats, now) = (self.log.with_core(|core| core.wal.stats()), self.io.clock().now);
+            let (stats, now) = (self.log.with_storage(|storage| storage.wal.stats()), self.io.clock().now);
             let progress_counters = (stats.batches, stats.disk_reads, stats.reclaimed);
             // Extend the wait while the WAL makes progress or has I/O in flight.
             if previous_counters.replace(progress_counters) != Some(progress_counters)
@@ -117,7 +117,9 @@ impl Driver {
     /// operations while it polls, it must return them.
     pub(crate) fn lend_io<T>(&mut self, borrower: impl FnOnce(&mut dyn Io) -> (T, Vec<Completion>)) -> T {
         let (result, completions) = borrower(&mut *self.io);
-        self.log.with_core(|core| completions.into_iter().for_each(|completion| core.complete(completion)));
+        self.log.with_storage(|storage| {
+            completions.into_iter().for_each(|completion| storage.complete(completion))
+        });
         result
     }
 
@@ -130,10 +132,10 @@ impl Driver {
             self.is_stopped = true;
             let is_clean = reason == Error::Closed;
             // A caller may have been writing a batch inline, on its own thread. `stop` waits for its completion.
-            if let Some((mut core, inline_completion)) = self.log.stop(reason) {
-                inline_completion.into_iter().for_each(|completion| core.complete(completion));
-                let close_state = is_clean.then(|| core.clean_close_state(self.identity.store_id));
-                core.close(&mut *self.io);
+            if let Some((mut storage, inline_completion)) = self.log.stop(reason) {
+                inline_completion.into_iter().for_each(|completion| storage.complete(completion));
+                let close_state = is_clean.then(|| storage.clean_close_state(self.identity.store_id));
+                storage.close(&mut *self.io);
                 // The log also opens without this file, for which a full disk has no space.
                 if let Some(Err(error)) =
                     close_state.map(|close_state| close_state.save(&mut *self.io, &self.dir))
@@ -160,25 +162,25 @@ impl Driver {
     /// Passes the callers' new writes and reads to the WAL. Returns how long this tick may wait for I/O.
     fn prepare(&mut self, wait_max: Duration) -> Result<Wait, Error> {
         let frontend = &self.log.frontend;
-        self.log.with_core(|core| {
+        self.log.with_storage(|storage| {
             // A caller that wrote a batch on its own thread has left results, which must be reported first.
-            if core.has_unreported() {
+            if storage.has_unreported() {
                 return Ok(Wait::No);
             }
-            core.outbox.advance_clock(self.io.clock());
+            storage.outbox.advance_clock(self.io.clock());
             // While the thread is *polling*, it ticks every `POLL_INTERVAL`, and writers do not wake it. The flag must
             // be updated before `accept`, so that `accept` takes every write that skipped the wake-up because it saw
             // the old flag.
-            let is_polling = frontend.update_polling(core.outbox.clock().now);
-            core.accept(frontend);
-            if core.is_done() {
+            let is_polling = frontend.update_polling(storage.outbox.clock().now);
+            storage.accept(frontend);
+            if storage.is_done() {
                 return Err(Error::Closed);
             }
-            core.start_reads();
-            let wait = core.write(if is_polling { wait_max.min(POLL_INTERVAL) } else { wait_max });
-            core.thread_wakes_at = core.wait_deadline(wait);
-            core.outbox.set_active_file(&*self.io, core.wal.active_file());
-            self.ops.append(&mut core.outbox.ops);
+            storage.start_reads();
+            let wait = storage.write(if is_polling { wait_max.min(POLL_INTERVAL) } else { wait_max });
+            storage.thread_wakes_at = storage.wait_deadline(wait);
+            storage.outbox.set_active_file(&*self.io, storage.wal.active_file());
+            self.ops.append(&mut storage.outbox.ops);
             Ok(wait)
         })
     }
@@ -191,21 +193,21 @@ impl Driver {
     /// Handles the completions, and notifies the callers.
     fn process_completions(&mut self) -> Result<(), Error> {
         let frontend = &self.log.frontend;
-        self.log.with_core(|core| {
-            core.outbox.advance_clock(self.io.clock());
-            self.completions.drain(..).for_each(|completion| core.complete(completion));
-            core.tick();
-            if let Some(last_expected_write) = core.report_durable(frontend, &mut self.waiters) {
-                // Wake the last task only after the core is unlocked. Otherwise a single writer, which writes again as
-                // soon as it is woken, could find the core locked every time, and never write on its own thread.
+        self.log.with_storage(|storage| {
+            storage.outbox.advance_clock(self.io.clock());
+            self.completions.drain(..).for_each(|completion| storage.complete(completion));
+            storage.tick();
+            if let Some(last_expected_write) = storage.report_durable(frontend, &mut self.waiters) {
+                // Wake the last task only after the storage is unlocked. Otherwise a single writer, which writes again
+                // as soon as it is woken, could find the storage locked every time, and never write on its own thread.
                 let last_task = self.waiters.pop_if(|waiter| matches!(waiter, WriteWaiter::Task(_)));
                 notify(self.waiters.drain(..), &Ok(()));
                 self.waiters.extend(last_task);
                 // The acknowledged writers will probably write again, so the next batch may briefly wait for them.
-                core.expect_writes(self.io.precise_now(), last_expected_write);
+                storage.expect_writes(self.io.precise_now(), last_expected_write);
             }
-            self.ops.append(&mut core.outbox.ops);
-            core.report_events(frontend)
+            self.ops.append(&mut storage.outbox.ops);
+            storage.report_events(frontend)
         })
     }
 }

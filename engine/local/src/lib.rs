@@ -63,7 +63,6 @@ mod frontend;
 mod handle;
 mod identity;
 mod journal;
-mod log_core;
 mod options;
 mod outbox;
 mod reader;
@@ -71,6 +70,7 @@ mod recent;
 pub mod salvage;
 mod shared;
 mod space;
+mod storage;
 mod table;
 pub mod usage;
 

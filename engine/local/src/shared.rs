@@ -1,16 +1,16 @@
 //! The state that the callers of a local log share with the log's thread. It has two parts: the *frontend*, which
-//! accepts writes and numbers them from 1, and the *core*, which holds the WAL and runs the steps of a *tick* (one
+//! accepts writes and numbers them from 1, and the *storage*, which holds the WAL and runs the steps of a *tick* (one
 //! event-loop iteration).
 //!
 //! Ticks normally run on the log's thread. In an *inline* tick, a blocking caller writes a batch on its own thread
 //! instead, which saves the handoff to the log's thread.
 //!
-//! Such a caller never blocks on the lock of the core or of `inline_slot`. It leaves whatever it cannot do immediately
-//! to the log's thread, and wakes that thread. The core is never locked during I/O.
+//! Such a caller never blocks on the lock of the storage or of `inline_slot`. It leaves whatever it cannot do
+//! immediately to the log's thread, and wakes that thread. The storage is never locked during I/O.
 
 use crate::Error;
 use crate::frontend::{Frontend, POLL_INTERVAL, WriteWaiter, notify};
-use crate::log_core::LogCore;
+use crate::storage::LogStorage;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, PoisonError, TryLockError};
 use tidelog_io::{Completion, Io};
@@ -21,15 +21,15 @@ const CALLER_PANICKED: &str = "a caller panicked during an inline write";
 pub(crate) struct SharedLog {
     pub(crate) frontend: Frontend,
     /// `None` once the log has stopped.
-    core: Mutex<Option<LogCore>>,
-    /// A caller holds this lock for its entire inline tick. If another thread holds the core when the caller's disk
+    storage: Mutex<Option<LogStorage>>,
+    /// A caller holds this lock for its entire inline tick. If another thread holds the storage when the caller's disk
     /// write returns, the caller leaves the completion of that write here for the log's thread.
     inline_slot: Mutex<Option<Completion>>,
 }
 
 impl SharedLog {
-    pub(crate) fn new(frontend: Frontend, core: LogCore) -> SharedLog {
-        SharedLog { frontend, core: Mutex::new(Some(core)), inline_slot: Mutex::new(None) }
+    pub(crate) fn new(frontend: Frontend, storage: LogStorage) -> SharedLog {
+        SharedLog { frontend, storage: Mutex::new(Some(storage)), inline_slot: Mutex::new(None) }
     }
 
     /// Writes at most one batch on the calling thread, and wakes the log's thread if work is left.
@@ -48,47 +48,48 @@ impl SharedLog {
     /// Runs one tick on the calling thread. Returns `None` if work is left for the log's thread.
     fn tick_inline(&self, waiters: &mut Vec<WriteWaiter>) -> Option<()> {
         let mut slot = self.inline_slot.try_lock().ok().filter(|slot| slot.is_none())?;
-        let (write_batch, needs_thread) = self.try_with_core(|core| {
-            core.accept(&self.frontend);
-            let wait = core.write(POLL_INTERVAL);
-            Some((core.outbox.take_batch_write()?, core.needs_thread(wait)))
+        let (write_batch, needs_thread) = self.try_with_storage(|storage| {
+            storage.accept(&self.frontend);
+            let wait = storage.write(POLL_INTERVAL);
+            Some((storage.outbox.take_batch_write()?, storage.needs_thread(wait)))
         })?;
         if needs_thread {
             self.frontend.wake_thread();
         }
         *slot = Some(write_batch());
-        self.try_with_core(|core| {
-            core.complete(slot.take()?);
-            let last_expected_write = core.report_durable(&self.frontend, waiters)?;
-            core.expect_writes(core.outbox.clock().now, last_expected_write);
-            (!core.needs_thread(core.wait_after_batch(POLL_INTERVAL))).then_some(())
+        self.try_with_storage(|storage| {
+            storage.complete(slot.take()?);
+            let last_expected_write = storage.report_durable(&self.frontend, waiters)?;
+            storage.expect_writes(storage.outbox.clock().now, last_expected_write);
+            (!storage.needs_thread(storage.wait_after_batch(POLL_INTERVAL))).then_some(())
         })
     }
 
-    /// Runs `step` on the core, unless the core is locked, the log has stopped, inline writes are impossible, or
+    /// Runs `step` on the storage, unless the storage is locked, the log has stopped, inline writes are impossible, or
     /// earlier results are still waiting for the log's thread. Returns `None` in those cases.
-    fn try_with_core<T>(&self, step: impl FnOnce(&mut LogCore) -> Option<T>) -> Option<T> {
-        let mut core = self.core.try_lock().ok()?;
-        let core =
-            core.as_mut().filter(|core| core.outbox.allows_inline_writes() && !core.has_unreported())?;
-        core.outbox.advance_clock(tidelog_io::clock());
-        step(core)
+    fn try_with_storage<T>(&self, step: impl FnOnce(&mut LogStorage) -> Option<T>) -> Option<T> {
+        let mut storage = self.storage.try_lock().ok()?;
+        let storage = storage
+            .as_mut()
+            .filter(|storage| storage.outbox.allows_inline_writes() && !storage.has_unreported())?;
+        storage.outbox.advance_clock(tidelog_io::clock());
+        step(storage)
     }
 
     /// Calls `f` with the WAL, between two steps of a tick.
     pub(crate) fn with_wal<T>(&self, f: impl FnOnce(&mut Wal) -> T) -> Result<T, Error> {
-        // A callback may run while the log's thread holds the core, so that thread must not block on the lock.
-        let mut core = match self.frontend.is_log_thread() {
-            true => self.core.try_lock().map_err(|_| Error::WouldDeadlock)?,
-            false => self.core.lock().map_err(|_| Error::failed(CALLER_PANICKED))?,
+        // A callback may run while the log's thread holds the storage, so that thread must not block on the lock.
+        let mut storage = match self.frontend.is_log_thread() {
+            true => self.storage.try_lock().map_err(|_| Error::WouldDeadlock)?,
+            false => self.storage.lock().map_err(|_| Error::failed(CALLER_PANICKED))?,
         };
-        core.as_mut().map(|core| f(&mut core.wal)).ok_or_else(|| self.frontend.stop_reason())
+        storage.as_mut().map(|storage| f(&mut storage.wal)).ok_or_else(|| self.frontend.stop_reason())
     }
 
     // Methods called by the log's thread.
 
-    pub(crate) fn with_core<T>(&self, step: impl FnOnce(&mut LogCore) -> T) -> T {
-        step(self.core.lock().expect(CALLER_PANICKED).as_mut().expect("a stopped log does not tick"))
+    pub(crate) fn with_storage<T>(&self, step: impl FnOnce(&mut LogStorage) -> T) -> T {
+        step(self.storage.lock().expect(CALLER_PANICKED).as_mut().expect("a stopped log does not tick"))
     }
 
     /// Takes the completion that a caller has left. If a caller still holds the inline slot, that caller wakes the
@@ -102,11 +103,11 @@ impl SharedLog {
     }
 
     /// Stops the log with `reason`, and waits for any batch that a caller is writing inline. The first call returns the
-    /// core and the completion of that batch, unless a caller has panicked.
-    pub(crate) fn stop(&self, reason: Error) -> Option<(LogCore, Option<Completion>)> {
-        let core = self.core.lock().unwrap_or_else(PoisonError::into_inner).take();
+    /// storage and the completion of that batch, unless a caller has panicked.
+    pub(crate) fn stop(&self, reason: Error) -> Option<(LogStorage, Option<Completion>)> {
+        let storage = self.storage.lock().unwrap_or_else(PoisonError::into_inner).take();
         self.frontend.stop(reason);
-        core.zip(self.inline_slot.lock().ok().map(|mut slot| slot.take()))
+        storage.zip(self.inline_slot.lock().ok().map(|mut slot| slot.take()))
     }
 }
 
@@ -139,14 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn inline_writer_leaves_completion_if_core_is_locked() {
+    fn inline_writer_leaves_completion_if_storage_is_locked() {
         for stop_log in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let mut driver = open_with_queued_write(&dir);
-            let (log, mut core_guard) = (driver.log(), None);
-            // Lock the core just before the caller's system call, so that the caller finds it locked afterwards.
-            watch_file_calls(|| log.write_inline(), |_| core_guard = log.core.try_lock().ok()).unwrap();
-            drop(core_guard.expect("the core is unlocked during the write"));
+            let (log, mut storage_guard) = (driver.log(), None);
+            // Lock the storage just before the caller's system call, so that the caller finds it locked afterwards.
+            watch_file_calls(|| log.write_inline(), |_| storage_guard = log.storage.try_lock().ok()).unwrap();
+            drop(storage_guard.expect("the storage is unlocked during the write"));
             // A second inline tick does nothing, because the slot is occupied. Either `stop` or the next tick of the
             // log's thread must pick up the completion.
             log.write_inline();

@@ -43,7 +43,7 @@
 //!
 //! **Appending**
 //! 1. [`wal::append`] checks that the entry follows the partition's last entry.
-//! 2. [`wal::wal_core`] finds space, in the current batch or in the next segment.
+//! 2. [`wal::shared_state`] finds space, in the current batch or in the next segment.
 //! 3. [`batch::builder`] copies the record, and [`index::partition`] records its location.
 //! 4. [`Wal::flush`] finishes the batch and submits one durable write.
 //! 5. [`Wal::complete`] reports the tickets once all earlier batches are durable too ([`wal::writes`]).

@@ -77,7 +77,7 @@ impl<R: Recipient> Coalescer<R> {
     }
 
     /// Sets the limit on the appends in one request: see
-    /// [`ClientCore::coalesced_appends_max`](crate::wire::ClientCore::coalesced_appends_max).
+    /// [`Dispatcher::coalesced_appends_max`](crate::wire::Dispatcher::coalesced_appends_max).
     pub fn set_appends_max(&mut self, appends_max: usize) {
         self.appends_max = appends_max;
     }

@@ -44,7 +44,7 @@ mod commands;
 mod connect_error;
 mod connection;
 mod consistent_core;
-mod core;
+mod dispatcher;
 mod driver;
 mod event_loop;
 mod groups;
@@ -71,7 +71,7 @@ pub mod internal {
 /// The low-level API: the requests and replies of the protocol, and a client without a thread. It is meant for tools,
 /// and for applications that drive a `tidelog-io` backend themselves.
 pub mod wire {
-    pub use crate::core::{ClientCore, FinishedRequest};
+    pub use crate::dispatcher::{Dispatcher, FinishedRequest};
     pub use crate::request::ClientRequest;
     pub use tidelog_protocol::{
         Admin, AdminReply, Operation, Read, Records, Reply, Request, Until, WaitPolicy, Write, WriterAcquired,
@@ -79,7 +79,7 @@ pub mod wire {
 }
 
 use connection::Lanes;
-use wire::{ClientCore, ClientRequest, FinishedRequest, Reply};
+use wire::{ClientRequest, Dispatcher, FinishedRequest, Reply};
 
 pub use admin::Admin;
 pub use connect_error::{ConnectAttempt, ConnectError, ConnectStatus};
@@ -111,7 +111,7 @@ pub mod permissions {
 
 /// The nodes of a cluster, and the placement of its partitions on them.
 pub mod placement {
-    pub use crate::core::RoutingStats;
+    pub use crate::dispatcher::RoutingStats;
     pub use tidelog_metadata::{
         ClusterSettings, Disk, DiskReport, DiskUsage, Members, MoveReason, MoveRequest, NodeProgress,
         NodeView, PartitionView, RereplicationHold, RereplicationState, Topology,

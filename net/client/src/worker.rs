@@ -1,5 +1,5 @@
 //! The worker is the body of the client's event loop. Each tick (iteration of the loop) takes commands from the
-//! handles, drives the thread-free `ClientCore`, and delivers the results. This module also has the state that the
+//! handles, drives the thread-free `Dispatcher`, and delivers the results. This module also has the state that the
 //! handles share.
 //!
 //! A *long poll* is a read that waits at a node until there is new data, as when tailing a log or watching keys.
@@ -8,7 +8,7 @@ use crate::coalescer::Recipients;
 use crate::commands::{CommandQueue, Work, WorkerCommand};
 use crate::leases::LeaseRenewer;
 use crate::result_sinks::ResultSinks;
-use crate::{ClientCore, ClientOptions, ClientRequest, Error, FinishedRequest};
+use crate::{ClientOptions, ClientRequest, Dispatcher, Error, FinishedRequest};
 use core::time::Duration;
 use crossbeam_channel::{Sender, bounded};
 use futures_channel::oneshot;
@@ -158,7 +158,7 @@ impl Backend for ClientShared {
 
 /// The state of one client event loop.
 pub(crate) struct Worker {
-    core: ClientCore,
+    dispatcher: Dispatcher,
     command_queue: Arc<CommandQueue>,
     /// See [`ClientShared::cluster_tag`].
     cluster_tag: Arc<OnceLock<u32>>,
@@ -183,7 +183,7 @@ impl Worker {
     ) -> Worker {
         Worker {
             work_buffer: Some(Work::new(&options)),
-            core: ClientCore::new(options),
+            dispatcher: Dispatcher::new(options),
             command_queue,
             cluster_tag,
             sinks: ResultSinks::new(),
@@ -215,18 +215,18 @@ impl Worker {
     pub(crate) fn send(&mut self, io: &mut dyn Io) {
         let now = io.clock().now;
         // Share the cluster with the client's other workers, or adopt the one that they have found.
-        match (self.core.cluster(), self.cluster_tag.get()) {
+        match (self.dispatcher.cluster(), self.cluster_tag.get()) {
             (Some(tag), None) => drop(self.cluster_tag.set(tag)),
-            (None, Some(tag)) => self.core.pin_cluster(*tag),
+            (None, Some(tag)) => self.dispatcher.pin_cluster(*tag),
             _ => {}
         }
         self.take_commands(io);
-        if (self.has_dropped_reads || self.core.has_long_polls())
+        if (self.has_dropped_reads || self.dispatcher.has_long_polls())
             && now.since(self.last_cancel_scan) >= CANCEL_SCAN_INTERVAL
         {
             self.cancel_dropped(now);
         }
-        self.core.flush(io);
+        self.dispatcher.flush(io);
         self.deliver(now);
     }
 
@@ -235,10 +235,10 @@ impl Worker {
         io.poll(wait, &mut self.completions);
         for completion in self.completions.drain(..) {
             if completion.tag.class == IoClass::Net {
-                self.core.complete(io, completion);
+                self.dispatcher.complete(io, completion);
             }
         }
-        self.core.tick(io);
+        self.dispatcher.tick(io);
     }
 
     /// Wakes the tasks whose results are stored.
@@ -255,7 +255,7 @@ impl Worker {
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.core.is_busy()
+        self.dispatcher.is_busy()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -263,7 +263,7 @@ impl Worker {
     }
 
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        self.core.deadline()
+        self.dispatcher.deadline()
     }
 
     pub(crate) fn has_commands(&self) -> bool {
@@ -272,7 +272,7 @@ impl Worker {
 
     fn take_commands(&mut self, io: &mut dyn Io) {
         let mut work = self.work_buffer.take().expect("the buffer is only taken during this call");
-        work.requests.set_appends_max(self.core.coalesced_appends_max());
+        work.requests.set_appends_max(self.dispatcher.coalesced_appends_max());
         self.command_queue.swap(&mut work);
         for (request, responders) in work.requests.drain() {
             self.submit(io, request, responders);
@@ -280,29 +280,31 @@ impl Worker {
         for command in work.commands.drain(..) {
             match command {
                 WorkerCommand::ReadDropped => self.has_dropped_reads = true,
-                WorkerCommand::Routing(reply) => drop(reply.send(self.core.routing())),
-                WorkerCommand::Nodes(reply) => drop(reply.send(self.core.nodes())),
-                WorkerCommand::CheckConnection(reply) => drop(reply.send(self.core.check_connection(io))),
+                WorkerCommand::Routing(reply) => drop(reply.send(self.dispatcher.routing())),
+                WorkerCommand::Nodes(reply) => drop(reply.send(self.dispatcher.nodes())),
+                WorkerCommand::CheckConnection(reply) => {
+                    drop(reply.send(self.dispatcher.check_connection(io)))
+                }
                 WorkerCommand::Close => self.closed = true,
             }
         }
         self.work_buffer = Some(work);
     }
 
-    /// Submits a request to the `ClientCore`.
+    /// Submits a request to the `Dispatcher`.
     fn submit(&mut self, io: &mut dyn Io, request: ClientRequest, responders: Recipients<Responder>) {
         // Cancelling dropped long polls may make room for this one.
         if request.is_long_poll()
-            && !self.core.has_room_for_long_poll()
+            && !self.dispatcher.has_room_for_long_poll()
             && self.last_cancel_scan != io.clock().now
         {
             self.cancel_dropped(io.clock().now);
         }
         let tag = self.sinks.insert(&request, responders);
-        let Err(rejected) = self.core.submit(io, request, tag) else { return };
+        let Err(rejected) = self.dispatcher.submit(io, request, tag) else { return };
         // There may be room for the first appends of a coalesced request.
         for (request, tag) in rejected.split().into_iter().zip(tag..) {
-            if self.core.submit(io, request, tag).is_err() {
+            if self.dispatcher.submit(io, request, tag).is_err() {
                 self.finished.push(FinishedRequest::new(tag, Err(Error::Full)));
             }
         }
@@ -313,13 +315,13 @@ impl Worker {
         (self.last_cancel_scan, self.has_dropped_reads) = (now, false);
         let tags = self.sinks.dropped_reads();
         if !tags.is_empty() {
-            self.core.cancel_reads(&tags);
+            self.dispatcher.cancel_reads(&tags);
         }
     }
 
     /// Hands the finished requests' results to their callers, and collects the wakers of the waiting tasks.
     fn deliver(&mut self, now: Monotonic) {
-        self.core.drain(&mut self.finished);
+        self.dispatcher.drain(&mut self.finished);
         self.finished.drain(..).for_each(|finished| self.sinks.deliver(finished, now));
     }
 }

@@ -56,6 +56,6 @@ pub mod internal {
 
 pub use tidelog_client as client;
 #[doc(hidden)]
-pub use tidelog_client::wire::{ClientCore, ClientRequest};
+pub use tidelog_client::wire::{ClientRequest, Dispatcher};
 pub use tidelog_client::{Client, ClientOptions};
 pub use tidelog_node::*;

@@ -1,20 +1,20 @@
 //! [`Writer`]: ordered writes to one partition that survive failovers.
 //!
-//! [`WriterCore`] implements the protocol without I/O. This module drives it and passes its requests to the *backend*,
-//! which is the embedded engine or the network client. The driver runs on the caller's thread for a send and on the
-//! backend's thread for a response, so a writer makes progress even if nobody polls its futures.
+//! [`WriterProtocol`] implements the protocol without I/O. This module drives it and passes its requests to the
+//! *backend*, which is the embedded engine or the network client. The driver runs on the caller's thread for a send and
+//! on the backend's thread for a response, so a writer makes progress even if nobody polls its futures.
 //!
 //! A writer appends within a *session*: as with Kafka's idempotent producer, the partition detects retries by their
 //! sequence numbers.
 
 mod backlog;
-mod core;
 mod options;
+mod protocol;
 mod space;
 #[cfg(test)]
 mod tests;
 
-use self::core::WriterCore;
+use self::protocol::WriterProtocol;
 pub use options::WriterOptions;
 
 use crate::clock::Timer;
@@ -103,7 +103,12 @@ impl Writer {
         let (responder, receiver) = channel();
         let clock = partition.backend().clock();
         let state = Mutex::new(DriverState {
-            core: WriterCore::new(partition.id(), SessionKey(clock.unique_id()), options, clock.now()),
+            protocol: WriterProtocol::new(
+                partition.id(),
+                SessionKey(clock.unique_id()),
+                options,
+                clock.now(),
+            ),
             responses: ResponseQueue::default(),
             waiters: VecDeque::new(),
             open_responder: Some(responder),
@@ -153,7 +158,7 @@ impl Writer {
     pub fn try_send(&self, batch: impl Into<Batch>) -> Result<Pending<Appended>, Error> {
         let batch = batch.into();
         let state = self.driver().lock();
-        if state.space.admits(&state.core, batch.payload().len()) {
+        if state.space.admits(&state.protocol, batch.payload().len()) {
             return self.driver().send(state, batch, None);
         }
         self.driver().unlock(state);
@@ -174,7 +179,7 @@ impl Writer {
         // Other clones may have sent since the first flush.
         let (flushed, (responder, receiver)) = (shared.driver.flush(), channel());
         shared.driver.with_state(|state, _| {
-            state.core.close();
+            state.protocol.close();
             state.close_responder = Some(responder);
         });
         let closed = Pending::new(receiver, |_| Ok(()));
@@ -195,12 +200,12 @@ impl Writer {
 
     /// [`Self::end`] with its recovery epoch, a number that advances whenever the log may have lost its tail.
     pub fn end_at(&self) -> OffsetAndEpoch {
-        self.driver().with_state(|state, _| state.core.end()).unwrap_or_default()
+        self.driver().with_state(|state, _| state.protocol.end()).unwrap_or_default()
     }
 
     /// The fencing token obtained when the writer was acquired, or `None` for a shared writer.
     pub fn fence(&self) -> Option<Fence> {
-        self.driver().with_state(|state, _| state.core.fence())
+        self.driver().with_state(|state, _| state.protocol.fence())
     }
 
     /// The writer's partition.
@@ -230,7 +235,7 @@ impl Writer {
 
 impl Drop for SharedWriter {
     fn drop(&mut self) {
-        self.driver.with_state(|state, _| state.core.close());
+        self.driver.with_state(|state, _| state.protocol.close());
     }
 }
 
@@ -269,7 +274,7 @@ impl Future for Sending<'_> {
         let batch = unsent_batch.take().expect("a future is not polled after completion");
         let (bytes, mut state) = (batch.payload().len(), driver.lock());
         let _old_waker = match *ticket {
-            None if state.space.admits(&state.core, bytes) => {
+            None if state.space.admits(&state.protocol, bytes) => {
                 return Poll::Ready(driver.send(state, batch, *expected_end));
             }
             None => {
@@ -311,8 +316,8 @@ struct WriterDriver {
 
 #[derive(Debug)]
 struct DriverState {
-    core: WriterCore,
-    /// The backend's responses that `core` has not handled yet.
+    protocol: WriterProtocol,
+    /// The backend's responses that `protocol` has not handled yet.
     responses: ResponseQueue,
     /// The sends that have no outcome yet, and the flushes between them, in order.
     waiters: VecDeque<WriterWaiter>,
@@ -332,7 +337,7 @@ struct DriverState {
 #[derive(Debug)]
 enum WriterWaiter {
     Send(Responder),
-    /// Consecutive sends of one record each, which are in the same entry and which `core` treats as one send.
+    /// Consecutive sends of one record each, which are in the same entry and which `protocol` treats as one send.
     Group(Responder),
     Flush(Responder),
 }
@@ -397,13 +402,13 @@ impl WriterDriver {
             return Ok(outcome);
         }
         self.with_locked(state, |state, now| {
-            state.core.send(batch, expected_end, now).map(|()| state.await_outcome())
+            state.protocol.send(batch, expected_end, now).map(|()| state.await_outcome())
         })
     }
 
     fn flush(self: &Arc<Self>) -> Pending<()> {
         let (responder, receiver) = channel();
-        self.with_state(|state, _| match state.core.failure() {
+        self.with_state(|state, _| match state.protocol.failure() {
             Some(failure) => responder.fail(failure.clone()),
             None if state.waiters.is_empty() => drop(responder.finish(Ok(empty_reply()))),
             None => state.waiters.push_back(WriterWaiter::Flush(responder)),
@@ -411,8 +416,8 @@ impl WriterDriver {
         Pending::new(receiver, |_| Ok(()))
     }
 
-    /// Passes the queued responses to `core` for as long as there are notifications. If the state is locked, it returns
-    /// at once, because the holder of the lock calls this function after unlocking.
+    /// Passes the queued responses to `protocol` for as long as there are notifications. If the state is locked, it
+    /// returns at once, because the holder of the lock calls this function after unlocking.
     fn handle_wakeups(self: &Arc<Self>) {
         loop {
             // A notifying thread sets the flag and then tries the lock, while an unlocking thread releases the lock and
@@ -427,7 +432,7 @@ impl WriterDriver {
             let now = self.partition.backend().clock().now();
             let mut cx = Context::from_waker(&self.waker);
             while let Some(Completed { tag, outcome, .. }) = state.responses.take_or_register(&mut cx) {
-                state.core.on_response(tag, outcome, now);
+                state.protocol.on_response(tag, outcome, now);
             }
             let wakers = state.advance(self, now);
             drop(state);
@@ -437,12 +442,12 @@ impl WriterDriver {
 }
 
 impl DriverState {
-    /// See [`WriterCore::try_pack`].
+    /// See [`WriterProtocol::try_pack`].
     #[inline]
     fn try_pack(&mut self, batch: &Batch) -> Option<Pending<Appended>> {
         // If the backlog is not empty, the newest send is in its last entry.
         let has_group = matches!(self.waiters.back(), Some(WriterWaiter::Group(_)));
-        if !self.core.try_pack(batch, has_group) {
+        if !self.protocol.try_pack(batch, has_group) {
             return None;
         }
         if !has_group {
@@ -452,7 +457,7 @@ impl DriverState {
         group.join_group().map(Pending::appended)
     }
 
-    /// Returns the future of the send that `core` has just accepted.
+    /// Returns the future of the send that `protocol` has just accepted.
     fn await_outcome(&mut self) -> Pending<Appended> {
         let (responder, receiver) = channel();
         self.waiters.push_back(WriterWaiter::Send(responder));
@@ -462,21 +467,21 @@ impl DriverState {
     /// Sends the requests that are due, and stores the outcomes. Returns the tasks to wake.
     fn advance(&mut self, driver: &Arc<WriterDriver>, now: Monotonic) -> Vec<Waker> {
         let (backend, send_options) = (driver.partition.backend(), driver.partition.send_options());
-        while let Some((tag, request)) = self.core.next_request(now) {
+        while let Some((tag, request)) = self.protocol.next_request(now) {
             if let Some(waker) = backend.submit(request, send_options, self.responses.responder_for(tag)) {
                 waker.wake();
             }
         }
         // Replace the timer only if it has expired or would fire too late. A timer that fires too early is kept,
         // because resetting it for each send would cost more than a spurious wake-up.
-        if let Some(deadline) = self.core.deadline()
+        if let Some(deadline) = self.protocol.deadline()
             && self.timer.as_ref().is_none_or(|timer| timer.deadline() > deadline || timer.deadline() <= now)
         {
             self.timer = Some(backend.clock().wake_at(deadline, driver.waker.clone()));
         }
         let mut wakers = self.deliver_outcomes();
-        self.space.grant(&self.core, &mut wakers);
-        if !self.core.is_closing() {
+        self.space.grant(&self.protocol, &mut wakers);
+        if !self.protocol.is_closing() {
             self.keep_alive = None;
         } else if self.keep_alive.is_none() {
             self.keep_alive = Some(Arc::clone(driver));
@@ -489,13 +494,13 @@ impl DriverState {
     fn deliver_outcomes(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
         if let Some(responder) =
-            self.open_responder.take_if(|_| self.core.is_open() || self.core.failure().is_some())
+            self.open_responder.take_if(|_| self.protocol.is_open() || self.protocol.failure().is_some())
         {
-            let outcome = self.core.failure().cloned().map_or(Ok(empty_reply()), Err);
+            let outcome = self.protocol.failure().cloned().map_or(Ok(empty_reply()), Err);
             wakers.extend(responder.finish(outcome));
         }
         let mut first_failure = None;
-        while let Some(outcome) = self.core.next_outcome() {
+        while let Some(outcome) = self.protocol.next_outcome() {
             first_failure = first_failure.or_else(|| outcome.as_ref().err().cloned());
             match (self.waiters.pop_front(), outcome) {
                 (Some(WriterWaiter::Send(send)), outcome) => {
@@ -515,7 +520,7 @@ impl DriverState {
                 wakers.extend(flush_responder.finish(first_failure.clone().map_or(Ok(empty_reply()), Err)));
             }
         }
-        if let Some(responder) = self.close_responder.take_if(|_| !self.core.is_closing()) {
+        if let Some(responder) = self.close_responder.take_if(|_| !self.protocol.is_closing()) {
             wakers.extend(responder.finish(Ok(empty_reply())));
         }
         wakers

@@ -5,7 +5,7 @@
 //! rest of the buffer has room for them.
 
 use super::backlog::buffer_cost;
-use super::core::WriterCore;
+use super::protocol::WriterProtocol;
 use std::collections::BTreeMap;
 use std::task::Waker;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
@@ -23,8 +23,8 @@ pub(super) struct SpaceQueue {
 impl SpaceQueue {
     /// Whether a new send can proceed without waiting. An oversized send is always admitted, so that it fails at once.
     #[inline]
-    pub(super) fn admits(&self, core: &WriterCore, payload_bytes: usize) -> bool {
-        self.waiting.is_empty() && core.has_space(self.reserved_bytes, payload_bytes)
+    pub(super) fn admits(&self, protocol: &WriterProtocol, payload_bytes: usize) -> bool {
+        self.waiting.is_empty() && protocol.has_space(self.reserved_bytes, payload_bytes)
             || payload_bytes > PAYLOAD_BYTES_MAX
     }
 
@@ -50,9 +50,9 @@ impl SpaceQueue {
     }
 
     /// Grants the available space to the oldest sends, and adds their tasks to `wakers`.
-    pub(super) fn grant(&mut self, core: &WriterCore, wakers: &mut Vec<Waker>) {
+    pub(super) fn grant(&mut self, protocol: &WriterProtocol, wakers: &mut Vec<Waker>) {
         while let Some(oldest) = self.waiting.first_entry()
-            && core.has_space(self.reserved_bytes, oldest.get().0)
+            && protocol.has_space(self.reserved_bytes, oldest.get().0)
         {
             let (payload_bytes, waker) = oldest.remove();
             self.reserved_bytes += buffer_cost(payload_bytes);

@@ -4,7 +4,7 @@
 //! let the partition detect retries and gaps. An exclusive writer also *acquires* the partition, which raises the
 //! fencing token.
 
-use super::{WriterCore, WriterOptions};
+use super::{WriterOptions, WriterProtocol};
 use crate::Error;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -122,7 +122,7 @@ impl PartitionModel {
 /// A writer, the model of its partition, and the network between them.
 struct World {
     model: PartitionModel,
-    writer: WriterCore,
+    writer: WriterProtocol,
     now: Monotonic,
     rng_state: u64,
     /// Requests in transit. A request without a tag was abandoned by its sender, but may still arrive.
@@ -136,7 +136,7 @@ struct World {
 
 impl World {
     fn new(seed: u64, options: WriterOptions) -> World {
-        let writer = WriterCore::new(PartitionId(0), SessionKey(7), options, Monotonic(0));
+        let writer = WriterProtocol::new(PartitionId(0), SessionKey(7), options, Monotonic(0));
         let (model, now, rng_state) =
             (PartitionModel::default(), Monotonic(0), seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
         let (requests, responses, sent_batches, outcomes) = Default::default();

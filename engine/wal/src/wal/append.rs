@@ -16,7 +16,7 @@ use crate::format::Boundary;
 use crate::index::partition::PartitionLog;
 use crate::segment::table::SegmentTable;
 use crate::wal::Wal;
-use crate::wal::wal_core::records_in;
+use crate::wal::shared_state::records_in;
 use bytes::Bytes;
 use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES, PAYLOAD_BYTES_MAX, RECORD_ALIGN};
 use tidelog_types::record::TrustedHeader;
@@ -103,16 +103,16 @@ impl Wal {
         shape: RecordShape,
         encode: impl FnOnce(&mut GrowingBatch) -> usize,
     ) -> Result<(), Busy> {
-        let core = &mut self.core;
+        let shared = &mut self.shared;
         assert!(header.kind.is_entry(), "the record must be a log entry, not a control record");
         let class = class_of(header.kind, shape.payload);
-        core.admit_entries(class, header.partition)?;
-        let plan = core.plan_records(std::iter::once(shape), 1, class)?;
-        let log = core.partitions.get_or_create(header.partition);
+        shared.admit_entries(class, header.partition)?;
+        let plan = shared.plan_records(std::iter::once(shape), 1, class)?;
+        let log = shared.partitions.get_or_create(header.partition);
         assert_follows(log, header.position(), header.prev_generation);
-        core.growing.apply_plan(plan);
-        let offset = encode(&mut core.growing);
-        let batch_lsn = core.growing.lsn;
+        shared.growing.apply_plan(plan);
+        let offset = encode(&mut shared.growing);
+        let batch_lsn = shared.growing.lsn;
         let record_lsn = batch_lsn.plus(offset as u64);
         log.append(
             header.position(),
@@ -120,7 +120,7 @@ impl Wal {
             record_lsn,
             shape.bytes() as u32,
             batch_lsn,
-            &mut core.files,
+            &mut shared.files,
         );
         let span = EntrySpan {
             partition: header.partition,
@@ -129,11 +129,11 @@ impl Wal {
             offset,
             kind: header.kind,
         };
-        core.growing.add_entry_span(log, &span);
-        core.growing.record_ticket(header.partition, log, ticket);
+        shared.growing.add_entry_span(log, &span);
+        shared.growing.record_ticket(header.partition, log, ticket);
         // One entry may hold several of the application's records. Writing the entry has already counted the first.
-        core.stats.records += u64::from(header.batch.count.saturating_sub(1));
-        core.stats.copied_bytes += (shape.payload - shape.borrowed) as u64;
+        shared.stats.records += u64::from(header.batch.count.saturating_sub(1));
+        shared.stats.copied_bytes += (shape.payload - shape.borrowed) as u64;
         Ok(())
     }
 
@@ -174,7 +174,7 @@ impl Wal {
         records: &Bytes,
         metas: &[EntryMeta],
     ) -> Result<(), Busy> {
-        self.append_records_in_class(ticket, partition, records, metas, self.core.reclaim_class())
+        self.append_records_in_class(ticket, partition, records, metas, self.shared.reclaim_class())
     }
 
     fn append_records_in_class(
@@ -185,7 +185,7 @@ impl Wal {
         metas: &[EntryMeta],
         class: RecordClass,
     ) -> Result<(), Busy> {
-        let core = &mut self.core;
+        let shared = &mut self.shared;
         assert!(!metas.is_empty(), "an append must have entries");
         let mut remaining_records = &records[..];
         let are_control = metas.iter().all(|meta| {
@@ -195,7 +195,7 @@ impl Wal {
         });
         // Entries without a payload may use the batch's reserved space, within the same limit as all control records.
         let class = if are_control { RecordClass::Control } else { class };
-        core.admit_entries(class, partition)?;
+        shared.admit_entries(class, partition)?;
         // A span covers entries of only one generation.
         let mut span_count = 1;
         for pair in metas.windows(2) {
@@ -206,11 +206,11 @@ impl Wal {
             && records.as_ptr().addr().is_multiple_of(RECORD_ALIGN);
         let borrowed_pages = if is_borrowed { whole_pages(records) } else { 0..0 };
         let shape = RecordShape { header: 0, payload: records.len(), borrowed: borrowed_pages.len() };
-        let plan = core.plan_records(std::iter::once(shape), span_count, class)?;
-        let log = core.partitions.get_or_create(partition);
-        core.growing.apply_plan(plan);
-        let batch_lsn = core.growing.lsn;
-        let first_record_offset = core.growing.put_records(records, shape);
+        let plan = shared.plan_records(std::iter::once(shape), span_count, class)?;
+        let log = shared.partitions.get_or_create(partition);
+        shared.growing.apply_plan(plan);
+        let batch_lsn = shared.growing.lsn;
+        let first_record_offset = shared.growing.put_records(records, shape);
         let mut remaining_records = &records[..];
         for meta in metas {
             let record_start = records.len() - remaining_records.len();
@@ -218,24 +218,24 @@ impl Wal {
             let payload = header.payload();
             assert!(header.is_entry_at(partition, meta.position), "the metas must match the records");
             assert_follows(log, meta.position, meta.prev_generation);
-            core.stats.records += u64::from(meta.batch.count.saturating_sub(1));
-            core.growing.count_record(record, payload.len());
+            shared.stats.records += u64::from(meta.batch.count.saturating_sub(1));
+            shared.growing.count_record(record, payload.len());
             let offset = first_record_offset + record_start;
             let record_lsn = batch_lsn.plus(offset as u64);
             let before = Boundary { offset: meta.offset, time: meta.timestamp };
-            log.append(meta.position, before, record_lsn, record.len() as u32, batch_lsn, &mut core.files);
+            log.append(meta.position, before, record_lsn, record.len() as u32, batch_lsn, &mut shared.files);
             let (generation, index) = (meta.position.generation, meta.position.index);
             let span = EntrySpan { partition, generation, index, offset, kind: meta.kind };
-            core.growing.add_entry_span(log, &span);
-            core.stats.copied_bytes += payload.len() as u64;
+            shared.growing.add_entry_span(log, &span);
+            shared.stats.copied_bytes += payload.len() as u64;
             if is_borrowed {
                 let borrowed = (record_start + payload.start).max(borrowed_pages.start)
                     ..(record_start + payload.end).min(borrowed_pages.end);
-                core.stats.copied_bytes -= borrowed.len() as u64;
+                shared.stats.copied_bytes -= borrowed.len() as u64;
             }
         }
         assert!(remaining_records.is_empty(), "there must be as many metas as records");
-        core.growing.record_ticket(partition, log, ticket);
+        shared.growing.record_ticket(partition, log, ticket);
         Ok(())
     }
 
@@ -255,7 +255,7 @@ impl Wal {
         vote: Option<NodeId>,
     ) -> Result<(), Busy> {
         let header = RecordHeader {
-            cluster: self.core.options.cluster_tag,
+            cluster: self.shared.options.cluster_tag,
             ..RecordHeader::hard_state(partition, generation, vote)
         };
         self.append_control(ticket, &header, |log, _| {
@@ -321,11 +321,11 @@ impl Wal {
         partition: PartitionId,
         first: Index,
     ) -> Result<(), Busy> {
-        self.core.admit(RecordClass::Control)?;
-        super::hints::append_hint(&mut self.core, partition, RecordClass::Control)?;
+        self.shared.admit(RecordClass::Control)?;
+        super::hints::append_hint(&mut self.shared, partition, RecordClass::Control)?;
         let header = RecordHeader {
             index: first,
-            cluster: self.core.options.cluster_tag,
+            cluster: self.shared.options.cluster_tag,
             ..RecordHeader::new(RecordKind::LowWater, partition)
         };
         self.append_control(ticket, &header, |log, files| {
@@ -396,7 +396,7 @@ impl Wal {
         partition: PartitionId,
         added_at: Position,
     ) -> Result<Ticket, Busy> {
-        let ticket = Ticket(self.core.partitions.get_or_create(partition).ticket.0 + 1);
+        let ticket = Ticket(self.shared.partitions.get_or_create(partition).ticket.0 + 1);
         let header = self.control_header(kind, partition, added_at);
         self.append_control(ticket, &header, |log, files| {
             if kind != RecordKind::Removed {
@@ -417,9 +417,9 @@ impl Wal {
     /// If `metadata` is longer than a page.
     pub fn append_created(&mut self, partition: PartitionId, metadata: &[u8]) -> Result<Ticket, Busy> {
         self.append_creation_metadata(partition, metadata)?;
-        let log = self.core.partitions.get_or_create(partition);
+        let log = self.shared.partitions.get_or_create(partition);
         let ticket = Ticket(log.ticket.0 + 1);
-        self.core.growing.record_ticket(partition, log, ticket);
+        self.shared.growing.record_ticket(partition, log, ticket);
         Ok(ticket)
     }
 
@@ -441,7 +441,7 @@ impl Wal {
             ..RecordHeader::new(RecordKind::Created, partition)
         };
         self.append_unticketed(header, metadata)?;
-        self.core.partitions.get_or_create(partition);
+        self.shared.partitions.get_or_create(partition);
         Ok(())
     }
 
@@ -453,7 +453,7 @@ impl Wal {
     pub fn append_forget(&mut self, partition: PartitionId) -> Result<(), Busy> {
         if self.has_partition(partition) {
             self.append_unticketed(RecordHeader::new(RecordKind::Forget, partition), &[])?;
-            self.core.partitions.remove(partition, &mut self.core.files);
+            self.shared.partitions.remove(partition, &mut self.shared.files);
         }
         Ok(())
     }
@@ -472,18 +472,18 @@ impl Wal {
         assert!(index.0 < u64::MAX, "a catalog mark's index must not overflow its span in the batch footer");
         let header = RecordHeader::new(RecordKind::CatalogMark, PartitionId(0));
         self.append_unticketed(RecordHeader { index, generation, ..header }, &[])?;
-        self.core.catalog_mark = mark;
+        self.shared.catalog_mark = mark;
         Ok(())
     }
 
     /// The last catalog mark, which may not be durable yet. It is zero if there is none.
     pub const fn catalog_mark(&self) -> Position {
-        self.core.catalog_mark
+        self.shared.catalog_mark
     }
 
     /// The partitions for which this WAL has any state, in ascending order.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.core.partitions.ids()
+        self.shared.partitions.ids()
     }
 
     /// The header of a control record that refers to the entry at `position`.
@@ -493,7 +493,7 @@ impl Wal {
         partition: PartitionId,
         position: Position,
     ) -> RecordHeader {
-        let cluster = self.core.options.cluster_tag;
+        let cluster = self.shared.options.cluster_tag;
         RecordHeader {
             index: position.index,
             generation: position.generation,
@@ -504,12 +504,12 @@ impl Wal {
 
     /// Appends a control record without a ticket, so no event reports when it is durable.
     fn append_unticketed(&mut self, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
-        let core = &mut self.core;
-        core.admit(RecordClass::Control)?;
-        let header = RecordHeader { cluster: core.options.cluster_tag, ..header };
-        let plan = core.plan_records(std::iter::once(RecordShape::of(&header)), 1, RecordClass::Control)?;
-        core.growing.apply_plan(plan);
-        core.growing.put_local(&header, payload);
+        let shared = &mut self.shared;
+        shared.admit(RecordClass::Control)?;
+        let header = RecordHeader { cluster: shared.options.cluster_tag, ..header };
+        let plan = shared.plan_records(std::iter::once(RecordShape::of(&header)), 1, RecordClass::Control)?;
+        shared.growing.apply_plan(plan);
+        shared.growing.put_local(&header, payload);
         Ok(())
     }
 
@@ -567,7 +567,10 @@ impl Wal {
 
     /// The partition's newest hard state in this WAL, which may not be durable yet.
     pub fn hard_state(&self, partition: PartitionId) -> (Generation, Option<NodeId>) {
-        self.core.partitions.get(partition).map_or((Generation::ZERO, None), |log| (log.generation, log.vote))
+        self.shared
+            .partitions
+            .get(partition)
+            .map_or((Generation::ZERO, None), |log| (log.generation, log.vote))
     }
 
     fn append_control(
@@ -589,19 +592,19 @@ impl Wal {
         extra_record: Option<&RecordHeader>,
         update_index: impl FnOnce(&mut PartitionLog, &mut SegmentTable),
     ) -> Result<(), Busy> {
-        let core = &mut self.core;
-        core.admit(RecordClass::Control)?;
+        let shared = &mut self.shared;
+        shared.admit(RecordClass::Control)?;
         let shapes = std::iter::once(header).chain(extra_record).map(RecordShape::of);
         let plan =
-            core.plan_records(shapes, 1 + usize::from(extra_record.is_some()), RecordClass::Control)?;
-        let log = core.partitions.get_or_create(header.partition);
-        update_index(log, &mut core.files);
-        core.growing.apply_plan(plan);
-        core.growing.put_local(header, payload);
+            shared.plan_records(shapes, 1 + usize::from(extra_record.is_some()), RecordClass::Control)?;
+        let log = shared.partitions.get_or_create(header.partition);
+        update_index(log, &mut shared.files);
+        shared.growing.apply_plan(plan);
+        shared.growing.put_local(header, payload);
         if let Some(extra_record) = extra_record {
-            core.growing.put_control(extra_record);
+            shared.growing.put_control(extra_record);
         }
-        core.growing.record_ticket(header.partition, log, ticket);
+        shared.growing.record_ticket(header.partition, log, ticket);
         Ok(())
     }
 
@@ -624,9 +627,9 @@ impl Wal {
         records: &[u8],
         metas: &[EntryMeta],
     ) -> Result<usize, Busy> {
-        let core = &mut self.core;
-        let class = core.reclaim_class();
-        core.admit(class)?;
+        let shared = &mut self.shared;
+        let class = shared.reclaim_class();
+        shared.admit(class)?;
         let mut live_entries = Vec::new();
         let mut remaining_metas = metas.iter();
         for (header, encoded) in records_in(records) {
@@ -635,7 +638,7 @@ impl Wal {
                 header.partition == partition && header.position() == meta.position,
                 "the metas must match the records"
             );
-            let is_in_log = core.partitions.get(partition).is_some_and(|log| {
+            let is_in_log = shared.partitions.get(partition).is_some_and(|log| {
                 log.find(header.index).is_some() && log.generation_at(header.index) == Some(header.generation)
             });
             if is_in_log {
@@ -647,14 +650,14 @@ impl Wal {
             return Ok(0);
         }
         // The marker tells recovery that the next entries are copies, which do not extend the log.
-        let marker = core.moved_marker(live_entries.len());
+        let marker = shared.moved_marker(live_entries.len());
         let shapes = std::iter::once(RecordShape::of(&marker))
             .chain(live_entries.iter().map(|(header, _)| RecordShape::of(header)));
-        let plan = core.plan_records(shapes, 1 + live_entries.len(), class)?;
-        core.growing.apply_plan(plan);
-        core.growing.put_control(&marker);
+        let plan = shared.plan_records(shapes, 1 + live_entries.len(), class)?;
+        shared.growing.apply_plan(plan);
+        shared.growing.put_control(&marker);
         for (header, encoded) in &live_entries {
-            core.put_moved(header, encoded);
+            shared.put_moved(header, encoded);
         }
         Ok(live_entries.len())
     }
@@ -679,54 +682,54 @@ impl Wal {
             written_count == metas.len() && written_count > 0,
             "a repair must only replace entries that are in the log"
         );
-        let core = &mut self.core;
-        let log = core.partitions.get_or_create(partition);
-        core.growing.record_ticket(partition, log, ticket);
+        let shared = &mut self.shared;
+        let log = shared.partitions.get_or_create(partition);
+        shared.growing.record_ticket(partition, log, ticket);
         Ok(())
     }
 
     /// The sequence number of the growing batch.
     pub fn growing_batch(&self) -> u64 {
-        self.core.growing.seq
+        self.shared.growing.seq
     }
 
     /// The sequence number of the last batch that is durable along with all batches before it.
     pub fn durable_batch(&self) -> u64 {
-        self.core.durable_seq
+        self.shared.durable_seq
     }
 
     /// The sequence number of the last batch for which a ticket was reported durable since the WAL was opened, or 0 if
     /// there is none yet. A recovery that finds fewer batches has lost data that other nodes may rely on.
     pub fn reported_batch(&self) -> u64 {
-        self.core.reported_seq
+        self.shared.reported_seq
     }
 
     /// The largest payload, in bytes, with which one entry is guaranteed to fit the growing batch.
     #[inline]
     pub fn room(&self) -> usize {
-        self.core.room()
+        self.shared.room()
     }
 
     /// Like `room`, for entries of [`Self::append_records_to_log_start`].
     pub fn room_to_log_start(&self) -> usize {
-        self.core.room_for(self.core.reclaim_class())
+        self.shared.room_for(self.shared.reclaim_class())
     }
 
     /// The number of record bytes that are guaranteed to fit an empty batch, whatever the previous batch held.
     pub fn message_bytes_max(&self) -> usize {
-        self.core.message_bytes_max()
+        self.shared.message_bytes_max()
     }
 
     /// Frees the unused memory in the index of an idle partition.
     pub fn shrink(&mut self, partition: PartitionId) {
-        if let Some(log) = self.core.partitions.get_mut(partition) {
+        if let Some(log) = self.shared.partitions.get_mut(partition) {
             log.spans.shrink_to_fit();
         }
     }
 
     /// Records a high-water mark, capped at the log's last index. It is written periodically as a hint for recovery.
     pub fn record_high_water(&mut self, partition: PartitionId, mark: Index) {
-        self.hints.record(&mut self.core, partition, mark);
+        self.hints.record(&mut self.shared, partition, mark);
     }
 }
 

@@ -15,8 +15,8 @@ use tidelog_types::{Monotonic, PartitionId};
 impl Wal {
     /// Reports the file system's free space to the WAL. The caller queries it every few seconds.
     pub fn record_space(&mut self, space: Space) {
-        self.core.space.reported = Some(space);
-        self.core.idle_limits.expire();
+        self.shared.space.reported = Some(space);
+        self.shared.idle_limits.expire();
     }
 
     /// Reports the size of the replica state that the caller expects to save in the next checkpoint. A caller whose
@@ -24,41 +24,41 @@ impl Wal {
     /// reserve from the last checkpoint.
     pub fn record_state_bytes(&mut self, bytes: u64) {
         // Small changes are ignored, so that they do not cost a round of housekeeping.
-        if bytes.abs_diff(self.core.space.state_bytes) >= self.core.options.segment_bytes / 16 {
-            self.core.space.state_bytes = bytes;
-            self.core.idle_limits.expire();
+        if bytes.abs_diff(self.shared.space.state_bytes) >= self.shared.options.segment_bytes / 16 {
+            self.shared.space.state_bytes = bytes;
+            self.shared.idle_limits.expire();
         }
     }
 
     /// Rejects entries before `until`, because a batch write ran out of space before the WAL was reopened. Otherwise
     /// the WAL would immediately fail and reopen again.
     pub fn reject_entries_until(&mut self, until: Monotonic) {
-        self.core.space.reject_until = until;
-        self.core.idle_limits.expire();
+        self.shared.space.reject_until = until;
+        self.shared.idle_limits.expire();
         self.update_fullness();
     }
 
     /// The file system's last reported free bytes, minus what new segments have allocated since. Returns `None` before
     /// the first report.
     pub fn free_bytes(&self) -> Option<u64> {
-        self.core.space.free_bytes()
+        self.shared.space.free_bytes()
     }
 
     /// The amount of free space below which the WAL reclaims segments sooner, and may soon be unable to create another
     /// one.
     pub const fn needed_bytes(&self) -> u64 {
-        self.core.options.needed_bytes()
+        self.shared.options.needed_bytes()
     }
 
     /// The total size of the WAL's segments and sorted segments in bytes, including the prepared segments.
     pub fn disk_bytes(&self) -> u64 {
-        self.core.files.bytes() + self.core.allocator.ready_bytes()
+        self.shared.files.bytes() + self.shared.allocator.ready_bytes()
     }
 
     /// The estimated size of the records that a partition retains, in bytes. This call visits the partition's entire
     /// index.
     pub fn retained_bytes(&self, partition: PartitionId) -> u64 {
-        let Some(log) = self.core.partitions.get(partition) else { return 0 };
+        let Some(log) = self.shared.partitions.get(partition) else { return 0 };
         let span_bytes = log.spans.iter().map(|span| u64::from(span.record_bytes));
         span_bytes.chain(log.refs.iter().map(|segment_ref| u64::from(segment_ref.bytes))).sum()
     }
@@ -66,61 +66,61 @@ impl Wal {
     /// The bytes of memory that grow with the stored data: the segment table, and the index's pointers to old files.
     /// This call visits every partition and file.
     pub fn index_bytes(&self) -> usize {
-        let ref_bytes = self.core.partitions.iter().map(|(_, log)| log.refs.memory_bytes());
-        ref_bytes.sum::<usize>() + self.core.files.memory_bytes()
+        let ref_bytes = self.shared.partitions.iter().map(|(_, log)| log.refs.memory_bytes());
+        ref_bytes.sum::<usize>() + self.shared.files.memory_bytes()
     }
 
     /// Whether entries are rejected because there is no space.
     pub const fn is_full(&self) -> bool {
-        self.core.is_full()
+        self.shared.is_full()
     }
 
     /// Whether the free space is less than a full set of prepared segments would take, or is exhausted.
     pub fn is_short_of_space(&self) -> bool {
-        self.core.is_tight()
+        self.shared.is_tight()
     }
 
     /// The bytes of trimmed entries that each partition may retain for lagging replicas, or `None` if the disk has so
     /// much room that it sets no limit.
     pub fn lag_bytes_max(&self) -> Option<u64> {
-        self.core.disk_pressure().lag_bytes_max(self.core.partitions.count())
+        self.shared.disk_pressure().lag_bytes_max(self.shared.partitions.count())
     }
 
     /// Decides again whether the disk is full, and acts on a change.
     pub(super) fn update_fullness(&mut self) {
-        let core = &mut self.core;
+        let shared = &mut self.shared;
         let usage = SpaceUsage {
-            file_bytes: core.files.bytes(),
-            active_free_bytes: core.active.header.end().0 - core.growing.lsn.0,
-            ready_segments: core.allocator.ready_count(),
-            checkpoint_bytes: bytes_on_disk(core, self.checkpoints.bytes().max(core.space.state_bytes)),
+            file_bytes: shared.files.bytes(),
+            active_free_bytes: shared.active.header.end().0 - shared.growing.lsn.0,
+            ready_segments: shared.allocator.ready_count(),
+            checkpoint_bytes: bytes_on_disk(shared, self.checkpoints.bytes().max(shared.space.state_bytes)),
         };
-        let has_changed = core.space.update(&core.options, usage, core.clock.now);
-        core.allocator.set_demand(core.spare_demand());
-        if has_changed && core.is_full() {
-            core.events.push(WalEvent::Full);
-            tracing::warn!(dir = %core.options.dir.display(), "disk full: rejecting new entries");
-            self.checkpoints.protect_reserve(core);
+        let has_changed = shared.space.update(&shared.options, usage, shared.clock.now);
+        shared.allocator.set_demand(shared.spare_demand());
+        if has_changed && shared.is_full() {
+            shared.events.push(WalEvent::Full);
+            tracing::warn!(dir = %shared.options.dir.display(), "disk full: rejecting new entries");
+            self.checkpoints.protect_reserve(shared);
         } else if has_changed {
-            core.events.push(WalEvent::SpaceAvailable);
-            tracing::info!(dir = %core.options.dir.display(), "disk space is available again; accepting entries");
+            shared.events.push(WalEvent::SpaceAvailable);
+            tracing::info!(dir = %shared.options.dir.display(), "disk space is available again; accepting entries");
         }
     }
 
     /// Records that a spare could not be created.
     pub(crate) fn record_no_space(&mut self) {
-        self.core.space.mark_exhausted();
+        self.shared.space.mark_exhausted();
         self.update_fullness();
     }
 
     /// The files that this WAL has failed to open, read or delete, and for which retries still fail. The WAL works
     /// without them, but their space is not freed, and reads of their entries fail.
     pub fn bad_files(&self) -> impl ExactSizeIterator<Item = &BadFile> {
-        self.core.bad_files.iter()
+        self.shared.bad_files.iter()
     }
 
     /// Registers the inaccessible files that recovery found.
     pub(crate) fn add_bad_files(&mut self, files: &[BadFile]) {
-        files.iter().for_each(|file| self.core.record_bad_file(file.clone()));
+        files.iter().for_each(|file| self.shared.record_bad_file(file.clone()));
     }
 }

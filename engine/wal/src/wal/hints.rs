@@ -2,7 +2,7 @@
 //!
 //! Each hint is one record in the growing batch (the next batch to be written).
 
-use super::wal_core::WalCore;
+use super::shared_state::SharedState;
 use crate::Busy;
 use crate::batch::layout::{RecordClass, RecordShape};
 use core::time::Duration;
@@ -41,8 +41,8 @@ impl Hints {
     }
 
     /// Records a partition's high-water mark, capped at its last index.
-    pub(super) fn record(&mut self, core: &mut WalCore, partition: PartitionId, mark: Index) {
-        let Some(log) = core.partitions.get_mut(partition) else { return };
+    pub(super) fn record(&mut self, shared: &mut SharedState, partition: PartitionId, mark: Index) {
+        let Some(log) = shared.partitions.get_mut(partition) else { return };
         log.high_water = log.high_water.max(mark.min(log.last.index));
         if log.high_water > log.high_water_written && !log.high_water_dirty {
             log.high_water_dirty = true;
@@ -51,24 +51,24 @@ impl Hints {
     }
 
     /// Puts one interval's share of the pending hints into the growing batch of a busy WAL.
-    pub(super) fn append_share(&mut self, core: &mut WalCore) {
-        self.append(core, (self.partitions.len() / PENDING_PER_HINT).clamp(HINTS_MIN, HINTS_MAX));
+    pub(super) fn append_share(&mut self, shared: &mut SharedState) {
+        self.append(shared, (self.partitions.len() / PENDING_PER_HINT).clamp(HINTS_MIN, HINTS_MAX));
     }
 
     /// Puts as many hints as fit into the growing batch.
-    pub(super) fn append_pending(&mut self, core: &mut WalCore) {
-        self.append(core, HINTS_MAX);
+    pub(super) fn append_pending(&mut self, shared: &mut SharedState) {
+        self.append(shared, HINTS_MAX);
     }
 
-    fn append(&mut self, core: &mut WalCore, count_max: usize) {
-        self.next_at = core.clock.now.after(HINT_INTERVAL);
+    fn append(&mut self, shared: &mut SharedState, count_max: usize) {
+        self.next_at = shared.clock.now.after(HINT_INTERVAL);
         for _ in 0..count_max {
             let Some(&partition) = self.partitions.front() else { break };
-            if append_hint(core, partition, RecordClass::Bulk).is_err() {
+            if append_hint(shared, partition, RecordClass::Bulk).is_err() {
                 break;
             }
             self.partitions.pop_front();
-            if let Some(log) = core.partitions.get_mut(partition) {
+            if let Some(log) = shared.partitions.get_mut(partition) {
                 log.high_water_dirty = false;
             }
         }
@@ -77,11 +77,11 @@ impl Hints {
 
 /// Puts a partition's hint into the growing batch, unless it has been written already or the partition was deleted.
 pub(super) fn append_hint(
-    core: &mut WalCore,
+    shared: &mut SharedState,
     partition: PartitionId,
     class: RecordClass,
 ) -> Result<(), Busy> {
-    let Some(log) = core.partitions.get(partition) else { return Ok(()) };
+    let Some(log) = shared.partitions.get(partition) else { return Ok(()) };
     // Cap the high-water mark, because it must not cover entries that come after the hint in the WAL.
     let mark = log.high_water.min(log.last.index);
     if mark <= log.high_water_written {
@@ -89,14 +89,14 @@ pub(super) fn append_hint(
     }
     let header = RecordHeader {
         index: mark,
-        cluster: core.options.cluster_tag,
+        cluster: shared.options.cluster_tag,
         ..RecordHeader::new(RecordKind::HighWater, partition)
     };
     let span_count = 1;
-    let plan = core.plan_records(std::iter::once(RecordShape::of(&header)), span_count, class)?;
-    core.growing.apply_plan(plan);
-    core.growing.put_control(&header);
-    if let Some(log) = core.partitions.get_mut(partition) {
+    let plan = shared.plan_records(std::iter::once(RecordShape::of(&header)), span_count, class)?;
+    shared.growing.apply_plan(plan);
+    shared.growing.put_control(&header);
+    if let Some(log) = shared.partitions.get_mut(partition) {
         log.high_water_written = mark;
     }
     Ok(())

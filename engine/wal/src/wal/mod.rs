@@ -11,10 +11,10 @@
 //! An error in a batch's write, or a device error while segments are prepared, fails the WAL: nothing more is reported
 //! until it is reopened.
 //!
-//! [`Wal`] has the public API and determines the order of the work in each event-loop tick. Its core (`wal_core`) is
-//! the state that all components need. Every other component has its own private state and is passed the core: reads
-//! (`read`); checkpoints, summaries, segment rewrites and space reclamation (`background`); and scrubbing (`scrub`).
-//! `housekeeping` runs them when they have work.
+//! [`Wal`] has the public API and determines the order of the work in each event-loop tick. The module `shared_state`
+//! has the state that all components need. Every other component has its own private state and is passed the shared
+//! state: reads (`read`); checkpoints, summaries, segment rewrites and space reclamation (`background`); and scrubbing
+//! (`scrub`). `housekeeping` runs them when they have work.
 
 pub(crate) mod append;
 pub(crate) mod background;
@@ -28,10 +28,10 @@ mod idle_limits;
 pub(crate) mod operations;
 pub(crate) mod read;
 pub(crate) mod scrub;
+pub(crate) mod shared_state;
 mod shutdown_checkpoint;
 pub(crate) mod slow;
 pub(crate) mod space;
-pub(crate) mod wal_core;
 pub(crate) mod writes;
 
 pub use bad_files::BadFile;
@@ -56,9 +56,9 @@ use hints::Hints;
 use operations::PendingOp;
 use read::reader::WalReader;
 use scrub::Scrubber;
+use shared_state::SharedState;
 use tidelog_io::{Completion, FileId, Io, IoError, IoErrorKind, Op, Output, Wait};
 use tidelog_types::{Clock, Generation, Index, Monotonic, PartitionId, Position};
-use wal_core::WalCore;
 
 /// The delay before a sync marker is retried after it found no room.
 const MARKER_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -76,7 +76,7 @@ type SaveCallback<'s> = dyn FnMut(PartitionId, &mut Vec<u8>) + 's;
 /// One shard's write-ahead log.
 #[derive(Debug)]
 pub struct Wal {
-    core: WalCore,
+    shared: SharedState,
     hints: Hints,
     reader: WalReader,
     checkpoints: Checkpoints,
@@ -110,7 +110,7 @@ impl Wal {
             scrubber: Scrubber::new(clock.now),
             is_tail_confirmed: false,
             marker_at: clock.now,
-            core: WalCore::new(options, epoch, growing, active, allocator, pointer, clock),
+            shared: SharedState::new(options, epoch, growing, active, allocator, pointer, clock),
         }
     }
 
@@ -135,74 +135,74 @@ impl Wal {
 
     #[inline]
     fn flush_inner(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
-        self.core.clock = io.clock();
-        let now = self.core.clock.now;
+        self.shared.clock = io.clock();
+        let now = self.shared.clock.now;
         if self.is_ready() {
             if now >= self.hints.next_at() {
-                self.hints.append_share(&mut self.core);
+                self.hints.append_share(&mut self.shared);
             }
             self.submit(io, NO_FLAGS);
         }
-        if self.core.idle_limits.has_expired(now) {
+        if self.shared.idle_limits.has_expired(now) {
             self.run_housekeeping(io, save);
         } else if cfg!(debug_assertions) {
             self.assert_housekeeping_idle(io, save);
         }
-        if !self.core.is_idle() && !self.core.failed {
-            if !self.core.growing.is_empty() {
-                self.core.writes.mark_growing(now);
+        if !self.shared.is_idle() && !self.shared.failed {
+            if !self.shared.growing.is_empty() {
+                self.shared.writes.mark_growing(now);
             }
-            self.core.slow.record_tick(now, io.precise_now());
+            self.shared.slow.record_tick(now, io.precise_now());
         }
     }
 
     /// Whether fewer batches are in flight than allowed.
     #[inline]
     pub fn may_submit(&self) -> bool {
-        self.core.writes.len() < self.core.options.in_flight_max
+        self.shared.writes.len() < self.shared.options.in_flight_max
     }
 
     /// The partition's last entry that can be read, and therefore sent to peers. That is its last entry in a submitted
     /// batch, or its very last entry while a write [is overdue](Self::is_overdue).
     #[inline]
     pub fn readable(&self, partition: PartitionId) -> Index {
-        self.core.readable(partition)
+        self.shared.readable(partition)
     }
 
     /// The time at which the oldest write in flight will have taken longer than a healthy disk needs. A caller that
     /// replicates entries then calls [`Self::mark_overdue`].
     #[inline]
     pub fn overdue_at(&self) -> Option<Monotonic> {
-        self.core.writes.overdue_at()
+        self.shared.writes.overdue_at()
     }
 
     /// Makes the entries of the growing batch readable, including those that are appended later, so that they need not
     /// wait for the write in flight. Returns the partitions that have writes which are not durable, possibly with
     /// duplicates.
     pub fn mark_overdue(&mut self) -> Vec<PartitionId> {
-        self.core.writes.set_overdue(true);
-        self.core.writes.partitions().chain(self.core.growing.partitions()).collect()
+        self.shared.writes.set_overdue(true);
+        self.shared.writes.partitions().chain(self.shared.growing.partitions()).collect()
     }
 
     /// Whether [`Self::mark_overdue`] was called, and the WAL has neither submitted a batch nor become idle since.
     #[inline]
     pub const fn is_overdue(&self) -> bool {
-        self.core.writes.is_overdue()
+        self.shared.writes.is_overdue()
     }
 
     /// The partition's last entry, whether or not its batch has been submitted.
     pub fn last(&self, partition: PartitionId) -> Position {
-        self.core.last(partition)
+        self.shared.last(partition)
     }
 
     /// The partition's first readable index. A new low-water mark is visible here before it is durable.
     pub fn low_water(&self, partition: PartitionId) -> Index {
-        self.core.partitions.get(partition).map_or(Index::ZERO, |log| log.low_water)
+        self.shared.partitions.get(partition).map_or(Index::ZERO, |log| log.low_water)
     }
 
     /// The generation of an entry, or zero for index 0. Returns `None` above the last entry.
     pub fn generation_at(&self, partition: PartitionId, index: Index) -> Option<Generation> {
-        match self.core.partitions.get(partition) {
+        match self.shared.partitions.get(partition) {
             Some(log) => log.generation_at(index),
             None => (index == Index::ZERO).then_some(Generation::ZERO),
         }
@@ -210,63 +210,63 @@ impl Wal {
 
     /// The position at which each generation of the partition's entries begins, in ascending order.
     pub fn generations(&self, partition: PartitionId) -> Vec<Position> {
-        self.core.partitions.get(partition).map(|log| log.generations()).unwrap_or_default()
+        self.shared.partitions.get(partition).map(|log| log.generations()).unwrap_or_default()
     }
 
     /// The file of the active segment, to which batches are written.
     #[inline]
     pub const fn active_file(&self) -> FileId {
-        self.core.active.file
+        self.shared.active.file
     }
 
     /// The current WAL epoch, which increases each time the WAL is opened.
     pub const fn epoch(&self) -> u64 {
-        self.core.epoch
+        self.shared.epoch
     }
 
     /// Whether this WAL has no I/O operation in flight.
     pub fn is_drained(&self) -> bool {
-        self.core.operations.is_empty()
+        self.shared.operations.is_empty()
     }
 
     /// The time since which the oldest record that is not yet durable has been waiting. This reveals a disk that stalls
     /// without an error, or is so slow that a batch grows for a long time while the previous one is written.
     #[inline]
     pub fn writing_since(&self) -> Option<Monotonic> {
-        self.core.writes.waiting_since()
+        self.shared.writes.waiting_since()
     }
 
     /// Whether [`Self::flush`] would submit a batch.
     #[inline]
     pub fn is_ready(&self) -> bool {
-        !self.core.growing.is_empty() && self.may_submit() && !self.core.failed
+        !self.shared.growing.is_empty() && self.may_submit() && !self.shared.failed
     }
 
     /// The size of the records in the growing batch so far, in bytes.
     #[inline]
     pub fn growing_bytes(&self) -> usize {
-        self.core.growing.bytes()
+        self.shared.growing.bytes()
     }
 
     /// The total size of the batches submitted since the WAL was opened, in bytes.
     pub const fn written_bytes(&self) -> u64 {
-        self.core.stats.bytes
+        self.shared.stats.bytes
     }
 
     /// The duration of the last completed batch write, from submission to completion.
     pub const fn last_write_duration(&self) -> Duration {
-        self.core.writes.last_duration()
+        self.shared.writes.last_duration()
     }
 
     /// The number of completed durable writes. Whenever it increases, [`Self::last_write_duration`] has a new value.
     pub const fn write_count(&self) -> u64 {
-        self.core.stats.syncs
+        self.shared.stats.syncs
     }
 
     /// Counters and gauges.
     #[inline]
     pub fn stats(&self) -> Stats {
-        let ((segments, sorted_segments), totals) = (self.core.files.counts(), self.core.files.totals());
+        let ((segments, sorted_segments), totals) = (self.shared.files.counts(), self.shared.files.totals());
         Stats {
             segments,
             sorted_segments,
@@ -274,17 +274,17 @@ impl Wal {
             live_bytes: totals.live_bytes,
             garbage_bytes: totals.garbage_bytes,
             unsorted_bytes: totals.unsorted_bytes,
-            spares: self.core.allocator.ready_count(),
-            in_flight: self.core.writes.len(),
+            spares: self.shared.allocator.ready_count(),
+            in_flight: self.shared.writes.len(),
             reads: self.reader.in_flight(),
             cache_bytes: self.reader.cached_bytes(),
-            ..self.core.stats
+            ..self.shared.stats
         }
     }
 
     /// The slow batches since the WAL was opened, by their likely cause.
     pub fn slow_batches(&self) -> impl Iterator<Item = (SlowCause, SlowBatchStats)> {
-        self.core.slow.counts()
+        self.shared.slow.counts()
     }
 
     /// Statistics and findings of the background scrubber.
@@ -294,21 +294,21 @@ impl Wal {
 
     /// Handles an I/O completion of this WAL. Completions from an earlier WAL epoch are ignored.
     pub fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<WalEvent>) {
-        self.core.clock = io.clock();
+        self.shared.clock = io.clock();
         let result = completion.result;
-        if let Some(pending) = self.core.operations.take(completion.tag.value) {
-            self.core.record_activity(&pending);
+        if let Some(pending) = self.shared.operations.take(completion.tag.value) {
+            self.shared.record_activity(&pending);
             match pending {
                 PendingOp::Batch(seq) => self.on_batch_written(seq, result.map(|_| ()), events),
                 PendingOp::Allocator => self.on_allocator_complete(io, result),
                 PendingOp::Read(job) => {
-                    self.core.record_read_result(job.base, &result);
+                    self.shared.record_read_result(job.base, &result);
                     let (reader, cx) = &mut self.reader_with_context(io);
                     reader.on_read_complete(cx, *job, result);
                     reader.resume_reads(cx);
                 }
                 PendingOp::OpenForRead(job) => {
-                    self.core.record_read_result(job.base, &result);
+                    self.shared.record_read_result(job.base, &result);
                     let (reader, cx) = &mut self.reader_with_context(io);
                     reader.on_file_opened(cx, *job, result);
                     reader.resume_reads(cx);
@@ -319,39 +319,39 @@ impl Wal {
                     reader.resume_reads(cx);
                 }
                 PendingOp::WriteSummary => {
-                    let write_result = self.summaries.on_write_complete(&mut self.core, io, result);
+                    let write_result = self.summaries.on_write_complete(&mut self.shared, io, result);
                     self.fail_on_error(write_result);
                 }
                 PendingOp::WriteSorted => {
-                    let write_result = self.rewriter.on_write_complete(&mut self.core, io, result);
+                    let write_result = self.rewriter.on_write_complete(&mut self.shared, io, result);
                     self.fail_on_error(write_result);
                 }
                 PendingOp::VerifyCheckpoint => {
-                    if self.checkpoints.on_verify_read(&mut self.core, io, result) {
+                    if self.checkpoints.on_verify_read(&mut self.shared, io, result) {
                         // A batch header must reference the checkpoint, so write a sync marker if there is no traffic.
                         (self.is_tail_confirmed, self.marker_at) = (false, self.marker_time());
                     }
                 }
-                PendingOp::OpenHeader => self.scrubber.on_header_file_opened(&mut self.core, io, result),
-                PendingOp::WriteHeader => self.scrubber.on_header_written(&mut self.core, io, result),
+                PendingOp::OpenHeader => self.scrubber.on_header_file_opened(&mut self.shared, io, result),
+                PendingOp::WriteHeader => self.scrubber.on_header_written(&mut self.shared, io, result),
                 PendingOp::CheckSegment(file) => self.on_segment_checked(file, result),
-                PendingOp::RetryBadFile => self.core.on_bad_file_retried(io, &result),
+                PendingOp::RetryBadFile => self.shared.on_bad_file_retried(io, &result),
                 PendingOp::WriteEndMark => {
-                    if let Some(op) = self.core.end_mark.on_complete(result) {
-                        self.core.submit(io, PendingOp::WriteEndMark, op);
+                    if let Some(op) = self.shared.end_mark.on_complete(result) {
+                        self.shared.submit(io, PendingOp::WriteEndMark, op);
                     }
                 }
                 PendingOp::CloseFile => {}
             }
         }
-        if !self.core.events.is_empty() {
-            events.append(&mut self.core.events);
+        if !self.shared.events.is_empty() {
+            events.append(&mut self.shared.events);
         }
     }
 
     fn fail_on_error(&mut self, result: Result<(), WalError>) {
         if let Err(error) = result
-            && !self.core.failed
+            && !self.shared.failed
         {
             self.fail(error);
         }
@@ -363,25 +363,25 @@ impl Wal {
     #[inline]
     pub fn check_segment(&mut self, io: &mut dyn Io) {
         const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-        let core = &mut self.core;
-        if !core.failed
-            && core.segment_checked_at.take_if(|at| core.clock.now >= at.after(CHECK_INTERVAL)).is_some()
+        let shared = &mut self.shared;
+        if !shared.failed
+            && shared.segment_checked_at.take_if(|at| shared.clock.now >= at.after(CHECK_INTERVAL)).is_some()
         {
-            let file = core.active.file;
-            core.submit(io, PendingOp::CheckSegment(file), Op::Identify { file });
+            let file = shared.active.file;
+            shared.submit(io, PendingOp::CheckSegment(file), Op::Identify { file });
         }
     }
 
     fn on_segment_checked(&mut self, file: FileId, result: Result<Output, IoError>) {
-        self.core.segment_checked_at = Some(self.core.clock.now);
+        self.shared.segment_checked_at = Some(self.shared.clock.now);
         // The error matters only if the segment is still active, because the WAL itself may have removed it otherwise.
         if let Err(error) = result
             && error.kind == IoErrorKind::NotFound
-            && file == self.core.active.file
-            && !self.core.failed
+            && file == self.shared.active.file
+            && !self.shared.failed
         {
             self.fail(WalError {
-                file: self.core.active.path.clone(),
+                file: self.shared.active.path.clone(),
                 offset: 0,
                 operation: WalError::DELETION_CHECK,
                 error,
@@ -392,7 +392,7 @@ impl Wal {
     /// Runs the timers for sync markers, hints and retries.
     #[inline]
     pub fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<WalEvent>) {
-        self.core.clock = io.clock();
+        self.shared.clock = io.clock();
         if self.needs_attention() || self.marker_is_due() {
             self.run_timers(io, events);
         }
@@ -401,11 +401,11 @@ impl Wal {
     /// Whether housekeeping is due, or events are waiting to be delivered.
     #[inline]
     fn needs_attention(&self) -> bool {
-        self.core.idle_limits.has_expired(self.core.clock.now) || !self.core.events.is_empty()
+        self.shared.idle_limits.has_expired(self.shared.clock.now) || !self.shared.events.is_empty()
     }
 
     fn run_timers(&mut self, io: &mut dyn Io, events: &mut Vec<WalEvent>) {
-        if !self.core.failed {
+        if !self.shared.failed {
             if self.marker_is_due() {
                 self.write_marker(io);
             }
@@ -413,14 +413,14 @@ impl Wal {
             self.reclaim_files();
             self.drive_allocator(io);
         }
-        events.append(&mut self.core.events);
+        events.append(&mut self.shared.events);
     }
 
     /// The time of the next sync marker. A busy WAL needs no marker, and its high-water hints wait for the next batch.
     #[inline]
     fn marker_deadline(&self) -> Option<Monotonic> {
         match () {
-            () if !self.core.is_idle() => None,
+            () if !self.shared.is_idle() => None,
             () if !self.is_tail_confirmed => Some(self.marker_at),
             () => (!self.hints.is_empty()).then(|| self.hints.next_at().max(self.marker_at)),
         }
@@ -428,7 +428,7 @@ impl Wal {
 
     #[inline]
     fn marker_is_due(&self) -> bool {
-        self.marker_deadline().is_some_and(|at| self.core.clock.now >= at)
+        self.marker_deadline().is_some_and(|at| self.shared.clock.now >= at)
     }
 
     /// The time at which [`Self::tick`] should be called next.
@@ -437,9 +437,9 @@ impl Wal {
         if self.needs_attention() {
             return self.compute_deadline();
         }
-        let deadline = match self.core.is_idle() {
-            true => Monotonic::earliest([self.marker_deadline(), self.core.idle_limits.idle_deadline]),
-            false => self.core.idle_limits.busy_deadline,
+        let deadline = match self.shared.is_idle() {
+            true => Monotonic::earliest([self.marker_deadline(), self.shared.idle_limits.idle_deadline]),
+            false => self.shared.idle_limits.busy_deadline,
         };
         debug_assert_eq!(
             deadline,
@@ -453,7 +453,7 @@ impl Wal {
     /// blocking, so that it can serve clients and peers while the disk is slow. `failed_at` is the start of its wait,
     /// because reads are abandoned after a timeout.
     pub fn is_ready_to_close(&self, failed_at: Monotonic, now: Monotonic) -> bool {
-        let operations = &self.core.operations;
+        let operations = &self.shared.operations;
         operations.is_empty() || operations.has_only_reads() && now >= Self::abandon_reads_at(failed_at)
     }
 
@@ -473,34 +473,34 @@ impl Wal {
     pub fn close_until(&mut self, io: &mut dyn Io, until: Option<Monotonic>) -> CloseOutcome {
         let mut outcome = CloseOutcome { events: Vec::new(), other_completions: Vec::new(), unfinished: 0 };
         loop {
-            self.core.clock = io.clock();
-            if !self.core.failed {
-                if self.core.writes.is_empty() && !self.core.growing.is_empty() {
-                    self.hints.append_pending(&mut self.core);
+            self.shared.clock = io.clock();
+            if !self.shared.failed {
+                if self.shared.writes.is_empty() && !self.shared.growing.is_empty() {
+                    self.hints.append_pending(&mut self.shared);
                     self.submit(io, NO_FLAGS);
-                } else if self.core.is_idle()
+                } else if self.shared.is_idle()
                     && (!self.is_tail_confirmed || !self.hints.is_empty())
                     && !self.write_marker(io)
                 {
                     break; // no room for a sync marker, so only the end mark records that the last batch is durable
                 }
             }
-            let is_busy = !self.core.failed && !self.core.is_idle();
+            let is_busy = !self.shared.failed && !self.shared.is_idle();
             if !is_busy || !self.wait(io, &mut outcome, until) {
                 break;
             }
         }
-        let is_durable = !self.core.failed && self.core.is_idle();
-        let Options { dir, incarnation, .. } = &self.core.options;
-        if is_durable && let Some(op) = self.core.end_mark.begin(dir, *incarnation) {
-            self.core.submit(io, PendingOp::WriteEndMark, op);
+        let is_durable = !self.shared.failed && self.shared.is_idle();
+        let Options { dir, incarnation, .. } = &self.shared.options;
+        if is_durable && let Some(op) = self.shared.end_mark.begin(dir, *incarnation) {
+            self.shared.submit(io, PendingOp::WriteEndMark, op);
         }
-        self.core.stop();
+        self.shared.stop();
         // Wait for writes to finish, but only briefly for reads, because their results are no longer needed. Abandoning
         // a read is safe because the ring owns its buffer until it completes, and no later epoch reuses its token.
         let reads_deadline = io.clock().now.after(READS_WAIT_MAX);
-        while !self.core.operations.is_empty() {
-            let has_progressed = match self.core.operations.has_only_reads() {
+        while !self.shared.operations.is_empty() {
+            let has_progressed = match self.shared.operations.has_only_reads() {
                 true => self.wait_until(io, &mut outcome, reads_deadline),
                 false => self.wait(io, &mut outcome, until),
             };
@@ -508,22 +508,23 @@ impl Wal {
                 break;
             }
         }
-        outcome.unfinished = self.core.operations.write_count();
+        outcome.unfinished = self.shared.operations.write_count();
         if until.is_some() && outcome.unfinished > 0 {
             return outcome;
         }
-        if let Some(reads) = self.core.operations.abandon_reads() {
+        if let Some(reads) = self.shared.operations.abandon_reads() {
             tracing::warn!(reads, "abandoning reads that did not complete while closing the WAL");
         }
-        let mut files = self.core.open_files.close_all();
-        files.extend(self.core.allocator.files().chain(self.summaries.files()).chain(self.rewriter.files()));
+        let mut files = self.shared.open_files.close_all();
+        files
+            .extend(self.shared.allocator.files().chain(self.summaries.files()).chain(self.rewriter.files()));
         for file in files {
-            self.core.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
+            self.shared.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
         }
         // Bound this wait too, because a file with a read in flight is closed only when that read completes.
         let close_deadline = io.clock().now.after(READS_WAIT_MAX);
-        while !self.core.operations.is_empty() && self.wait_until(io, &mut outcome, close_deadline) {}
-        self.core.operations.clear();
+        while !self.shared.operations.is_empty() && self.wait_until(io, &mut outcome, close_deadline) {}
+        self.shared.operations.clear();
         outcome
     }
 
@@ -563,7 +564,7 @@ impl Wal {
         completions: Vec<Completion>,
     ) {
         for completion in completions {
-            if self.core.operations.contains(completion.tag.value)
+            if self.shared.operations.contains(completion.tag.value)
                 && completion.tag.class == tidelog_io::IoClass::Wal
             {
                 self.complete(io, completion, &mut outcome.events);
@@ -575,7 +576,7 @@ impl Wal {
 
     /// Finishes the growing batch during recovery, and returns it with the operation that writes it.
     pub(crate) fn freeze(&mut self, flags: u32) -> (BatchExtent, Op) {
-        let frozen = self.core.freeze(self.checkpoints.references(), flags);
+        let frozen = self.shared.freeze(self.checkpoints.references(), flags);
         (frozen.extent, self.register_batch(&frozen.extent, frozen.pages, frozen.buffers))
     }
 
@@ -587,24 +588,28 @@ impl Wal {
         pages: Vec<bytes::Bytes>,
         buffers: OffsetBuffers,
     ) -> Op {
-        self.checkpoints.record_references(self.checkpoints.references(), extent.pointer, &self.core.active);
-        self.reader.cache_batch(extent, buffers, self.core.durable, self.core.clock.now);
-        self.core.advance(extent, pages)
+        self.checkpoints.record_references(
+            self.checkpoints.references(),
+            extent.pointer,
+            &self.shared.active,
+        );
+        self.reader.cache_batch(extent, buffers, self.shared.durable, self.shared.clock.now);
+        self.shared.advance(extent, pages)
     }
 
     /// Finishes the growing batch with the given header flags, and submits its write.
     fn submit(&mut self, io: &mut dyn Io, flags: u32) {
         let FrozenBatch { extent, pages, buffers, tickets } =
-            self.core.freeze(self.checkpoints.references(), flags);
+            self.shared.freeze(self.checkpoints.references(), flags);
         let op = self.register_batch(&extent, pages, buffers);
-        let (seq, bytes, now) = (extent.pointer.seq, extent.bytes, self.core.clock.now);
+        let (seq, bytes, now) = (extent.pointer.seq, extent.bytes, self.shared.clock.now);
         // Only a batch with tickets counts as foreground traffic, because only then is a caller waiting for it.
-        if self.core.writes.register(&extent, tickets, now) {
+        if self.shared.writes.register(&extent, tickets, now) {
             self.rewriter.record_traffic(bytes, now);
         }
         self.is_tail_confirmed = flags & FLAG_MARKER != 0;
         self.check_segment(io);
-        self.core.submit(io, PendingOp::Batch(seq), op);
+        self.shared.submit(io, PendingOp::Batch(seq), op);
         if self.reader.has_waiting() {
             let (reader, cx) = &mut self.reader_with_context(io);
             reader.resume_reads(cx);
@@ -614,15 +619,15 @@ impl Wal {
     /// Writes a sync marker: a batch that is empty or holds only hints, and whose header records that the batches
     /// before it are durable. Returns `false` if there is no room for it.
     fn write_marker(&mut self, io: &mut dyn Io) -> bool {
-        self.hints.append_pending(&mut self.core);
+        self.hints.append_pending(&mut self.shared);
         // A marker may use the segments reserved for later recoveries only if it references a checkpoint that frees a
         // segment.
-        let core = &mut self.core;
-        let frees_space = core.is_full() && reclaim::waits_for_references(core, &self.checkpoints);
-        let class = if core.is_tight() && !frees_space { RecordClass::Bulk } else { RecordClass::Control };
-        let may_roll = core.may_roll(class);
-        if core.growing.is_empty() && !core.growing.fits_marker() && !(may_roll && core.roll()) {
-            self.marker_at = core.clock.now.after(MARKER_RETRY_DELAY);
+        let shared = &mut self.shared;
+        let frees_space = shared.is_full() && reclaim::waits_for_references(shared, &self.checkpoints);
+        let class = if shared.is_tight() && !frees_space { RecordClass::Bulk } else { RecordClass::Control };
+        let may_roll = shared.may_roll(class);
+        if shared.growing.is_empty() && !shared.growing.fits_marker() && !(may_roll && shared.roll()) {
+            self.marker_at = shared.clock.now.after(MARKER_RETRY_DELAY);
             return false;
         }
         self.submit(io, FLAG_MARKER);
@@ -631,77 +636,77 @@ impl Wal {
 
     /// The time of the sync marker if the WAL stays idle from now on.
     fn marker_time(&self) -> Monotonic {
-        self.core.clock.now.after(self.core.options.marker_after)
+        self.shared.clock.now.after(self.shared.options.marker_after)
     }
 
     fn drive_allocator(&mut self, io: &mut dyn Io) {
-        if let Some(op) = self.core.allocator.next_operation(self.core.clock.now) {
-            self.core.submit(io, PendingOp::Allocator, op);
+        if let Some(op) = self.shared.allocator.next_operation(self.shared.clock.now) {
+            self.shared.submit(io, PendingOp::Allocator, op);
         }
     }
 
     fn on_allocator_complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
-        let core = &mut self.core;
-        if core.failed {
+        let shared = &mut self.shared;
+        if shared.failed {
             if let Ok(Output::Opened { file, .. }) = result {
-                core.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
+                shared.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
             }
             return;
         }
-        match core.allocator.on_complete(result, core.clock.now) {
+        match shared.allocator.on_complete(result, shared.clock.now) {
             JobOutcome::Continue => {}
             JobOutcome::NoSpace(error) => {
-                if core.space.mark_exhausted() {
-                    tracing::warn!(dir = %core.options.dir.display(), %error, "no space for a spare segment");
+                if shared.space.mark_exhausted() {
+                    tracing::warn!(dir = %shared.options.dir.display(), %error, "no space for a spare segment");
                 }
             }
-            JobOutcome::Undeletable(path, error) => core.record_bad_file(BadFile::undeletable(path, error)),
+            JobOutcome::Undeletable(path, error) => shared.record_bad_file(BadFile::undeletable(path, error)),
             JobOutcome::Failed(error) => return self.fail(error),
         }
-        core.space.deduct(core.allocator.take_allocated_bytes());
+        shared.space.deduct(shared.allocator.take_allocated_bytes());
         self.update_fullness();
         self.drive_allocator(io);
     }
 
     fn on_batch_written(&mut self, seq: u64, result: Result<(), IoError>, events: &mut Vec<WalEvent>) {
-        let core = &mut self.core;
-        if core.failed {
+        let shared = &mut self.shared;
+        if shared.failed {
             return;
         }
         if let Err(mut error) = result {
-            let Some(lsn) = core.writes.lsn_of(seq) else { return };
+            let Some(lsn) = shared.writes.lsn_of(seq) else { return };
             // A short write means a full disk if the file system reports almost no free space.
-            let is_nearly_full = core.space.is_below(core.options.segment_bytes);
+            let is_nearly_full = shared.space.is_below(shared.options.segment_bytes);
             if error.kind == IoErrorKind::ShortWrite && is_nearly_full {
                 error.kind = IoErrorKind::NoSpace;
             }
-            let base = core.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
-            let file = core.path_of(base);
+            let base = shared.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
+            let file = shared.path_of(base);
             return self.fail(WalError { file, offset: lsn.0 - base.0, operation: "writing a batch", error });
         }
-        if !core.writes.mark_succeeded(seq, core.clock.now) {
+        if !shared.writes.mark_succeeded(seq, shared.clock.now) {
             return;
         }
-        core.stats.syncs += 1;
-        while let Some(batch) = core.writes.pop_durable() {
-            assert!(batch.end > core.durable, "batches must become durable in LSN order");
-            core.durable = batch.end;
-            core.durable_seq = batch.seq;
-            core.slow.record_batch(batch.waiting_since, core.clock.now);
+        shared.stats.syncs += 1;
+        while let Some(batch) = shared.writes.pop_durable() {
+            assert!(batch.end > shared.durable, "batches must become durable in LSN order");
+            shared.durable = batch.end;
+            shared.durable_seq = batch.seq;
+            shared.slow.record_batch(batch.waiting_since, shared.clock.now);
             if !batch.tickets.is_empty() {
-                core.reported_seq = batch.seq;
+                shared.reported_seq = batch.seq;
             }
             events.extend(
                 batch.tickets.iter().map(|&(partition, ticket)| WalEvent::Durable { partition, ticket }),
             );
-            core.growing.recycle(batch.tickets);
+            shared.growing.recycle(batch.tickets);
         }
-        core.allocator.on_batch_durable(core.durable);
-        if !core.has_background_room(RecordClass::Bulk) && !core.is_tight() {
-            core.slow.record_no_segment();
+        shared.allocator.on_batch_durable(shared.durable);
+        if !shared.has_background_room(RecordClass::Bulk) && !shared.is_tight() {
+            shared.slow.record_no_segment();
         }
-        if self.core.is_idle() {
-            self.core.writes.set_overdue(false);
+        if self.shared.is_idle() {
+            self.shared.writes.set_overdue(false);
             self.marker_at = self.marker_time();
         }
     }
@@ -712,8 +717,8 @@ impl Wal {
         } else {
             tracing::error!(%error, "the WAL has failed");
         }
-        self.core.stop();
-        self.core.writes.clear();
-        self.core.events.push(WalEvent::Failed { error });
+        self.shared.stop();
+        self.shared.writes.clear();
+        self.shared.events.push(WalEvent::Failed { error });
     }
 }

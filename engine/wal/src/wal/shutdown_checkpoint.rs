@@ -27,7 +27,7 @@ impl Wal {
     ) -> CloseOutcome {
         let mut outcome = CloseOutcome { events: Vec::new(), other_completions: Vec::new(), unfinished: 0 };
         let is_short_epoch =
-            self.core.stats.bytes <= SHORT_EPOCH_BYTES_MAX && self.core.stats.checkpoints == 0;
+            self.shared.stats.bytes <= SHORT_EPOCH_BYTES_MAX && self.shared.stats.checkpoints == 0;
         if !is_short_epoch && !self.is_short_of_space() {
             let deadline = io.clock().now.after(CHECKPOINT_TIMEOUT);
             self.write_shutdown_checkpoint(
@@ -54,33 +54,33 @@ impl Wal {
         outcome: &mut CloseOutcome,
     ) {
         let mut has_started = false;
-        self.core.clock = io.clock();
-        while !self.core.failed
-            && self.core.clock.now < until
+        self.shared.clock = io.clock();
+        while !self.shared.failed
+            && self.shared.clock.now < until
             && !(has_started && self.checkpoints.may_idle())
         {
-            if self.core.growing.is_empty() {
+            if self.shared.growing.is_empty() {
                 if self.checkpoints.may_idle() {
                     while self.summaries.is_evicting() {
-                        self.summaries.advance(&mut self.core, io);
+                        self.summaries.advance(&mut self.shared, io);
                     }
-                    self.checkpoints.begin(&mut self.core, save);
+                    self.checkpoints.begin(&mut self.shared, save);
                     has_started = true;
                 }
                 while self.checkpoints.is_encoding() {
-                    self.checkpoints.encode(&self.core);
+                    self.checkpoints.encode(&self.shared);
                 }
-                self.checkpoints.append_next(&mut self.core);
+                self.checkpoints.append_next(&mut self.shared);
             }
             if self.is_ready() {
                 self.submit(io, NO_FLAGS);
             }
-            self.checkpoints.submit_verify_read(&mut self.core, io);
+            self.checkpoints.submit_verify_read(&mut self.shared, io);
             self.drive_allocator(io);
             if self.is_drained() || !self.wait_until(io, outcome, until) {
                 return;
             }
-            self.core.clock = io.clock();
+            self.shared.clock = io.clock();
         }
     }
 }

@@ -56,8 +56,8 @@ fn leader_is_found_by_redirect_and_cached() {
     assert!(cluster.finished(CLIENT).iter().all(|it| matches!(it.result, Ok(Reply::Appended { .. }))));
     assert_eq!(cluster.nodes[&1].request_count, 1, "only the first request may go to the follower");
     assert_eq!(cluster.nodes[&3].log.len(), 100);
-    let client_core = &cluster.clients[&CLIENT].core;
-    assert_eq!((client_core.nodes().len(), client_core.in_flight()), (3, 0));
+    let dispatcher = &cluster.clients[&CLIENT].dispatcher;
+    assert_eq!((dispatcher.nodes().len(), dispatcher.in_flight()), (3, 0));
 }
 
 /// The client periodically asks a node for its routes, which list the nodes and the partitions' leaders. Regression
@@ -72,13 +72,13 @@ fn client_discovers_new_nodes_without_redirects() {
     for second in 0..12 {
         cluster.submit(CLIENT, second, non_idempotent_append(second));
         cluster.run(SECOND);
-        let address_of_node_4 = cluster.clients[&CLIENT].core.nodes().remove(&NodeId(4));
+        let address_of_node_4 = cluster.clients[&CLIENT].dispatcher.nodes().remove(&NodeId(4));
         assert!(
             second >= 9 || address_of_node_4.is_none(),
             "the client must refresh its routes only about every ten seconds"
         );
     }
-    assert_eq!(cluster.clients[&CLIENT].core.nodes().get(&NodeId(4)), Some(&address.into()));
+    assert_eq!(cluster.clients[&CLIENT].dispatcher.nodes().get(&NodeId(4)), Some(&address.into()));
 }
 
 #[test]
@@ -120,9 +120,9 @@ fn coalesced_appends_retry_only_rejected_and_keep_order_on_redirect() {
         // overtaken.
         assert!(finished.tag >= 300 || offsets.end.0 == finished.tag);
     }
-    let client_core = &cluster.clients[&CLIENT].core;
+    let dispatcher = &cluster.clients[&CLIENT].dispatcher;
     // No append is duplicated, and none is still accounted for: only then does the client have room for a huge request.
-    assert_eq!((log.len(), client_core.in_flight(), client_core.has_room(1 << 30)), (599, 0, true));
+    assert_eq!((log.len(), dispatcher.in_flight(), dispatcher.has_room(1 << 30)), (599, 0, true));
     cluster.tick(2); // let node 2 process the completion of its last send
     assert_eq!(cluster.nodes[&2].net.client_bytes(), 0);
 }

@@ -23,7 +23,7 @@ use crate::segment::allocator::Segment;
 use crate::segment::stats::Health;
 use crate::state::checkpoint::{self, CheckpointEncoder, StoredCheckpoint};
 use crate::wal::operations::PendingOp;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use core::time::Duration;
 use tidelog_io::{Io, IoError, Op, Output};
 use tidelog_types::limits::PAGE_BYTES;
@@ -42,14 +42,14 @@ const RECLAIM_GAIN_RATIO: u64 = CHECKPOINT_SHARE;
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The payload size of a full chunk in bytes.
-fn chunk_bytes(core: &WalCore) -> usize {
-    CHUNK_BYTES_MAX.min(core.message_bytes_max().saturating_sub(HEADER_BYTES))
+fn chunk_bytes(shared: &SharedState) -> usize {
+    CHUNK_BYTES_MAX.min(shared.message_bytes_max().saturating_sub(HEADER_BYTES))
 }
 
 /// The space that a checkpoint of `bytes` takes in segments. Each chunk has a batch of its own, which adds about a page
 /// of overhead, and no batch spans two segments.
-pub(crate) fn bytes_on_disk(core: &WalCore, bytes: u64) -> u64 {
-    let (chunk_size, segment_size) = (chunk_bytes(core) as u64, core.options.segment_bytes);
+pub(crate) fn bytes_on_disk(shared: &SharedState, bytes: u64) -> u64 {
+    let (chunk_size, segment_size) = (chunk_bytes(shared) as u64, shared.options.segment_bytes);
     let chunks_per_segment = (segment_size - BATCHES_START) / (chunk_size.next_multiple_of(PAGE) + PAGE);
     bytes.saturating_mul(segment_size) / (chunks_per_segment * chunk_size)
 }
@@ -183,9 +183,9 @@ impl Checkpoints {
     }
 
     /// Whether a checkpoint record is waiting to be appended, and the WAL has room for it.
-    pub(crate) fn has_work(&self, core: &WalCore) -> bool {
+    pub(crate) fn has_work(&self, shared: &SharedState) -> bool {
         self.job.as_ref().is_some_and(|job| job.end_record.is_none())
-            && core.has_background_room(self.roll_class(core))
+            && shared.has_background_room(self.roll_class(shared))
     }
 
     /// A lower bound for the LSN of the next checkpoint. No checkpoint has been started at or after this LSN.
@@ -195,13 +195,13 @@ impl Checkpoints {
 
     /// Whether a checkpoint is due and the WAL is at a batch boundary. `is_needed_by_scrub` returns whether the
     /// scrubber requests a checkpoint.
-    pub(crate) fn is_due(&self, core: &WalCore, is_needed_by_scrub: impl FnOnce() -> bool) -> bool {
-        if !self.may_idle() || core.failed || !core.growing.is_empty() {
+    pub(crate) fn is_due(&self, shared: &SharedState, is_needed_by_scrub: impl FnOnce() -> bool) -> bool {
+        if !self.may_idle() || shared.failed || !shared.growing.is_empty() {
             return false;
         }
-        core.growing.lsn >= self.due_lsn(core)
-            || self.due_at(core).is_some_and(|due_at| core.clock.now >= due_at)
-            || !core.is_full() && is_needed_by_scrub()
+        shared.growing.lsn >= self.due_lsn(shared)
+            || self.due_at(shared).is_some_and(|due_at| shared.clock.now >= due_at)
+            || !shared.is_full() && is_needed_by_scrub()
     }
 
     pub(crate) fn request(&mut self) {
@@ -218,34 +218,34 @@ impl Checkpoints {
     }
 
     /// The LSN that the WAL must reach for a checkpoint to be due, unless conditions change.
-    pub(crate) fn due_lsn(&self, core: &WalCore) -> Lsn {
-        if self.frees_space(core) {
+    pub(crate) fn due_lsn(&self, shared: &SharedState) -> Lsn {
+        if self.frees_space(shared) {
             return self.next_lsn_min();
         }
-        if core.is_full() || !self.is_referenced_by_segment() {
+        if shared.is_full() || !self.is_referenced_by_segment() {
             return Lsn(u64::MAX);
         }
         // A checkpoint is due periodically, or after one segment if it would free files. But it is never due so early
         // that checkpoints would exceed their share of the bytes written.
         let amortized_lsn = self.uncheckpointed_from.0.saturating_add(self.bytes() * CHECKPOINT_SHARE);
-        let periodic_lsn = self.uncheckpointed_from.0.saturating_add(core.options.checkpoint_every);
-        let would_free_files = core.options.reclaims_eagerly && self.retains_more_than(core, 0);
+        let periodic_lsn = self.uncheckpointed_from.0.saturating_add(shared.options.checkpoint_every);
+        let would_free_files = shared.options.reclaims_eagerly && self.retains_more_than(shared, 0);
         let reclaim_lsn =
-            if would_free_files { self.captured_lsn.0 + core.options.segment_bytes } else { u64::MAX };
+            if would_free_files { self.captured_lsn.0 + shared.options.segment_bytes } else { u64::MAX };
         Lsn(amortized_lsn.max(periodic_lsn.min(reclaim_lsn)))
     }
 
     /// The time at which a checkpoint is due in order to free unused files, even if nothing is written until then.
-    pub(crate) fn due_at(&self, core: &WalCore) -> Option<Monotonic> {
+    pub(crate) fn due_at(&self, shared: &SharedState) -> Option<Monotonic> {
         let is_worthwhile = || {
             // A corrupt file is worth a checkpoint however small it is, because recovery would otherwise still use it.
             let mut retained_files =
-                core.unused_files().filter(|(_, file)| file.needed_until > self.replay_start());
-            self.retains_more_than(core, 2 * RECLAIM_GAIN_RATIO * self.bytes())
+                shared.unused_files().filter(|(_, file)| file.needed_until > self.replay_start());
+            self.retains_more_than(shared, 2 * RECLAIM_GAIN_RATIO * self.bytes())
                 || retained_files.any(|(_, file)| file.stats.health != Health::Intact)
         };
         let is_possible =
-            core.options.reclaims_eagerly && self.may_idle() && core.growing.lsn > self.captured_lsn;
+            shared.options.reclaims_eagerly && self.may_idle() && shared.growing.lsn > self.captured_lsn;
         (is_possible && is_worthwhile()).then(|| self.started_at.after(RECLAIM_INTERVAL))
     }
 
@@ -258,18 +258,18 @@ impl Checkpoints {
 
     /// Whether disk space is tight and checkpoints would free more space than they take. Checkpoints are then written
     /// back to back.
-    pub(crate) fn frees_space(&self, core: &WalCore) -> bool {
+    pub(crate) fn frees_space(&self, shared: &SharedState) -> bool {
         // Large checkpoints leave unused segments of their own behind, which would trigger further checkpoints
         // endlessly. So the gain must exceed the size of three checkpoints, unless the disk is full and both
         // checkpoints fit into one segment.
-        let is_small = core.is_full() && 2 * self.bytes() < core.options.segment_bytes;
-        core.is_tight() && self.retains_more_than(core, if is_small { 0 } else { 3 * self.bytes() })
+        let is_small = shared.is_full() && 2 * self.bytes() < shared.options.segment_bytes;
+        shared.is_tight() && self.retains_more_than(shared, if is_small { 0 } else { 3 * self.bytes() })
     }
 
     /// Whether the unused files that are retained only for the two checkpoints add up to more than `bytes`.
-    fn retains_more_than(&self, core: &WalCore, bytes: u64) -> bool {
+    fn retains_more_than(&self, shared: &SharedState, bytes: u64) -> bool {
         let (mut retained_bytes, replay_start) = (0, self.replay_start());
-        core.unused_files().filter(|(_, file)| file.needed_until > replay_start).any(|(base, file)| {
+        shared.unused_files().filter(|(_, file)| file.needed_until > replay_start).any(|(base, file)| {
             retained_bytes += file.end.0 - base.0;
             retained_bytes > bytes
         })
@@ -278,11 +278,12 @@ impl Checkpoints {
     /// The record class with which a checkpoint may roll over to the next segment. `Control` records, such as votes,
     /// may use the reserve, so a checkpoint gets that class only if it frees space on a full disk and leaves half a
     /// segment for votes. Otherwise it would exhaust the reserve and then get stuck.
-    fn roll_class(&self, core: &WalCore) -> RecordClass {
+    fn roll_class(&self, shared: &SharedState) -> RecordClass {
         let remaining_bytes =
             self.job.as_ref().map_or(0, |job| job.content.len() - job.appended_bytes) as u64;
-        let fits_reserve = remaining_bytes + core.options.segment_bytes / 2 <= core.allocator.ready_bytes();
-        if core.is_full() && fits_reserve && self.retains_more_than(core, 0) {
+        let fits_reserve =
+            remaining_bytes + shared.options.segment_bytes / 2 <= shared.allocator.ready_bytes();
+        if shared.is_full() && fits_reserve && self.retains_more_than(shared, 0) {
             RecordClass::Control
         } else {
             RecordClass::Bulk
@@ -290,39 +291,44 @@ impl Checkpoints {
     }
 
     /// Starts a checkpoint by capturing the state. `save` serializes the caller's state for one partition.
-    pub(crate) fn begin(&mut self, core: &mut WalCore, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
-        assert!(core.growing.is_empty(), "a checkpoint must start at a batch boundary");
-        self.is_freeing_space = self.frees_space(core);
-        let captured_lsn = core.growing.lsn;
-        let ids: Vec<_> = core.partitions.ids().collect();
+    pub(crate) fn begin(
+        &mut self,
+        shared: &mut SharedState,
+        save: &mut dyn FnMut(PartitionId, &mut Vec<u8>),
+    ) {
+        assert!(shared.growing.is_empty(), "a checkpoint must start at a batch boundary");
+        self.is_freeing_space = self.frees_space(shared);
+        let captured_lsn = shared.growing.lsn;
+        let ids: Vec<_> = shared.partitions.ids().collect();
         // Expect about the size of the last checkpoint, or a page for the first, and leave an eighth for growth.
         let expected_bytes = self.newest.map_or(4096, |stored| stored.bytes as usize);
         let content = Vec::with_capacity(expected_bytes + expected_bytes / 8);
         let mut encoder = CheckpointEncoder::new(
             content,
-            (captured_lsn, core.pointer),
+            (captured_lsn, shared.pointer),
             self.newest,
-            core.catalog_mark,
-            &core.files,
+            shared.catalog_mark,
+            &shared.files,
             ids.len(),
         );
         let mut state = Vec::new();
         for &id in &ids {
-            if let Some(log) = core.partitions.get(id) {
+            if let Some(log) = shared.partitions.get(id) {
                 state.clear();
                 save(id, &mut state);
                 encoder.add_partition(id, log, &state);
             }
         }
         (self.captured_lsn, self.uncheckpointed_from, self.started_at) =
-            (captured_lsn, captured_lsn, core.clock.now);
-        core.stats.checkpoint_first_tick_bytes = encoder.out.len() as u64;
+            (captured_lsn, captured_lsn, shared.clock.now);
+        shared.stats.checkpoint_first_tick_bytes = encoder.out.len() as u64;
         (self.is_requested, self.encoder) = (false, Some(Box::new(encoder)));
     }
 
     /// Encodes the next part of the checkpoint in progress, and hands it over for writing once it is complete.
-    pub(crate) fn encode(&mut self, core: &WalCore) {
-        let Some(encoder) = self.encoder.take_if(|encoder| encoder.step(&core.files, ENCODE_BYTES_PER_TICK))
+    pub(crate) fn encode(&mut self, shared: &SharedState) {
+        let Some(encoder) =
+            self.encoder.take_if(|encoder| encoder.step(&shared.files, ENCODE_BYTES_PER_TICK))
         else {
             return;
         };
@@ -349,21 +355,21 @@ impl Checkpoints {
 
     /// Appends the next chunk, or the end record, to the growing batch, which must be empty. Returns `false` if there
     /// is no record to append or no room for it.
-    pub(crate) fn append_next(&mut self, core: &mut WalCore) -> bool {
-        let roll_class = self.roll_class(core);
+    pub(crate) fn append_next(&mut self, shared: &mut SharedState) -> bool {
+        let roll_class = self.roll_class(shared);
         let Some(job) = &mut self.job else { return false };
         if job.end_record.is_some() {
             return false;
         }
-        let chunk_bytes_max = chunk_bytes(core);
+        let chunk_bytes_max = chunk_bytes(shared);
         let remaining_content = job.content.get(job.appended_bytes..).unwrap_or_default();
         let (kind, chunk_number, mut payload) = if remaining_content.is_empty() {
             let end = CheckpointEnd {
-                incarnation: core.options.incarnation,
-                epoch: core.epoch,
+                incarnation: shared.options.incarnation,
+                epoch: shared.epoch,
                 lsn: job.lsn,
                 // Corrected below if the batch moves on to the next segment.
-                end_batch: core.growing.lsn,
+                end_batch: shared.growing.lsn,
                 bytes: job.content.len() as u64,
                 crc: job.crc,
                 chunks: job.chunks.clone(),
@@ -379,20 +385,20 @@ impl Checkpoints {
         let mut header = RecordHeader {
             index: Index(chunk_number as u64),
             generation: Generation(job.lsn.0),
-            cluster: core.options.cluster_tag,
+            cluster: shared.options.cluster_tag,
             payload_len: payload.len() as u32, // at most one chunk, or 12 bytes per chunk for the end record
             payload_crc: crc32c::crc32c(&payload),
             ..RecordHeader::new(kind, PartitionId(0))
         };
-        let lsn_before_roll = core.growing.lsn;
-        let placement = core.plan_with_roll_class(
+        let lsn_before_roll = shared.growing.lsn;
+        let placement = shared.plan_with_roll_class(
             std::iter::once(RecordShape::of(&header)),
             1,
             RecordClass::Bulk,
             roll_class,
         );
         let Ok(plan) = placement else { return false };
-        let batch_lsn = core.growing.lsn;
+        let batch_lsn = shared.growing.lsn;
         if kind == RecordKind::CheckpointEnd && batch_lsn != lsn_before_roll {
             // The batch has rolled over to the next segment, so the batch LSN in the end record must be updated.
             if let Ok(end) = CheckpointEnd::decode(&payload) {
@@ -400,53 +406,53 @@ impl Checkpoints {
                 header.payload_crc = crc32c::crc32c(&payload);
             }
         }
-        core.growing.apply_plan(plan);
-        let offset = core.growing.put_local(&header, &payload);
+        shared.growing.apply_plan(plan);
+        let offset = shared.growing.put_local(&header, &payload);
         let lsn = batch_lsn.plus(offset as u64);
         if kind == RecordKind::CheckpointEnd {
-            job.end_record = Some(EndRecord { lsn, payload, batch_lsn, batch_seq: core.growing.seq });
+            job.end_record = Some(EndRecord { lsn, payload, batch_lsn, batch_seq: shared.growing.seq });
         } else {
             job.appended_bytes += payload.len();
             job.crc = crc32c::crc32c_append(job.crc, &payload);
-            core.stats.checkpoint_written_bytes += payload.len() as u64;
+            shared.stats.checkpoint_written_bytes += payload.len() as u64;
             job.chunks.push(ChunkLocation { lsn, len: header.payload_len });
         }
-        let base = core.active.base();
+        let base = shared.active.base();
         if !job.pinned_segments.contains(&base) {
-            core.open_files.pin(base);
+            shared.open_files.pin(base);
             job.pinned_segments.push(base);
         }
         true
     }
 
     /// Submits the read that verifies the checkpoint's next record, once the end record is durable.
-    pub(crate) fn submit_verify_read(&mut self, core: &mut WalCore, io: &mut dyn Io) {
+    pub(crate) fn submit_verify_read(&mut self, shared: &mut SharedState, io: &mut dyn Io) {
         let Some(job) = &mut self.job else { return };
         let Some(end_record) = &job.end_record else { return };
-        if job.is_reading || core.durable_seq < end_record.batch_seq {
+        if job.is_reading || shared.durable_seq < end_record.batch_seq {
             return;
         }
         let (lsn, len) = match job.chunks.get(job.verified_records) {
             Some(chunk) => (chunk.lsn, chunk.len as usize),
             None => (end_record.lsn, end_record.payload.len()),
         };
-        let Some((base, _)) = core.files.file_containing(lsn) else {
-            return self.abandon(core, "its segment was removed");
+        let Some((base, _)) = shared.files.file_containing(lsn) else {
+            return self.abandon(shared, "its segment was removed");
         };
-        let Some(file) = core.open_files.get(base) else {
-            return self.abandon(core, "its segment is closed");
+        let Some(file) = shared.open_files.get(base) else {
+            return self.abandon(shared, "its segment is closed");
         };
         let start = lsn.0 / PAGE * PAGE;
         let bytes = (lsn.0 + (HEADER_BYTES + len) as u64 - start).next_multiple_of(PAGE) as usize; // about one chunk
         job.is_reading = true;
         let buffer = io.buffers().take(bytes);
-        core.submit(io, PendingOp::VerifyCheckpoint, Op::Read { file, offset: start - base.0, buffer });
+        shared.submit(io, PendingOp::VerifyCheckpoint, Op::Read { file, offset: start - base.0, buffer });
     }
 
     /// Checks a record that was read back. Returns `true` if it was the last one, which makes the checkpoint valid.
     pub(crate) fn on_verify_read(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) -> bool {
@@ -455,12 +461,12 @@ impl Checkpoints {
         let data = match &result {
             Ok(Output::Read { buffer, bytes }) => buffer.get(..*bytes).unwrap_or_default(),
             Ok(_) => {
-                self.abandon(core, "the I/O backend returned an unexpected result");
+                self.abandon(shared, "the I/O backend returned an unexpected result");
                 return false;
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to read a checkpoint back");
-                self.abandon(core, "it could not be read back");
+                self.abandon(shared, "it could not be read back");
                 return false;
             }
         };
@@ -473,12 +479,12 @@ impl Checkpoints {
         };
         let record = data.get((lsn.0 % PAGE) as usize..).unwrap_or_default();
         if !RecordHeader::decode_record(record).is_ok_and(|(_, actual)| Some(actual) == expected) {
-            self.abandon(core, "the bytes read back differ from those written");
+            self.abandon(shared, "the bytes read back differ from those written");
             return false;
         }
         job.verified_records += 1;
         if job.verified_records <= job.chunks.len() {
-            self.submit_verify_read(core, io);
+            self.submit_verify_read(shared, io);
             return false;
         }
         let stored = StoredCheckpoint {
@@ -486,10 +492,10 @@ impl Checkpoints {
             end_batch: end_record.batch_lsn,
             bytes: job.content.len() as u64,
         };
-        self.finish_job(core);
+        self.finish_job(shared);
         self.older = self.newest.replace(stored);
-        core.stats.checkpoints += 1;
-        core.stats.checkpoint_bytes = stored.bytes;
+        shared.stats.checkpoints += 1;
+        shared.stats.checkpoint_bytes = stored.bytes;
         tracing::debug!(at = stored.lsn.0, bytes = stored.bytes, "checkpoint");
         true
     }
@@ -497,38 +503,38 @@ impl Checkpoints {
     /// Abandons a large checkpoint that is in progress when the disk becomes full, unless it was started to free space.
     /// Such a checkpoint started too early to free the files that later trims release, so it would use up the space
     /// reserved for the two checkpoints that can free them.
-    pub(crate) fn protect_reserve(&mut self, core: &mut WalCore) {
+    pub(crate) fn protect_reserve(&mut self, shared: &mut SharedState) {
         let remaining_bytes = self.job.as_ref().map_or(0, |job| job.content.len() - job.appended_bytes);
-        if !self.is_freeing_space && remaining_bytes as u64 > core.options.segment_bytes / 2 {
-            self.abandon(core, "the disk is full");
+        if !self.is_freeing_space && remaining_bytes as u64 > shared.options.segment_bytes / 2 {
+            self.abandon(shared, "the disk is full");
         }
     }
 
     /// Abandons a checkpoint that has been stuck on a full disk because its remainder exceeds the reserve, provided
     /// that a batch was written since it captured the state. That batch may have trimmed or deleted most of the state,
     /// so the checkpoint that starts next may fit. Otherwise the stuck checkpoint would block reclamation forever.
-    pub(crate) fn abandon_if_stuck(&mut self, core: &mut WalCore) {
-        let is_outdated = |job: &CheckpointJob| job.end_record.is_none() && job.lsn < core.growing.lsn;
+    pub(crate) fn abandon_if_stuck(&mut self, shared: &mut SharedState) {
+        let is_outdated = |job: &CheckpointJob| job.end_record.is_none() && job.lsn < shared.growing.lsn;
         // The reserve looks smaller than it is while the allocator prepares or recycles a segment.
-        let is_reserve_known = core.allocator.next.is_some() && !core.allocator.is_recycling();
-        if core.is_full()
+        let is_reserve_known = shared.allocator.next.is_some() && !shared.allocator.is_recycling();
+        if shared.is_full()
             && self.job.as_ref().is_some_and(is_outdated)
             && is_reserve_known
-            && !self.has_work(core)
-            && self.frees_space(core)
+            && !self.has_work(shared)
+            && self.frees_space(shared)
         {
-            self.abandon(core, "the disk is full, and it does not fit into the reserved space");
+            self.abandon(shared, "the disk is full, and it does not fit into the reserved space");
         }
     }
 
-    fn abandon(&mut self, core: &mut WalCore, reason: &'static str) {
+    fn abandon(&mut self, shared: &mut SharedState, reason: &'static str) {
         tracing::warn!(reason, "checkpoint abandoned");
-        self.finish_job(core);
+        self.finish_job(shared);
     }
 
-    fn finish_job(&mut self, core: &mut WalCore) {
+    fn finish_job(&mut self, shared: &mut SharedState) {
         if let Some(job) = self.job.take() {
-            job.pinned_segments.into_iter().for_each(|base| core.open_files.unpin(base));
+            job.pinned_segments.into_iter().for_each(|base| shared.open_files.unpin(base));
         }
     }
 

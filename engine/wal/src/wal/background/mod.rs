@@ -21,25 +21,25 @@ use tidelog_types::Monotonic;
 impl Wal {
     /// Puts one unit of background work into the growing batch, which must be empty.
     pub(super) fn append_background_work(&mut self) {
-        let core = &mut self.core;
-        if core.arbiter.admit_background() {
-            let appended_work = (self.checkpoints.append_next(core).then_some(SlowCause::Checkpoint))
-                .or_else(|| self.scrubber.append_next(core).then_some(SlowCause::Scrub));
-            core.arbiter.set_has_background(appended_work.is_some());
-            appended_work.into_iter().for_each(|cause| core.slow.record_cause(cause));
+        let shared = &mut self.shared;
+        if shared.arbiter.admit_background() {
+            let appended_work = (self.checkpoints.append_next(shared).then_some(SlowCause::Checkpoint))
+                .or_else(|| self.scrubber.append_next(shared).then_some(SlowCause::Scrub));
+            shared.arbiter.set_has_background(appended_work.is_some());
+            appended_work.into_iter().for_each(|cause| shared.slow.record_cause(cause));
         }
     }
 
     /// Whether background work is waiting for a batch, and there is room for it.
     pub(super) fn has_background_work(&self) -> bool {
-        self.checkpoints.has_work(&self.core) || self.scrubber.has_work(&self.core)
+        self.checkpoints.has_work(&self.shared) || self.scrubber.has_work(&self.shared)
     }
 
     /// Requests a checkpoint soon, because the saved state of a partition has changed in a way that no record
     /// describes.
     pub fn request_checkpoint(&mut self) {
         self.checkpoints.request();
-        self.core.idle_limits.expire();
+        self.shared.idle_limits.expire();
     }
 
     pub(super) fn checkpoint_is_due(&self) -> bool {
@@ -49,7 +49,7 @@ impl Wal {
         !self.summaries.is_evicting()
             && self
                 .checkpoints
-                .is_due(&self.core, || self.scrubber.needs_checkpoint(&self.core, &self.checkpoints))
+                .is_due(&self.shared, || self.scrubber.needs_checkpoint(&self.shared, &self.checkpoints))
     }
 
     /// Does one tick's work on summaries, reclamation and segment rewrites. This waits while a checkpoint is being
@@ -58,11 +58,11 @@ impl Wal {
         if self.checkpoints.is_encoding() {
             return;
         }
-        self.summaries.advance(&mut self.core, io);
+        self.summaries.advance(&mut self.shared, io);
         self.reclaim_files();
         let (permissions, next_checkpoint_lsn) =
             (self.rewriter_permissions(), self.checkpoints.next_lsn_min());
-        if let Some(read) = self.rewriter.advance(&mut self.core, io, permissions, next_checkpoint_lsn) {
+        if let Some(read) = self.rewriter.advance(&mut self.shared, io, permissions, next_checkpoint_lsn) {
             let (reader, cx) = &mut self.reader_with_context(io);
             reader.begin_io(cx, read);
         }
@@ -73,30 +73,30 @@ impl Wal {
     /// an I/O completion.
     pub(super) fn files_deadline(&self) -> Option<Monotonic> {
         if self.checkpoints.is_encoding() {
-            return Some(self.core.clock.now);
+            return Some(self.shared.clock.now);
         }
         let (may_begin, may_read) = self.rewriter_permissions();
         Monotonic::earliest([
-            self.summaries.next_deadline(&self.core),
-            self.rewriter.next_deadline(&self.core, may_begin, may_read),
+            self.summaries.next_deadline(&self.shared),
+            self.rewriter.next_deadline(&self.shared, may_begin, may_read),
         ])
     }
 
     /// Returns `(may_begin, may_read)`: whether the rewriter may start a job, and whether it may read.
     fn rewriter_permissions(&self) -> (bool, bool) {
-        let (core, checkpoints) = (&self.core, &self.checkpoints);
+        let (shared, checkpoints) = (&self.shared, &self.checkpoints);
         // On a tight disk, the space that the last segment rewrite freed must be reclaimed before the next one
         // allocates any.
-        let awaits_space = core.is_tight()
-            && (checkpoints.frees_space(core)
-                || reclaim::has_candidate(core, checkpoints)
-                || core.allocator.is_recycling());
+        let awaits_space = shared.is_tight()
+            && (checkpoints.frees_space(shared)
+                || reclaim::has_candidate(shared, checkpoints)
+                || shared.allocator.is_recycling());
         (!self.summaries.is_evicting() && !awaits_space, !self.reader.is_busy())
     }
 
     pub(super) fn reclaim_files(&mut self) {
         if !self.checkpoints.is_encoding() {
-            reclaim::run(&mut self.core, &self.checkpoints, &mut self.reader);
+            reclaim::run(&mut self.shared, &self.checkpoints, &mut self.reader);
         }
     }
 }

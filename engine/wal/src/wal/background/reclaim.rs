@@ -17,7 +17,7 @@ use super::checkpoint::Checkpoints;
 use crate::segment::allocator::ReclaimedSegment;
 use crate::segment::name;
 use crate::wal::read::reader::WalReader;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use tidelog_types::Lsn;
 
 /// Maximum number of reclaimed files that wait to be deleted or recycled. Further files stay in the segment table
@@ -26,61 +26,63 @@ const BACKLOG_MAX: usize = 64;
 
 /// Whether durable batches reference the two retained checkpoints. Until then, recovery would use the previously
 /// referenced pair, and the older checkpoint of that pair may need files that the retained pair does not.
-fn are_references_durable(core: &WalCore, checkpoints: &Checkpoints) -> bool {
+fn are_references_durable(shared: &SharedState, checkpoints: &Checkpoints) -> bool {
     // On a full disk there may be no room for another batch until a segment is reclaimed, so reclamation cannot wait
     // for another batch. The last batch that did fit may reference the checkpoints.
-    let has_no_room =
-        core.is_full() && core.is_idle() && !core.growing.fits_marker() && core.allocator.next.is_none();
-    checkpoints.are_referenced_by(core.durable_seq) || has_no_room
+    let has_no_room = shared.is_full()
+        && shared.is_idle()
+        && !shared.growing.fits_marker()
+        && shared.allocator.next.is_none();
+    checkpoints.are_referenced_by(shared.durable_seq) || has_no_room
 }
 
 /// Whether a file would be reclaimed as soon as a batch referenced the retained checkpoints.
-pub(crate) fn waits_for_references(core: &WalCore, checkpoints: &Checkpoints) -> bool {
-    has_candidate(core, checkpoints) && !checkpoints.are_referenced()
+pub(crate) fn waits_for_references(shared: &SharedState, checkpoints: &Checkpoints) -> bool {
+    has_candidate(shared, checkpoints) && !checkpoints.are_referenced()
 }
 
 /// The unused files that recovery does not need.
-fn candidates<'c>(core: &'c WalCore, checkpoints: &Checkpoints) -> impl Iterator<Item = Lsn> + use<'c> {
+fn candidates<'c>(shared: &'c SharedState, checkpoints: &Checkpoints) -> impl Iterator<Item = Lsn> + use<'c> {
     let replay_start = checkpoints.replay_start();
-    core.unused_files().filter(move |(_, file)| file.needed_until <= replay_start).map(|(base, _)| base)
+    shared.unused_files().filter(move |(_, file)| file.needed_until <= replay_start).map(|(base, _)| base)
 }
 
-pub(crate) fn has_candidate(core: &WalCore, checkpoints: &Checkpoints) -> bool {
-    candidates(core, checkpoints).next().is_some()
+pub(crate) fn has_candidate(shared: &SharedState, checkpoints: &Checkpoints) -> bool {
+    candidates(shared, checkpoints).next().is_some()
 }
 
 /// Reclaims every file that meets the conditions, up to the backlog limit.
-pub(crate) fn run(core: &mut WalCore, checkpoints: &Checkpoints, reader: &mut WalReader) {
-    let files_max = BACKLOG_MAX.saturating_sub(core.allocator.backlog());
-    for base in Vec::from_iter(candidates(core, checkpoints).take(files_max)) {
+pub(crate) fn run(shared: &mut SharedState, checkpoints: &Checkpoints, reader: &mut WalReader) {
+    let files_max = BACKLOG_MAX.saturating_sub(shared.allocator.backlog());
+    for base in Vec::from_iter(candidates(shared, checkpoints).take(files_max)) {
         // The record that released the last entry may not be durable yet, so the file waits for the batch that is the
         // newest when the file is first seen here.
-        let newest_seq = if core.growing.is_empty() { core.growing.seq - 1 } else { core.growing.seq };
-        let Some(file) = core.files.get_mut(base) else { continue };
+        let newest_seq = if shared.growing.is_empty() { shared.growing.seq - 1 } else { shared.growing.seq };
+        let Some(file) = shared.files.get_mut(base) else { continue };
         let unused_since = *file.unused_since.get_or_insert(newest_seq);
         let summary_base = (file.summary.is_some() && !name::is_sorted(base)).then(|| name::summary_of(base));
         let is_being_read =
-            summary_base.into_iter().chain([base]).any(|file| core.open_files.is_pinned(file));
+            summary_base.into_iter().chain([base]).any(|file| shared.open_files.is_pinned(file));
         if is_being_read
-            || core.failed
-            || core.durable_seq < unused_since
-            || !are_references_durable(core, checkpoints)
+            || shared.failed
+            || shared.durable_seq < unused_since
+            || !are_references_durable(shared, checkpoints)
         {
             continue;
         }
-        let Some(removed_file) = core.files.remove(base) else { continue };
+        let Some(removed_file) = shared.files.remove(base) else { continue };
         // A file of an earlier WAL epoch (from before the WAL was last opened) is deleted and not recycled, because a
         // write of the dead process may still be in flight to it.
         let is_recyclable =
-            removed_file.end.0 - base.0 == core.options.segment_bytes && !removed_file.is_unrecyclable;
-        let is_reusable = is_recyclable && removed_file.epoch == core.epoch;
+            removed_file.end.0 - base.0 == shared.options.segment_bytes && !removed_file.is_unrecyclable;
+        let is_reusable = is_recyclable && removed_file.epoch == shared.epoch;
         reader.evict_file(base, &removed_file);
-        core.stats.reclaimed += 1;
+        shared.stats.reclaimed += 1;
         tracing::debug!(base = base.0, "file reclaimed");
-        let (path, file) = (core.path_of(base), core.open_files.remove(base));
-        core.allocator.recycle(ReclaimedSegment { path, file, is_reusable });
+        let (path, file) = (shared.path_of(base), shared.open_files.remove(base));
+        shared.allocator.recycle(ReclaimedSegment { path, file, is_reusable });
         if let Some(summary_base) = summary_base {
-            core.allocator.discard(core.path_of(summary_base), core.open_files.remove(summary_base));
+            shared.allocator.discard(shared.path_of(summary_base), shared.open_files.remove(summary_base));
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::segment::name;
 use crate::segment::stats::{Layout, SegmentStats};
 use crate::segment::table::SummaryChunk;
 use crate::wal::operations::PendingOp;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use core::time::Duration;
 use std::ops::Range;
 use tidelog_io::{FileId, Io, IoError, IoErrorKind, Output};
@@ -135,25 +135,25 @@ impl Summaries {
     }
 
     /// The oldest segment whose spans may be evicted from memory once its batches are durable.
-    fn next_segment(core: &WalCore) -> Option<Lsn> {
+    fn next_segment(shared: &SharedState) -> Option<Lsn> {
         // When disk space is tight, the segment before the active one may be the only one that a rewrite can free.
-        let resident_max = if core.is_tight() { 1 } else { RESIDENT_SEGMENTS };
-        core.files.resident().front().copied().filter(|_| core.files.resident().len() > resident_max)
+        let resident_max = if shared.is_tight() { 1 } else { RESIDENT_SEGMENTS };
+        shared.files.resident().front().copied().filter(|_| shared.files.resident().len() > resident_max)
     }
 
     /// Whether no summary is in progress or needed.
-    pub(crate) fn may_idle(&self, core: &WalCore) -> bool {
-        self.job.is_none() && Self::next_segment(core).is_none()
+    pub(crate) fn may_idle(&self, shared: &SharedState) -> bool {
+        self.job.is_none() && Self::next_segment(shared).is_none()
     }
 
     /// The time at which the next step is due, or `None` if there is no work or it is waiting for I/O.
-    pub(crate) fn next_deadline(&self, core: &WalCore) -> Option<Monotonic> {
+    pub(crate) fn next_deadline(&self, shared: &SharedState) -> Option<Monotonic> {
         match &self.job {
-            Some(_) => (self.writer.backlog() == 0).then_some(core.clock.now),
+            Some(_) => (self.writer.backlog() == 0).then_some(shared.clock.now),
             None => {
-                let file = core.files.get(Self::next_segment(core)?)?;
-                (file.written_end <= core.durable || core.is_idle())
-                    .then(|| self.retry_at.unwrap_or(core.clock.now))
+                let file = shared.files.get(Self::next_segment(shared)?)?;
+                (file.written_end <= shared.durable || shared.is_idle())
+                    .then(|| self.retry_at.unwrap_or(shared.clock.now))
             }
         }
     }
@@ -169,41 +169,42 @@ impl Summaries {
     }
 
     /// Does a bounded amount of work for one tick.
-    pub(crate) fn advance(&mut self, core: &mut WalCore, io: &mut dyn Io) {
-        if self.next_deadline(core).is_none_or(|at| core.clock.now < at) {
+    pub(crate) fn advance(&mut self, shared: &mut SharedState, io: &mut dyn Io) {
+        if self.next_deadline(shared).is_none_or(|at| shared.clock.now < at) {
             return;
         }
         let first_stage =
             SummaryStage::Collect { next_partition: PartitionId(0), spans: PartitionSpans::default() };
-        let Some((base, stage)) = self.job.take().or_else(|| Some((Self::next_segment(core)?, first_stage)))
+        let Some((base, stage)) =
+            self.job.take().or_else(|| Some((Self::next_segment(shared)?, first_stage)))
         else {
             return;
         };
         self.retry_at = None;
         let next_stage = match stage {
             SummaryStage::Collect { next_partition, spans } => {
-                self.collect(core, base, next_partition, spans)
+                self.collect(shared, base, next_partition, spans)
             }
-            SummaryStage::Write { chunks, stats } => self.finish_write(core, base, chunks, stats),
-            SummaryStage::Evict { next_partition } => Self::evict_spans(core, base, next_partition),
+            SummaryStage::Write { chunks, stats } => self.finish_write(shared, base, chunks, stats),
+            SummaryStage::Evict { next_partition } => Self::evict_spans(shared, base, next_partition),
         };
         self.job = next_stage.map(|stage| (base, stage));
-        self.submit(core, io);
+        self.submit(shared, io);
     }
 
     fn collect(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         base: Lsn,
         next_partition: PartitionId,
         mut spans: PartitionSpans,
     ) -> Option<SummaryStage> {
         // A segment without live entries needs no summary, because a released entry never becomes live again.
-        let Some(file) = core.files.get(base).filter(|file| file.ref_count > 0) else {
-            core.files.remove_resident(base);
+        let Some(file) = shared.files.get(base).filter(|file| file.ref_count > 0) else {
+            shared.files.remove_resident(base);
             return None;
         };
-        for (visited_partitions, (id, log)) in core.partitions.iter_from(next_partition).enumerate() {
+        for (visited_partitions, (id, log)) in shared.partitions.iter_from(next_partition).enumerate() {
             if visited_partitions == PARTITIONS_PER_TICK_MAX {
                 return Some(SummaryStage::Collect { next_partition: id, spans });
             }
@@ -212,18 +213,18 @@ impl Summaries {
             spans.add(id, segment_spans.map(|span| to_summary_span(span, base)));
         }
         let summary_base = name::summary_of(base);
-        let (records, chunks) = spans.encode(&core.options, (base, file.seq), summary_base);
+        let (records, chunks) = spans.encode(&shared.options, (base, file.seq), summary_base);
         self.writer.create(summary_base);
         self.writer.finish(summary_base, &records);
         self.writer.sync_directory();
-        core.stats.summary_bytes += records.len() as u64;
+        shared.stats.summary_bytes += records.len() as u64;
         Some(SummaryStage::Write { chunks, stats: spans.stats(file.end.0 - base.0) })
     }
 
     /// Attaches the summary to its segment once the write has ended, or schedules a retry if the write failed.
     fn finish_write(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         base: Lsn,
         mut chunks: Box<[SummaryChunk]>,
         stats: SegmentStats,
@@ -232,46 +233,46 @@ impl Summaries {
             tracing::warn!(%error, "failed to write a segment summary");
             // An inaccessible file may occupy the summary's path permanently, so retrying would block all later
             // summaries.
-            if !core.is_full() && !matches!(error.kind, IoErrorKind::Denied | IoErrorKind::Exists) {
-                self.retry_at = Some(core.clock.now.after(RETRY_DELAY));
+            if !shared.is_full() && !matches!(error.kind, IoErrorKind::Denied | IoErrorKind::Exists) {
+                self.retry_at = Some(shared.clock.now.after(RETRY_DELAY));
                 return None;
             }
             chunks = Box::default();
         }
         self.writer.commit();
-        if core.files.get(base).is_none() {
-            core.allocator.discard(core.path_of(name::summary_of(base)), None);
+        if shared.files.get(base).is_none() {
+            shared.allocator.discard(shared.path_of(name::summary_of(base)), None);
             return None;
         }
-        core.stats.summaries += 1;
-        core.files.set_summary(base, chunks, stats);
-        Self::evict_spans(core, base, PartitionId(0))
+        shared.stats.summaries += 1;
+        shared.files.set_summary(base, chunks, stats);
+        Self::evict_spans(shared, base, PartitionId(0))
     }
 
-    fn evict_spans(core: &mut WalCore, base: Lsn, next_partition: PartitionId) -> Option<SummaryStage> {
-        let end = core.files.get(base)?.end;
-        let resume_at = core.partitions.update_from(next_partition, PARTITIONS_PER_TICK_MAX, |log| {
-            log.replace_spans_with_refs(base, end, &mut core.files)
+    fn evict_spans(shared: &mut SharedState, base: Lsn, next_partition: PartitionId) -> Option<SummaryStage> {
+        let end = shared.files.get(base)?.end;
+        let resume_at = shared.partitions.update_from(next_partition, PARTITIONS_PER_TICK_MAX, |log| {
+            log.replace_spans_with_refs(base, end, &mut shared.files)
         });
         resume_at.map(|next_partition| SummaryStage::Evict { next_partition })
     }
 
-    fn submit(&mut self, core: &mut WalCore, io: &mut dyn Io) {
+    fn submit(&mut self, shared: &mut SharedState, io: &mut dyn Io) {
         if let Some(op) = self.writer.next_operation() {
-            core.submit(io, PendingOp::WriteSummary, op);
+            shared.submit(io, PendingOp::WriteSummary, op);
         }
     }
 
     /// Handles the completion of an operation on the summary file.
     pub(crate) fn on_write_complete(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) -> Result<(), WalError> {
         self.writer.on_complete(result)?;
-        if !core.failed {
-            self.submit(core, io);
+        if !shared.failed {
+            self.submit(shared, io);
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ impl Wal {
         last: Index,
         bytes_max: usize,
     ) -> Option<RecordRange> {
-        self.reader.cached(&self.core, partition, first, last, bytes_max)
+        self.reader.cached(&self.shared, partition, first, last, bytes_max)
     }
 
     /// Reads records `first ..= last` from memory or from disk, up to `bytes_max` but at least one. The result arrives
@@ -72,7 +72,7 @@ impl Wal {
         last: Index,
         bytes_max: usize,
     ) {
-        let search_result = self.reader.search(&self.core, partition, seek, Index(1));
+        let search_result = self.reader.search(&self.shared, partition, seek, Index(1));
         let (Ok(first) | Err(first)) = search_result;
         let mut job = ReadJob::new(read, partition, first, last, bytes_max);
         (job.seek, job.is_for_client) = (search_result.is_err().then_some(seek), true);
@@ -86,25 +86,25 @@ impl Wal {
     /// If those batches do not contain the entry, the first index that they do not rule out. That index is past the end
     /// of the log if they rule out every entry.
     pub fn find_cached(&self, partition: PartitionId, seek: Seek) -> Result<Index, Index> {
-        self.reader.search(&self.core, partition, seek, Index(1))
+        self.reader.search(&self.shared, partition, seek, Index(1))
     }
 
     /// An index at or before the entry that `seek` selects, but not below the first retained entry. The index is found
     /// without I/O, so it may be up to one span (a range of consecutive entries that the index stores as a unit) too
     /// early in the newest segments, and up to one segment too early in old segments.
     pub fn floor(&self, partition: PartitionId, seek: Seek) -> Index {
-        self.core.partitions.get(partition).map_or(Index(1), |log| log.search_start(seek))
+        self.shared.partitions.get(partition).map_or(Index(1), |log| log.search_start(seek))
     }
 
     /// The closest LSN at or before an entry that is known without reading the disk. It is 0 for an entry in a sorted
     /// segment (the output of a segment rewrite), because those entries are the oldest.
     pub fn position_of(&mut self, partition: PartitionId, index: Index) -> Option<Lsn> {
-        let log = self.core.partitions.get(partition)?;
+        let log = self.shared.partitions.get(partition)?;
         match log.find(index)? {
             EntryLocation::Span(span_index) => log.span(span_index).map(|span| span.lsn),
             EntryLocation::Segment { segment, .. } if is_sorted(segment) => Some(Lsn(0)),
             EntryLocation::Segment { segment, .. } => {
-                let summary = self.core.files.get(segment)?.summary.as_deref();
+                let summary = self.shared.files.get(segment)?.summary.as_deref();
                 let spans = self.reader.summary_spans(summary, segment, partition, index).unwrap_or_default();
                 Some(spans.iter().find(|span| span.last() >= index).map_or(segment, |span| span.lsn))
             }
@@ -116,7 +116,7 @@ impl Wal {
         &'a mut self,
         io: &'a mut dyn Io,
     ) -> (&'a mut WalReader, ReadContext<'a>) {
-        let Wal { reader, core, scrubber, rewriter, .. } = self;
-        (reader, ReadContext { io, core, scrubber, rewriter })
+        let Wal { reader, shared, scrubber, rewriter, .. } = self;
+        (reader, ReadContext { io, shared, scrubber, rewriter })
     }
 }

@@ -5,7 +5,7 @@ use crate::event::{ReadId, RecordRange, WalEvent};
 use crate::wal::background::rewrite::Rewriter;
 use crate::wal::read::job::{ReadJob, ReadPurpose};
 use crate::wal::scrub::Scrubber;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use tidelog_io::Io;
 use tidelog_types::{Index, Lsn};
@@ -13,14 +13,14 @@ use tidelog_types::{Index, Lsn};
 /// The I/O backend, the index, and the background jobs that receive read results.
 pub(crate) struct ReadContext<'a> {
     pub(super) io: &'a mut dyn Io,
-    pub(super) core: &'a mut WalCore,
+    pub(super) shared: &'a mut SharedState,
     pub(super) scrubber: &'a mut Scrubber,
     pub(super) rewriter: &'a mut Rewriter,
 }
 
 impl ReadContext<'_> {
     pub(super) fn emit_result(&mut self, read: ReadId, result: Result<RecordRange, ReadError>) {
-        self.core.events.push(WalEvent::Read { read, result });
+        self.shared.events.push(WalEvent::Read { read, result });
     }
 
     /// Delivers a read's result according to its purpose.
@@ -28,8 +28,8 @@ impl ReadContext<'_> {
         match job.purpose {
             ReadPurpose::Caller => self.emit_result(job.id, result),
             ReadPurpose::Scrub => match result {
-                Ok(range) => self.scrubber.on_entries_read(self.core, job, range),
-                Err(error) => self.scrubber.on_read_failed(self.core, job, error),
+                Ok(range) => self.scrubber.on_entries_read(self.shared, job, range),
+                Err(error) => self.scrubber.on_read_failed(self.shared, job, error),
             },
             // The bytes of a successful raw read are delivered by the reader directly, so this read has failed.
             ReadPurpose::Rewrite => self.rewriter.on_read_complete(job.extent, result.map(|_| Bytes::new())),
@@ -38,9 +38,9 @@ impl ReadContext<'_> {
 
     /// Fails a read whose entries up to `last` were found corrupt during recovery. The batch at `lsn` contained them.
     pub(super) fn deliver_corrupt(&mut self, job: &ReadJob, lsn: Lsn, last: Index) {
-        let base = self.core.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
+        let base = self.shared.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
         let error = ReadError::Corrupt {
-            file: self.core.path_of(base),
+            file: self.shared.path_of(base),
             offset: lsn.0 - base.0,
             partition: job.partition,
             index: job.first,

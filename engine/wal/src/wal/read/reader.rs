@@ -31,7 +31,7 @@ use crate::wal::read::gather::Gathers;
 use crate::wal::read::job::{ATTEMPTS_MAX, IO_RETRIES_MAX, READS_MAX, ReadJob, ReadPurpose, ReadStage};
 use crate::wal::read::recent_reads::RecentReads;
 use crate::wal::read::tail_cache::{BatchInMemory, RecordCollector, TailCache};
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::{IoError, IoErrorKind, Op, OpenMode, Output};
@@ -148,16 +148,16 @@ impl WalReader {
     /// index.
     pub(super) fn search(
         &self,
-        core: &WalCore,
+        shared: &SharedState,
         partition: PartitionId,
         seek: Seek,
         first: Index,
     ) -> Result<Index, Index> {
-        let Some(log) = core.partitions.get(partition) else { return Err(first) };
+        let Some(log) = shared.partitions.get(partition) else { return Err(first) };
         let mut first = first.max(log.search_start(seek));
         while let Some(EntryLocation::Span(span_index)) = log.find(first)
             && let Some(span) = log.span(span_index)
-            && let Some(range) = self.cached(core, partition, first, span.last(), usize::MAX)
+            && let Some(range) = self.cached(shared, partition, first, span.last(), usize::MAX)
         {
             let mut records = record::records_in_buffers(&range.buffers).map_while(Result::ok);
             if let Some((found, ..)) = records.find(|(header, ..)| !seek.skips(header)) {
@@ -172,14 +172,14 @@ impl WalReader {
     #[inline]
     pub(super) fn cached(
         &self,
-        core: &WalCore,
+        shared: &SharedState,
         partition: PartitionId,
         first: Index,
         last: Index,
         bytes_max: usize,
     ) -> Option<RecordRange> {
-        let log = core.partitions.get(partition)?;
-        let last = last.min(core.last_readable(log));
+        let log = shared.partitions.get(partition)?;
+        let last = last.min(shared.last_readable(log));
         if first > last || first == Index::ZERO {
             return None;
         }
@@ -195,8 +195,8 @@ impl WalReader {
         {
             let gathered = match self.tail.batch(span.lsn) {
                 Some(batch) => batch.gather(partition, span, first, last, bytes_max, &mut collector),
-                None if core.writes.is_overdue() && span.lsn >= core.growing.lsn => {
-                    core.growing.gather(partition, span, first, last, bytes_max, &mut collector)
+                None if shared.writes.is_overdue() && span.lsn >= shared.growing.lsn => {
+                    shared.growing.gather(partition, span, first, last, bytes_max, &mut collector)
                 }
                 None => None,
             };
@@ -221,16 +221,16 @@ impl WalReader {
     /// Serves a caller's read from memory, rejects it, or starts a disk read.
     pub(super) fn accept_read(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
         let ReadJob { id, partition, first, last, bytes_max, .. } = job;
-        cx.core.clock = cx.io.clock();
-        let log_last = cx.core.last(partition);
-        if cx.core.failed {
+        cx.shared.clock = cx.io.clock();
+        let log_last = cx.shared.last(partition);
+        if cx.shared.failed {
             return cx.emit_result(id, Err(ReadError::Closed));
         }
-        let last = last.min(cx.core.readable(partition));
+        let last = last.min(cx.shared.readable(partition));
         if first == Index::ZERO || first > last {
             return cx.emit_result(id, Err(ReadError::NotInLog { first, last: log_last }));
         }
-        if let Some(range) = self.cached(cx.core, partition, first, last, bytes_max) {
+        if let Some(range) = self.cached(cx.shared, partition, first, last, bytes_max) {
             return cx.emit_result(id, Ok(range));
         }
         if self.in_progress() >= READS_MAX {
@@ -247,16 +247,16 @@ impl WalReader {
 
     /// Plans the next step of a read from the current index.
     fn plan_read(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
-        cx.core.idle_limits.expire();
+        cx.shared.idle_limits.expire();
         (job.is_shared, job.is_retained) = (false, false);
-        let Some(log) = cx.core.partitions.get(job.partition) else {
+        let Some(log) = cx.shared.partitions.get(job.partition) else {
             return cx.deliver(&job, Err(ReadError::NotInLog { first: job.first, last: Position::ZERO }));
         };
-        job.last = job.last.min(cx.core.last_readable(log));
+        job.last = job.last.min(cx.shared.last_readable(log));
         if let Some(seek) = job.seek {
-            let (Ok(first) | Err(first)) = self.search(cx.core, job.partition, seek, job.first);
+            let (Ok(first) | Err(first)) = self.search(cx.shared, job.partition, seek, job.first);
             job.first = first;
-            if let Some(range) = self.cached(cx.core, job.partition, first, job.last, job.bytes_max) {
+            if let Some(range) = self.cached(cx.shared, job.partition, first, job.last, job.bytes_max) {
                 return cx.deliver(&job, Ok(range));
             }
         }
@@ -275,9 +275,9 @@ impl WalReader {
                 // Entries that are not durable yet cannot be read from disk, but are in the tail cache once their batch
                 // is submitted. This may apply to later entries, and also to the first entry if it was moved since the
                 // read began.
-                let durable = cx.core.durable;
+                let durable = cx.shared.durable;
                 if log.span(span_index).is_some_and(|span| span.end() > durable) {
-                    return match self.cached(cx.core, job.partition, job.first, job.last, job.bytes_max) {
+                    return match self.cached(cx.shared, job.partition, job.first, job.last, job.bytes_max) {
                         Some(range) => cx.deliver(&job, Ok(range)),
                         // The entry was moved, and its new batch is not submitted yet.
                         None if job.purpose == ReadPurpose::Caller => self.waiting.push(job),
@@ -289,7 +289,7 @@ impl WalReader {
                     spans.take_while(|(n, span)| *n == 0 || span.end() <= durable).map(|(_, span)| *span);
                 let is_planned = log
                     .span(span_index)
-                    .and_then(|span| cx.core.files.file_containing(span.lsn))
+                    .and_then(|span| cx.shared.files.file_containing(span.lsn))
                     .is_some_and(|segment| job.plan(spans, segment));
                 if is_planned { self.read_entries(cx, job) } else { cx.deliver(&job, out_of_range) }
             }
@@ -299,7 +299,7 @@ impl WalReader {
 
     /// Plans a read of entries up to `last` in the old segment at `base`.
     fn plan_summarized(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, base: Lsn, last: Index) {
-        let Some(file) = cx.core.files.get(base) else {
+        let Some(file) = cx.shared.files.get(base) else {
             return cx.deliver(&job, Err(ReadError::Closed));
         };
         let end = file.end;
@@ -336,7 +336,7 @@ impl WalReader {
         // No span contains the entry. If the spans came from a scan of the file, there is nothing else to try.
         if matches!(self.summaries.get(base), Some(Block::SegmentSpans(_))) {
             let (partition, index) = (job.partition, job.first);
-            let (file, reason) = (cx.core.path_of(base), "the entry is not in its segment".into());
+            let (file, reason) = (cx.shared.path_of(base), "the entry is not in its segment".into());
             let through = index;
             return cx.deliver(
                 &job,
@@ -367,7 +367,7 @@ impl WalReader {
 
     /// Scans the entire file at `base`, because its summary is unavailable.
     fn scan_segment(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, base: Lsn) {
-        let Some(file) = cx.core.files.get(base) else {
+        let Some(file) = cx.shared.files.get(base) else {
             return cx.deliver(&job, Err(ReadError::Closed));
         };
         if self.is_scanning && job.purpose == ReadPurpose::Caller {
@@ -376,12 +376,12 @@ impl WalReader {
             return cx.deliver(&job, Err(ReadError::Busy));
         }
         job.is_shared = false;
-        let scan = SegmentScan::new(&cx.core.options, base, file);
+        let scan = SegmentScan::new(&cx.shared.options, base, file);
         if file.summary.as_deref().is_some_and(<[SummaryChunk]>::is_empty) {
-            cx.core.files.record_no_summary(base);
+            cx.shared.files.record_no_summary(base);
         } else {
-            tracing::warn!(file = %cx.core.path_of(base).display(), "segment summary is corrupt; scanning the entire file instead");
-            cx.core.files.record_corruption(base, Health::Corrupt);
+            tracing::warn!(file = %cx.shared.path_of(base).display(), "segment summary is corrupt; scanning the entire file instead");
+            cx.shared.files.record_corruption(base, Health::Corrupt);
         }
         self.is_scanning = true;
         job.base = base;
@@ -394,9 +394,9 @@ impl WalReader {
     fn read_entries(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
         if job.is_for_client {
             let recent = &mut self.recent;
-            recent.evict_if_idle(cx.core.clock.now);
+            recent.evict_if_idle(cx.shared.clock.now);
             if let Some((part, bytes)) = job.part_in_memory(|from, to| recent.find(from, to)) {
-                match part.extract(Owner::of(&cx.core.options), &bytes) {
+                match part.extract(Owner::of(&cx.shared.options), &bytes) {
                     Ok(range) => {
                         return self.finish_or_continue(cx, job, RecordRange { read_bytes: 0, ..range });
                     }
@@ -410,13 +410,16 @@ impl WalReader {
         }
         if job.purpose == ReadPurpose::Caller {
             let extents = &mut self.extents;
-            let end =
-                cx.core.files.file_containing(job.base).map_or(job.base, |(_, end)| end.min(cx.core.durable));
+            let end = cx
+                .shared
+                .files
+                .file_containing(job.base)
+                .map_or(job.base, |(_, end)| end.min(cx.shared.durable));
             let is_shared = extents.try_share(&mut job, end);
-            match extents.find(&job, cx.core.clock.now) {
+            match extents.find(&job, cx.shared.clock.now) {
                 Some((part, bytes)) => {
                     // If the cached bytes are corrupt, read them from disk again.
-                    if let Ok(range) = part.extract(Owner::of(&cx.core.options), &bytes) {
+                    if let Ok(range) = part.extract(Owner::of(&cx.shared.options), &bytes) {
                         return self.finish_or_continue(cx, job, RecordRange { read_bytes: 0, ..range });
                     }
                 }
@@ -448,7 +451,7 @@ impl WalReader {
     /// Resumes the waiting reads, after a read has ended or a batch was submitted.
     pub(crate) fn resume_reads(&mut self, cx: &mut ReadContext<'_>) {
         for job in std::mem::take(&mut self.waiting) {
-            match cx.core.failed {
+            match cx.shared.failed {
                 true => cx.deliver(&job, Err(ReadError::Closed)),
                 false => self.plan_read(cx, job),
             }
@@ -459,41 +462,41 @@ impl WalReader {
     pub(crate) fn begin_io(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
         let is_scrub_of_entries =
             job.purpose == ReadPurpose::Scrub && matches!(job.stage, ReadStage::Entries);
-        if is_scrub_of_entries && !cx.scrubber.begins_in_corruption(cx.core, &mut job) {
+        if is_scrub_of_entries && !cx.scrubber.begins_in_corruption(cx.shared, &mut job) {
             return;
         }
-        if cx.core.files.get(name::segment_of(job.base)).is_none() {
+        if cx.shared.files.get(name::segment_of(job.base)).is_none() {
             return cx.deliver(&job, Err(ReadError::Closed));
         }
-        cx.core.open_files.pin(job.base);
+        cx.shared.open_files.pin(job.base);
         self.in_flight += 1;
         if job.is_shared {
             self.extents.begin_read(&job);
         } else if job.is_retained {
             self.recent.begin_read(job.extents());
         }
-        if cx.core.files.get(job.base).is_some_and(|file| file.is_foreign) {
-            let (subject, message) = (cx.core.path_of(job.base).display().to_string(), FOREIGN_FILE.into());
+        if cx.shared.files.get(job.base).is_some_and(|file| file.is_foreign) {
+            let (subject, message) = (cx.shared.path_of(job.base).display().to_string(), FOREIGN_FILE.into());
             let error = IoError { kind: IoErrorKind::NotFound, operation: "read", subject, message };
             return self.handle_missing_file(cx, job, error, FOREIGN_FILE);
         }
-        if cx.core.open_files.get(job.base).is_some() {
+        if cx.shared.open_files.get(job.base).is_some() {
             return self.submit_read(cx, job);
         }
-        let open = Op::Open { path: cx.core.path_of(job.base), mode: OpenMode::Read };
-        cx.core.submit(cx.io, PendingOp::OpenForRead(Box::new(job)), open);
+        let open = Op::Open { path: cx.shared.path_of(job.base), mode: OpenMode::Read };
+        cx.shared.submit(cx.io, PendingOp::OpenForRead(Box::new(job)), open);
     }
 
     fn submit_read(&mut self, cx: &mut ReadContext<'_>, job: ReadJob) {
-        let Some(file) = cx.core.open_files.get(job.base) else {
+        let Some(file) = cx.shared.open_files.get(job.base) else {
             return self.end_read(cx, job, Err(ReadError::Closed));
         };
         let (base, first_extent) = (job.base, (job.extent, job.extent_bytes));
         let mut submit = |pending, (extent, bytes): (Lsn, usize)| {
-            cx.core.stats.disk_reads += 1;
-            cx.core.stats.disk_read_bytes += bytes as u64;
+            cx.shared.stats.disk_reads += 1;
+            cx.shared.stats.disk_read_bytes += bytes as u64;
             let buffer = cx.io.buffers().take(bytes);
-            cx.core.submit(cx.io, pending, Op::Read { file, offset: extent.0 - base.0, buffer });
+            cx.shared.submit(cx.io, pending, Op::Read { file, offset: extent.0 - base.0, buffer });
         };
         if job.extra_extents.is_empty() || !matches!(job.stage, ReadStage::Entries) {
             return submit(PendingOp::Read(Box::new(job)), first_extent);
@@ -523,23 +526,23 @@ impl WalReader {
     ) {
         match result {
             Ok(Output::Opened { file, .. }) => {
-                let open_files = &mut cx.core.open_files;
+                let open_files = &mut cx.shared.open_files;
                 if let Some(file) =
-                    open_files.insert(job.base, file).or_else(|| open_files.evict(cx.core.active.base()))
+                    open_files.insert(job.base, file).or_else(|| open_files.evict(cx.shared.active.base()))
                 {
-                    cx.core.submit(cx.io, PendingOp::CloseFile, Op::CloseFile { file });
+                    cx.shared.submit(cx.io, PendingOp::CloseFile, Op::CloseFile { file });
                 }
                 self.submit_read(cx, job);
             }
             Ok(_) => self.end_read(cx, job, Err(ReadError::Closed)),
-            Err(error) if error.kind == IoErrorKind::NotFound && !cx.core.failed => {
+            Err(error) if error.kind == IoErrorKind::NotFound && !cx.shared.failed => {
                 self.handle_missing_file(cx, job, error, "the file is missing")
             }
             // A summary can be rebuilt from its segment, so a summary that cannot be opened is replaced.
             Err(error)
                 if error.kind == IoErrorKind::Denied
                     && name::segment_of(job.base) != job.base
-                    && !cx.core.failed =>
+                    && !cx.shared.failed =>
             {
                 self.handle_missing_file(cx, job, error, "the file cannot be opened")
             }
@@ -551,7 +554,7 @@ impl WalReader {
     /// corrupt.
     fn handle_missing_file(&mut self, cx: &mut ReadContext<'_>, job: ReadJob, error: IoError, reason: &str) {
         let is_summary = name::segment_of(job.base) != job.base;
-        cx.core.files.record_corruption(
+        cx.shared.files.record_corruption(
             name::segment_of(job.base),
             if is_summary { Health::Corrupt } else { Health::Missing },
         );
@@ -561,14 +564,14 @@ impl WalReader {
             return self.on_lookup_read(cx, job, &Bytes::new());
         }
         let (partition, index) = (job.partition, job.first);
-        let Some(log) = cx.core.partitions.get(partition) else {
+        let Some(log) = cx.shared.partitions.get(partition) else {
             return self.end_read(cx, job, Err(ReadError::Closed));
         };
         let last = log
             .next_range_in(job.base, index, job.last)
             .filter(|(range_first, ..)| *range_first == index)
             .map_or(job.last_planned_index(), |(_, range_last, _)| range_last);
-        let (file, through) = (cx.core.path_of(job.base), log.last_of_generation(index, last).max(index));
+        let (file, through) = (cx.shared.path_of(job.base), log.last_of_generation(index, last).max(index));
         let description = reason.into();
         self.end_read(
             cx,
@@ -593,7 +596,7 @@ impl WalReader {
         if matches!(job.stage, ReadStage::Segment(_)) {
             self.is_scanning = false;
         }
-        cx.core.open_files.unpin(job.base);
+        cx.shared.open_files.unpin(job.base);
     }
 
     pub(crate) fn on_read_complete(
@@ -608,7 +611,7 @@ impl WalReader {
         if is_device_error
             && matches!(job.stage, ReadStage::Entries)
             && job.io_retries < IO_RETRIES_MAX
-            && !cx.core.failed
+            && !cx.shared.failed
         {
             self.release(cx, &job);
             job.io_retries += 1;
@@ -624,7 +627,7 @@ impl WalReader {
         }
         if job.purpose == ReadPurpose::Scrub && !job.is_looking_up() {
             self.release(cx, &job);
-            if let Some(job) = cx.scrubber.on_read_complete(cx.core, job, result) {
+            if let Some(job) = cx.scrubber.on_read_complete(cx.shared, job, result) {
                 self.plan_read(cx, job);
             }
             return;
@@ -641,17 +644,17 @@ impl WalReader {
             // spans or affect only some of them.
             Err(e)
                 if e.kind == IoErrorKind::Device
-                    && !cx.core.failed
+                    && !cx.shared.failed
                     && (job.is_shared || job.has_several_spans()) =>
             {
                 self.release(cx, &job);
                 job.bytes_max = 1;
                 return self.plan_read(cx, job);
             }
-            Err(e) if e.kind == IoErrorKind::Device && !cx.core.failed => {
+            Err(e) if e.kind == IoErrorKind::Device && !cx.shared.failed => {
                 // Unreadable bytes count as corruption.
                 let error = ReadError::Corrupt {
-                    file: cx.core.path_of(job.base),
+                    file: cx.shared.path_of(job.base),
                     offset: job.extent.0 - job.base.0,
                     partition: job.partition,
                     index: job.first,
@@ -662,7 +665,7 @@ impl WalReader {
             }
             Err(e) => return self.end_read(cx, job, Err(ReadError::Io(e))),
         };
-        if cx.core.failed {
+        if cx.shared.failed {
             return self.end_read(cx, job, Err(ReadError::Closed));
         }
         let data = buffer.freeze().slice(..bytes);
@@ -670,30 +673,30 @@ impl WalReader {
             return self.on_lookup_read(cx, job, &data);
         }
         let is_still_indexed =
-            cx.core.partitions.get(job.partition).is_some_and(|log| job.retain_indexed_spans(log));
+            cx.shared.partitions.get(job.partition).is_some_and(|log| job.retain_indexed_spans(log));
         if !is_still_indexed {
             self.release(cx, &job);
             if job.attempts >= ATTEMPTS_MAX {
                 return cx.deliver(&job, Err(ReadError::Truncated));
             }
             let first = job.first;
-            if first > cx.core.readable(job.partition) {
-                let last = cx.core.last(job.partition);
+            if first > cx.shared.readable(job.partition) {
+                let last = cx.shared.last(job.partition);
                 return cx.deliver(&job, Err(ReadError::NotInLog { first, last }));
             }
             if job.seek.is_none()
-                && let Some(range) = self.cached(cx.core, job.partition, first, job.last, job.bytes_max)
+                && let Some(range) = self.cached(cx.shared, job.partition, first, job.last, job.bytes_max)
             {
                 return cx.deliver(&job, Ok(range));
             }
             return self.start_attempt(cx, job);
         }
         if job.is_shared {
-            self.extents.insert(job.extent, data.clone(), cx.core.clock.now);
+            self.extents.insert(job.extent, data.clone(), cx.shared.clock.now);
         }
         let result =
-            job.extract(Owner::of(&cx.core.options), &data).map_err(|corruption| ReadError::Corrupt {
-                file: cx.core.path_of(job.base),
+            job.extract(Owner::of(&cx.shared.options), &data).map_err(|corruption| ReadError::Corrupt {
+                file: cx.shared.path_of(job.base),
                 offset: corruption.lsn.0 - job.base.0,
                 partition: job.partition,
                 index: corruption.index,
@@ -702,9 +705,9 @@ impl WalReader {
             });
         if job.is_retained && result.is_ok() {
             for (extent, bytes) in [(job.extent, data)].into_iter().chain(std::mem::take(&mut job.fetched)) {
-                self.recent.insert(extent, bytes, cx.core.clock.now);
+                self.recent.insert(extent, bytes, cx.shared.clock.now);
             }
-            self.tail.make_room(cx.core.durable, self.extents.memory_bytes() + self.recent.memory_bytes());
+            self.tail.make_room(cx.shared.durable, self.extents.memory_bytes() + self.recent.memory_bytes());
         }
         self.release(cx, &job);
         match result {
@@ -722,11 +725,11 @@ impl WalReader {
                 let base = name::segment_of(job.base);
                 let from = (chunk.lsn.0 - job.extent.0) as usize; // below a page
                 let record = data.get(from..).unwrap_or_default();
-                if let Some(payload) = chunk.verify(record, cx.core.options.incarnation, base) {
+                if let Some(payload) = chunk.verify(record, cx.shared.options.incarnation, base) {
                     self.summaries.insert(chunk.lsn, Block::from_chunk(payload));
                     return self.plan_read(cx, job);
                 }
-                match cx.core.partitions.get(job.partition).and_then(|log| log.find(job.first)) {
+                match cx.shared.partitions.get(job.partition).and_then(|log| log.find(job.first)) {
                     Some(EntryLocation::Segment { segment, .. }) if segment == base => {
                         self.scan_segment(cx, job, base)
                     }
@@ -741,8 +744,8 @@ impl WalReader {
                     return self.submit_read(cx, job);
                 }
                 if scan.is_foreign() {
-                    tracing::error!(file = %cx.core.path_of(job.base).display(), "{FOREIGN_FILE}; its entries count as corrupt");
-                    cx.core.files.mark_foreign(job.base);
+                    tracing::error!(file = %cx.shared.path_of(job.base).display(), "{FOREIGN_FILE}; its entries count as corrupt");
+                    cx.shared.files.mark_foreign(job.base);
                 } else {
                     self.summaries.insert(job.base, Block::SegmentSpans(Arc::new(scan.take_spans())));
                 }

@@ -12,7 +12,7 @@
 use super::Scrubber;
 use crate::format::SegmentHeader;
 use crate::wal::operations::PendingOp;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use tidelog_io::{FileId, Io, IoError, Op, OpenMode, Output};
@@ -57,65 +57,65 @@ impl Scrubber {
     }
 
     /// Starts the next header repair, unless one is in progress.
-    pub(crate) fn start_header_repair(&mut self, core: &mut WalCore, io: &mut dyn Io) {
-        while !core.failed && self.header_repairs.in_progress.is_none() {
+    pub(crate) fn start_header_repair(&mut self, shared: &mut SharedState, io: &mut dyn Io) {
+        while !shared.failed && self.header_repairs.in_progress.is_none() {
             let Some(corrupt_header) = self.header_repairs.queue.front() else { return };
             let (base, seq) = (corrupt_header.base, corrupt_header.header.segment_seq);
-            if core.files.get(base).is_none_or(|file| file.seq != seq) {
+            if shared.files.get(base).is_none_or(|file| file.seq != seq) {
                 // The segment was reclaimed.
                 self.header_repairs.queue.pop_front();
                 continue;
             }
-            core.open_files.pin(base);
-            let path = core.path_of(base);
+            shared.open_files.pin(base);
+            let path = shared.path_of(base);
             self.header_repairs.in_progress = Some((base, None));
-            core.submit(io, PendingOp::OpenHeader, Op::Open { path, mode: OpenMode::ReadWrite });
+            shared.submit(io, PendingOp::OpenHeader, Op::Open { path, mode: OpenMode::ReadWrite });
         }
     }
 
     pub(crate) fn on_header_file_opened(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) {
         let corrupt_header = self.header_repairs.queue.pop_front();
         let file = match result {
             Ok(Output::Opened { file, .. }) => file,
-            Ok(_) => return self.finish_header_repair(core, io, None),
-            Err(error) => return self.finish_header_repair(core, io, Some(&error)),
+            Ok(_) => return self.finish_header_repair(shared, io, None),
+            Err(error) => return self.finish_header_repair(shared, io, Some(&error)),
         };
         if let Some((_, open_file)) = &mut self.header_repairs.in_progress {
             *open_file = Some(file);
         }
-        let Some(corrupt_header) = corrupt_header.filter(|_| !core.failed) else {
-            return self.finish_header_repair(core, io, None);
+        let Some(corrupt_header) = corrupt_header.filter(|_| !shared.failed) else {
+            return self.finish_header_repair(shared, io, None);
         };
         let mut page = io.buffers().take(PAGE_BYTES);
         page.copy_from_slice(&corrupt_header.page);
         let offset = (corrupt_header.copy * PAGE_BYTES) as u64; // one of two pages
         let write = Op::WriteDurable { file, offset, data: vec![page.freeze()] };
-        core.submit(io, PendingOp::WriteHeader, write);
+        shared.submit(io, PendingOp::WriteHeader, write);
     }
 
     pub(crate) fn on_header_written(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) {
         self.stats.rewritten += u64::from(result.is_ok());
-        self.finish_header_repair(core, io, result.err().as_ref());
+        self.finish_header_repair(shared, io, result.err().as_ref());
     }
 
-    fn finish_header_repair(&mut self, core: &mut WalCore, io: &mut dyn Io, error: Option<&IoError>) {
+    fn finish_header_repair(&mut self, shared: &mut SharedState, io: &mut dyn Io, error: Option<&IoError>) {
         let Some((base, file)) = self.header_repairs.in_progress.take() else { return };
         if let Some(error) = error {
             tracing::warn!(segment = base.0, %error, "failed to repair a copy of a segment header");
         }
-        core.open_files.unpin(base);
+        shared.open_files.unpin(base);
         if let Some(file) = file {
-            core.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
+            shared.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::index::span::EntryLocation;
 use crate::segment::owner::Owner;
 use crate::wal::read::job::{CorruptEntries, ReadJob, ReadPurpose};
 use crate::wal::scrub::verifier::Verifier;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use std::collections::VecDeque;
 use tidelog_io::{IoError, IoErrorKind, Output};
 use tidelog_types::{Index, Lsn, RecordHeader};
@@ -31,15 +31,15 @@ const STATE_REWRITES_MAX: usize = 64;
 
 impl Scrubber {
     /// Queues the live entries that may lie in the corrupt ranges of the segment at `base`.
-    pub(super) fn queue_live_entries(&mut self, core: &WalCore, base: Lsn) {
+    pub(super) fn queue_live_entries(&mut self, shared: &SharedState, base: Lsn) {
         self.phase = ScrubPhase::Entries;
         if self.corrupt_ranges.is_empty() {
             return;
         }
-        let ids: Vec<_> = core.partitions.ids().collect();
+        let ids: Vec<_> = shared.partitions.ids().collect();
         let mut queue = VecDeque::new();
         for id in ids {
-            let Some(log) = core.partitions.get(id) else { continue };
+            let Some(log) = shared.partitions.get(id) else { continue };
             for span in &log.spans {
                 let first = span.first.max(log.low_water);
                 if !span.is_corrupt() && first <= span.last() && self.overlaps(span.lsn, span.end()) {
@@ -70,13 +70,13 @@ impl Scrubber {
     }
 
     /// Returns the read for the next queued live entries, if they still lie in a corrupt range.
-    pub(super) fn read_entries(&mut self, core: &WalCore) -> Option<ReadJob> {
+    pub(super) fn read_entries(&mut self, shared: &SharedState) -> Option<ReadJob> {
         let Some((partition, first, last)) = self.entries_to_read.pop_front() else {
-            self.next_segment(core);
+            self.next_segment(shared);
             return None;
         };
         let base = self.verifier.as_ref().map_or(self.position, Verifier::base);
-        let log = core.partitions.get(partition)?;
+        let log = shared.partitions.get(partition)?;
         // The last index to skip, if the first entry does not lie in a corrupt range.
         let skip_through = match log.find(first) {
             Some(EntryLocation::Span(span_index)) => match log.span(span_index) {
@@ -93,7 +93,7 @@ impl Scrubber {
             }
             Some(_) => {}
             None => {
-                let bytes_max = CHUNK_BYTES.min(core.message_bytes_max() / 2);
+                let bytes_max = CHUNK_BYTES.min(shared.message_bytes_max() / 2);
                 let mut job = ReadJob::new(ReadId(0), partition, first, last, bytes_max);
                 job.purpose = ReadPurpose::Scrub;
                 self.is_reading = true;
@@ -106,22 +106,22 @@ impl Scrubber {
     /// Handles the result of a scrubber read. Returns the job if it must be planned again.
     pub(crate) fn on_read_complete(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         mut job: ReadJob,
         result: Result<Output, IoError>,
     ) -> Option<ReadJob> {
         let data = match result {
             Ok(Output::Read { buffer, bytes }) => buffer.freeze().slice(..bytes),
             Ok(_) => {
-                self.on_read_failed(core, &job, ReadError::Closed);
+                self.on_read_failed(shared, &job, ReadError::Closed);
                 return None;
             }
-            Err(error) if error.kind != IoErrorKind::Device || core.failed => {
-                self.on_read_failed(core, &job, ReadError::Io(error));
+            Err(error) if error.kind != IoErrorKind::Device || shared.failed => {
+                self.on_read_failed(shared, &job, ReadError::Io(error));
                 return None;
             }
             Err(error) if job.is_raw() => {
-                self.on_bytes_read(core, job.base, job.extent_bytes, Err(&error));
+                self.on_bytes_read(shared, job.base, job.extent_bytes, Err(&error));
                 return None;
             }
             Err(_) if job.has_several_spans() => {
@@ -132,7 +132,7 @@ impl Scrubber {
             Err(error) => {
                 let (lsn, index, last) = (job.extent, job.first, job.last_planned_index());
                 self.on_corrupt_entries(
-                    core,
+                    shared,
                     &job,
                     CorruptEntries { lsn, index, last, reason: error.to_string() },
                 );
@@ -140,28 +140,28 @@ impl Scrubber {
             }
         };
         if job.is_raw() {
-            self.on_bytes_read(core, job.base, job.extent_bytes, Ok(&data));
+            self.on_bytes_read(shared, job.base, job.extent_bytes, Ok(&data));
             return None;
         }
-        if !core.partitions.get(job.partition).is_some_and(|log| job.retain_indexed_spans(log)) {
+        if !shared.partitions.get(job.partition).is_some_and(|log| job.retain_indexed_spans(log)) {
             // The entry was truncated or moved meanwhile, so look it up again.
             self.is_reading = false;
             self.entries_to_read.push_front((job.partition, job.first, job.requested_last));
             return None;
         }
-        match job.extract(Owner::of(&core.options), &data) {
-            Ok(range) => self.on_entries_read(core, &job, range),
-            Err(corruption) => self.on_corrupt_entries(core, &job, corruption),
+        match job.extract(Owner::of(&shared.options), &data) {
+            Ok(range) => self.on_entries_read(shared, &job, range),
+            Err(corruption) => self.on_corrupt_entries(shared, &job, corruption),
         }
         None
     }
 
     /// Whether a read begins in a corrupt range. If so, the read is limited to the spans in that range. Otherwise the
     /// intact spans are skipped and the rest is queued again.
-    pub(crate) fn begins_in_corruption(&mut self, core: &WalCore, job: &mut ReadJob) -> bool {
+    pub(crate) fn begins_in_corruption(&mut self, shared: &SharedState, job: &mut ReadJob) -> bool {
         let (is_affected, last) = job.limit_to_same_overlap(|from, to| self.overlaps(from, to));
         if is_affected {
-            self.charge(core, job.extent_bytes);
+            self.charge(shared, job.extent_bytes);
             return true;
         }
         self.is_reading = false;
@@ -177,18 +177,18 @@ impl Scrubber {
     }
 
     /// Queues entries that were successfully read from a corrupt range for rewriting.
-    pub(crate) fn on_entries_read(&mut self, core: &WalCore, job: &ReadJob, range: RecordRange) {
+    pub(crate) fn on_entries_read(&mut self, shared: &SharedState, job: &ReadJob, range: RecordRange) {
         self.is_reading = false;
         let (from, to) = job.range();
         self.mark_needed(from, to);
         self.queue_remaining(job, range.last);
-        if range.last >= range.first && !core.is_full() {
+        if range.last >= range.first && !shared.is_full() {
             self.entries_to_move.push_back((job.partition, range));
         }
     }
 
     /// Reports entries of a corrupt range that could not be read.
-    fn on_corrupt_entries(&mut self, core: &mut WalCore, job: &ReadJob, corruption: CorruptEntries) {
+    fn on_corrupt_entries(&mut self, shared: &mut SharedState, job: &ReadJob, corruption: CorruptEntries) {
         self.is_reading = false;
         // Corruption before the first requested entry makes that entry unreadable as well.
         let first = corruption.index.max(job.first);
@@ -199,12 +199,12 @@ impl Scrubber {
         }
         let (from, to) = job.range();
         self.mark_needed(from, to);
-        self.report_corrupt(core, job, first, last, corruption.lsn, corruption.reason);
+        self.report_corrupt(shared, job, first, last, corruption.lsn, corruption.reason);
     }
 
     fn report_corrupt(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         job: &ReadJob,
         first: Index,
         last: Index,
@@ -212,37 +212,37 @@ impl Scrubber {
         reason: String,
     ) {
         let partition = job.partition;
-        let log = core.partitions.get(partition);
+        let log = shared.partitions.get(partition);
         let Some(generation) = log.and_then(|log| log.generation_at(first)) else { return };
-        let base = core.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
-        let file = core.path_of(base);
+        let base = shared.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
+        let file = shared.path_of(base);
         let offset = lsn.0 - base.0;
         let error = ReadError::Corrupt { file, offset, partition, index: first, through: last, reason };
         self.stats.lost += last.0.saturating_sub(first.0) + 1;
         self.stats.last_corruption = error.to_string();
-        core.events.push(WalEvent::Corrupt { partition, first, last, generation, error });
+        shared.events.push(WalEvent::Corrupt { partition, first, last, generation, error });
     }
 
     /// Handles a failed read.
-    pub(crate) fn on_read_failed(&mut self, core: &mut WalCore, job: &ReadJob, error: ReadError) {
+    pub(crate) fn on_read_failed(&mut self, shared: &mut SharedState, job: &ReadJob, error: ReadError) {
         self.is_reading = false;
         if job.is_raw() {
-            return match core.failed {
+            return match shared.failed {
                 true => {}
                 false if self.phase == ScrubPhase::Records => {
-                    self.on_records_read(core, Err(error.to_string()))
+                    self.on_records_read(shared, Err(error.to_string()))
                 }
-                false => self.skip_segment(core, job.base, &error),
+                false => self.skip_segment(shared, job.base, &error),
             };
         }
         match error {
             ReadError::Corrupt { index, through: last, reason, offset, .. } => {
                 let lsn = job.base.plus(offset);
-                self.on_corrupt_entries(core, job, CorruptEntries { lsn, index, last, reason });
+                self.on_corrupt_entries(shared, job, CorruptEntries { lsn, index, last, reason });
             }
             ReadError::Busy => {
                 self.entries_to_read.push_front((job.partition, job.first, job.requested_last));
-                self.next_at = core.clock.now.after(RETRY_DELAY);
+                self.next_at = shared.clock.now.after(RETRY_DELAY);
             }
             ReadError::Io(error) => {
                 tracing::warn!(%error, "scrubber cannot read an entry; the next scrub pass will retry");
@@ -257,25 +257,25 @@ impl Scrubber {
     // Rewriting.
 
     /// Whether entries or control records are waiting to be rewritten, and the WAL has room for them.
-    pub(crate) fn has_work(&self, core: &WalCore) -> bool {
+    pub(crate) fn has_work(&self, shared: &SharedState) -> bool {
         let has_pending = !self.entries_to_move.is_empty() || !self.state_to_rewrite.is_empty();
-        has_pending && !core.is_full() && core.has_background_room(RecordClass::Bulk)
+        has_pending && !shared.is_full() && shared.has_background_room(RecordClass::Bulk)
     }
 
     /// Appends data salvaged from corrupt batches to the growing batch, which must be empty. Returns `false` if nothing
     /// was appended.
-    pub(crate) fn append_next(&mut self, core: &mut WalCore) -> bool {
-        if core.is_full() {
+    pub(crate) fn append_next(&mut self, shared: &mut SharedState) -> bool {
+        if shared.is_full() {
             // The next scrub pass finds these entries again.
             self.entries_to_move.clear();
             return false;
         }
         if !self.state_to_rewrite.is_empty() {
-            return self.append_state_records(core);
+            return self.append_state_records(shared);
         }
         let Some((partition, range)) = self.entries_to_move.front() else { return false };
         let base = self.verifier.as_ref().map_or(self.position, Verifier::base);
-        let Some(log) = core.partitions.get(*partition) else {
+        let Some(log) = shared.partitions.get(*partition) else {
             self.entries_to_move.pop_front();
             return false;
         };
@@ -292,7 +292,7 @@ impl Scrubber {
         };
         let mut live_records = range.contiguous_records();
         live_records.retain(|(header, _)| is_still_in_range(header));
-        if !live_records.is_empty() && !core.put_moved_entries(&live_records) {
+        if !live_records.is_empty() && !shared.put_moved_entries(&live_records) {
             return false;
         }
         self.entries_to_move.pop_front();
@@ -302,15 +302,17 @@ impl Scrubber {
 
     /// Rewrites the hard state, low-water mark and snapshot mark of partitions whose control record or checkpoint was
     /// corrupt.
-    fn append_state_records(&mut self, core: &mut WalCore) -> bool {
+    fn append_state_records(&mut self, shared: &mut SharedState) -> bool {
         let partition_ids: Vec<_> = self.state_to_rewrite.iter().copied().take(STATE_REWRITES_MAX).collect();
-        let records: Vec<_> = partition_ids.iter().flat_map(|id| core.state_records(*id)).collect();
+        let records: Vec<_> = partition_ids.iter().flat_map(|id| shared.state_records(*id)).collect();
         if !records.is_empty() {
             let shapes = records.iter().map(RecordShape::of);
-            let Ok(plan) = core.plan_records(shapes, records.len(), RecordClass::Bulk) else { return false };
-            core.growing.apply_plan(plan);
+            let Ok(plan) = shared.plan_records(shapes, records.len(), RecordClass::Bulk) else {
+                return false;
+            };
+            shared.growing.apply_plan(plan);
             for record in &records {
-                core.growing.put_control(record);
+                shared.growing.put_control(record);
             }
         }
         for id in partition_ids {

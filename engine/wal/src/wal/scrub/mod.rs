@@ -46,7 +46,7 @@ use crate::wal::background::rewrite::RewriteFindings;
 use crate::wal::read::job::{ReadJob, ReadPurpose};
 use crate::wal::scrub::header::HeaderRepairs;
 use crate::wal::scrub::verifier::{ScrubCorruption, SegmentEnd, Verifier};
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
@@ -172,11 +172,11 @@ impl Wal {
     pub(crate) fn read_for_scrubber(&mut self, io: &mut dyn Io) {
         for _ in 0..STEPS_MAX {
             let next_step_at =
-                self.scrubber.next_deadline(&self.core, self.core.is_idle(), self.reader.is_busy());
-            if next_step_at.is_none_or(|at| self.core.clock.now < at) {
+                self.scrubber.next_deadline(&self.shared, self.shared.is_idle(), self.reader.is_busy());
+            if next_step_at.is_none_or(|at| self.shared.clock.now < at) {
                 return;
             }
-            let read = self.scrubber.step(&mut self.core, &mut self.checkpoints);
+            let read = self.scrubber.step(&mut self.shared, &mut self.checkpoints);
             let (reader, cx) = &mut self.reader_with_context(io);
             match read {
                 Some(job) if job.is_raw() => reader.begin_io(cx, job),
@@ -215,12 +215,16 @@ impl Scrubber {
     /// `is_reader_busy` that so many reads are in progress that one must end first.
     pub(crate) fn next_deadline(
         &self,
-        core: &WalCore,
+        shared: &SharedState,
         is_idle: bool,
         is_reader_busy: bool,
     ) -> Option<Monotonic> {
         let waits_for_room = !self.entries_to_move.is_empty();
-        if core.options.scrub_rate == 0 || core.failed || self.is_reading || waits_for_room || is_reader_busy
+        if shared.options.scrub_rate == 0
+            || shared.failed
+            || self.is_reading
+            || waits_for_room
+            || is_reader_busy
         {
             return None;
         }
@@ -228,38 +232,38 @@ impl Scrubber {
     }
 
     /// Advances by one step, and returns the read that it needs.
-    fn step(&mut self, core: &mut WalCore, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
+    fn step(&mut self, shared: &mut SharedState, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
         match self.phase {
             ScrubPhase::Idle => {
-                (self.pass_started_at, self.position, self.prev_segment) = (core.clock.now, Lsn(0), None);
-                self.pass_end = core.durable;
+                (self.pass_started_at, self.position, self.prev_segment) = (shared.clock.now, Lsn(0), None);
+                self.pass_end = shared.durable;
                 self.stats.bytes = 0;
-                self.next_segment(core);
+                self.next_segment(shared);
             }
-            ScrubPhase::Header | ScrubPhase::NextHeader => match self.header_extent(core) {
+            ScrubPhase::Header | ScrubPhase::NextHeader => match self.header_extent(shared) {
                 // The next segment was started, but its first batch is not durable yet.
                 Some((base, _))
-                    if core.durable <= base.plus(BATCHES_START) && self.phase == ScrubPhase::NextHeader =>
+                    if shared.durable <= base.plus(BATCHES_START) && self.phase == ScrubPhase::NextHeader =>
                 {
-                    self.next_at = core.clock.now.after(RETRY_DELAY);
+                    self.next_at = shared.clock.now.after(RETRY_DELAY);
                 }
                 Some((base, bytes)) => {
                     let page = self.header_pages.as_ref().map_or(0, Vec::len);
-                    return Some(self.raw_read(core, base, base.plus(page as u64 * PAGE), bytes));
+                    return Some(self.raw_read(shared, base, base.plus(page as u64 * PAGE), bytes));
                 }
-                None => self.next_segment(core),
+                None => self.next_segment(shared),
             },
-            ScrubPhase::Batches => return self.read_batches(core, checkpoints),
-            ScrubPhase::Entries => return self.read_entries(core),
-            ScrubPhase::Records => return self.read_records(core),
+            ScrubPhase::Batches => return self.read_batches(shared, checkpoints),
+            ScrubPhase::Entries => return self.read_entries(shared),
+            ScrubPhase::Records => return self.read_records(shared),
         }
         None
     }
 
     /// Moves to the next segment at or after `position`, or on to the summaries and sorted segments if there is none.
-    fn next_segment(&mut self, core: &WalCore) {
+    fn next_segment(&mut self, shared: &SharedState) {
         self.close_segment();
-        let base = core
+        let base = shared
             .files
             .iter_from(self.position)
             .next()
@@ -285,10 +289,10 @@ impl Scrubber {
     }
 
     /// The current segment and the next one. Returns `None` if the current one was reclaimed.
-    fn current_and_next(&self, core: &WalCore) -> Option<(Lsn, Option<Lsn>)> {
+    fn current_and_next(&self, shared: &SharedState) -> Option<(Lsn, Option<Lsn>)> {
         let current = self.position;
-        core.files.get(current)?;
-        let next = core
+        shared.files.get(current)?;
+        let next = shared
             .files
             .iter_from(current.plus(1))
             .next()
@@ -299,8 +303,8 @@ impl Scrubber {
 
     /// The header pages to read, as a segment's base LSN and a length. These are the two copies of this segment's
     /// header (one at a time after a read error), or the next segment's two copies and the header of its first batch.
-    fn header_extent(&self, core: &WalCore) -> Option<(Lsn, usize)> {
-        let (base, next) = self.current_and_next(core)?;
+    fn header_extent(&self, shared: &SharedState) -> Option<(Lsn, usize)> {
+        let (base, next) = self.current_and_next(shared)?;
         match self.phase {
             ScrubPhase::Header if self.header_pages.is_some() => Some((base, PAGE_BYTES)),
             ScrubPhase::Header => Some((base, 2 * PAGE_BYTES)),
@@ -308,34 +312,34 @@ impl Scrubber {
         }
     }
 
-    fn raw_read(&mut self, core: &WalCore, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
-        self.charge(core, bytes);
+    fn raw_read(&mut self, shared: &SharedState, base: Lsn, extent: Lsn, bytes: usize) -> ReadJob {
+        self.charge(shared, bytes);
         self.is_reading = true;
         ReadJob::raw(ReadPurpose::Scrub, base, extent, bytes)
     }
 
     /// Charges a read of `bytes` against the rate, which delays the next read.
-    fn charge(&mut self, core: &WalCore, bytes: usize) {
-        let nanos = bytes as u64 * 1_000_000_000 / core.options.scrub_rate.max(1);
-        self.next_at = core.clock.now.after(Duration::from_nanos(nanos));
+    fn charge(&mut self, shared: &SharedState, bytes: usize) {
+        let nanos = bytes as u64 * 1_000_000_000 / shared.options.scrub_rate.max(1);
+        self.next_at = shared.clock.now.after(Duration::from_nanos(nanos));
         self.stats.bytes += bytes as u64;
     }
 
     /// Handles the result of reading `requested_bytes` raw bytes of a segment. A file that is too short returns fewer.
     fn on_bytes_read(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         base: Lsn,
         requested_bytes: usize,
         result: Result<&[u8], &IoError>,
     ) {
         self.is_reading = false;
-        if core.failed {
+        if shared.failed {
             return;
         }
         match (self.phase, result) {
-            (ScrubPhase::Header, result) => self.on_header_read(core, base, result),
-            (ScrubPhase::NextHeader, result) => self.on_next_header_read(core, base, result),
+            (ScrubPhase::Header, result) => self.on_header_read(shared, base, result),
+            (ScrubPhase::NextHeader, result) => self.on_next_header_read(shared, base, result),
             (ScrubPhase::Batches, Ok(bytes)) => {
                 self.single_pages_remaining = self.single_pages_remaining.saturating_sub(1);
                 let available_bytes = bytes.len() / PAGE_BYTES * PAGE_BYTES;
@@ -349,13 +353,13 @@ impl Scrubber {
                     }
                 }
                 if available_bytes < requested_bytes
-                    && let Some(file) = core.files.get_mut(base)
+                    && let Some(file) = shared.files.get_mut(base)
                 {
                     file.is_unrecyclable = true;
                 }
             }
             (ScrubPhase::Batches, Err(error)) if error.kind == IoErrorKind::Device => {
-                if let Some(file) = core.files.get_mut(base) {
+                if let Some(file) = shared.files.get_mut(base) {
                     file.is_unrecyclable = true;
                 }
                 if self.single_pages_remaining > 0 {
@@ -368,21 +372,21 @@ impl Scrubber {
                     self.single_pages_remaining = CHUNK_BYTES / PAGE_BYTES;
                 }
             }
-            (ScrubPhase::Batches, Err(error)) => self.skip_segment(core, base, error),
-            (ScrubPhase::Records, result) => self.on_records_read(core, result.map_err(IoError::to_string)),
+            (ScrubPhase::Batches, Err(error)) => self.skip_segment(shared, base, error),
+            (ScrubPhase::Records, result) => self.on_records_read(shared, result.map_err(IoError::to_string)),
             (ScrubPhase::Idle | ScrubPhase::Entries, _) => {}
         }
     }
 
     /// Skips a segment that cannot be read for a reason other than corruption.
-    fn skip_segment(&mut self, core: &WalCore, base: Lsn, error: &dyn core::fmt::Display) {
+    fn skip_segment(&mut self, shared: &SharedState, base: Lsn, error: &dyn core::fmt::Display) {
         tracing::warn!(segment = base.0, %error, "scrubber skipped a segment that it cannot read");
         (self.verifier, self.prev_segment, self.position) = (None, None, base.plus(1));
-        self.next_segment(core);
+        self.next_segment(shared);
     }
 
-    fn on_header_read(&mut self, core: &WalCore, base: Lsn, result: Result<&[u8], &IoError>) {
-        let Some(expected) = expected_header(core, base) else { return self.next_segment(core) };
+    fn on_header_read(&mut self, shared: &SharedState, base: Lsn, result: Result<&[u8], &IoError>) {
+        let Some(expected) = expected_header(shared, base) else { return self.next_segment(shared) };
         let pages = match (self.header_pages.take(), result) {
             (None, Ok(bytes)) => {
                 let page =
@@ -418,7 +422,7 @@ impl Scrubber {
             // The corruption is recorded up to the segment's end, because only a recovery that starts after this
             // segment does not need its header.
             let description = format!("copy {} of the segment's header: {reason}", copy + 1);
-            self.record_corruption(core, base, base.plus(copy as u64 * PAGE), expected.end(), &description);
+            self.record_corruption(shared, base, base.plus(copy as u64 * PAGE), expected.end(), &description);
             if let Some((header, page)) = &intact_copy {
                 self.queue_header_repair(base, copy, *header, page.clone());
             }
@@ -431,7 +435,7 @@ impl Scrubber {
         let pointer = pointer.map(|(_, _, pointer)| pointer);
         // The active segment has no successor, even if it is full, so it is verified up to where it ended when the
         // scrub pass began.
-        let is_active = base == core.active.base();
+        let is_active = base == shared.active.base();
         let segment_end = if is_active { SegmentEnd::At(self.pass_end) } else { SegmentEnd::Unknown };
         self.verifier = Some(Verifier::new(expected, segment_end, pointer));
         self.single_pages_remaining = 0;
@@ -439,11 +443,11 @@ impl Scrubber {
     }
 
     /// Derives the end of this segment's batches from the start of the next segment.
-    fn on_next_header_read(&mut self, core: &WalCore, next_base: Lsn, result: Result<&[u8], &IoError>) {
-        let current = core.files.get(self.position).map(|file| (file.epoch, file.end, file.written_end));
-        let expected = expected_header(core, next_base);
+    fn on_next_header_read(&mut self, shared: &SharedState, next_base: Lsn, result: Result<&[u8], &IoError>) {
+        let current = shared.files.get(self.position).map(|file| (file.epoch, file.end, file.written_end));
+        let expected = expected_header(shared, next_base);
         let (Some((epoch, end, written_end)), Some(expected)) = (current, expected) else {
-            return self.next_segment(core);
+            return self.next_segment(shared);
         };
         let bytes = result.unwrap_or_default();
         let next_header =
@@ -468,34 +472,34 @@ impl Scrubber {
         self.phase = ScrubPhase::Batches;
     }
 
-    fn read_batches(&mut self, core: &mut WalCore, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
-        let (base, durable) = (self.position, core.durable);
-        if core.files.get(base).is_none() {
+    fn read_batches(&mut self, shared: &mut SharedState, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
+        let (base, durable) = (self.position, shared.durable);
+        if shared.files.get(base).is_none() {
             // The segment was reclaimed.
-            self.next_segment(core);
+            self.next_segment(shared);
             return None;
         }
         let bytes_max = if self.single_pages_remaining > 0 { PAGE_BYTES } else { CHUNK_BYTES };
         let Some(verifier) = &mut self.verifier else {
-            self.next_segment(core);
+            self.next_segment(shared);
             return None;
         };
         verifier.set_read_limit(durable);
         let findings = verifier.take_findings();
         let (extent, is_finished) = (verifier.next_extent(bytes_max), verifier.is_finished());
-        self.handle_corruption(core, checkpoints, base, findings);
+        self.handle_corruption(shared, checkpoints, base, findings);
         match extent {
-            Some((from, bytes)) => return Some(self.raw_read(core, base, from, bytes)),
-            None if is_finished => self.queue_live_entries(core, base),
+            Some((from, bytes)) => return Some(self.raw_read(shared, base, from, bytes)),
+            None if is_finished => self.queue_live_entries(shared, base),
             // The segment's last batch is not durable yet.
-            None => self.next_at = core.clock.now.after(RETRY_DELAY),
+            None => self.next_at = shared.clock.now.after(RETRY_DELAY),
         }
         None
     }
 
     /// Records and logs corruption at `lsn`. Recovery should avoid reading anything before `to`.
-    fn record_corruption(&mut self, core: &WalCore, base: Lsn, lsn: Lsn, to: Lsn, description: &str) {
-        let file = core.path_of(base).display().to_string();
+    fn record_corruption(&mut self, shared: &SharedState, base: Lsn, lsn: Lsn, to: Lsn, description: &str) {
+        let file = shared.path_of(base).display().to_string();
         self.stats.last_corruption = format!("{file}: byte {}: {description}", lsn.0 - base.0);
         tracing::warn!(location = self.stats.last_corruption, "scrubber found a corrupt range");
         self.corruption_end = self.corruption_end.max(to);
@@ -503,7 +507,7 @@ impl Scrubber {
 
     fn handle_corruption(
         &mut self,
-        core: &WalCore,
+        shared: &SharedState,
         checkpoints: &mut Checkpoints,
         base: Lsn,
         findings: Vec<ScrubCorruption>,
@@ -514,7 +518,7 @@ impl Scrubber {
                 self.corrupt_ranges.push(CorruptRange { from, to, is_accounted_for: true });
                 continue;
             }
-            self.record_corruption(core, base, from, to, &reason);
+            self.record_corruption(shared, base, from, to, &reason);
             if footer_only {
                 self.stats.superseded += 1;
                 continue;
@@ -532,31 +536,32 @@ impl Scrubber {
                     self.state_to_rewrite.extend(state_spans.map(|span| span.partition));
                 }
                 // The batch's contents are unknown, so it may have held the state of any partition.
-                None => self.state_to_rewrite.extend(core.partitions.ids()),
+                None => self.state_to_rewrite.extend(shared.partitions.ids()),
             }
         }
     }
 
     /// Whether a checkpoint is needed, because recovery would read a corrupt range or depend on a single checkpoint.
-    pub(crate) fn needs_checkpoint(&self, core: &WalCore, checkpoints: &Checkpoints) -> bool {
-        let has_interval_elapsed = core.clock.now >= checkpoints.started_at().after(CHECKPOINT_INTERVAL_MIN);
+    pub(crate) fn needs_checkpoint(&self, shared: &SharedState, checkpoints: &Checkpoints) -> bool {
+        let has_interval_elapsed =
+            shared.clock.now >= checkpoints.started_at().after(CHECKPOINT_INTERVAL_MIN);
         let corruption_end = self.corruption_end;
         let replays_corruption = corruption_end > Lsn(0)
             && checkpoints.replay_start() < corruption_end
-            && corruption_end <= core.growing.lsn;
+            && corruption_end <= shared.growing.lsn;
         has_interval_elapsed && (replays_corruption || checkpoints.is_requested())
     }
 }
 
 /// The segment's expected header, built from the segment table.
-fn expected_header(core: &WalCore, base: Lsn) -> Option<SegmentHeader> {
-    let file = core.files.get(base)?;
+fn expected_header(shared: &SharedState, base: Lsn) -> Option<SegmentHeader> {
+    let file = shared.files.get(base)?;
     Some(SegmentHeader {
         base,
         bytes: file.end.0 - base.0,
         segment_seq: file.seq,
         epoch: file.epoch,
-        ..core.active.header
+        ..shared.active.header
     })
 }
 

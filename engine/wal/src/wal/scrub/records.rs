@@ -7,7 +7,7 @@ use crate::segment::name;
 use crate::segment::owner::Owner;
 use crate::segment::stats::Health;
 use crate::wal::read::job::ReadJob;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use tidelog_types::Lsn;
 
 /// The file to scrub for `base`: the sorted segment itself, or the summary of an ordinary segment.
@@ -18,14 +18,14 @@ fn records_file(base: Lsn) -> Lsn {
 impl Scrubber {
     /// Returns the next read of the current file. At the end of a file it moves on to the next, and after the last file
     /// it ends the scrub pass.
-    pub(super) fn read_records(&mut self, core: &WalCore) -> Option<ReadJob> {
-        let Some((base, file)) = core.files.iter_from(self.position).next() else {
+    pub(super) fn read_records(&mut self, shared: &SharedState) -> Option<ReadJob> {
+        let Some((base, file)) = shared.files.iter_from(self.position).next() else {
             (self.phase, self.records) = (ScrubPhase::Idle, None);
             self.stats.passes += 1;
             self.next_at = self
                 .pass_started_at
-                .after(core.options.scrub_every)
-                .max(core.clock.now.after(PASS_INTERVAL_MIN));
+                .after(shared.options.scrub_every)
+                .max(shared.clock.now.after(PASS_INTERVAL_MIN));
             return None;
         };
         if std::mem::replace(&mut self.position, base) != base {
@@ -34,28 +34,28 @@ impl Scrubber {
         let new_walk =
             if name::is_sorted(base) { RecordWalk::of_sorted_segment } else { RecordWalk::of_summary };
         let walk = (file.stats.live_bytes > 0)
-            .then(|| self.records.get_or_insert_with(|| new_walk(Owner::of(&core.options), base, file)));
+            .then(|| self.records.get_or_insert_with(|| new_walk(Owner::of(&shared.options), base, file)));
         let Some((extent, bytes)) = walk.and_then(|walk| walk.next_read(CHUNK_BYTES)) else {
             (self.position, self.records) = (base.plus(1), None);
             return None;
         };
-        Some(self.raw_read(core, records_file(base), extent, bytes))
+        Some(self.raw_read(shared, records_file(base), extent, bytes))
     }
 
     /// Verifies the bytes of a read. The first corruption is enough to have the file replaced.
-    pub(super) fn on_records_read(&mut self, core: &mut WalCore, result: Result<&[u8], String>) {
+    pub(super) fn on_records_read(&mut self, shared: &mut SharedState, result: Result<&[u8], String>) {
         let (base, Some(walk)) = (self.position, &mut self.records) else { return };
         match result {
             Ok(bytes) => walk.consume(bytes, |_, _, _| {}),
             Err(reason) => walk.stop(reason),
         }
         let Some((lsn, reason)) = walk.corruption.take() else { return };
-        if core.files.get(base).is_some() {
+        if shared.files.get(base).is_some() {
             // `Lsn(0)` requests no new checkpoint, because recovery does not replay these files.
-            self.record_corruption(core, records_file(base), lsn, Lsn(0), &reason);
+            self.record_corruption(shared, records_file(base), lsn, Lsn(0), &reason);
             // Reset the health, so that entries that were awaiting repair are tried and reported again.
-            core.files.update_stats(base, |stats| stats.health = Health::Intact);
-            core.files.record_corruption(base, Health::Corrupt);
+            shared.files.update_stats(base, |stats| stats.health = Health::Intact);
+            shared.files.record_corruption(base, Health::Corrupt);
         }
         (self.position, self.records) = (base.plus(1), None);
     }

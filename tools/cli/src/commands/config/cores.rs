@@ -10,14 +10,14 @@ use tidelog::config::SHARDS_MAX;
 
 /// A physical core, identified by the CPU number of one of its hardware threads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Core {
+pub(super) struct PhysicalCore {
     cpu: usize,
     numa_node: Option<u32>,
 }
 
 /// Returns the physical cores that have at least one of the `allowed_cpus`. `root` is the directory that contains
 /// `sys`.
-pub(super) fn physical_cores(root: &Path, allowed_cpus: &[usize]) -> Vec<Core> {
+pub(super) fn physical_cores(root: &Path, allowed_cpus: &[usize]) -> Vec<PhysicalCore> {
     // All hardware threads of a core have the same list of siblings, so the list identifies the core.
     let mut seen_sibling_lists = BTreeSet::new();
     let core_if_new = |&cpu: &usize| {
@@ -27,7 +27,7 @@ pub(super) fn physical_cores(root: &Path, allowed_cpus: &[usize]) -> Vec<Core> {
         let numa_node = names.find_map(|name| name.to_str()?.strip_prefix("node")?.parse().ok());
         siblings
             .map_or(true, |siblings| seen_sibling_lists.insert(siblings))
-            .then_some(Core { cpu, numa_node })
+            .then_some(PhysicalCore { cpu, numa_node })
     };
     allowed_cpus.iter().filter_map(core_if_new).collect()
 }
@@ -35,13 +35,13 @@ pub(super) fn physical_cores(root: &Path, allowed_cpus: &[usize]) -> Vec<Core> {
 /// Gives each drive the same number of cores, preferring cores on the drive's NUMA node. `numa_nodes` has one element
 /// for each drive. Returns a list of CPU numbers for each drive. The lists are empty if there are fewer cores than
 /// drives.
-pub(super) fn divide(mut cores: Vec<Core>, numa_nodes: &[Option<u32>]) -> Vec<Vec<usize>> {
+pub(super) fn divide(mut cores: Vec<PhysicalCore>, numa_nodes: &[Option<u32>]) -> Vec<Vec<usize>> {
     let cores_per_drive = (cores.len() / numa_nodes.len().max(1)).min(SHARDS_MAX as usize);
     let mut lists = vec![Vec::new(); numa_nodes.len()];
     for only_local in [true, false] {
         for (list, numa_node) in lists.iter_mut().zip(numa_nodes) {
             let is_eligible =
-                |core: &mut Core| !only_local || numa_node.is_some() && core.numa_node == *numa_node;
+                |core: &mut PhysicalCore| !only_local || numa_node.is_some() && core.numa_node == *numa_node;
             let needed = cores_per_drive - list.len();
             list.extend(cores.extract_if(.., is_eligible).take(needed).map(|core| core.cpu));
         }

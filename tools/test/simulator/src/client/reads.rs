@@ -26,7 +26,7 @@ impl Client {
                     history.acked_index_before(partition, staleness_ns),
                 )
             }
-            _ => match (self.net.core.cluster(), history.latest_acked(partition)) {
+            _ => match (self.net.dispatcher.cluster(), history.latest_acked(partition)) {
                 (Some(cluster), Some((index, generation))) => {
                     let position = Position::new(Index(index), Generation(generation));
                     (

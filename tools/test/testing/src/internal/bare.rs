@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tidelog::internal::transport::{Transport, TransportEvent};
 use tidelog_client::ClientOptions;
 use tidelog_client::internal::Coalescer;
-use tidelog_client::wire::{ClientCore, ClientRequest, FinishedRequest, Request, Write};
+use tidelog_client::wire::{ClientRequest, Dispatcher, FinishedRequest, Request, Write};
 use tidelog_io::{Completion, Io, IoClass, Wait};
 use tidelog_types::{Monotonic, framed_bytes};
 
@@ -13,14 +13,14 @@ use tidelog_types::{Monotonic, framed_bytes};
 /// small appends that are submitted between two flushes.
 pub struct BareClient {
     pub io: Box<dyn Io>,
-    pub core: ClientCore,
+    pub dispatcher: Dispatcher,
     /// The results that the caller has not taken yet.
     pub finished: Vec<FinishedRequest>,
     completions: Vec<Completion>,
     queue: Coalescer<u64>,
     /// The number of appends in `queue`, and an upper bound on their payload.
     queued: (usize, usize),
-    /// The caller's tag for each tag in `core`, where the appends of a coalesced request have consecutive tags.
+    /// The caller's tag for each tag in `dispatcher`, where the appends of a coalesced request have consecutive tags.
     tags: BTreeMap<u64, u64>,
     next_tag: u64,
 }
@@ -28,14 +28,14 @@ pub struct BareClient {
 impl BareClient {
     /// Creates a client without connections.
     pub fn new(io: Box<dyn Io>, options: ClientOptions) -> BareClient {
-        let (queue, core) = (Coalescer::new(&options), ClientCore::new(options));
+        let (queue, dispatcher) = (Coalescer::new(&options), Dispatcher::new(options));
         let (finished, completions, queued, tags) = Default::default();
-        BareClient { io, core, finished, completions, queue, queued, tags, next_tag: 0 }
+        BareClient { io, dispatcher, finished, completions, queue, queued, tags, next_tag: 0 }
     }
 
     /// The number of submitted requests that have no result yet.
     pub fn in_flight(&self) -> usize {
-        self.core.in_flight() + self.queued.0
+        self.dispatcher.in_flight() + self.queued.0
     }
 
     /// Queues a request. Returns false if the queue is full.
@@ -43,12 +43,12 @@ impl BareClient {
     pub fn submit(&mut self, request: ClientRequest, tag: u64) -> bool {
         let queued = (self.queued.0 + 1, self.queued.1 + framed_bytes(request.request.written_bytes()));
         let is_append = matches!(request.request, Request::Write(Write::Append { .. }));
-        if !is_append || !self.core.has_room_for(queued.0, queued.1) {
+        if !is_append || !self.dispatcher.has_room_for(queued.0, queued.1) {
             self.submit_queued();
             return self.submit_to_core(request, &[tag]);
         }
         let (request, send_options) = request.into();
-        self.queue.set_appends_max(self.core.coalesced_appends_max());
+        self.queue.set_appends_max(self.dispatcher.coalesced_appends_max());
         if let Err(tag) = self.queue.try_add(&request, &send_options, tag) {
             self.queue.push(request, &send_options, tag);
         }
@@ -64,7 +64,7 @@ impl BareClient {
     }
 
     fn submit_to_core(&mut self, request: ClientRequest, tags: &[u64]) -> bool {
-        let is_accepted = self.core.submit(&mut *self.io, request, self.next_tag).is_ok();
+        let is_accepted = self.dispatcher.submit(&mut *self.io, request, self.next_tag).is_ok();
         if is_accepted {
             self.tags.extend((self.next_tag..).zip(tags.iter().copied()));
             self.next_tag += tags.len() as u64;
@@ -75,7 +75,7 @@ impl BareClient {
     /// Adds the available results to [`Self::finished`].
     pub fn take_results(&mut self) {
         let mut results = Vec::new();
-        self.core.drain(&mut results);
+        self.dispatcher.drain(&mut results);
         for mut finished in results.into_iter().flat_map(FinishedRequest::split) {
             finished.tag = self.tags.remove(&finished.tag).expect("each request gets one result");
             self.finished.push(finished);
@@ -86,18 +86,18 @@ impl BareClient {
     pub fn tick(&mut self, wait: Wait) -> Option<Monotonic> {
         self.submit_queued();
         self.io.poll(wait, &mut self.completions);
-        self.completions.drain(..).for_each(|completion| self.core.complete(&mut *self.io, completion));
-        self.core.tick(&mut *self.io);
-        self.core.flush(&mut *self.io);
+        self.completions.drain(..).for_each(|completion| self.dispatcher.complete(&mut *self.io, completion));
+        self.dispatcher.tick(&mut *self.io);
+        self.dispatcher.flush(&mut *self.io);
         self.take_results();
-        self.core.deadline()
+        self.dispatcher.deadline()
     }
 
     /// Sends without receiving. Returns the deadline for the next iteration.
     pub fn flush(&mut self) -> Option<Monotonic> {
         self.submit_queued();
-        self.core.flush(&mut *self.io);
-        self.core.deadline()
+        self.dispatcher.flush(&mut *self.io);
+        self.dispatcher.deadline()
     }
 }
 

@@ -7,7 +7,7 @@
 
 use crate::error::ReadError;
 use crate::event::WalEvent;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use std::collections::BTreeMap;
 use tidelog_types::{Generation, Index, Lsn, PartitionId};
 
@@ -22,8 +22,8 @@ pub(super) struct CorruptEntries {
 
 impl CorruptEntries {
     /// The first range of these entries for which the index still points to the file at `base`.
-    fn live_in(self, core: &WalCore, base: Lsn) -> Option<CorruptEntries> {
-        let log = core.partitions.get(self.partition)?;
+    fn live_in(self, shared: &SharedState, base: Lsn) -> Option<CorruptEntries> {
+        let log = shared.partitions.get(self.partition)?;
         let (first, last, _) = log.next_range_in(base, self.first, self.last)?;
         (log.generation_at(first) == Some(self.generation)).then_some(CorruptEntries { first, last, ..self })
     }
@@ -36,20 +36,21 @@ pub(super) struct CorruptSources(BTreeMap<Lsn, CorruptEntries>);
 impl CorruptSources {
     /// Records the file at `base` and reports the entries for repair. Returns `false` if none of the entries is live
     /// any more.
-    pub(super) fn insert(&mut self, core: &mut WalCore, base: Lsn, entries: CorruptEntries) -> bool {
-        let Some(CorruptEntries { partition, generation, first, last }) = entries.live_in(core, base) else {
+    pub(super) fn insert(&mut self, shared: &mut SharedState, base: Lsn, entries: CorruptEntries) -> bool {
+        let Some(CorruptEntries { partition, generation, first, last }) = entries.live_in(shared, base)
+        else {
             return false;
         };
-        let (file, reason) = (core.path_of(base), "its record is corrupt".into());
+        let (file, reason) = (shared.path_of(base), "its record is corrupt".into());
         let error = ReadError::Corrupt { file, offset: 0, partition, index: first, through: last, reason };
-        core.events.push(WalEvent::Corrupt { partition, first, last, generation, error });
+        shared.events.push(WalEvent::Corrupt { partition, first, last, generation, error });
         self.0.insert(base, entries);
         true
     }
 
     /// Forgets the files whose corrupt entries were repaired or trimmed.
-    pub(super) fn forget_released(&mut self, core: &WalCore) {
-        self.0.retain(|base, entries| entries.live_in(core, *base).is_some());
+    pub(super) fn forget_released(&mut self, shared: &SharedState) {
+        self.0.retain(|base, entries| entries.live_in(shared, *base).is_some());
     }
 
     pub(super) fn contains(&self, base: Lsn) -> bool {

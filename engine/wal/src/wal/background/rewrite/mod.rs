@@ -25,7 +25,7 @@ use crate::segment::table::TableVersion;
 use crate::wal::bad_files::is_access_error;
 use crate::wal::operations::PendingOp;
 use crate::wal::read::job::{ReadJob, ReadPurpose};
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use core::time::Duration;
 use corrupt_sources::CorruptSources;
@@ -130,75 +130,80 @@ impl Rewriter {
 
     /// The time at which the next step is due, or `None` if there is no work or it is waiting for I/O. A job starts
     /// only if `may_begin` is set, and reads only if `may_read` is set.
-    pub(crate) fn next_deadline(&self, core: &WalCore, may_begin: bool, may_read: bool) -> Option<Monotonic> {
-        let now = core.clock.now;
+    pub(crate) fn next_deadline(
+        &self,
+        shared: &SharedState,
+        may_begin: bool,
+        may_read: bool,
+    ) -> Option<Monotonic> {
+        let now = shared.clock.now;
         let step_at = match self.progress {
             _ if self.has_unblocked_appends => Some(now),
-            _ if self.job.is_none() => self.next_plan_at(core).filter(|_| may_begin),
+            _ if self.job.is_none() => self.next_plan_at(shared).filter(|_| may_begin),
             _ if self.is_reading => None,
             _ if self.writer.has_failed() => (self.writer.backlog() == 0).then_some(now),
-            Progress::Needs(Need::Read { .. }) => may_read.then(|| self.next_read_at(core)),
+            Progress::Needs(Need::Read { .. }) => may_read.then(|| self.next_read_at(shared)),
             Progress::Needs(_) => Some(now),
             Progress::AwaitsWriter => None,
         };
-        let write_at = self.writer.has_next().then(|| self.next_write_at(core));
+        let write_at = self.writer.has_next().then(|| self.next_write_at(shared));
         Monotonic::earliest([
             step_at,
             write_at,
-            self.throttle.throttle_appends_until().filter(|_| core.throttles_appends),
+            self.throttle.throttle_appends_until().filter(|_| shared.throttles_appends),
         ])
     }
 
     /// Whether the segments in which many partitions are interleaved take more than twice their budget.
-    fn is_far_behind(core: &WalCore) -> bool {
-        core.files.totals().unsorted_bytes / 2 > core.options.interleaved_budget
+    fn is_far_behind(shared: &SharedState) -> bool {
+        shared.files.totals().unsorted_bytes / 2 > shared.options.interleaved_budget
     }
 
     /// Whether the rewrite ignores the throttle.
-    fn is_urgent(core: &WalCore) -> bool {
-        core.is_tight() || Self::is_far_behind(core)
+    fn is_urgent(shared: &SharedState) -> bool {
+        shared.is_tight() || Self::is_far_behind(shared)
     }
 
-    fn next_read_at(&self, core: &WalCore) -> Monotonic {
-        if Self::is_urgent(core) { core.clock.now } else { self.throttle.next_read_at() }
+    fn next_read_at(&self, shared: &SharedState) -> Monotonic {
+        if Self::is_urgent(shared) { shared.clock.now } else { self.throttle.next_read_at() }
     }
 
-    fn next_write_at(&self, core: &WalCore) -> Monotonic {
-        if Self::is_urgent(core) { core.clock.now } else { self.throttle.next_write_at() }
+    fn next_write_at(&self, shared: &SharedState) -> Monotonic {
+        if Self::is_urgent(shared) { shared.clock.now } else { self.throttle.next_write_at() }
     }
 
     /// The conditions for planning, assuming that appends have not paused.
-    fn conditions(&self, core: &WalCore) -> RewriteConditions {
-        let (segment_bytes, pressure) = (core.options.segment_bytes, core.disk_pressure());
+    fn conditions(&self, shared: &SharedState) -> RewriteConditions {
+        let (segment_bytes, pressure) = (shared.options.segment_bytes, shared.disk_pressure());
         RewriteConditions {
             segment_bytes,
-            interleaved_budget: core.options.interleaved_budget,
-            reclaims_eagerly: core.options.reclaims_eagerly,
+            interleaved_budget: shared.options.interleaved_budget,
+            reclaims_eagerly: shared.options.reclaims_eagerly,
             is_aggressive: pressure.is_short(),
             pressure,
-            available_bytes: if self.schedule.is_out_of_space { 0 } else { core.rewrite_bytes_available() },
-            has_spare: core.allocator.spares.iter().any(|spare| spare.bytes == segment_bytes),
-            has_surplus: core.allocator.has_surplus(),
+            available_bytes: if self.schedule.is_out_of_space { 0 } else { shared.rewrite_bytes_available() },
+            has_spare: shared.allocator.spares.iter().any(|spare| spare.bytes == segment_bytes),
+            has_surplus: shared.allocator.has_surplus(),
         }
     }
 
     /// Whether disk pressure makes the planner consider all files rather than only the segment table's candidates.
-    fn considers_all_files(core: &WalCore) -> bool {
-        let totals = core.files.totals();
-        core.disk_pressure().rewrites_dense_files(totals.live_bytes, totals.garbage_bytes)
+    fn considers_all_files(shared: &SharedState) -> bool {
+        let totals = shared.files.totals();
+        shared.disk_pressure().rewrites_dense_files(totals.live_bytes, totals.garbage_bytes)
     }
 
     /// The time of the next planning attempt, or `None` if none is needed.
-    fn next_plan_at(&self, core: &WalCore) -> Option<Monotonic> {
+    fn next_plan_at(&self, shared: &SharedState) -> Option<Monotonic> {
         let Schedule { last_inputs, planned_at, pause_at, backoff, .. } = self.schedule;
-        let version = core.files.version();
-        let has_sources = core.files.candidates().next().is_some() || Self::considers_all_files(core);
+        let version = shared.files.version();
+        let has_sources = shared.files.candidates().next().is_some() || Self::considers_all_files(shared);
         match last_inputs {
-            _ if !has_sources && !core.allocator.has_surplus() => None,
+            _ if !has_sources && !shared.allocator.has_surplus() => None,
             None => Some(planned_at.after(backoff.unwrap_or_default())),
             // A file got a summary or was removed, so plan again immediately.
             Some((last_version, _)) if last_version.files != version.files => Some(planned_at),
-            Some(last_inputs) if last_inputs != (version, self.conditions(core)) => {
+            Some(last_inputs) if last_inputs != (version, self.conditions(shared)) => {
                 Some(planned_at.after(PLAN_INTERVAL))
             }
             Some(_) => pause_at,
@@ -206,19 +211,19 @@ impl Rewriter {
     }
 
     /// Plans and starts the next job, if any is needed.
-    fn plan_next_job(&mut self, core: &mut WalCore) {
-        let (now, conditions) = (core.clock.now, self.conditions(core));
+    fn plan_next_job(&mut self, shared: &mut SharedState) {
+        let (now, conditions) = (shared.clock.now, self.conditions(shared));
         let is_paused = now >= self.throttle.paused_from();
         if is_paused {
-            core.allocator.drop_surplus();
+            shared.allocator.drop_surplus();
         }
-        let mut candidates = match Self::considers_all_files(core) {
-            true => Vec::from_iter(core.files.rewritable()),
-            false => Vec::from_iter(core.files.candidates()),
+        let mut candidates = match Self::considers_all_files(shared) {
+            true => Vec::from_iter(shared.files.rewritable()),
+            false => Vec::from_iter(shared.files.candidates()),
         };
-        self.corrupt_sources.forget_released(core);
+        self.corrupt_sources.forget_released(shared);
         candidates.retain(|(base, _)| !(conditions.is_tight() && self.corrupt_sources.contains(*base)));
-        let totals = core.files.totals();
+        let totals = shared.files.totals();
         let aggressive_conditions = RewriteConditions { is_aggressive: true, ..conditions };
         let current_conditions = if is_paused { aggressive_conditions } else { conditions };
         let recount_candidate = candidates.iter().find(|(_, file)| {
@@ -233,17 +238,17 @@ impl Rewriter {
             );
             self.job = Some(Job::Rewrite(Box::new(SegmentRewrite::new(plan))));
         } else if let Some(&(base, _)) = recount_candidate.filter(|_| current_conditions.is_aggressive) {
-            self.job = Some(Job::Recount(Box::new(Recount::new(core, base))));
+            self.job = Some(Job::Recount(Box::new(Recount::new(shared, base))));
         }
         let awaits_pause = self.job.is_none()
             && !is_paused
             && (recount_candidate.is_some()
-                || core.allocator.has_surplus()
+                || shared.allocator.has_surplus()
                 || aggressive_conditions.plan(&candidates, totals).is_some());
         // After a job ran out of space, the planner may only overwrite a spare. If that yields no job either, another
         // attempt follows, which trusts the reported free space again.
         let has_no_work = self.job.is_none() && !std::mem::take(&mut self.schedule.is_out_of_space);
-        self.schedule.last_inputs = has_no_work.then(|| (core.files.version(), conditions));
+        self.schedule.last_inputs = has_no_work.then(|| (shared.files.version(), conditions));
         (self.schedule.planned_at, self.schedule.pause_at) =
             (now, awaits_pause.then(|| self.throttle.paused_from()));
         self.progress = Progress::Needs(Need::Step);
@@ -254,29 +259,29 @@ impl Rewriter {
     /// after the LSN `next_checkpoint`.
     pub(crate) fn advance(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         io: &mut dyn Io,
         (may_begin, may_read): (bool, bool),
         next_checkpoint: Lsn,
     ) -> Option<ReadJob> {
-        let now = core.clock.now;
-        if self.job.is_none() && may_begin && self.next_plan_at(core).is_some_and(|at| now >= at) {
-            self.plan_next_job(core);
+        let now = shared.clock.now;
+        if self.job.is_none() && may_begin && self.next_plan_at(shared).is_some_and(|at| now >= at) {
+            self.plan_next_job(shared);
         }
-        self.run_job(core, next_checkpoint);
-        self.submit_next_write(core, io);
-        let read = self.next_read().filter(|_| may_read && now >= self.next_read_at(core));
+        self.run_job(shared, next_checkpoint);
+        self.submit_next_write(shared, io);
+        let read = self.next_read().filter(|_| may_read && now >= self.next_read_at(shared));
         if let Some(read) = &read {
             self.is_reading = true;
             self.throttle.record_read(read.extent_bytes, now);
-            core.stats.rewrite_read_bytes += read.extent_bytes as u64;
+            shared.stats.rewrite_read_bytes += read.extent_bytes as u64;
         }
         let is_copying = matches!(&self.job, Some(Job::Rewrite(rewrite)) if rewrite.is_copying());
         let throttles_appends = is_copying
-            && Self::is_far_behind(core)
+            && Self::is_far_behind(shared)
             && self.throttle.throttle_appends_until().is_some_and(|until| now < until);
         self.has_unblocked_appends =
-            std::mem::replace(&mut core.throttles_appends, throttles_appends) && !throttles_appends;
+            std::mem::replace(&mut shared.throttles_appends, throttles_appends) && !throttles_appends;
         read
     }
 
@@ -287,13 +292,13 @@ impl Rewriter {
     }
 
     /// Runs the job until it has to wait, finishes, or has used up this tick's budget.
-    fn run_job(&mut self, core: &mut WalCore, next_checkpoint: Lsn) {
+    fn run_job(&mut self, shared: &mut SharedState, next_checkpoint: Lsn) {
         if self.is_reading || self.job.is_none() {
             return;
         }
         if self.writer.has_failed() {
             if let Some(error) = self.writer.take_error() {
-                self.fail(core, &error);
+                self.fail(shared, &error);
             }
             return;
         }
@@ -301,20 +306,20 @@ impl Rewriter {
         while budget > 0 && self.progress == Progress::Needs(Need::Step) {
             self.progress = match &mut self.job {
                 Some(Job::Rewrite(rewrite)) => {
-                    rewrite.step(core, &mut self.writer, next_checkpoint, &mut budget)
+                    rewrite.step(shared, &mut self.writer, next_checkpoint, &mut budget)
                 }
-                Some(Job::Recount(recount)) => Progress::Needs(recount.step(core, &mut budget)),
+                Some(Job::Recount(recount)) => Progress::Needs(recount.step(shared, &mut budget)),
                 None => return,
             };
             // A corrupt entry keeps its file alive. On a tight disk, copying the other entries would then use up space
             // and free none, so the rewrite is abandoned.
             if let Some(Job::Rewrite(rewrite)) = &mut self.job
                 && let Some((base, entries)) = rewrite.corrupt_entries.take()
-                && core.is_tight()
-                && self.corrupt_sources.insert(core, base, entries)
+                && shared.is_tight()
+                && self.corrupt_sources.insert(shared, base, entries)
             {
                 let (subject, message) =
-                    (core.path_of(base).display().to_string(), "it has a corrupt entry".into());
+                    (shared.path_of(base).display().to_string(), "it has a corrupt entry".into());
                 self.writer.abandon(IoError {
                     kind: IoErrorKind::Other,
                     operation: "free",
@@ -328,7 +333,7 @@ impl Rewriter {
         }
         if self.progress == Progress::Needs(Need::Nothing) {
             if let Some(Job::Rewrite(rewrite)) = self.job.take() {
-                core.stats.rewrites += 1;
+                shared.stats.rewrites += 1;
                 self.findings = RewriteFindings {
                     lost_entries: rewrite.lost_entries,
                     repaired_files: rewrite.repaired_files,
@@ -339,25 +344,25 @@ impl Rewriter {
     }
 
     /// Ends a failed job, whose output files are deleted, and backs off.
-    fn fail(&mut self, core: &WalCore, error: &IoError) {
+    fn fail(&mut self, shared: &SharedState, error: &IoError) {
         tracing::warn!(%error, "segment rewrite abandoned; its sources are retained and it will be retried");
         let schedule = &mut self.schedule;
         schedule.backoff =
             Some(schedule.backoff.map_or(PLAN_INTERVAL, |backoff| BACKOFF_MAX.min(2 * backoff)));
         schedule.is_out_of_space = matches!(error.kind, IoErrorKind::NoSpace | IoErrorKind::ShortWrite);
-        (schedule.planned_at, self.job) = (core.clock.now, None);
+        (schedule.planned_at, self.job) = (shared.clock.now, None);
     }
 
-    fn submit_next_write(&mut self, core: &mut WalCore, io: &mut dyn Io) {
-        if !core.failed
+    fn submit_next_write(&mut self, shared: &mut SharedState, io: &mut dyn Io) {
+        if !shared.failed
             && self.writer.has_next()
-            && core.clock.now >= self.next_write_at(core)
+            && shared.clock.now >= self.next_write_at(shared)
             && let Some(op) = self.writer.next_operation()
         {
             if let Op::Write { data, .. } = &op {
-                self.throttle.record_write(data.iter().map(Bytes::len).sum(), core.clock.now);
+                self.throttle.record_write(data.iter().map(Bytes::len).sum(), shared.clock.now);
             }
-            core.submit(io, PendingOp::WriteSorted, op);
+            shared.submit(io, PendingOp::WriteSorted, op);
         }
     }
 
@@ -388,7 +393,7 @@ impl Rewriter {
     /// Handles the completion of an operation on a sorted segment.
     pub(crate) fn on_write_complete(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) -> Result<(), WalError> {
@@ -396,7 +401,7 @@ impl Rewriter {
         if self.progress == Progress::AwaitsWriter {
             self.progress = Progress::Needs(Need::Step);
         }
-        self.submit_next_write(core, io);
+        self.submit_next_write(shared, io);
         Ok(())
     }
 }

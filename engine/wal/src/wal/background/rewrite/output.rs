@@ -17,7 +17,7 @@ use crate::segment::file_writer::FileWriter;
 use crate::segment::stats::{Layout, SegmentStats};
 use crate::segment::table::SegmentFile;
 use crate::wal::background::summary::PartitionSpans;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{FixedMap, Index, Lsn, PartitionId};
 
@@ -243,25 +243,30 @@ impl SortedOutput {
     }
 
     /// Does part of the pending flush, with a single write.
-    pub(super) fn step(&mut self, core: &mut WalCore, writer: &mut FileWriter, budget: &mut usize) {
+    pub(super) fn step(&mut self, shared: &mut SharedState, writer: &mut FileWriter, budget: &mut usize) {
         match self.pending_flush.take() {
             Some((range_index, PendingFlush::Buffer(first_run))) => {
-                self.flush_buffer(range_index, first_run, core, writer, budget)
+                self.flush_buffer(range_index, first_run, shared, writer, budget)
             }
             Some((range_index, PendingFlush::File { is_full })) => {
-                self.finish_file(range_index, is_full, core, writer);
+                self.finish_file(range_index, is_full, shared, writer);
                 *budget = 0;
             }
             None => {}
         }
     }
 
-    fn begin_file(&mut self, core: &mut WalCore, writer: &mut FileWriter) -> Lsn {
-        let base = core.files.next_sorted();
+    fn begin_file(&mut self, shared: &mut SharedState, writer: &mut FileWriter) -> Lsn {
+        let base = shared.files.next_sorted();
         // A file exceeds the segment size only by its summary or by one record, so this much LSN space is enough.
-        core.files.reserve_sorted_until(base.plus(2 * self.file_bytes_max.max(BATCH_BYTES_MAX as u64)));
+        shared.files.reserve_sorted_until(base.plus(2 * self.file_bytes_max.max(BATCH_BYTES_MAX as u64)));
         let is_usable = |spare: &Spare| self.fills_spare && spare.bytes == self.file_bytes_max;
-        match core.allocator.spares.iter().rposition(is_usable).and_then(|i| core.allocator.spares.remove(i))
+        match shared
+            .allocator
+            .spares
+            .iter()
+            .rposition(is_usable)
+            .and_then(|i| shared.allocator.spares.remove(i))
         {
             Some(spare) => writer.overwrite(base, spare),
             None => {
@@ -276,11 +281,11 @@ impl SortedOutput {
         &mut self,
         range_index: usize,
         first_run: usize,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         writer: &mut FileWriter,
         budget: &mut usize,
     ) {
-        let base = self.ranges[range_index].base.unwrap_or_else(|| self.begin_file(core, writer));
+        let base = self.ranges[range_index].base.unwrap_or_else(|| self.begin_file(shared, writer));
         let range = &mut self.ranges[range_index];
         range.base = Some(base);
         if first_run == 0 {
@@ -308,7 +313,7 @@ impl SortedOutput {
         &mut self,
         range_index: usize,
         is_full: bool,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         writer: &mut FileWriter,
     ) {
         let range = &mut self.ranges[range_index];
@@ -321,12 +326,12 @@ impl SortedOutput {
             spans.add(runs[0].partition, runs.iter().map(|run| run.span));
         }
         // A sorted segment has the segment sequence number 0, and its summary follows its entries.
-        let (records, chunks) = spans.encode(&core.options, (base, 0), base.plus(entry_bytes));
+        let (records, chunks) = spans.encode(&shared.options, (base, 0), base.plus(entry_bytes));
         writer.finish(base, &records);
         let used_bytes = (entry_bytes + records.len() as u64).next_multiple_of(PAGE_BYTES as u64);
         let file_bytes = if self.fills_spare { used_bytes.max(self.file_bytes_max) } else { used_bytes };
-        core.stats.rewrite_written_bytes += used_bytes;
-        core.space.deduct(if self.fills_spare { 0 } else { used_bytes });
+        shared.stats.rewrite_written_bytes += used_bytes;
+        shared.space.deduct(if self.fills_spare { 0 } else { used_bytes });
         let layout = match (written_runs.first(), written_runs.last()) {
             (Some(first), Some(last)) if range.has_small_partitions => {
                 Layout::SmallPartitions { level: self.level, first: first.partition, last: last.partition }
@@ -338,7 +343,7 @@ impl SortedOutput {
         let file = SegmentFile {
             end: base.plus(file_bytes),
             written_end: base.plus(entry_bytes),
-            epoch: core.epoch,
+            epoch: shared.epoch,
             summary: Some(chunks),
             stats: SegmentStats {
                 layout,

@@ -7,7 +7,7 @@
 use super::planner::Source;
 use super::source::{LiveSpan, Need, SpanLoader};
 use crate::index::span::prorate;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidelog_types::{Index, Lsn, PartitionId};
@@ -22,9 +22,9 @@ pub(super) struct Recount {
 }
 
 impl Recount {
-    pub(super) fn new(core: &mut WalCore, base: Lsn) -> Recount {
+    pub(super) fn new(shared: &mut SharedState, base: Lsn) -> Recount {
         // If a ref changes from now on, the file is marked as estimated again.
-        core.files.update_stats(base, |stats| stats.is_estimated = false);
+        shared.files.update_stats(base, |stats| stats.is_estimated = false);
         Recount {
             base,
             loader: SpanLoader::new(Source { base, skipped_partition: None }),
@@ -36,9 +36,9 @@ impl Recount {
         self.loader.on_read(extent, bytes);
     }
 
-    pub(super) fn step(&mut self, core: &mut WalCore, budget: &mut usize) -> Need {
-        let need = self.loader.step(core, budget, &mut |LiveSpan { partition, span, first, last }| {
-            let refs = core.partitions.get(partition).map_or(&[][..], |log| &log.refs);
+    pub(super) fn step(&mut self, shared: &mut SharedState, budget: &mut usize) -> Need {
+        let need = self.loader.step(shared, budget, &mut |LiveSpan { partition, span, first, last }| {
+            let refs = shared.partitions.get(partition).map_or(&[][..], |log| &log.refs);
             if let Some(segment_ref) = refs[..refs.partition_point(|r| r.first <= first)].last() {
                 let bytes = self.bytes_by_ref.entry((partition, segment_ref.first)).or_default();
                 *bytes =
@@ -51,12 +51,12 @@ impl Recount {
         }
         if need == Need::Nothing {
             for (&(partition, first), &bytes) in &self.bytes_by_ref {
-                if let Some(log) = core.partitions.get_mut(partition)
+                if let Some(log) = shared.partitions.get_mut(partition)
                     && let Ok(i) = log.refs.binary_search_by_key(&first, |r| r.first)
                     && log.refs[i].segment == self.base
                 {
                     let is_estimated = false;
-                    log.resize_ref(i, bytes, is_estimated, &mut core.files);
+                    log.resize_ref(i, bytes, is_estimated, &mut shared.files);
                 }
             }
         }

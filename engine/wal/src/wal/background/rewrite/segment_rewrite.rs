@@ -24,7 +24,7 @@ use crate::index::span::SegmentRef;
 use crate::segment::file_writer::FileWriter;
 use crate::segment::owner::Owner;
 use crate::segment::stats::{Health, Layout};
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use tidelog_types::{Index, Lsn, PartitionId};
@@ -120,25 +120,28 @@ impl SegmentRewrite {
     /// Does one step and deducts its cost from `budget`. No checkpoint has been started at or after `next_checkpoint`.
     pub(super) fn step(
         &mut self,
-        core: &mut WalCore,
+        shared: &mut SharedState,
         writer: &mut FileWriter,
         next_checkpoint: Lsn,
         budget: &mut usize,
     ) -> Progress {
         match &mut self.stage {
             Stage::Survey { next, sizes } => {
-                let resume_at =
-                    visit_refs(core, &self.tracked_sources, *next, budget, |id, _, segment_ref| match sizes
-                        .last_mut()
-                    {
+                let resume_at = visit_refs(
+                    shared,
+                    &self.tracked_sources,
+                    *next,
+                    budget,
+                    |id, _, segment_ref| match sizes.last_mut() {
                         Some((last, bytes)) if *last == id => *bytes += u64::from(segment_ref.bytes),
                         _ => sizes.push((id, segment_ref.bytes.into())),
-                    });
+                    },
+                );
                 if let Some(resume_at) = resume_at {
                     *next = resume_at;
                 } else {
                     let RewritePlan { level, fills_spare, .. } = self.plan;
-                    let output = SortedOutput::new(sizes, core.options.segment_bytes, level, fills_spare);
+                    let output = SortedOutput::new(sizes, shared.options.segment_bytes, level, fills_spare);
                     self.begin_source(output);
                 }
             }
@@ -146,9 +149,9 @@ impl SegmentRewrite {
                 if writer.backlog() >= BACKLOG_MAX {
                     return Progress::AwaitsWriter;
                 }
-                output.step(core, writer, budget);
+                output.step(shared, writer, budget);
             }
-            Stage::Copy { .. } => return Progress::Needs(self.copy(core, budget)),
+            Stage::Copy { .. } => return Progress::Needs(self.copy(shared, budget)),
             Stage::Finish(output) => {
                 if !output.schedule_final_flush() {
                     if !output.files.is_empty() {
@@ -161,21 +164,21 @@ impl SegmentRewrite {
             Stage::Sync(files) => {
                 writer.commit();
                 for SortedSegment { base, file, .. } in files.iter_mut() {
-                    core.files.insert(*base, std::mem::take(file));
+                    shared.files.insert(*base, std::mem::take(file));
                     // Pin the file. No ref points to it yet, so it could otherwise be reclaimed.
-                    core.files.acquire(*base);
+                    shared.files.acquire(*base);
                 }
                 self.stage = Stage::Switch(std::mem::take(files));
             }
             Stage::Switch(files) => {
-                if !switch_next(core, files, next_checkpoint) {
-                    self.begin_report(core);
+                if !switch_next(shared, files, next_checkpoint) {
+                    self.begin_report(shared);
                 }
                 *budget = budget.saturating_sub(SWITCH_COST);
             }
             Stage::Report { next } => {
                 let next = *next;
-                match self.report(core, next, budget) {
+                match self.report(shared, next, budget) {
                     Some(next) => self.stage = Stage::Report { next },
                     None => return Progress::Needs(Need::Nothing),
                 }
@@ -196,15 +199,15 @@ impl SegmentRewrite {
         };
     }
 
-    fn copy(&mut self, core: &WalCore, budget: &mut usize) -> Need {
+    fn copy(&mut self, shared: &SharedState, budget: &mut usize) -> Need {
         let Stage::Copy { output, loader, reader } = &mut self.stage else { return Need::Step };
         let base = self.plan.sources[self.completed_sources].base;
-        let is_missing = core.files.get(base).is_none_or(|file| file.stats.health == Health::Missing);
+        let is_missing = shared.files.get(base).is_none_or(|file| file.stats.health == Health::Missing);
         let need = match loader {
             _ if is_missing || output.is_full() => Need::Nothing,
             Some(span_loader) => {
                 let was_scanning = span_loader.is_scanning();
-                let need = span_loader.step(core, budget, &mut |live| reader.add(live));
+                let need = span_loader.step(shared, budget, &mut |live| reader.add(live));
                 // A scan yields all spans again, so drop the spans that came from the summary.
                 if span_loader.is_scanning() && !was_scanning {
                     *reader = RecordReader::default();
@@ -216,7 +219,7 @@ impl SegmentRewrite {
                 Need::Step
             }
             None => {
-                reader.step(Owner::of(&core.options), base, budget, &mut |record| output.copy(base, record))
+                reader.step(Owner::of(&shared.options), base, budget, &mut |record| output.copy(base, record))
             }
         };
         self.corrupt_entries = reader.corrupt_entries.take().map(|entries| (base, entries));
@@ -232,16 +235,16 @@ impl SegmentRewrite {
     }
 
     /// Starts the report stage, which covers the completely read sources that still have refs.
-    fn begin_report(&mut self, core: &mut WalCore) {
+    fn begin_report(&mut self, shared: &mut SharedState) {
         self.tracked_sources.clear();
         for &Source { base, skipped_partition } in &self.plan.sources[..self.completed_sources] {
-            let Some(stats) = core.files.get(base).map(|file| file.stats) else { continue };
+            let Some(stats) = shared.files.get(base).map(|file| file.stats) else { continue };
             self.repaired_files += u64::from(stats.health == Health::Corrupt);
             if stats.live_bytes > 0 {
                 self.tracked_sources.insert(base, skipped_partition);
             }
             if skipped_partition.is_some() {
-                core.files.update_stats(base, |stats| stats.layout = Layout::Sorted);
+                shared.files.update_stats(base, |stats| stats.layout = Layout::Sorted);
             }
         }
         self.stage = Stage::Report { next: PartitionId(0) };
@@ -249,13 +252,18 @@ impl SegmentRewrite {
 
     /// Reports the corrupt entries of the partitions from `next` on, as far as the budget allows. Returns the partition
     /// to resume at.
-    fn report(&mut self, core: &mut WalCore, next: PartitionId, budget: &mut usize) -> Option<PartitionId> {
+    fn report(
+        &mut self,
+        shared: &mut SharedState,
+        next: PartitionId,
+        budget: &mut usize,
+    ) -> Option<PartitionId> {
         if self.tracked_sources.is_empty() {
             return None;
         }
         let mut corrupt_ranges = Vec::new();
         let resume_at =
-            visit_refs(core, &self.tracked_sources, next, budget, |partition, log, corrupt_ref| {
+            visit_refs(shared, &self.tracked_sources, next, budget, |partition, log, corrupt_ref| {
                 let Some((mut first, last, _)) =
                     log.next_range_in(corrupt_ref.segment, corrupt_ref.first, Index(u64::MAX))
                 else {
@@ -271,16 +279,16 @@ impl SegmentRewrite {
             let reason =
                 "its record is corrupt, or the file is missing or belongs to another data directory".into();
             let error = ReadError::Corrupt {
-                file: core.path_of(base),
+                file: shared.path_of(base),
                 offset: 0,
                 partition,
                 index: first,
                 through: last,
                 reason,
             };
-            core.events.push(WalEvent::Corrupt { partition, first, last, generation, error });
-            core.files.record_corruption(base, Health::Corrupt);
-            core.files.update_stats(base, |stats| stats.health = Health::AwaitsRepair);
+            shared.events.push(WalEvent::Corrupt { partition, first, last, generation, error });
+            shared.files.record_corruption(base, Health::Corrupt);
+            shared.files.update_stats(base, |stats| stats.health = Health::AwaitsRepair);
             self.lost_entries += last.0 + 1 - first.0;
         }
         resume_at
@@ -289,15 +297,18 @@ impl SegmentRewrite {
 
 /// Switches the index to one copied run, or unpins an output file that has no runs left. Returns `false` if no file
 /// remains.
-fn switch_next(core: &mut WalCore, files: &mut Vec<SortedSegment>, next_checkpoint: Lsn) -> bool {
+fn switch_next(shared: &mut SharedState, files: &mut Vec<SortedSegment>, next_checkpoint: Lsn) -> bool {
     let Some(SortedSegment { base, runs, .. }) = files.last_mut() else { return false };
     let Some((partition, run)) = runs.pop() else {
-        core.files.release(*base);
+        shared.files.release(*base);
         files.pop();
         return true;
     };
-    if core.partitions.get_mut(partition).is_some_and(|log| log.switch_to_copy(&run, *base, &mut core.files))
-        && let Some(source) = core.files.get_mut(run.source)
+    if shared
+        .partitions
+        .get_mut(partition)
+        .is_some_and(|log| log.switch_to_copy(&run, *base, &mut shared.files))
+        && let Some(source) = shared.files.get_mut(run.source)
     {
         // Checkpoints that were started before this switch still point to the source.
         source.needed_until = source.needed_until.max(next_checkpoint);
@@ -308,13 +319,13 @@ fn switch_next(core: &mut WalCore, files: &mut Vec<SortedSegment>, next_checkpoi
 /// Calls `visit` for the refs into `sources` of the partitions from `next` on, as far as the budget allows, except for
 /// partitions that are left in place. Returns the partition to resume at.
 fn visit_refs(
-    core: &WalCore,
+    shared: &SharedState,
     sources: &BTreeMap<Lsn, Option<PartitionId>>,
     next: PartitionId,
     budget: &mut usize,
     mut visit: impl FnMut(PartitionId, &PartitionLog, &SegmentRef),
 ) -> Option<PartitionId> {
-    for (id, log) in core.partitions.iter_from(next) {
+    for (id, log) in shared.partitions.iter_from(next) {
         if *budget == 0 {
             return Some(id);
         }

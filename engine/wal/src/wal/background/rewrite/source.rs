@@ -15,7 +15,7 @@ use crate::scan::segment_scan::SegmentScan;
 use crate::segment::name;
 use crate::segment::owner::Owner;
 use crate::wal::read::job::IO_RETRIES_MAX;
-use crate::wal::wal_core::WalCore;
+use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use tidelog_types::limits::{PAGE_BYTES, RECORD_ALIGN};
@@ -97,16 +97,16 @@ impl SpanLoader {
     /// Passes the live spans of the next summary chunk to `on_span`.
     pub(super) fn step(
         &mut self,
-        core: &WalCore,
+        shared: &SharedState,
         budget: &mut usize,
         on_span: &mut dyn FnMut(LiveSpan),
     ) -> Need {
         let Source { base, skipped_partition } = self.source;
-        let Some(file) = core.files.get(base).filter(|file| file.stats.live_bytes > 0) else {
+        let Some(file) = shared.files.get(base).filter(|file| file.stats.live_bytes > 0) else {
             return Need::Nothing;
         };
         let mut emit_live = |partition: PartitionId, span: LookupSpan| {
-            let Some(log) = core.partitions.get(partition).filter(|_| skipped_partition != Some(partition))
+            let Some(log) = shared.partitions.get(partition).filter(|_| skipped_partition != Some(partition))
             else {
                 return;
             };
@@ -145,7 +145,7 @@ impl SpanLoader {
                     return Need::Step;
                 }
                 let chunk_bytes = bytes.get((chunk.lsn.0 - from.0) as usize..).unwrap_or_default(); // within a read
-                chunk.verify(chunk_bytes, core.options.incarnation, base)
+                chunk.verify(chunk_bytes, shared.options.incarnation, base)
             }
             (Some(chunk), None) => {
                 let ends = chunks.iter().skip(self.next_chunk).map(|next| next.end());
@@ -163,7 +163,8 @@ impl SpanLoader {
                 self.next_chunk += 1;
             }
             None => {
-                (self.scan, self.loaded) = (Some(Box::new(SegmentScan::new(&core.options, base, file))), None)
+                (self.scan, self.loaded) =
+                    (Some(Box::new(SegmentScan::new(&shared.options, base, file))), None)
             }
         }
         Need::Step

@@ -1,4 +1,4 @@
-//! `ClientCore` is the client without a thread: a state machine that routes, sends and retries requests. The crate's
+//! `Dispatcher` is the client without a thread: a state machine that routes, sends and retries requests. The crate's
 //! documentation lists its guarantees.
 //!
 //! A request waits in its *route* (the queue for one destination, such as a partition's leader) until the client has an
@@ -205,7 +205,7 @@ impl PendingRequest {
             && now.since(self.sent_at).min(self.deadline.since(now)) >= wait_min
     }
 
-    /// Returns the session of an idempotent append, as a key of `ClientCore::sessions`, and its sequence number.
+    /// Returns the session of an idempotent append, as a key of `Dispatcher::sessions`, and its sequence number.
     fn session(&self) -> Option<((PartitionId, SessionId), Sequence)> {
         match &self.request {
             Request::Write(Write::Append { partition, session: Some(session_ref), .. }) => {
@@ -235,11 +235,11 @@ pub struct FinishedRequest {
 /// One request, from its submission to its result:
 /// ```no_run
 /// use tidelog_client::ClientOptions;
-/// use tidelog_client::wire::{ClientCore, ClientRequest};
+/// use tidelog_client::wire::{Dispatcher, ClientRequest};
 /// use tidelog_io::{BackEnd, Io, IoOptions, IoClass, Wait, open_back_end};
 /// use tidelog_types::PartitionId;
 /// let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small())?;
-/// let mut client = ClientCore::new(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]));
+/// let mut client = Dispatcher::new(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]));
 /// let request = ClientRequest::append(PartitionId(0), "hello");
 /// client.submit(io.as_mut(), request, 1).expect("a new client has room");
 /// let (mut completions, mut results) = (Vec::new(), Vec::new());
@@ -256,7 +256,7 @@ pub struct FinishedRequest {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
-pub struct ClientCore {
+pub struct Dispatcher {
     options: ClientOptions,
     seeds: seeds::SeedCheck,
     /// The tag (a 32-bit digest of the cluster ID) of the first cluster that the client reached. Nodes of other
@@ -323,11 +323,11 @@ pub struct ClientCore {
     suspicion_check_at: Option<Monotonic>,
 }
 
-impl ClientCore {
+impl Dispatcher {
     /// Creates a client without connections. It connects on the first request.
-    pub fn new(options: ClientOptions) -> ClientCore {
+    pub fn new(options: ClientOptions) -> Dispatcher {
         let mut address_table = Addresses::default();
-        ClientCore {
+        Dispatcher {
             seeds: seeds::SeedCheck::default(),
             cluster_tag: None,
             cluster_name: String::new(),
@@ -396,12 +396,12 @@ impl ClientCore {
         self.cluster_tag
     }
 
-    /// Restricts this `ClientCore` to the cluster that another thread of the same client has connected to.
+    /// Restricts this `Dispatcher` to the cluster that another thread of the same client has connected to.
     pub(crate) fn pin_cluster(&mut self, cluster: u32) {
         self.cluster_tag.get_or_insert(cluster);
     }
 
-    /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once. `ClientCore` does not coalesce
+    /// Accepts a request. [`Self::drain`] returns its result under `tag`, exactly once. `Dispatcher` does not coalesce
     /// requests, so append many small records as one [`Batch`](crate::Batch).
     ///
     /// # Errors

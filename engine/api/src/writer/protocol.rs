@@ -1,4 +1,4 @@
-//! [`WriterCore`]: the protocol logic of a writer, without I/O or threads.
+//! [`WriterProtocol`]: the protocol logic of a writer, without I/O or threads.
 //!
 //! A *send* is one batch of records from the application. Sends wait in the backlog, where several may be *packed* into
 //! one log entry. Entries carry consecutive sequence numbers of one *session* (like Kafka's idempotent producer), and a
@@ -49,7 +49,7 @@ const RESULT_BYTES_IN_FLIGHT: usize = 128 << 10;
 /// The protocol state of a writer. The caller sends each request that `next_request` returns, and passes exactly one
 /// response for it to `on_response`.
 #[derive(Debug)]
-pub(super) struct WriterCore {
+pub(super) struct WriterProtocol {
     partition: PartitionId,
     options: WriterOptions,
     /// Identifies the request that opens the session, so that a retry of that request finds the same session.
@@ -188,7 +188,7 @@ impl InFlightEntry {
     }
 }
 
-impl WriterCore {
+impl WriterProtocol {
     /// Creates a writer. `session_key` must be random, because the partition recognises retries of the request that
     /// opens the session, or acquires the writer, by it. The first request is due immediately.
     pub(super) fn new(
@@ -196,8 +196,8 @@ impl WriterCore {
         session_key: SessionKey,
         options: WriterOptions,
         now: Monotonic,
-    ) -> WriterCore {
-        WriterCore {
+    ) -> WriterProtocol {
+        WriterProtocol {
             partition,
             options,
             session_key,

@@ -9,7 +9,7 @@
 //! A node's *hello* is its first frame on a connection. A *route* holds the known leader and the
 //! waiting requests of one destination.
 
-use super::{ClientCore, PendingRequest, RequestLocation};
+use super::{Dispatcher, PendingRequest, RequestLocation};
 use crate::connection::ConnectionState;
 use crate::route::AddressId;
 use crate::route::RouteKey;
@@ -28,7 +28,7 @@ const SILENCE_MIN: Duration = Duration::from_millis(50);
 /// The maximum number of slow connections that a request remembers. Responses from further connections are ignored.
 const EARLIER_CONNECTIONS_MAX: usize = 8;
 
-impl ClientCore {
+impl Dispatcher {
     pub(super) fn is_suspected(&self, address: AddressId) -> bool {
         self.address_states.get(&address).is_some_and(|state| state.is_suspected)
     }

@@ -5,14 +5,14 @@
 //! The client notifies the node of each long poll that it cancels. The node then responds immediately, which frees the
 //! request's slot.
 
-use super::{ClientCore, RequestLocation};
+use super::{Dispatcher, RequestLocation};
 use crate::Error;
 use std::collections::BTreeSet;
 
 /// The maximum number of cancellations in one send.
 pub(super) const CANCELS_PER_SEND_MAX: usize = 1024;
 
-impl ClientCore {
+impl Dispatcher {
     pub(crate) fn has_long_polls(&self) -> bool {
         self.long_polls > 0
     }

@@ -4,7 +4,7 @@
 //! reports its ID, its cluster and the addresses of the other nodes. A *seed* is an address that the client was
 //! configured with. A node is *suspected* when it has been silent for too long, and requests then try other nodes.
 
-use super::{CONNECTION_CHECK_INTERVAL, ClientCore, DEADLINE_SCAN_INTERVAL};
+use super::{CONNECTION_CHECK_INTERVAL, DEADLINE_SCAN_INTERVAL, Dispatcher};
 use crate::connect_error::{ConnectStatus, ConnectionFailure};
 use crate::connection::ConnectionState;
 use crate::route::{AddressId, RouteKey};
@@ -23,7 +23,7 @@ use tidelog_types::{Monotonic, NodeId};
 /// The minimum and maximum size of a receive buffer, in bytes.
 const RECV_BUFFER_BOUNDS: (usize, usize) = (PAGE_BYTES, 256 << 10);
 
-impl ClientCore {
+impl Dispatcher {
     /// Handles a completion of class `Net` from the client's I/O backend.
     pub fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         let Some((op, key)) = parse_io_tag(completion.tag) else { return };

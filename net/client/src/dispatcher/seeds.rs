@@ -6,7 +6,7 @@
 //! ambiguous, so the client permanently rejects every request. Otherwise it stays with the first cluster, and ignores
 //! nodes of other clusters that it reaches later.
 
-use super::ClientCore;
+use super::Dispatcher;
 use crate::Error;
 use crate::connection::ConnectionState;
 use crate::route::AddressId;
@@ -72,7 +72,7 @@ impl SeedCheck {
     }
 }
 
-impl ClientCore {
+impl Dispatcher {
     /// Advances the seed comparison.
     pub(super) fn compare_seeds(&mut self, io: &mut dyn Io) {
         let until = match &self.seeds {

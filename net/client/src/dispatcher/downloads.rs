@@ -9,14 +9,14 @@
 //! reads.
 
 use super::coalescing::WireRequestId;
-use super::{CONNECTION_CHECK_INTERVAL, ClientCore, RequestLocation};
+use super::{CONNECTION_CHECK_INTERVAL, Dispatcher, RequestLocation};
 use crate::connection::Download;
 use tidelog_connection::SlabKey;
 use tidelog_protocol::frame::FrameKind;
 use tidelog_protocol::{Read, Request};
 use tidelog_types::Monotonic;
 
-impl ClientCore {
+impl Dispatcher {
     /// Notes the progress of a response with records, after a receive that has left it incomplete.
     pub(super) fn record_download(&mut self, connection: SlabKey) {
         if let Some(connection) = self.connections.get_mut(connection)

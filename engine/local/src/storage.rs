@@ -1,6 +1,6 @@
-//! The core of a local log: the WAL, and the steps of a *tick* (one event-loop iteration) before and after its I/O.
+//! The storage of a local log: the WAL, and the steps of a *tick* (one event-loop iteration) before and after its I/O.
 //!
-//! The core takes writes and reads from the *frontend*, the state that it shares with the callers. The `Committer`
+//! The storage takes writes and reads from the *frontend*, the state that it shares with the callers. The `Committer`
 //! appends each write to the WAL as *chunks* (the records that hold its entries) and a *commit* (the record that makes
 //! it take effect). It later *releases* obsolete chunks, so that the WAL can reclaim their space.
 //!
@@ -26,7 +26,7 @@ const DELAYED_BYTES_MAX: usize = 128 << 10;
 /// delay the next write.
 const RELEASE_DELAY: Duration = Duration::from_millis(100);
 
-pub(crate) struct LogCore {
+pub(crate) struct LogStorage {
     pub(crate) wal: Wal,
     pub(crate) outbox: Outbox,
     /// The latest time at which the log's thread will tick again.
@@ -49,9 +49,9 @@ pub(crate) struct LogCore {
     work: DriverWork,
 }
 
-impl LogCore {
-    pub(crate) fn new(wal: Wal, committer: Committer, io: &dyn Io, space: SpaceMonitor) -> LogCore {
-        LogCore {
+impl LogStorage {
+    pub(crate) fn new(wal: Wal, committer: Committer, io: &dyn Io, space: SpaceMonitor) -> LogStorage {
+        LogStorage {
             outbox: Outbox::new(io, wal.active_file()),
             wal,
             thread_wakes_at: io.clock().now,
@@ -98,7 +98,7 @@ impl LogCore {
     /// Appends the pending writes to the WAL, and submits its batch if none is in flight. Returns how long the tick may
     /// then wait.
     pub(crate) fn write(&mut self, wait_max: Duration) -> Wait {
-        let LogCore { wal, outbox, committer, .. } = self;
+        let LogStorage { wal, outbox, committer, .. } = self;
         // `is_wal_busy` means that the WAL has rejected a record for now, typically because its growing batch is full.
         // Waiting for more writers would then be pointless.
         let (now, may_submit) = (outbox.clock().now, wal.stats().in_flight == 0);

@@ -7,7 +7,7 @@
 
 use super::coalescing::WireRequestId;
 use super::routing::may_exist;
-use super::{ClientCore, RequestLocation};
+use super::{Dispatcher, RequestLocation};
 use crate::Error;
 use crate::connect_error::{ConnectStatus, ConnectionFailure};
 use crate::connection::ConnectionState;
@@ -27,7 +27,7 @@ const REDIRECTS_MAX: u32 = 3;
 /// that it is not the leader. The wait is repeated as long as the node is not suspected.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
 
-impl ClientCore {
+impl Dispatcher {
     /// Removes a request, and delivers `result` to its caller unless it is one of the client's internal requests.
     pub(super) fn finish(&mut self, key: SlabKey, result: Result<Reply, Error>) {
         let Some(pending) = self.requests.remove(key) else { return };

@@ -1,9 +1,9 @@
-//! The core of a shard's WAL: the state that all its components share.
+//! The state that all components of a shard's WAL share.
 //!
-//! The core holds the growing batch (the next batch to be written), the segment table, the index, and the LSN up to
-//! which everything is durable. It places records in batches, rolls to the next segment, and finishes batches. Reads,
-//! checkpoints, summaries, segment rewrites and scrubbing keep their own state and are passed the core, which does not
-//! depend on them.
+//! The shared state holds the growing batch (the next batch to be written), the segment table, the index, and the LSN
+//! up to which everything is durable. It places records in batches, rolls to the next segment, and finishes batches.
+//! Reads, checkpoints, summaries, segment rewrites and scrubbing keep their own state and are passed the shared state,
+//! which does not depend on them.
 //!
 //! A *prepared* segment is preallocated but not yet in use: either the next segment or a *spare*. Disk space is *tight*
 //! when a full set of prepared segments would no longer fit. A record's [`RecordClass`] decides whether it may use the
@@ -41,7 +41,7 @@ use tidelog_types::{
 
 /// The state that all parts of the running WAL share.
 #[derive(Debug)]
-pub(crate) struct WalCore {
+pub(crate) struct SharedState {
     pub(super) options: Options,
     /// The WAL epoch, which increases each time the WAL is opened.
     pub(super) epoch: u64,
@@ -112,8 +112,8 @@ impl BatchArbiter {
     }
 }
 
-impl WalCore {
-    /// Creates the core of a WAL that writes from the start of the segment `active`.
+impl SharedState {
+    /// Creates the shared state of a WAL that writes from the start of the segment `active`.
     pub(super) fn new(
         options: Options,
         epoch: u64,
@@ -122,9 +122,9 @@ impl WalCore {
         allocator: SegmentAllocator,
         pointer: BatchPointer,
         clock: Clock,
-    ) -> WalCore {
+    ) -> SharedState {
         let first_segment = active.clone();
-        let mut core = WalCore {
+        let mut shared = SharedState {
             options,
             epoch,
             clock,
@@ -154,8 +154,8 @@ impl WalCore {
             stats: Stats::default(),
             slow: SlowBatches::default(),
         };
-        core.activate(first_segment);
-        core
+        shared.activate(first_segment);
+        shared
     }
 
     /// See [`crate::Wal::readable`].

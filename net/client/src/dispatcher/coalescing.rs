@@ -4,7 +4,7 @@
 //! response splits its append off into a separate request. The remainder is never sent again, because the node has
 //! received it and the appends are not idempotent.
 
-use super::{ClientCore, FinishedRequest, PendingRequest, RequestLocation};
+use super::{Dispatcher, FinishedRequest, PendingRequest, RequestLocation};
 use crate::Error;
 use bytes::Bytes;
 use tidelog_connection::SlabKey;
@@ -82,7 +82,7 @@ impl FinishedRequest {
     }
 }
 
-impl ClientCore {
+impl Dispatcher {
     /// The most appends that a coalesced request should have. It is 1 until a node has reported its limits.
     pub fn coalesced_appends_max(&self) -> usize {
         self.coalesced_appends_max

@@ -8,7 +8,7 @@
 //! A client that is never redirected also refreshes its routes periodically, because all nodes that it knows may be
 //! replaced over time.
 
-use super::{ClientCore, RequestLocation};
+use super::{Dispatcher, RequestLocation};
 use crate::route::AddressId;
 use crate::route::{AddressState, RouteKey};
 use core::time::Duration;
@@ -54,7 +54,7 @@ pub struct RoutingStats {
     pub redirects: u64,
 }
 
-impl ClientCore {
+impl Dispatcher {
     /// Returns the routing statistics so far.
     pub fn routing(&self) -> RoutingStats {
         let (map_version, _) = self.map_version;
@@ -202,7 +202,7 @@ mod tests {
         for (pause, routes_max) in
             [(UNUSED_ROUTE_TTL, 2 * ROUTES_MIN), (Duration::ZERO, 2 * PARTITIONS_MAX as usize)]
         {
-            let mut client = ClientCore::new(ClientOptions::at(vec![address.clone()]));
+            let mut client = Dispatcher::new(ClientOptions::at(vec![address.clone()]));
             client.bootstrap_partitions = NonZeroU64::new(1);
             let (sender, mut now) = (client.addresses[0], Monotonic(0));
             for update in 0..150 {

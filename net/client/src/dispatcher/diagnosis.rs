@@ -2,7 +2,7 @@
 //! are built from the last response or failure of each address.
 
 use super::suspicion::HELLO_TIMEOUT_MAX;
-use super::{ClientCore, PendingRequest, RequestLocation};
+use super::{Dispatcher, PendingRequest, RequestLocation};
 use crate::connect_error::{ConnectAttempt, ConnectError, ConnectStatus, group_by_reason};
 use crate::connection::ConnectionState;
 use crate::route::{AddressId, AddressState, RouteKey};
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use tidelog_io::Io;
 use tidelog_types::{Monotonic, NodeId};
 
-impl ClientCore {
+impl Dispatcher {
     /// Returns the name of the cluster if the client is connected to a node. Otherwise it starts to connect to every
     /// known address whose backoff has ended.
     ///
