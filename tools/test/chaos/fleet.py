@@ -14,7 +14,7 @@ from rig import EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH, run_checked, require, info, unt
 
 PAGE = Path(__file__).resolve().parents[3] / 'docs/operations/nvme.md'
 HOSTS = 'db1', 'db2', 'db3'
-HEAL_AFTER = 15
+REREPLICATE_AFTER = 15
 # The seconds until a node counts as offline, plus a margin.
 DETECTION_SECONDS = 15
 
@@ -95,7 +95,7 @@ async def hosts(rig, literally=False):
         require(min(latencies) <= total['latency_us'][figure] <= max(latencies), f'the merged {figure} is outside those of the generators')
 
     commands = tidelog.Commands(lambda: [f'{host}:{port}' for host in HOSTS for port in (7101, 7201)])
-    await run_checked(*commands.line('cluster', 'set', rereplicate_after=f'{HEAL_AFTER}s'))
+    await run_checked(*commands.line('cluster', 'set', rereplicate_after=f'{REREPLICATE_AFTER}s'))
     await run_checked(*commands.line('log', 'create', 'kept', partitions=12))
     writers = [await commands.spawn('append', 'kept', partition=number, session=f'w{number}', first_sequence=1, timeout='60s')
                for number in range(12)]
@@ -151,13 +151,13 @@ async def brakes(rig):
         return not await commands.placements(moving=True) and await voters()
 
     async def expect_hold(reason):
-        await asyncio.sleep(HEAL_AFTER + DETECTION_SECONDS)
+        await asyncio.sleep(REREPLICATE_AFTER + DETECTION_SECONDS)
         findings = [it['text'] for it in (await commands.health())['findings'] if it['kind'] == 'rereplication_on_hold']
-        require(any(reason in text for text in findings), 'health does not say why healing waits', findings)
+        require(any(reason in text for text in findings), 'health does not say why re-replication waits', findings)
         require(await stable_voters() == before, 'data has moved', reason)
 
     before = await until('the partitions to rest', stable_voters)
-    await run_checked(*commands.line('cluster', 'set', rereplicate_after=f'{HEAL_AFTER}s'))
+    await run_checked(*commands.line('cluster', 'set', rereplicate_after=f'{REREPLICATE_AFTER}s'))
     with rig.network.cut([pair for one in (3, 6) for other in (0, 1, 2, 4, 5) for pair in ((one, other), (other, one))]):
         await expect_hold('too many nodes are offline')
     await run_checked(*commands.line('health', wait='1min'))

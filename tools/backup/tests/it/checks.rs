@@ -46,11 +46,11 @@ fn invalid_manifest_is_rejected_without_changes() {
         ("/logs/0/partitions", json!([])),
         (
             "/logs/0/partitions/0/bounds",
-            json!({"start": out_of_range, "end": out_of_range, "era": 0, "sealed": false}),
+            json!({"start": out_of_range, "end": out_of_range, "recovery_epoch": 0, "sealed": false}),
         ),
         ("/logs/0/partitions/0/bounds/start", json!(7)),
         ("/logs/0/partitions/0/bounds/end", json!(5)),
-        ("/logs/0/partitions/0/bounds/era", json!(40_000)),
+        ("/logs/0/partitions/0/bounds/recovery_epoch", json!(40_000)),
         ("/logs/0/partitions/0/last", json!(1)),
         ("/logs/0/partitions/0/state", json!({"end": 3, "chunks": [destination.file("records").0]})),
     ] {

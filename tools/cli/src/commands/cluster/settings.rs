@@ -1,6 +1,6 @@
 //! `tidelog cluster set`: shows or changes the cluster-wide settings, which the consistent core (the Raft group that
 //! holds the cluster's metadata) stores. They control when the replicas of an offline node are re-replicated to other
-//! nodes ("healing"), and the disk watermarks: the usage percentages that limit the placement of replicas.
+//! nodes, and the disk watermarks: the usage percentages that limit the placement of replicas.
 
 use crate::commands::ClusterArgs;
 use crate::commands::member::{MembersClient, forecast};
@@ -44,7 +44,7 @@ struct SettingsLine {
 pub(crate) struct Args {
     /// How long a node may be offline before its replicas are re-replicated to other nodes: 15s to 7d, or 0s for never
     #[arg(long = "rereplicate-after", value_name = "DURATION", value_parser = flag::duration, group = "placement")]
-    heal_after: Option<Duration>,
+    rereplicate_after: Option<Duration>,
     /// Disk usage above which replicas are moved off a disk: 30 to 100 percent. Re-replication fills a disk to 5
     /// percentage points below this value, and balancing to 15 points below
     #[arg(long, value_name = "PERCENT", group = "placement")]
@@ -66,7 +66,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     // A non-zero time becomes at least 1 ms, because 0 means "never".
     let to_millis =
         |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max((!time.is_zero()).into());
-    let rereplicate_after_ms = args.heal_after.map_or(defaults.rereplicate_after_ms, to_millis);
+    let rereplicate_after_ms = args.rereplicate_after.map_or(defaults.rereplicate_after_ms, to_millis);
     // Validate the flags before connecting. The defaults only stand in for flags that were not given.
     let requested = ClusterSettings {
         rereplicate_after_ms,
@@ -86,8 +86,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     if let Some(is_on) = should_balance {
         core.set_balancing(is_on).wait().map_err(Failure::failed)?;
     }
-    if args.heal_after.is_some() || args.disk_high.is_some() {
-        core.update_settings(args.heal_after, args.disk_high).wait().map_err(Failure::failed)?;
+    if args.rereplicate_after.is_some() || args.disk_high.is_some() {
+        core.update_settings(args.rereplicate_after, args.disk_high).wait().map_err(Failure::failed)?;
     }
     let settings = core.settings().wait().map_err(Failure::failed)?;
     let rereplication = match Duration::from_millis(settings.rereplicate_after_ms) {
