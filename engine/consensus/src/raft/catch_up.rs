@@ -224,8 +224,9 @@ impl<S: DerivedState> Raft<S> {
         effects: &mut Effects,
     ) {
         let status = self.status();
-        let is_busy =
-            self.is_leader() || self.excluded || status.low_water_pending || status.snapshot_mark_pending;
+        // A recovering replica is about to lead with the log that the operator chose, so that log must not change.
+        let is_leading = self.is_leader() || matches!(self.state, RoleState::Recovering(..));
+        let is_busy = is_leading || self.excluded || status.low_water_pending || status.snapshot_mark_pending;
         if is_busy || meta.position().index <= self.log.snapshot().index {
             return;
         }

@@ -713,6 +713,7 @@ transcripts! {
     quiesced_partition
     quiescence_ends
     read_index
+    recovering_replica_ignores_a_fetched_snapshot
     recovery_drops_an_undecidable_entry
     recovery_during_a_transfer
     recovery_is_abandoned
