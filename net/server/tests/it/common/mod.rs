@@ -469,7 +469,7 @@ impl Cluster {
         assert!(bare_client.submit(request, tag), "the client has room for the request");
         bare_client.flush();
         bare_client.take_results();
-        self.world.sleep_until(client, bare_client.core.deadline());
+        self.world.sleep_until(client, bare_client.dispatcher.deadline());
     }
 
     pub(crate) fn node(&mut self, id: u64) -> &mut Node {
