@@ -361,9 +361,10 @@ impl Dispatcher {
         let affected_requests: Vec<SlabKey> = self
             .requests
             .iter()
-            .filter(
-                |(_, pending)| matches!(pending.location, RequestLocation::Queued(at) | RequestLocation::Sent(at) if at == key),
-            )
+            .filter(|(_, pending)| {
+                matches!(pending.location, RequestLocation::Queued(connection) | RequestLocation::Sent(connection)
+                    if connection == key)
+            })
             .map(|(request, _)| request)
             .collect();
         let reason = format!("lost the connection to {} ({reason})", self.address_table[address]);
