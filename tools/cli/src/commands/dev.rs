@@ -65,6 +65,7 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let new_temp_dir =
         || std::env::temp_dir().join(format!("tidelog-dev-{:08x}", tidelog_io::random() as u32));
     let dir = std::path::absolute(args.dir.clone().unwrap_or_else(new_temp_dir)).map_err(Failure::usage)?;
+    crate::old_directory::reject(&dir.join("n1"))?;
     check_dir_reusable(&dir, args.nodes)?;
     // After a failure the directory is left in place, because the error message refers to a log file in it.
     serve(args, &dir)?;

@@ -15,6 +15,7 @@ mod docs;
 mod logs;
 mod monitoring;
 mod old_backup;
+mod old_version;
 mod replacement;
 mod replication;
 mod security;
