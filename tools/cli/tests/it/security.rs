@@ -133,6 +133,10 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     assert_output(&run_as("admin", "acl revoke admin"), 2, "cannot revoke itself");
     assert_output(&run_as("admin", "acl revoke shop --wait 60s"), 0, "is revoked");
     assert_output(&run_as("shop", "read"), 1, "client shop is revoked");
+    let grant = "acl grant shop read --log default --wait 60s";
+    assert_output(&run_as("admin", grant), 1, "--reinstate");
+    assert_output(&run_as("admin", &format!("{grant} --reinstate")), 0, "has read");
+    assert_output(&run_as("shop", "read"), 0, "record");
     node.signal(nix::sys::signal::SIGTERM);
     node.wait_exit();
     assert_private(&dir.path().join("data"));

@@ -226,7 +226,7 @@ fn intact_wal_dumps_and_verifies() {
     let (code, text, _) = tidelog(&["wal", "dump", path_str(dir.path())]);
     assert_eq!(code, 0);
     for part in [
-        "promise at ",
+        "hard_state at ",
         "generation 1, vote for node 1",
         "3 bytes \"one\"",
         "\\xff",
@@ -428,8 +428,9 @@ fn verify_only_notes_corrupt_header_copy_and_footer() {
 }
 
 fn diff(a_dir: &Path, b_dir: &Path) -> (i32, Value) {
+    let [a_dir, b_dir] = [a_dir, b_dir].map(|dir| dir.join("shard-0000"));
     let (code, stdout, stderr) =
-        tidelog(&["wal", "verify", "--compare", path_str(a_dir), path_str(b_dir), "--output", "json"]);
+        tidelog(&["wal", "verify", "--compare", path_str(&a_dir), path_str(&b_dir), "--output", "json"]);
     // The comparison follows the results of the two directories.
     (
         code,
@@ -470,8 +471,8 @@ fn diff_treats_prefix_as_same_log() {
         (&3.into(), &3.into(), &2.into())
     );
     assert_eq!(report["partitions"][1]["outcome"], "one_sided");
-    let (code, text, _) =
-        tidelog(&["wal", "verify", "--compare", path_str(a_dir.path()), path_str(b_dir.path())]);
+    let [a_wal, b_wal] = [&a_dir, &b_dir].map(|dir| dir.path().join("shard-0000"));
+    let (code, text, _) = tidelog(&["wal", "verify", "--compare", path_str(&a_wal), path_str(&b_wal)]);
     assert_eq!(code, 0);
     assert!(text.contains("offsets 0..3") && text.contains("offsets 0..2"), "{text}");
     assert!(text.contains("1 past the end of the other log"), "{text}");

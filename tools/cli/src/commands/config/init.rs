@@ -41,7 +41,7 @@ join the cluster afterwards.";
 /// The comment at the top of the generated file.
 const FILE_HEADER: &str = "\
 # The configuration of a Tidelog node. `tidelog config check FILE` checks this file,
-# `tidelog config reference` describes all settings, and `tidelog doctor` recommends a profile.
+# `tidelog config show FILE` lists all settings, and `tidelog doctor` recommends a profile.
 ";
 /// The port of a host's first node.
 pub(crate) const FIRST_PORT: u16 = 7101;
