@@ -62,7 +62,7 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     assert_eq!(core(&cluster, &["list"]).json().len(), 2);
 
     let mut watch = BackgroundCommand::start(&[
-        "core",
+        "kv",
         "watch",
         "other",
         "--from",
