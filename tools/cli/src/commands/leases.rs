@@ -37,11 +37,15 @@ const GRANT_EXAMPLES: &str = "Examples:
   tidelog lease grant scanner --ttl 30s --holder desk-7 --wait --cluster 127.0.0.1:7101 --output json
 
 The command prints the lease's id, which is also its fencing token, and exits. The lease is not renewed \
-automatically: repeat the command with the same --holder before the TTL ends, or use `tidelog lease run` instead. If the \
-lease has ended in the meantime, the repeated command acquires a new lease with a new id.
+automatically: run `tidelog lease renew` before the TTL ends, or use `tidelog lease run` instead.
 
 Exits with 1 if another client holds the resource. With --output json, `outcome` is \"granted\", \"held\" (by \
 another client), \"rejected\" (the request failed) or \"unknown\" (the lease may or may not have been granted).";
+const RENEW_EXAMPLES: &str = "Examples:
+  LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
+  tidelog lease renew $LEASE --cluster 127.0.0.1:7101
+
+Exits with 1 if the lease has ended. Another client may have held the resource since then, so stop using it.";
 const REVOKE_EXAMPLES: &str = "Examples:
   LEASE=$(tidelog lease grant copier --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
   tidelog lease revoke $LEASE --cluster 127.0.0.1:7101
@@ -70,15 +74,18 @@ const TASKS_EXAMPLES: &str = "Examples:
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum LeaseCommand {
-    /// Acquire or renew a lease on a resource
+    /// Acquire a lease on a resource
     #[command(after_help = GRANT_EXAMPLES)]
     Grant(GrantArgs),
     /// Run a command while holding a lease, and stop it before the lease can expire
     #[command(after_help = run::EXAMPLES)]
     Run(run::Args),
+    /// Renew a lease for its full TTL
+    #[command(after_help = RENEW_EXAMPLES)]
+    Renew(LeaseArgs),
     /// End a lease now, and free its resource
     #[command(after_help = REVOKE_EXAMPLES)]
-    Revoke(RevokeArgs),
+    Revoke(LeaseArgs),
     /// List all leases
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
@@ -116,7 +123,7 @@ pub(crate) struct GrantArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub(crate) struct RevokeArgs {
+pub(crate) struct LeaseArgs {
     /// The id of the lease, as shown by `tidelog lease list`
     #[arg(value_name = "LEASE")]
     lease: u64,
@@ -187,6 +194,12 @@ struct NotGrantedLine {
 }
 
 #[derive(Serialize)]
+struct RenewalLine {
+    lease: u64,
+    renewed: bool,
+}
+
+#[derive(Serialize)]
 struct RevocationLine {
     lease: u64,
 }
@@ -226,6 +239,7 @@ pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
     match command {
         LeaseCommand::Grant(args) => grant(&args),
         LeaseCommand::Run(args) => run::run(&args),
+        LeaseCommand::Renew(args) => renew(&args),
         LeaseCommand::Revoke(args) => {
             consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(to_failure)?;
             args.output
@@ -349,6 +363,15 @@ fn print_grant(
     let expires_in_ms = u64::try_from(remaining_ttl.as_millis()).unwrap_or(u64::MAX);
     let (lease, resource) = (token, resource.to_string());
     args.output.print(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms }, text)
+}
+
+fn renew(args: &LeaseArgs) -> Result<Exit, Failure> {
+    let lease = args.lease;
+    let ended_leases = consistent_core(&args.cluster)?.renew(vec![lease]).wait().map_err(to_failure)?;
+    let renewed = ended_leases.is_empty();
+    let text = format!("lease {lease} {}", if renewed { "was renewed" } else { "has ended" });
+    args.output.print(&RenewalLine { lease, renewed }, text)?;
+    Ok(if renewed { Exit::Success } else { Exit::Failed })
 }
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {

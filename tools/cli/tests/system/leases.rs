@@ -53,8 +53,10 @@ fn leases_are_granted_renewed_listed_and_revoked() {
     let lease_id = first_lease["lease"].to_string();
     assert_eq!(append_with_fence(&cluster, &first_lease["fence"]).code, 0);
     cluster.run_ok(&["kv", "put", "printers/a", "ready", "--lease", &lease_id]);
-    let renewal = cluster.run_ok(&["lease", "grant", "printer", "--ttl", "1h", "--holder", "a"]);
-    assert_eq!(renewal[0]["lease"], first_lease["lease"]);
+    assert_eq!(
+        cluster.run_ok(&["lease", "renew", &lease_id]),
+        [json!({ "lease": first_lease["lease"], "renewed": true })]
+    );
     let expected_listing = json!({ "lease": first_lease["lease"], "resource": "printer", "holder": "a", "ttl_ms": 3_600_000, "keys": 1 });
     assert_eq!(cluster.run_ok(&["lease", "list"]), [expected_listing]);
 
@@ -63,9 +65,11 @@ fn leases_are_granted_renewed_listed_and_revoked() {
         client(&cluster).consistent_core().grant("printer", "a", Duration::from_secs(1)).wait();
     shorter_grant.expect("a response").expect("the current holder is granted the lease again");
     let second_lease = cluster.run_ok(&[&grant[..], &["--wait"]].concat()).remove(0);
-    cluster
-        .command(&["lease", "grant", "printer", "--ttl", "1h", "--holder", "a"])
-        .assert_failure(1, &["held by"]);
+    let renewal = cluster.command(&["lease", "renew", &lease_id]);
+    assert_eq!(
+        (renewal.code, renewal.json()),
+        (1, vec![json!({ "lease": first_lease["lease"], "renewed": false })])
+    );
     assert_eq!(append_with_fence(&cluster, &second_lease["fence"]).code, 0);
     let stale_append = append_with_fence(&cluster, &first_lease["fence"]);
     assert!(
