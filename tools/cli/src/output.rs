@@ -39,6 +39,19 @@ impl OutputArgs {
     }
 }
 
+/// A lease id, a fencing token or the version of a key in JSON, where it is a string of digits.
+///
+/// These numbers grow by 2^48 with each recovery epoch, and many JSON parsers keep only 53 bits of a number. A script
+/// would then pass back a rounded value, and could revoke another client's lease.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct JsonId(pub(crate) u64);
+
+impl Serialize for JsonId {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
 /// Buffered stdout. Call [`Printer::flush`] after any output that a reader may be waiting for.
 pub(crate) struct Printer {
     stdout: BufWriter<StdoutLock<'static>>,

@@ -131,7 +131,7 @@ def parse_line(line):
     """Parses a line of `read`, `tail` or `kv watch` into a Record or an event dict. For a key change, `generation` holds the key."""
     parsed = json.loads(line)
     if 'key' in parsed:
-        return Record(parsed['version'], parsed['key'].encode(), parsed['value'].encode())
+        return Record(int(parsed['version']), parsed['key'].encode(), parsed['value'].encode())
     return Record(parsed['offset'] + 1, parsed['generation'], base64.b64decode(parsed['payload'])) if 'payload' in parsed else parsed
 
 

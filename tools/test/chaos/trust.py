@@ -219,7 +219,7 @@ class Run:
             owner.close(), attacker.close()
         require(self.counts['redirect before a hop'], 'no request has hopped, so the run proves nothing')
         (lease,) = await self.run_json(f'lease grant {NAME} --holder honest --ttl 10min')
-        self.lease = lease['token']
+        self.lease = int(lease['token'])
         async with self.unchanged():
             await self.expect_failure(self.issue('write-resources'), f'lease revoke {self.lease}', 'belongs to another')
 

@@ -14,7 +14,7 @@ use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::framing::{Framing, InputError, RecordReader};
 use crate::logging;
-use crate::output::{FailureCollapser, Output, OutputArgs, Printer, count};
+use crate::output::{FailureCollapser, JsonId, Output, OutputArgs, Printer, count};
 use crate::signals;
 use base64::Engine as _;
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
@@ -141,7 +141,7 @@ struct AppendLine {
     end: Option<u64>,
     /// The highest fencing token in the log, if the record was rejected because of `--fence`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    newest_token: Option<u64>,
+    newest_token: Option<JsonId>,
 }
 
 impl AppendLine {
@@ -192,7 +192,7 @@ impl AppendLine {
                         line.end = Some(end.get())
                     }
                     Error::Rejected(RequestError::TokenTooOld { newest }) => {
-                        line.newest_token = Some(*newest);
+                        line.newest_token = Some(JsonId(*newest));
                     }
                     _ => {}
                 }

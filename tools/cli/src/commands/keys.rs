@@ -7,7 +7,7 @@
 use super::confirmation::DestructiveArgs;
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
-use crate::output::{Output, OutputArgs, Printer, count, escaped};
+use crate::output::{JsonId, Output, OutputArgs, Printer, count, escaped};
 use crate::{flag, logging, signals};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -159,7 +159,7 @@ struct KeyLine<'a> {
     key: JsonKey<'a>,
     #[serde(flatten)]
     value: JsonValue<'a>,
-    version: u64,
+    version: JsonId,
 }
 
 /// The JSON line for a key that was deleted.
@@ -168,7 +168,7 @@ struct DeletedKeyLine<'a> {
     #[serde(flatten)]
     key: JsonKey<'a>,
     deleted: bool,
-    version: u64,
+    version: JsonId,
 }
 
 #[derive(Serialize)]
@@ -195,7 +195,7 @@ impl<'a> KeyLine<'a> {
     fn new(key: &'a [u8], value: &'a [u8], version: u64) -> KeyLine<'a> {
         let text = std::str::from_utf8(value);
         let value = text.map_or_else(|_| JsonValue::ValueBase64(STANDARD.encode(value)), JsonValue::Value);
-        KeyLine { key: JsonKey::new(key), value, version }
+        KeyLine { key: JsonKey::new(key), value, version: JsonId(version) }
     }
 }
 
@@ -204,7 +204,7 @@ impl<'a> KeyLine<'a> {
 struct AbsentKeyLine<'a> {
     #[serde(flatten)]
     key: JsonKey<'a>,
-    version: u64,
+    version: JsonId,
 }
 
 /// The outcome of a change, as JSON.
@@ -213,7 +213,7 @@ struct ChangeLine {
     outcome: &'static str,
     /// The key's version, if it is known.
     #[serde(skip_serializing_if = "Option::is_none")]
-    version: Option<u64>,
+    version: Option<JsonId>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
@@ -316,7 +316,7 @@ fn get(args: &KeyArgs) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     let Some(entry) = entry else {
         if args.output.output == Output::Json {
-            out.object(&AbsentKeyLine { key: JsonKey::new(args.key.as_bytes()), version: 0 })?;
+            out.object(&AbsentKeyLine { key: JsonKey::new(args.key.as_bytes()), version: JsonId(0) })?;
             out.flush()?;
         }
         return Err(Failure::failed(format!("there is no key {:?}", args.key)));
@@ -365,9 +365,11 @@ fn watch(WatchArgs { of: args, from, timeout }: &WatchArgs) -> Result<Exit, Fail
         let Change { version, key, value } = next_change(|| watch.next().wait())?;
         match (args.output.output, &value) {
             (Output::Json, Some(value)) => out.object(&KeyLine::new(&key, value, version))?,
-            (Output::Json, None) => {
-                out.object(&DeletedKeyLine { key: JsonKey::new(&key), deleted: true, version })?
-            }
+            (Output::Json, None) => out.object(&DeletedKeyLine {
+                key: JsonKey::new(&key),
+                deleted: true,
+                version: JsonId(version),
+            })?,
             (Output::Text, Some(value)) => {
                 let (key, value) = (escaped(&key), escaped(value));
                 out.line(format!("{key} = {value}  (version {version})"))?;
@@ -420,7 +422,7 @@ fn report_change(
     let mut out = Printer::new();
     if output.output == Output::Json {
         let error = result.as_ref().err().map(ToString::to_string);
-        out.object(&ChangeLine { outcome, version, error })?;
+        out.object(&ChangeLine { outcome, version: version.map(JsonId), error })?;
         out.flush()?;
     }
     let result = result.map_err(|error| match error.outcome() {

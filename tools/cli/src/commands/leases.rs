@@ -12,7 +12,7 @@ mod run;
 use super::{ClusterArgs, consistent_core};
 use crate::clock;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
-use crate::output::{Output, OutputArgs, Printer, escaped};
+use crate::output::{JsonId, Output, OutputArgs, Printer, escaped};
 use crate::{flag, logging, signals};
 use serde::Serialize;
 use std::time::Duration;
@@ -42,12 +42,12 @@ automatically: run `tidelog lease renew` before the TTL ends, or use `tidelog le
 Exits with 1 if another client holds the resource. With --output json, `outcome` is \"granted\", \"held\" (by \
 another client), \"rejected\" (the request failed) or \"unknown\" (the lease may or may not have been granted).";
 const RENEW_EXAMPLES: &str = "Examples:
-  LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
+  LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq -r .lease)
   tidelog lease renew $LEASE --cluster 127.0.0.1:7101
 
 Exits with 1 if the lease has ended. Another client may have held the resource since then, so stop using it.";
 const REVOKE_EXAMPLES: &str = "Examples:
-  LEASE=$(tidelog lease grant copier --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
+  LEASE=$(tidelog lease grant copier --ttl 30s --cluster 127.0.0.1:7101 -o json | jq -r .lease)
   tidelog lease revoke $LEASE --cluster 127.0.0.1:7101
 
 The resource becomes free, and the keys that were attached to the lease with `tidelog kv put --lease` are deleted.";
@@ -173,8 +173,8 @@ pub(crate) struct TasksArgs {
 #[derive(Serialize)]
 struct GrantLine {
     outcome: &'static str,
-    lease: u64,
-    token: u64,
+    lease: JsonId,
+    token: JsonId,
     /// For `tidelog append --fence`.
     fence: String,
     /// The resource's numeric id in fences. It is a string, because many JSON parsers keep only 53 bits of a number.
@@ -195,18 +195,18 @@ struct NotGrantedLine {
 
 #[derive(Serialize)]
 struct RenewalLine {
-    lease: u64,
+    lease: JsonId,
     renewed: bool,
 }
 
 #[derive(Serialize)]
 struct RevocationLine {
-    lease: u64,
+    lease: JsonId,
 }
 
 #[derive(Serialize)]
 struct LeaseLine<'a> {
-    lease: u64,
+    lease: JsonId,
     #[serde(skip_serializing_if = "Option::is_none")]
     resource: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -230,7 +230,7 @@ struct TaskEventLine {
 struct TaskLine {
     task: u32,
     /// The lease that holds the task, or null if none does.
-    lease: Option<u64>,
+    lease: Option<JsonId>,
     fence: String,
     release_requested: bool,
 }
@@ -242,8 +242,10 @@ pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
         LeaseCommand::Renew(args) => renew(&args),
         LeaseCommand::Revoke(args) => {
             consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(to_failure)?;
-            args.output
-                .print(&RevocationLine { lease: args.lease }, format!("lease {} has ended", args.lease))?;
+            args.output.print(
+                &RevocationLine { lease: JsonId(args.lease) },
+                format!("lease {} has ended", args.lease),
+            )?;
             Ok(Exit::Success)
         }
         LeaseCommand::List(args) => allow_closed_stdout(list(&args)),
@@ -362,7 +364,17 @@ fn print_grant(
     let text = format!("lease {token}: append with --fence {fence}");
     let expires_in_ms = u64::try_from(remaining_ttl.as_millis()).unwrap_or(u64::MAX);
     let (lease, resource) = (token, resource.to_string());
-    args.output.print(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms }, text)
+    args.output.print(
+        &GrantLine {
+            outcome: "granted",
+            lease: JsonId(lease),
+            token: JsonId(token),
+            fence,
+            resource,
+            expires_in_ms,
+        },
+        text,
+    )
 }
 
 fn renew(args: &LeaseArgs) -> Result<Exit, Failure> {
@@ -370,7 +382,7 @@ fn renew(args: &LeaseArgs) -> Result<Exit, Failure> {
     let ended_leases = consistent_core(&args.cluster)?.renew(vec![lease]).wait().map_err(to_failure)?;
     let renewed = ended_leases.is_empty();
     let text = format!("lease {lease} {}", if renewed { "was renewed" } else { "has ended" });
-    args.output.print(&RenewalLine { lease, renewed }, text)?;
+    args.output.print(&RenewalLine { lease: JsonId(lease), renewed }, text)?;
     Ok(if renewed { Exit::Success } else { Exit::Failed })
 }
 
@@ -387,7 +399,7 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         let name = resource.or(group).unwrap_or_default();
         match args.output.output {
             Output::Json => {
-                out.object(&LeaseLine { lease: lease.lease, resource, group, holder, ttl_ms, keys })?
+                out.object(&LeaseLine { lease: JsonId(lease.lease), resource, group, holder, ttl_ms, keys })?
             }
             Output::Text => out.line(format!(
                 "{}: {kind} {}, held by {}, TTL {} s, {keys} keys",
@@ -413,7 +425,7 @@ fn list_tasks(args: &TasksArgs) -> Result<Exit, Failure> {
             (Output::Json, _) => {
                 out.object(&TaskLine {
                     task: number,
-                    lease,
+                    lease: lease.map(JsonId),
                     fence,
                     release_requested: task.release_requested,
                 })?;

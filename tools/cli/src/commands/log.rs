@@ -10,7 +10,7 @@ use super::fence::{AuthorityArgs, failure_with_hint, is_held_for_backup};
 use super::lookup::{CORE_TIMEOUT, NamedPartition, look_up_partition, open_log};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
-use crate::output::{count, human_size};
+use crate::output::{JsonId, count, human_size};
 use serde::Serialize;
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -353,7 +353,7 @@ struct PartitionState {
     bytes: u64,
     leader: u64,
     /// The fencing token of the partition's exclusive writer, if one has been acquired.
-    writer_token: Option<u64>,
+    writer_token: Option<JsonId>,
     cursors: Vec<CursorLine>,
 }
 
@@ -430,7 +430,7 @@ impl PartitionLine {
             human_size(state.bytes)
         );
         text.extend(state.sealed.then_some(", sealed"));
-        text.extend(state.writer_token.map(|token| format!(", writer's fencing token {token}")));
+        text.extend(state.writer_token.map(|JsonId(token)| format!(", writer's fencing token {token}")));
         text.extend(state.cursors.iter().map(|cursor| format!("\n  {}", cursor.describe())));
         text
     }
@@ -447,7 +447,7 @@ fn describe_partitions(log: &Log) -> Result<Vec<PartitionLine>, Error> {
             sealed: description.bounds.sealed,
             bytes: description.bytes,
             leader: description.leader.get(),
-            writer_token: description.writer_token,
+            writer_token: description.writer_token.map(JsonId),
             cursors: description.cursors.iter().map(CursorLine::of).collect(),
         });
         let error = result.err().map(|error| error.to_string());

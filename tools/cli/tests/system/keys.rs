@@ -23,15 +23,15 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     assert_eq!(
         first_line(&core(&cluster, &["put", "jobs/limit", "20"])),
-        json!({ "outcome": "done", "version": 1 })
+        json!({ "outcome": "done", "version": "1" })
     );
     assert_eq!(
         first_line(&core(&cluster, &["put", "jobs/owner", "worker 7", "--if-version", "0"]))["version"],
-        2
+        "2"
     );
     let conflict = core(&cluster, &["put", "jobs/owner", "worker 8", "--if-version", "0"]);
     conflict.assert_failure(1, &["has version 2", "nothing was changed", "--if-version"]);
-    assert_eq!(conflict.json(), [json!({ "outcome": "conflict", "version": 2 })]);
+    assert_eq!(conflict.json(), [json!({ "outcome": "conflict", "version": "2" })]);
     core(&cluster, &["delete", "jobs/none", "--if-version", "3"])
         .assert_failure(1, &["there is no key \"jobs/none\""]);
     let contact = cluster.cluster_addresses();
@@ -48,15 +48,15 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     missing_key.assert_failure(1, &["there is no key \"big\""]);
     assert_eq!(
         missing_key.json(),
-        [json!({ "key": "big", "version": 0 })],
+        [json!({ "key": "big", "version": "0" })],
         "scripts can distinguish a missing key from a failure"
     );
 
-    assert_eq!(first_line(&core(&cluster, &["delete", "other"]))["version"], 4);
+    assert_eq!(first_line(&core(&cluster, &["delete", "other"]))["version"], "4");
     let listed = core(&cluster, &["list", "jobs/"]).json();
     let expected = [
-        json!({ "key": "jobs/limit", "value": "20", "version": 1 }),
-        json!({ "key": "jobs/owner", "value": "worker 7", "version": 2 }),
+        json!({ "key": "jobs/limit", "value": "20", "version": "1" }),
+        json!({ "key": "jobs/owner", "value": "worker 7", "version": "2" }),
     ];
     assert_eq!(listed, expected);
     assert_eq!(core(&cluster, &["list"]).json().len(), 2);
@@ -72,15 +72,15 @@ fn keys_are_set_read_listed_deleted_and_watched() {
         "--output",
         "json",
     ]);
-    assert_eq!(watch.next_line(), json!({ "key": "other", "value": "a\nb\n", "version": 3 }));
-    assert_eq!(watch.next_line(), json!({ "key": "other", "deleted": true, "version": 4 }));
+    assert_eq!(watch.next_line(), json!({ "key": "other", "value": "a\nb\n", "version": "3" }));
+    assert_eq!(watch.next_line(), json!({ "key": "other", "deleted": true, "version": "4" }));
     first_line(&core(&cluster, &["put", "other", "c"]));
-    assert_eq!(watch.next_line(), json!({ "key": "other", "value": "c", "version": 5 }));
+    assert_eq!(watch.next_line(), json!({ "key": "other", "value": "c", "version": "5" }));
     assert_eq!(watch.stop_reading(), Some(0));
 
     core(&cluster, &["delete", "--prefix", ""]).assert_failure(2, &["would delete all keys"]);
     let deletion = core(&cluster, &["delete", "--prefix", "jobs/"]).assert_success();
     assert!(deletion.json()[0]["deleted"] == 2 && deletion.stderr.contains("delete 2 keys"), "{deletion:?}");
-    assert_eq!(core(&cluster, &["list"]).json(), [json!({ "key": "other", "value": "c", "version": 5 })]);
+    assert_eq!(core(&cluster, &["list"]).json(), [json!({ "key": "other", "value": "c", "version": "5" })]);
     cluster.stop();
 }

@@ -38,7 +38,7 @@ fn leases_are_granted_renewed_listed_and_revoked() {
     let grant = ["lease", "grant", "printer", "--ttl", "1h"];
     let first_lease = cluster.run_ok(&[&grant[..], &["--holder", "a"]].concat()).remove(0);
     assert_eq!(first_lease["lease"], first_lease["token"]);
-    assert_eq!(first_lease["fence"], format!("printer:{}", first_lease["token"]));
+    assert_eq!(first_lease["fence"], format!("printer:{}", first_lease["token"].as_str().unwrap()));
     assert!(
         first_lease["resource"].is_string(),
         "the resource id must be a string, because jq would round such a large number"
@@ -50,11 +50,11 @@ fn leases_are_granted_renewed_listed_and_revoked() {
     let conflict = cluster.command(&grant);
     conflict.assert_failure(1, &["held by \"a\"", "--wait"]);
     assert_eq!(conflict.json(), [json!({ "outcome": "held", "holder": "a" })]);
-    let lease_id = first_lease["lease"].to_string();
+    let lease_id = first_lease["lease"].as_str().unwrap();
     assert_eq!(append_with_fence(&cluster, &first_lease["fence"]).code, 0);
-    cluster.run_ok(&["kv", "put", "printers/a", "ready", "--lease", &lease_id]);
+    cluster.run_ok(&["kv", "put", "printers/a", "ready", "--lease", lease_id]);
     assert_eq!(
-        cluster.run_ok(&["lease", "renew", &lease_id]),
+        cluster.run_ok(&["lease", "renew", lease_id]),
         [json!({ "lease": first_lease["lease"], "renewed": true })]
     );
     let expected_listing = json!({ "lease": first_lease["lease"], "resource": "printer", "holder": "a", "ttl_ms": 3_600_000, "keys": 1 });
@@ -65,7 +65,7 @@ fn leases_are_granted_renewed_listed_and_revoked() {
         client(&cluster).consistent_core().grant("printer", "a", Duration::from_secs(1)).wait();
     shorter_grant.expect("a response").expect("the current holder is granted the lease again");
     let second_lease = cluster.run_ok(&[&grant[..], &["--wait"]].concat()).remove(0);
-    let renewal = cluster.command(&["lease", "renew", &lease_id]);
+    let renewal = cluster.command(&["lease", "renew", lease_id]);
     assert_eq!(
         (renewal.code, renewal.json()),
         (1, vec![json!({ "lease": first_lease["lease"], "renewed": false })])
@@ -77,8 +77,13 @@ fn leases_are_granted_renewed_listed_and_revoked() {
         "{stale_append:?}"
     );
 
-    let revoke =
-        ["lease", "revoke", &second_lease["lease"].to_string(), "--cluster", &cluster.cluster_addresses()];
+    let revoke = [
+        "lease",
+        "revoke",
+        second_lease["lease"].as_str().unwrap(),
+        "--cluster",
+        &cluster.cluster_addresses(),
+    ];
     assert_eq!(tidelog(&revoke).code, 0);
     assert!(cluster.run_ok(&["lease", "list"]).is_empty());
 
@@ -170,7 +175,7 @@ fn task_member_leaves_when_its_stdout_is_closed() {
     let assignment = second_member.next_line();
     assert_eq!(assignment["event"], "assigned");
     let tasks = cluster.run_ok(&["task", "list", "jobs"]);
-    assert!(tasks[0]["lease"].is_u64() && tasks[0]["fence"] == assignment["fence"], "{tasks:?}");
+    assert!(tasks[0]["lease"].is_string() && tasks[0]["fence"] == assignment["fence"], "{tasks:?}");
     cluster.stop();
 }
 

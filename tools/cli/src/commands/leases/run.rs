@@ -5,7 +5,7 @@ use super::{already_held, name, to_failure, ttl};
 use crate::commands::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure};
 use crate::logging;
-use crate::output::{Output, OutputArgs};
+use crate::output::{JsonId, Output, OutputArgs};
 use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -74,7 +74,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         "will expire after its TTL"
     };
     let Some(status) = result? else {
-        print_json(serde_json::json!({ "outcome": "lost", "lease": token }))?;
+        print_json(serde_json::json!({ "outcome": "lost", "lease": JsonId(token) }))?;
         let reason = format!(
             "lease {token} of {resource:?} was revoked or not renewed in time, so the command was stopped"
         );
@@ -85,7 +85,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     };
     // Like a shell, report death by a signal as 128 plus the signal number.
     let code = status.code().unwrap_or(128 + status.signal().unwrap_or(0)) as u8;
-    print_json(serde_json::json!({ "outcome": "ended", "lease": token, "exit_code": code }))?;
+    print_json(serde_json::json!({ "outcome": "ended", "lease": JsonId(token), "exit_code": code }))?;
     logging::eprint_line(&format!(
         "the command exited with code {code}, and lease {token} of {resource:?} {lease_state}"
     ));
