@@ -26,7 +26,7 @@ pub fn sweep(
 ) -> Result<Vec<Report>, BenchError> {
     if !(from >= 1.0 && from <= to && to <= RATE_MAX) {
         return Err(BenchError::Options(format!(
-            "--from must not exceed --to, and both must be between 1 and {RATE_MAX} records/s"
+            "the first rate must not exceed the last, and both must be between 1 and {RATE_MAX} records/s"
         )));
     }
     let knee_of = |reports: &[Report]| knee(&Vec::from_iter(reports));

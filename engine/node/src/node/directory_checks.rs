@@ -210,7 +210,7 @@ fn check_file_identity(
     if !options.reject_copied_dir {
         tracing::warn!(
             directory = %options.data_dir.path().display(),
-            "[node] place = \"unchecked\" is set: the node would not notice that its data directory was copied or restored"
+            "node.reject_copied_dir is false: the node would not notice that its data directory was copied or restored"
         );
         return Ok(());
     }

@@ -287,10 +287,10 @@ fn second_process_on_copied_directory_is_rejected() {
     let config_arg = config.to_str().expect("UTF-8").to_owned();
     tidelog(&["serve", "--config", &config_arg]).assert_failure(1, &["copied or restored"]);
     // With that check turned off, the node logs a warning, and every peer rejects it.
-    std::fs::write(&config, text.replace("[node]\n", "[node]\nplace = \"unchecked\"\n"))
+    std::fs::write(&config, text.replace("[node]\n", "[node]\nreject_copied_dir = false\n"))
         .expect("a configuration");
     let duplicate_process = node::serve(&config, &[]);
-    duplicate_process.wait_logged(&["place = \"unchecked\" is set", "would not notice"]);
+    duplicate_process.wait_logged(&["node.reject_copied_dir is false", "would not notice"]);
     duplicate_process
         .wait_not_ready_because(&["rolled back to an older state", "no longer votes or acknowledges"]);
     let last_index =
