@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidelog::config::KafkaListener;
 use tidelog::status::{Alarm, AlarmKind, NodeStatus, PartitionStatus, ReplicaRole};
 use tidelog_net::client::admin::{PartitionPlan, RecoveryOutlook};
+use tidelog_net::internal::wire::WireError;
 use tidelog_types::{LogName, NodeId, PartitionId, is_before_recovery};
 
 /// The maximum number of partitions that a finding lists by name.
@@ -728,7 +729,11 @@ impl<'a> ClusterView<'a> {
         let unreachable_ms =
             self.alarms().filter(|(_, alarm)| alarm.peer == Some(*node)).map(|(_, alarm)| alarm.for_ms).max();
         let mut finding = Finding::new(Severity::Error, kind, known_id, text, unreachable_ms.unwrap_or(0));
-        if error.is_some() && self.awaits_bootstrap() {
+        let old_node_reason = WireError::OldNode.to_string();
+        if error.as_ref().is_some_and(|error| error.contains(&old_node_reason)) {
+            finding.text += &format!(", because {old_node_reason}");
+            finding.advice = "All nodes must run the same version.".into();
+        } else if error.is_some() && self.awaits_bootstrap() {
             finding.advice = "Start the node.".into();
         } else if error.is_some() && self.is_connected_to_majority(*node) {
             finding.text += " from here, but most other nodes are connected to it";

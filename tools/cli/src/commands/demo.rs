@@ -128,6 +128,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let report_dir = args.report.clone().unwrap_or_else(|| temp_dir.join("report"));
     let mut profile_config = Config::single(&dir);
     let profiles = apply_profiles(&mut profile_config, &args.profile)?;
+    crate::old_directory::reject(&dir)?;
     if std::fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::usage(format!("{} is not empty", dir.display()))
             .advise("choose another --dir, or empty this one"));

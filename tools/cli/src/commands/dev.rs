@@ -90,6 +90,7 @@ fn check_dir_reusable(dir: &Path, nodes: u16) -> Result<(), Failure> {
     if !dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
         return Ok(());
     }
+    crate::old_directory::reject(dir)?;
     match first_node_config(dir).filter(|config| config.cluster.name == CLUSTER_NAME) {
         None => {
             Err(Failure::usage(format!("{} is not empty, and `tidelog dev` did not write it", dir.display()))

@@ -100,6 +100,8 @@ fn data_directory_of_version_0_3_is_rejected_unmodified() {
         "serve --config node.toml",
         "serve --dev --dir node",
         "init --config node.toml",
+        "dev --dir node",
+        "demo --dir node",
         "doctor --config node.toml",
         "doctor --dir node",
         "node adopt node",
@@ -153,6 +155,18 @@ fn node_that_connects_to_version_0_3_logs_the_way_across() {
     let dir = TempDir::new().unwrap();
     let (node, _) = start_node(&dir, start_old_node());
     node.wait_logged(&WAY_ACROSS);
+}
+
+/// An operator who attempts a rolling upgrade would otherwise be advised to start a node that is running.
+#[test]
+fn health_names_the_way_across_if_only_one_node_has_version_0_3() {
+    let dir = TempDir::new().unwrap();
+    let old_node = start_old_node();
+    let (_node, address) = start_node(&dir, old_node);
+    crate::clock::wait_for("the way across in the findings", || {
+        let findings = run_in(&dir, &format!("health --wait 0s --cluster {address},{old_node}")).stdout;
+        WAY_ACROSS.iter().all(|part| findings.contains(part)).then_some(())
+    });
 }
 
 #[test]
