@@ -18,6 +18,7 @@ use super::{
 use crate::failure::{Exit, Failure};
 use crate::output::{Output, Printer, count, human_size, ignore_broken_pipe};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog::internal::DataDir;
 use tidelog::internal::directory::DryRun;
@@ -26,7 +27,9 @@ use tidelog_types::ShardId;
 use tidelog_wal::{Classification, Finding, OpenError};
 
 pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
-    if args.compare && args.dirs.len() < 2 {
+    let distinct_dirs =
+        BTreeSet::from_iter(args.dirs.iter().map(|dir| dir.canonicalize().unwrap_or(dir.clone())));
+    if args.compare && distinct_dirs.len() < 2 {
         return Err(Failure::usage("--compare needs the data directories of at least two nodes"));
     }
     let mut io = open_io()?;
