@@ -10,16 +10,15 @@ use crate::rounds::OTHER_CORES_MAX;
 
 /// Notes that contain one of these phrases are omitted, because the caveats at the top of the page already cover them.
 const CAVEAT_PHRASES: [&str; 2] = ["not optimised", "measure again on a quiet"];
+/// The metrics that every table has, after those of its workload.
+const STANDARD_METRICS: [&str; 4] = ["records_per_s", "p50_us", "p99_us", "p999_us"];
 
 /// Writes a row for each run, and the notes below. All runs have the same workload.
 pub(super) fn write(html: &mut Html, workload: Workload, groups: &[PlotGroup<'_>]) {
     let runs = || groups.iter().flat_map(|(heading, runs)| runs.iter().map(move |run| (heading, run)));
     let workload_metrics =
         runs().flat_map(|(_, run)| &run.report.rounds).flat_map(|round| round.metrics.keys());
-    let standard_metrics = match workload {
-        _ => &["records_per_s", "p50_us", "p99_us", "p999_us"],
-    };
-    let names = distinct(workload_metrics.map(String::as_str).chain(standard_metrics.iter().copied()));
+    let names = distinct(workload_metrics.map(String::as_str).chain(STANDARD_METRICS));
     let metrics: Vec<Metric> = names.into_iter().map(Metric::named).collect();
 
     let is_read_workload = workload == Workload::Read;
@@ -36,11 +35,10 @@ pub(super) fn write(html: &mut Html, workload: Workload, groups: &[PlotGroup<'_>
         for PlottedRun { label, report, .. } in runs {
             let mut row = vec![label_cell(label, report)];
             row.extend(metrics.iter().map(|metric| metric.cell(report)));
-            let max_latency_us =
-                Some(report.latency_us.max).filter(|us| *us > 0.0 && !standard_metrics.is_empty());
+            let max_latency_us = Some(report.latency_us.max).filter(|us| *us > 0.0);
             row.push(Cell::new(max_latency_us.map(|us| Unit::Micros.format(us)).unwrap_or_default()));
             let cpu = Metric::named("cpu_us_per_record");
-            row.push(if standard_metrics.is_empty() { Cell::default() } else { cpu.cell(report) });
+            row.push(cpu.cell(report));
             let device_samples = report.rounds.iter().filter_map(|round| round.device);
             let device_rates =
                 Vec::from_iter(device_samples.map(|sample| {
