@@ -140,9 +140,16 @@ fn first_seeds_pass() {
 }
 
 #[test]
-#[ignore = "takes a minute; `cargo xtask sim` runs it"]
+#[ignore = "takes half a minute; `cargo xtask sim` runs it"]
 fn protocol_fuzzer_finds_no_violation() {
-    fuzz(3_000..120_000);
+    fuzz(3_000..50_000);
+}
+
+/// These seeds are a test of their own, so that the previous test stays short enough for the trial of a seeded bug.
+#[test]
+#[ignore = "takes half a minute; `cargo xtask sim` runs it"]
+fn further_seeds_pass() {
+    fuzz(50_000..120_000);
 }
 
 #[test]

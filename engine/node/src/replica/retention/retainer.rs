@@ -689,7 +689,7 @@ mod tests {
 
     /// The index below which a snapshot up to `covered_index` makes entries removable, in a log with `controls` after
     /// its ten records.
-    fn released_by(covered_index: u64, controls: &[Control]) -> Index {
+    fn released_by(covered_index: u64, controls: &[Control], has_state_machine: bool) -> Index {
         let mut replica = follower(|log| {
             for (index, control) in (11..).zip(controls) {
                 let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
@@ -705,16 +705,19 @@ mod tests {
             log.snapshot_mark(Position::new(Index(covered_index), Generation(1)));
         });
         replica.set_expects_settings(!controls.is_empty());
+        replica.environment_mut().has_state_machine = has_state_machine;
         removable_below(&replica, &Repairer::default())
     }
 
     #[test]
     fn snapshot_removes_no_record_that_settings_retain() {
-        let released_with = |controls: &[Control]| released_by(8, controls);
         let settings = Control::Settings { version: 1, settings: Default::default() };
         let trim = Control::LogStart { index: Index(4), offset: Offset(3), carried: None };
         // Without settings, the snapshot releases the entries up to 8. With settings, only a trim releases entries.
-        assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
+        for has_state_machine in [false, true] {
+            let released_with = |controls: &[Control]| released_by(8, controls, has_state_machine);
+            assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
+        }
     }
 
     /// Regression (simulator seed 1): a follower took a snapshot before the settings reached it, and removed the log's
@@ -729,7 +732,8 @@ mod tests {
     /// Regression (simulator seed 766852096): the snapshot also released the deletion's own entry.
     #[test]
     fn log_deleted_before_its_settings_retains_deletion_entry() {
-        assert_eq!(released_by(11, &[Control::Delete]), Index(11));
+        let has_state_machine = false;
+        assert_eq!(released_by(11, &[Control::Delete], has_state_machine), Index(11));
     }
 
     /// Regression: the intact records before a corrupt one were removed, although nobody had trimmed them.
