@@ -28,11 +28,11 @@ def requests(name, log, p, lease):
     def query(*fields, partition=CORE):
         return 45, partition, 0, 0, crc(encode(*fields)), tidelog.wait_options() + encode(*fields)
 
-    shape = 1, 0, 0, 0, 0, 1024, 0, 0
+    shape = 1, 0, 0, 0, 0, 1024, 0, 0, 0
     table = {
         'admin': [
             *(admin_request(0, p), admin_request(3, p, 0), admin_request(5, 1), admin_request(6, p), admin_request(9), admin_request(7, p, 99, 1), simple_request(54, p), simple_request(55, p), admin_request(4)),
-            *(admin_request(1, p, 0, 1, 1, 0, 1), admin_request(2, 66, b'127.1.0.66:7100', 0), admin_request(8, p, 1, 1, 99, 1, 1)),
+            *(admin_request(1, p, 0, 1, 1, 0, 1), admin_request(2, 66, b'127.1.0.66:7100', 0, 0), admin_request(8, p, 1, 1, 99, 1, 1)),
             *(command(5, 1, 1), command(6, 1, 1), command(7, p), command(8, 1), command(9, p, 1, 2), command(23, 1)),
             *(command(28, b'nothing', 0, 1, 8, b''), command(40, 1, 1, 9000), command(41, 1, 0, 0), query(16, 0), operate(6, 9), tidelog.read(CORE, 1)),
         ],
@@ -54,8 +54,8 @@ def requests(name, log, p, lease):
         'read-logs': [tidelog.read(p, 1), query(0, partition=p)],
         'append-logs': [tidelog.append(p, [b'forged']), (58, *tidelog.append(p, [b'forged'] * 2)[1:]), tidelog.open_session(p, 1)],
         'own-logs': [
-            *(tidelog.append(p, [b'forged'], fence=(7, 2**63)), operate(0, 1, 0, 0), operate(1, 0), operate(2, 1, 0)),
-            *(operate(3, b'cursor', 1, 0, 0), operate(4, b'cursor'), command(24, 1, name + b'2', *shape, 0), command(25, log, 0, *shape, 0)),
+            *(tidelog.append(p, [b'forged'], fence=(7, 2**63)), operate(0, 1, 0, 0), operate(1, 0), operate(2, 1, 0, 0)),
+            *(operate(3, b'cursor', 1, 0, 0, 0), operate(4, b'cursor', 0), command(24, 1, name + b'2', *shape, 0), command(25, log, 0, *shape, 0)),
             command(26, log, 0),
         ],
     }
