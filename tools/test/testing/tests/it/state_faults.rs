@@ -33,10 +33,11 @@ fn assert_no_campaign(cluster: &mut TestCluster, nodes: &[u64]) {
 }
 
 /// Builds a log of 15 records that is trimmed to `start`. Node 3 is down. It has applied 10 records, but has not
-/// persisted that the last of them is committed.
+/// persisted that the last of them is committed. The file `3.earlier` is its state after nine records.
 fn cluster_with_lagging_node(root: &Path, start: u64) -> TestCluster {
     let mut cluster = sum_cluster(root, 3, 6);
     append_and_flush(&mut cluster, &[], 9);
+    std::fs::copy(root.join("3"), root.join("3.earlier")).unwrap();
     let tenth_index = cluster.run(cluster.client().partition_by_id(PARTITION).append(vec![1])).unwrap().index;
     cluster.until(|cluster| (watermarks(cluster, 3).applied >= tenth_index).then_some(()));
     assert_ne!(cluster.leader(PARTITION), NodeId(3));
@@ -110,6 +111,18 @@ fn two_lost_states_are_rebuilt_from_lagging_node() {
     assert_no_campaign(&mut cluster, &[1, 2]);
     assert!(root.path().join("1").exists() && root.path().join("2").exists());
     drop(flush_blockers);
+    assert_eq!([1, 2, 3].map(|node| sum_on(&mut cluster, node)), ["15"; 3]);
+}
+
+/// The only remaining state is one record too old to be of use, and its node has forgotten that this record is committed.
+/// Without a leader, only the requests for its snapshot can tell it so.
+#[test]
+fn lagging_node_applies_the_entries_that_a_snapshot_request_reports_committed() {
+    let root = tempfile::tempdir().unwrap();
+    let mut cluster = cluster_with_lagging_node(root.path(), 10);
+    (1..=2).for_each(|node| lose_state(&mut cluster, root.path(), node));
+    std::fs::rename(root.path().join("3.earlier"), root.path().join("3")).unwrap();
+    cluster.start(NodeId(3));
     assert_eq!([1, 2, 3].map(|node| sum_on(&mut cluster, node)), ["15"; 3]);
 }
 
