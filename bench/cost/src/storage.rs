@@ -48,7 +48,7 @@ const WORKLOADS: [Workload; 3] = [
     },
 ];
 
-/// What a workload does with its old records.
+/// The rule by which a workload removes its old records.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Retention {
     RetainAll,

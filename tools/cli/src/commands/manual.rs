@@ -27,7 +27,7 @@ enum Kind {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// What to generate
+    /// The kind of file to generate
     #[arg(value_enum)]
     kind: Kind,
     /// Directory to write the man pages to. It is created if it does not exist
