@@ -123,7 +123,12 @@ fn main() {
                 learners: vec![NodeId(2)],
                 force: true,
             }),
-            Request::Admin(Admin::Admit { node: NodeId(2), address, replace: false, admission: Default::default() }),
+            Request::Admin(Admin::Admit {
+                node: NodeId(2),
+                address,
+                replace: false,
+                admission: Default::default(),
+            }),
             Request::Admin(Admin::PrepareRecovery {
                 partition,
                 generation: Generation(9),
