@@ -1,7 +1,7 @@
 //! The baseline: the minimum work that a log must do. It is a performance bound for the other systems, not a usable
 //! product. Its subcommands are `baseline` and `baseline-node`.
 //!
-//! Each record gets a checksum, and only a small record from the same process is copied. A batch is one direct,
+//! Each record gets a checksum, and only a small record from the same process is copied. Each batch takes one direct,
 //! synchronous write to a preallocated file. There is no index, no segment rollover, no election and no recovery, and a
 //! batch may be as small as one page.
 //!
@@ -237,8 +237,8 @@ fn run_follower(mut ring: RingFile, capacity: usize) -> Result<()> {
         // Read only into the first half of the buffer, so that the second half has room for the rest of a frame that
         // begins in the first.
         let (mut bytes_read, mut frames_end) = (leader.read(&mut buffer[..2 * capacity])?, 0);
-        // Walk the frames (a 4-byte length, then one batch), and read the rest of the last frame if it is incomplete.
-        // With `max(1)`, a closed connection enters the loop too, where `read_exact` fails.
+        // Walk the frames by their 4-byte lengths, and read the rest of the last frame if it is incomplete. With
+        // `max(1)`, a closed connection enters the loop too, where `read_exact` fails.
         while frames_end < bytes_read.max(1) {
             let mut read_up_to = |buffer: &mut [u8], end: usize| {
                 leader

@@ -151,8 +151,8 @@ where
     meter.finish(samples)
 }
 
-/// Benchmarks a cluster of the baseline (a minimal log without recovery) or of raft-rs, with one connection per writer
-/// to the `leader`. Each frame is a record, and an empty frame acknowledges it.
+/// Benchmarks a cluster of the baseline or of raft-rs, with one connection per writer to the `leader`. Each frame
+/// carries one record, and an empty frame acknowledges it.
 pub fn run_clients(args: &Args) -> Result<()> {
     let (writers, mut payloads): (usize, _) = (args.get("writers")?, Payloads::new(args.get("payload")?)?);
     let mut network = ConnectionSet::new(&vec![args.get("leader")?; writers])?;

@@ -1,5 +1,6 @@
-//! Measures one benchmark round (a warm-up, then a measurement window), with the same definitions as `tidelog bench`: a
-//! record counts if it is acknowledged within the window, and the CPU time is that of this process plus the servers.
+//! Measures one benchmark round with a warm-up and a measurement window, and with the same definitions as
+//! `tidelog bench`: a record counts if it is acknowledged within the window, and the CPU time is that of this process
+//! plus the servers.
 
 use crate::{Args, Result};
 use nix::time::ClockId;

@@ -50,8 +50,8 @@ pub(crate) enum Scenario {
 }
 
 /// One benchmark case. The workload runs in rounds: each writer appends one record, and the next round begins when all
-/// records are acknowledged. Records go to the partitions round-robin. Without writers, a round is one idle tick
-/// (event-loop iteration) of one node, or one simulated second in [`Scenario::IdleRetention`].
+/// records are acknowledged. Records go to the partitions round-robin. Without writers, a round is one idle tick of one
+/// node, or one simulated second in [`Scenario::IdleRetention`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CostCase {
     pub(crate) nodes: u64,

@@ -1,7 +1,7 @@
 //! The load of the cases that count the network client instead of the nodes.
 //!
 //! The count includes the calls to the public API, their futures, and the work of the client's thread, which a
-//! [`Driver`] does here. A *tick* is one iteration of that thread's event loop.
+//! [`Driver`] does here.
 
 use crate::case::{CostCase, LOG};
 use crate::counted_nodes::{CLIENT, SETUP_NS};

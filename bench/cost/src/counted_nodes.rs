@@ -1,5 +1,4 @@
-//! [`CountedNodes`]: runs a simulated cluster for the cases that count the work of its nodes. A *tick* is one iteration
-//! of an event loop.
+//! [`CountedNodes`]: runs a simulated cluster for the cases that count the work of its nodes.
 
 use crate::load::RemoteNodes;
 use tidelog_io::Wait;

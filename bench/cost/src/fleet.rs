@@ -1,6 +1,5 @@
-//! Counts the instructions that scale costs (`--fleet`): many shards (threads, each with its own WAL) in one node, and
-//! many nodes in one cluster. These counts are compared with fixed targets instead of the reference figures in
-//! `figures.txt`.
+//! Counts the instructions that scale costs (`--fleet`): many shards in one node, and many nodes in one cluster. These
+//! counts are compared with fixed targets instead of the reference figures in `figures.txt`.
 //!
 //! The setup would take minutes under full instrumentation, so valgrind starts to count only when the program enables
 //! it.
@@ -116,8 +115,7 @@ pub(crate) fn run_shards(shards: u32) -> Result<()> {
     Ok(std::fs::remove_dir_all(dir)?)
 }
 
-/// Forms a cluster of `node_count` nodes in the simulator, and lets it idle. Only the ticks (event-loop iterations) of
-/// the nodes are counted.
+/// Forms a cluster of `node_count` nodes in the simulator, and lets it idle. Only the ticks of the nodes are counted.
 pub(crate) fn run_idle(node_count: u64) {
     const SEED: u64 = 1;
     const PORT: u16 = 7100;

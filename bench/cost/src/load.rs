@@ -1,7 +1,7 @@
 //! The writers of a benchmark case: futures in the process of a single embedded node, or a client of a cluster.
 //!
 //! The load runs in rounds, in each of which every writer appends one record and waits for it. Only the work inside
-//! `measure` counts towards the cost. A *tick* is one iteration of a node's event loop.
+//! `measure` counts towards the cost.
 
 use crate::case::{AppendFeature, CostCase, LOG};
 use crate::meter::measure;
@@ -53,8 +53,7 @@ fn run_to_completion<T>(node: &mut Node, io: &mut dyn Io, handles: &Handles, mut
     }
 }
 
-/// Returns the keys of the sessions (for idempotent appends) that a case needs in its first partition: one key per
-/// writer, or none.
+/// Returns the keys of the sessions that a case needs in its first partition: one key per writer, or none.
 fn session_keys(case: CostCase) -> impl Iterator<Item = SessionKey> {
     let sessions = if case.feature == AppendFeature::Session { case.writers } else { 0 };
     (1..=sessions).map(|writer| SessionKey(writer.into()))
@@ -228,7 +227,7 @@ impl RemoteLoad {
     /// Appends `records` records and waits for their acknowledgements. Returns the replies, including those to
     /// requests that were already in flight.
     pub(crate) fn round(&mut self, records: u64, nodes: &mut dyn RemoteNodes) -> Vec<Reply> {
-        // A lane is one of the client's connections to a node.
+        // Each lane has its own connection to the node.
         let appends = (0..records).map(|writer| {
             let (partition_index, options, payload) = self.records.next(writer);
             ClientRequest::append_with(self.partitions[partition_index], options, payload)

@@ -1,8 +1,7 @@
 //! Runs a benchmark case in the simulator, whose `World` provides disks, a network and clocks. This is the process that
 //! valgrind profiles.
 //!
-//! The load runs in rounds, in each of which every writer appends one record. A *tick* is one iteration of a node's
-//! event loop.
+//! The load runs in rounds, in each of which every writer appends one record.
 
 use crate::case::{CostCase, Scenario, options};
 use crate::client::ClientLoad;

@@ -1,5 +1,5 @@
-//! The tailing readers (*tails*) of one partition. As in any client, a tail is a sequence of long-polling reads, each
-//! of which waits at the node for its first record.
+//! The tails of one partition. As in any client, each tail sends a sequence of long-polling reads, each of which waits
+//! at the node for its first record.
 
 use crate::case::TAILS;
 use crate::counted_nodes::CountedNodes;

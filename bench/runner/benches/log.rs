@@ -1,5 +1,4 @@
-//! Measures the cost of a WAL entry: adding it to the open batch (the entries that the next write will carry), and
-//! writing a full batch to disk.
+//! Measures the cost of a WAL entry: adding it to the growing batch, and writing a full batch to disk.
 //!
 //! Run it with `cargo bench -p tidelog-runner --bench log`. The WAL is created in `TMPDIR`, which should be on a real
 //! disk.
@@ -19,7 +18,7 @@ use tidelog_types::{
 use tidelog_wal::{LostEntries, Options, Replay, Wal, WalEvent};
 
 const PARTITION: PartitionId = PartitionId(0);
-/// The generation (Raft term) of all entries.
+/// The generation of all entries.
 const GENERATION: Generation = Generation(1);
 
 /// A fresh WAL has nothing to replay.
@@ -42,7 +41,7 @@ struct WalFixture {
     wal: Wal,
     /// The index of the last appended entry.
     last_index: u64,
-    /// The most recent ticket. A ticket is the sequence number of a write, by which the WAL reports it as durable.
+    /// The most recent ticket.
     last_ticket: u64,
     completions: Vec<tidelog_io::Completion>,
     events: Vec<WalEvent>,
@@ -58,7 +57,7 @@ impl WalFixture {
             .expect("an I/O backend opens");
         let options = Options::new(dir.path().join("wal"), NodeId(1), ShardId(0), Incarnation(1));
         let (mut wal, _, _) = Wal::open(&mut *io, options, &mut NoReplay).expect("a fresh WAL opens");
-        // Before its first entry, a partition needs a hard state (generation and vote).
+        // Before its first entry, a partition needs a hard state.
         wal.append_hard_state(Ticket(1), PARTITION, GENERATION, Some(NodeId(1)))
             .expect("an empty batch has room");
         let mut fixture = WalFixture {

@@ -1,5 +1,5 @@
-//! Measures the consistent core (the cluster's metadata state machine) with 10,000 partitions on 64 nodes: planning
-//! replica moves, cloning the partition map, and serialising a snapshot.
+//! Measures the consistent core with 10,000 partitions on 64 nodes: planning replica moves, cloning the partition map,
+//! and serialising a snapshot.
 //!
 //! `cargo bench -p tidelog-runner --bench plan`
 

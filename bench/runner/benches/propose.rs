@@ -30,8 +30,8 @@ fn leader() -> (Replica, Effects, Clock) {
     let mut clock = Clock { wall: WallMs(1_700_000_000_000), ..Clock::default() };
     let mut replica = Replica::new(config, RestoredState::new(), clock);
     let mut effects = Effects::default();
-    // Advance the clock from deadline to deadline, until the replica has elected itself and its high-water mark (commit
-    // index) has reached the end of its log.
+    // Advance the clock from deadline to deadline, until the replica has elected itself and its high-water mark has
+    // reached the end of its log.
     while !(replica.is_leader() && replica.watermarks().high_water == replica.log().last().index) {
         clock.now = replica
             .deadline_before(tidelog_types::Monotonic(u64::MAX))
@@ -53,8 +53,7 @@ fn complete_writes(replica: &mut Replica, effects: &mut Effects, clock: Clock) {
     effects.committed = None;
 }
 
-/// Returns the ticket (sequence number) of the last requested log write. Reporting it as durable covers all earlier
-/// writes too.
+/// Returns the ticket of the last requested log write. Reporting it as durable covers all earlier writes too.
 fn last_ticket(effects: &Effects) -> Option<Ticket> {
     effects.log_ops.last().map(|op| op.ticket)
 }

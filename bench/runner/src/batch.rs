@@ -1,5 +1,4 @@
-//! The batch format of the baselines (reference writers without an engine): checksummed records from many writers in
-//! one aligned buffer.
+//! The batch format of the baselines: checksummed records from many writers in one aligned buffer.
 //!
 //! The framing is minimal. Each record consists of a length (4 bytes), a CRC (4), a sequence number (8) and the
 //! payload, and the batch is zero-padded to a page boundary. There is no identity header, checksum chain, footer or

@@ -1,8 +1,8 @@
 //! `bench compare`: a statistical test of whether system B performs better than system A, on a host that is noisy and
 //! whose speed drifts.
 //!
-//! A *run* consists of *rounds*, each of which is one short measurement. A and B are the two *sides*. Their rounds are
-//! *interleaved* if they are measured in pairs, one round of each side directly after the other.
+//! A and B are the two *sides* of a comparison. Their rounds are *interleaved* if they are measured in pairs, one round
+//! of each side directly after the other.
 //!
 //! - **Guarantees.** If A and B are equal and their rounds are interleaved, at most one comparison in 100 reports a
 //!   difference in any metric. That false-positive rate is divided equally among the metrics (Bonferroni correction).

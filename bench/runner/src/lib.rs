@@ -1,7 +1,8 @@
 //! Load generation, baselines and reports.
 //!
 //! A [`workload`] runs in [`rounds`] against a [`DeploymentSpec`]: an embedded engine, local node processes, or a
-//! running cluster. A *round* is a warm-up followed by a measurement window, and the rounds together form a *run*.
+//! running cluster. A *round* is a warm-up followed by a measurement window, and the rounds together form a *run*. A
+//! *baseline* is a reference writer without an engine, and [`sweep`] describes a series of runs at increasing rates.
 //!
 //! The run's [`Report`] contains everything needed to interpret the result (requirement B7 in
 //! `docs/internals/requirements.md`): latencies measured from the intended send time, measurements of the raw device

@@ -30,8 +30,8 @@ pub struct Plot {
 
 /// An HTML page that presents a set of reports.
 ///
-/// Runs that differ only in the offered rate are plotted as a sweep, that is, as latency against the rate. Runs with
-/// the same workload and load are shown side by side.
+/// Runs that differ only in the offered rate are plotted as a sweep, with the latency against the rate. Runs with the
+/// same workload and load are shown side by side.
 ///
 /// ```
 /// use tidelog_runner::{Report, Round, page::Page};

@@ -1,5 +1,4 @@
-//! [`CachedCatalog`]: the backend of handles whose log was looked up in a cached copy of the catalog (the cluster's
-//! list of logs and their partitions).
+//! [`CachedCatalog`]: the backend of handles whose log was looked up in a cached copy of the catalog.
 //!
 //! A stale copy may still map a name to a log that has since been deleted and created again. The response "the log was
 //! deleted" is then true of the partition that received the request, but false of the name that the caller opened. So

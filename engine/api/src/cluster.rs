@@ -1,9 +1,7 @@
 //! [`Cluster`]: creates, opens, alters, deletes and lists the logs of a cluster by name.
 //!
-//! The *catalog* is the list of all logs, with their settings and partitions. It is stored in the *consistent core*
-//! ("the core"), the Raft group that holds the cluster's metadata, and the nodes cache copies of it. A change to a log
-//! commits in the core first, and then in each of the log's partitions. The log is *settled* once all of them have
-//! committed it.
+//! The catalog is stored in the consistent core, and the nodes cache copies of it. A change to a log commits in the
+//! core first, and then in each of the log's partitions. The log is *settled* once all of them have committed it.
 
 use crate::backend::{Backend, SendOptions, send};
 use crate::cached_catalog::CachedCatalog;
@@ -33,8 +31,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// A handle to a cluster, from `Engine::cluster` or `tidelog_client::connect`. It is cheap to clone and usable from any
 /// thread. It does not keep an engine open.
 ///
-/// Its calls go to the consistent core (the Raft group that stores the cluster's metadata), and are retried until they
-/// time out. Appends and reads do not depend on the core.
+/// Its calls go to the consistent core, and are retried until they time out. Appends and reads do not depend on the
+/// core.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     /// The embedded node or the network client that carries out the requests.
@@ -156,11 +154,10 @@ impl Cluster {
     }
 
     /// Changes a log, and waits until every partition enforces the new settings. On a timeout, [`Error::Incomplete`]
-    /// lists the partitions that do not enforce them yet. Partitions cannot be added to a sealed log (a log that is
-    /// permanently closed for appends).
+    /// lists the partitions that do not enforce them yet. Partitions cannot be added to a sealed log.
     ///
-    /// New partitions start with the cursors (named positions that protect records from removal) that all existing
-    /// partitions have, at offset 0 and without a fencing token.
+    /// New partitions start with the cursors that all existing partitions have, at offset 0 and without a fencing
+    /// token.
     pub fn alter_log(&self, name: &str, change: LogChange) -> Pending<Log> {
         let (call, name) = (self.start_call(), name.parse::<LogName>());
         Pending::start(async move {

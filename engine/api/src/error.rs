@@ -45,14 +45,14 @@ pub enum Error {
         name: String,
     },
     /// The handle comes from [`Cluster::open_log_cached`](crate::Cluster::open_log_cached), and the cached copy of the
-    /// catalog (the cluster's list of logs) in which its log was found is stale. Another log may have the name by now,
-    /// so open the log again. Nothing was changed.
+    /// catalog in which its log was found is stale. Another log may have the name by now, so open the log again.
+    /// Nothing was changed.
     #[error("the cached metadata of this log is out of date. Open the log again, or repeat the command")]
     StaleCatalog,
     /// The cluster rejected a request to create, alter or delete a log. Nothing was changed.
     #[error(transparent)]
     Log(#[from] LogRejection),
-    /// The name of a log or of a cursor (a named position in a partition) is not valid. Nothing was sent.
+    /// The name of a log or of a cursor is not valid. Nothing was sent.
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
     /// The cluster has accepted the change or deletion of a log, and will complete it in the background, but some

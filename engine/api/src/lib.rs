@@ -8,7 +8,7 @@
 //! |---|---|
 //! | create, open, alter, delete and list logs | [`Cluster`], [`Log`] |
 //! | own a partition, and write in order across failovers | [`Writer`] |
-//! | append, trim, seal (close for good), and manage cursors (named positions) | [`Partition`], [`writes`] |
+//! | append, trim, seal, and manage cursors | [`Partition`], [`writes`] |
 //! | read a range, or follow the log with a tail | [`reads`] |
 //! | store a position in a log | [`Token`] |
 //!
@@ -17,6 +17,16 @@
 //!   executor.
 //! - **Not handled here.** Connections, leaders and disks. A backend, either an embedded node or a network client,
 //!   carries out the requests.
+//!
+//! # Terminology
+//! The glossary (`docs/reference/glossary.md`) defines cursors, fences, sessions, recovery epochs and the other terms
+//! that all crates share. This crate owns the following ones.
+//!
+//! - *Position*: an offset together with its recovery epoch. Unlike a plain offset, it detects that a disaster recovery
+//!   has discarded the records before it.
+//! - *Tail*: a read that follows the log as new records commit.
+//! - *Page*: the response to one read request.
+//! - *Send*: one batch of records that the application has passed to a [`Writer`].
 //!
 //! # Examples
 //! ```

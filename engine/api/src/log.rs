@@ -1,9 +1,6 @@
 //! [`Log`]: a named log, and its partitions.
 //!
-//! The log's settings and its list of partitions come from the *catalog*, which is stored in the *consistent core* (the
-//! Raft group that holds the cluster's metadata). To *seal* a partition is to close it for appends permanently. A
-//! *fence* is a fencing token together with the resource that it protects, which is anything that applications lock,
-//! such as a device or a role.
+//! The log's settings and its list of partitions come from the catalog in the consistent core.
 
 use crate::open_logs::Layout;
 use crate::{Cluster, Error, Partition, Pending};
@@ -158,8 +155,8 @@ impl Log {
         })
     }
 
-    /// Fails if any partition rejects this authority, or if none accepts it. The probe is a trim to offset 0, which is
-    /// authorized like a seal but changes nothing.
+    /// Fails if any partition rejects this authority, or if none accepts it. It probes with a trim to offset 0, which
+    /// is authorized like a seal but changes nothing.
     async fn check_authority(&self, authority: Authority) -> Result<(), Error> {
         let PerPartition(results) =
             self.call_each_partition(move |partition| partition.trim_with(authority, Offset::ZERO)).await?;

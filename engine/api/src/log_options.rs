@@ -48,8 +48,7 @@ impl LogOptions {
         LogOptions(self.0.replicas(replicas))
     }
 
-    /// Removes records that are older than this, unless a cursor (a durable, named position in a partition) is at or
-    /// before them.
+    /// Removes records that are older than this, unless a cursor is at or before them.
     ///
     /// This cannot be combined with [`Self::until_snapshotted`].
     pub fn retention_age(self, age: Duration) -> LogOptions {
@@ -57,7 +56,7 @@ impl LogOptions {
     }
 
     /// Removes the oldest records of a partition that exceeds this size, unless a cursor protects them. The internal
-    /// log entries that set cursors and open sessions (for idempotent appends) count towards the size too.
+    /// log entries that set cursors and open sessions count towards the size too.
     pub fn retention_bytes(self, bytes: u64) -> LogOptions {
         LogOptions(self.0.retention_bytes(Some(bytes)))
     }
@@ -72,7 +71,7 @@ impl LogOptions {
         LogOptions(self.0.record_bytes_max(Some(bytes)))
     }
 
-    /// Sets whether appends without a fence (a fencing token) are rejected.
+    /// Sets whether appends without a fencing token are rejected.
     pub fn require_fence(self, required: bool) -> LogOptions {
         LogOptions(self.0.require_fence(required))
     }
@@ -143,7 +142,7 @@ impl LogChange {
         LogChange { record_bytes_max: bytes.or(Some(LogSettings::UNTIL_TRIMMED.record_bytes_max)), ..self }
     }
 
-    /// Sets whether appends without a fence (a fencing token) are rejected.
+    /// Sets whether appends without a fencing token are rejected.
     pub fn require_fence(self, required: bool) -> LogChange {
         LogChange { require_fence: Some(required), ..self }
     }

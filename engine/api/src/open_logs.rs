@@ -1,9 +1,9 @@
 //! [`OpenLogs`]: keeps log handles up to date when partitions are added to their logs.
 //!
 //! While an application holds a [`Log`](crate::Log), its backend (the embedded node or the network client) runs a
-//! *refresh round* once a second. A round asks the consistent core (the Raft group that stores the cluster's metadata)
-//! when any log last gained partitions. It then queries only the open logs whose list of partitions is older than that.
-//! The timers of the backend's clock drive the rounds, so they need no executor.
+//! *refresh round* once a second. A round asks the consistent core when any log last gained partitions. It then queries
+//! only the open logs whose list of partitions is older than that. The timers of the backend's clock drive the rounds,
+//! so they need no executor.
 
 use crate::clock::Timer;
 use crate::{Cluster, Error, Pending};
@@ -38,8 +38,7 @@ pub(crate) struct Layout {
 #[derive(Debug, Default)]
 struct LayoutState {
     partitions: PartitionIds,
-    /// The version of the core's partition map (its table of all partitions) as of which `partitions` is known to be
-    /// complete.
+    /// The version of the core's partition map as of which `partitions` is known to be complete.
     known_version: u64,
 }
 

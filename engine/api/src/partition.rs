@@ -1,15 +1,4 @@
 //! [`Partition`]: the handle to one ordered sequence of records.
-//!
-//! These terms recur below:
-//!
-//! - A *position* is an offset together with a *recovery epoch*, which advances when a disaster recovery may have
-//!   discarded committed records. Unlike a plain offset, a position detects that loss.
-//! - A *fence* is a fencing token together with the resource that it protects, which is anything that applications
-//!   lock, such as a device or a role.
-//! - A *session* numbers a client's appends, so that the partition can recognize retries.
-//! - A *cursor* is a durable, named position that protects the records from there on against removal.
-//! - To *seal* a partition is to close it for appends permanently.
-//! - A *tail* is a read that follows the log as new records commit.
 
 use crate::backend::{Backend, SendOptions, send};
 use crate::pending::{ReplyMapper, into_appended};
@@ -80,8 +69,8 @@ impl Partition {
         self.with_send_options(SendOptions { timeout: Some(timeout), ..self.send_options.clone() })
     }
 
-    /// Returns a handle that uses the given lane, that is, one specific connection of the client to a node. Requests
-    /// are ordered only within a lane.
+    /// Returns a handle that uses the given lane, and so one specific connection of the client to a node. Requests are
+    /// ordered only within a lane.
     #[must_use]
     pub fn on_lane(&self, lane: u32) -> Partition {
         self.with_send_options(SendOptions { lane: Some(lane), ..self.send_options.clone() })
@@ -344,8 +333,8 @@ impl Partition {
         self.send_operation(Operation::Seal { by: authority.into() }, into_bounds)
     }
 
-    /// Creates or moves a cursor, which is a durable, named position. Records at or after a cursor are never trimmed or
-    /// expired. [`Self::trim`] has an example.
+    /// Creates or moves a cursor. Records at or after a cursor are never trimmed or expired. [`Self::trim`] has an
+    /// example.
     pub fn set_cursor(&self, name: &str, position: impl Into<OffsetAndEpoch>) -> Pending<()> {
         self.set_cursor_with(Authority::None, name, position, None)
     }

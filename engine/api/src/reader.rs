@@ -1,10 +1,9 @@
 //! [`Reader`]: the records of a range, as a stream.
 //!
-//! The reader takes one *page* (the records of one response) at a time. It tracks its own position, so nodes keep no
-//! state for it and it can continue at any replica.
+//! The reader takes one page at a time. It tracks its own position, so nodes keep no state for it and it can continue
+//! at any replica.
 //!
-//! A position is an offset together with a *recovery epoch*, which advances when a disaster recovery may have discarded
-//! committed records. `ReadProgress` also serves tails, the streams that follow new commits.
+//! Tails track their position with `ReadProgress` too.
 
 use crate::Waiting;
 use crate::pages::{PageFetcher, PageRead};
@@ -21,10 +20,10 @@ use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 /// A stream of the committed records of a range, from [`Partition::read`]. It ends after its last record, or after an
 /// error. Dropping it cancels its requests.
 ///
-/// A reader fetches its records in *pages*, each of which is the response to one request. After its first two pages, it
-/// reads ahead over the network: up to 4 MiB if the round trip to its node is short, and otherwise as much as it needs
-/// to use the available bandwidth, up to 32 MiB. A batch that is larger than a page counts as only one page, so large
-/// batches can exceed these limits.
+/// A reader fetches its records in pages, one for each request. After its first two pages, it reads ahead over the
+/// network: up to 4 MiB if the round trip to its node is short, and otherwise as much as it needs to use the available
+/// bandwidth, up to 32 MiB. A batch that is larger than a page counts as only one page, so large batches can exceed
+/// these limits.
 ///
 /// # Examples
 /// ```

@@ -1,9 +1,9 @@
 //! Delivery of responses from the thread of a backend (an embedded node or a network client) to the caller.
 //!
-//! Storing a response and waking its caller are two separate steps: a shard (one thread of a node) stores all responses
-//! of one event-loop iteration, and only then wakes the callers. With an ordinary channel, a caller would wake up for
-//! one response, take it, sleep, and be woken again for the next. A caller with many requests in flight can have its
-//! responses put into a queue, and is then woken once for all of them.
+//! Storing a response and waking its caller are two separate steps: a shard stores all responses of one event-loop
+//! iteration, and only then wakes the callers. With an ordinary channel, a caller would wake up for one response, take
+//! it, sleep, and be woken again for the next. A caller with many requests in flight can have its responses put into a
+//! queue, and is then woken once for all of them.
 //!
 //! A response is stored either in a slot of a shared page (a fixed array of slots) or under a caller-chosen tag in a
 //! shared queue. The requests of one thread get consecutive slots or tags, so a backend can [merge](Responder::merge)
@@ -58,8 +58,8 @@ pub struct Responder {
     /// The slot or the tag of the first request.
     first_key: u64,
     request_count: u32,
-    /// Whether the partition was looked up in a cached copy of the catalog (the cluster's list of logs). The error for
-    /// a deleted log is then reported as `Error::StaleCatalog`.
+    /// Whether the partition was looked up in a cached copy of the catalog. The error for a deleted log is then
+    /// reported as `Error::StaleCatalog`.
     uses_cached_catalog: bool,
     /// Whether the embedded node may forward the request to another node instead of rejecting it.
     may_forward: bool,

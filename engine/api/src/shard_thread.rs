@@ -1,6 +1,5 @@
-//! Marks the threads on which blocking is forbidden: those that run a shard (the event loop of a share of a node's
-//! partitions), and the node's other threads. State machines and wakers run on these threads, so a call that blocks
-//! there until the node responds would deadlock.
+//! Marks the threads on which blocking is forbidden: those that run a shard, and the node's other threads. State
+//! machines and wakers run on these threads, so a call that blocks there until the node responds would deadlock.
 
 use std::cell::Cell;
 use std::marker::PhantomData;

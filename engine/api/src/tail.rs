@@ -7,10 +7,8 @@
 //! have discarded committed records, so it lets the tail notice that the log has diverged. A *bare offset* is an offset
 //! whose epoch is not known yet.
 //!
-//! The records come in *pages* (one per response) from any replica, which may lag. Before the tail reports that it has
-//! caught up, it therefore has the leader *confirm* its position and the end of the log, with a linearizable read. A
-//! *forced recovery* is an operator's restart of a partition that has lost its quorum, which may lose the tail of its
-//! log.
+//! The records come in pages from any replica, which may lag. Before the tail reports that it has caught up, it
+//! therefore has the leader *confirm* its position and the end of the log, with a linearizable read.
 
 use crate::Waiting;
 use crate::pages::{PageFetcher, PageRead};
@@ -50,8 +48,7 @@ pub enum TailEvent {
         /// The offset after the last committed record.
         end: Offset,
     },
-    /// The partition is sealed (permanently closed for appends), and the tail has returned its last record. The stream
-    /// ends after this.
+    /// The partition is sealed, and the tail has returned its last record. The stream ends after this.
     Sealed {
         /// The offset after the last record.
         end: Offset,

@@ -1,7 +1,6 @@
 //! [`Token`]: a position in a log that an application can store or pass on. It is unrelated to fencing tokens.
 //!
-//! Besides the offset, a token records the partition's *recovery epoch*, a number that advances whenever the log may
-//! have lost its tail (for example in a forced recovery after a lost quorum). That is how a position in lost history is
+//! Besides the offset, a token records the partition's recovery epoch. That is how a position in lost history is
 //! detected.
 
 use core::fmt;
@@ -78,11 +77,9 @@ impl Token {
     }
 }
 
-/// The source of a [`Token`]: the position after an append or a record, or the position of a reader or a tail (a reader
-/// that waits for new records).
+/// The source of a [`Token`]: the position after an append or a record, or the position of a reader or a tail.
 ///
-/// The first field is that position. The second is the Raft index and generation (term) of the entry before it, if
-/// known.
+/// The first field is that position. The second is the Raft index and generation of the entry before it, if known.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenSource(pub(crate) OffsetAndEpoch, pub(crate) Option<Position>);
 

@@ -51,8 +51,8 @@ impl ConfigBuilder {
         self.set("node.id", id).set("node.data_dir", data_dir.as_ref().display())
     }
 
-    /// Adds an initial member (a node that bootstraps the cluster) with its id and the address of its shard 0. Shard s
-    /// listens on port + s. Add this node too, unless it joins a running cluster.
+    /// Adds an initial member with its id and the address of its shard 0. Shard s listens on port + s. Add this node
+    /// too, unless it joins a running cluster.
     pub fn initial_member(self, id: u64, address: SocketAddr) -> ConfigBuilder {
         self.initial_member_at(id, [address])
     }
@@ -67,8 +67,8 @@ impl ConfigBuilder {
         self
     }
 
-    /// Adds a profile (a named set of values): either a built-in profile, or a profile file relative to the working
-    /// directory. Keys that are set with [`Self::set`] override the profile.
+    /// Adds a profile: either a built-in profile, or a profile file relative to the working directory. Keys that are
+    /// set with [`Self::set`] override the profile.
     pub fn profile(mut self, name: &str) -> ConfigBuilder {
         self.profiles.push(name.to_owned());
         self

@@ -18,8 +18,8 @@ macro_rules! configuration {
         #[derive(Clone, Debug)]
         #[non_exhaustive]
         pub struct Config {
-            /// The names of the profiles (predefined sets of values) that this configuration uses: first the profile
-            /// for the device, then the profile for the optimization goal, and then profile files.
+            /// The names of the profiles that this configuration uses: first the profile for the device, then the
+            /// profile for the optimization goal, and then profile files.
             pub profile: Vec<String>,
             $(
                 #[doc = concat!("`[", stringify!($section), "]`.")]

@@ -17,7 +17,7 @@ use tidelog_types::{Address, NodeId};
 use toml::Spanned;
 use toml::de::DeValue;
 
-/// Maximum number of initial members, which are the nodes that bootstrap the cluster (`cluster.nodes`).
+/// Maximum number of initial members (`cluster.nodes`).
 pub(super) const INITIAL_MEMBERS_MAX: usize = 64;
 /// Maximum length of a cluster name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
@@ -48,7 +48,7 @@ pub enum Scope {
     Node,
 }
 
-/// A key's value when neither the configuration nor a profile (a predefined set of values) sets it.
+/// A key's value when neither the configuration nor a profile sets it.
 #[derive(Clone, Copy)]
 pub(super) enum KeyDefault {
     /// There is no default: the configuration has to set the key.

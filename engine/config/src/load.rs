@@ -34,7 +34,7 @@ pub(super) fn parse(
     parser.finish().map(|()| config)
 }
 
-/// Applies the profiles (predefined sets of values) that the document names in its top-level key `profile`.
+/// Applies the profiles that the document names in its top-level key `profile`.
 fn apply_profiles(parser: &mut DocumentParser<'_>, config: &mut Config, root: &DeTable<'_>, dir: &Path) {
     let Some(value) = root.get("profile") else { return };
     let names: Vec<(&str, Range<usize>)> = match value.get_ref() {

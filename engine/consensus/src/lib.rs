@@ -1,11 +1,11 @@
 //! The replication protocol of one partition: Raft as a pure state machine, without I/O.
 //!
 //! Nothing in this crate can reach a file, a socket or a clock. Input arrives through [`Replica`]'s methods, effects
-//! come out as data ([`Effects`]), and entries are known only by their [`tidelog_types::EntryMeta`]. The *shard*, the
-//! event loop that hosts the replica, performs the effects. Every write to the WAL gets a *ticket*, an increasing
-//! sequence number that the shard reports back once the write is durable, so the local disk acts as one more voter.
-//! Raft's term is called the *generation*, and its commit index the *high-water mark*.
-//! `docs/internals/design/replication.md` describes the protocol message by message.
+//! come out as data ([`Effects`]), and entries are known only by their [`tidelog_types::EntryMeta`]. The shard that
+//! hosts the replica performs the effects. It reports the ticket of each write to the WAL back once the write is
+//! durable, so the local disk acts as one more voter. Raft's term is called the *generation*, and its commit index the
+//! *high-water mark*; [Terminology](#terminology) lists the other terms. `docs/internals/design/replication.md`
+//! describes the protocol message by message.
 //!
 //! # Start reading here
 //! | Method | Input |
@@ -50,8 +50,8 @@
 //! **An election**
 //! 1. `raft/election.rs` requests pre-votes after an election timeout without a leader. It then persists a new
 //!    generation and requests votes.
-//! 2. The candidate's own vote counts once the hard state (its generation and vote) is durable.
-//!    `raft/membership/configuration.rs` decides whether a majority has voted for the candidate.
+//! 2. The candidate's own vote counts once the hard state is durable. `raft/membership/configuration.rs` decides
+//!    whether a majority has voted for the candidate.
 //! 3. `raft/leader.rs` starts the generation with a no-op entry. A candidate with corrupt entries goes through
 //!    `raft/repair.rs` first.
 //!
@@ -76,18 +76,38 @@
 //!    up in a new recovery epoch.
 //!
 //! # Terminology
-//! | Term | Meaning |
-//! |---|---|
-//! | *corrupt* | the local bytes of an entry in this log are lost |
-//! | *suspect* | corrupt, and it is impossible to tell whether the entry was ever durable here (it may be a torn write) |
-//! | *torn* | suspect, with the WAL's evidence that this is what an interrupted write leaves behind (`raft/torn_tail.rs`) |
-//! | *unknown* | corrupted before this replica had read the entry, so its offsets and effects are not known |
-//! | *missing* | a peer's response that it cannot supply an entry. If the entry is not in its log, the response is a *denial* |
-//! | *lost* (of a peer) | it is missing entries that it had acknowledged, so it counts for no quorum (`raft/leader.rs`) |
-//! | *snapshot point* | the last entry before the retained log, with the state that a replica needs to continue after it |
-//! | *log start* | an entry that tells all replicas where the log now begins, as the result of a trim or of retention |
-//! | *cursor* | a named offset that protects the records at and after it from trims and retention |
-//! | *session* | a client's numbered sequence of appends, which lets the leader deduplicate retries |
+//! `docs/reference/glossary.md` defines the terms that all crates share. This crate owns the following ones.
+//!
+//! - *Hard state*: a replica's generation and vote, which it stores durably.
+//! - *Low-water mark*: the first index that a replica still stores.
+//! - *Snapshot point*: the last entry before the retained log, with the state that a replica needs to continue after
+//!   it.
+//! - *Snapshot mark*: the WAL record that says up to which entry the state machine's snapshot covers the log.
+//! - *Log start*: an entry that tells all replicas where the log now begins, as the result of a trim or of retention.
+//! - *Replicated time*: the time in the timestamps of entries, which is derived from the clocks of a majority.
+//! - *Recovery epoch*: a number that increases whenever a partition may have lost the end of its log.
+//! - *Round*: one numbered broadcast of a leader's heartbeats. A *read round* confirms how much of the log a
+//!   linearizable read must reflect (Raft's ReadIndex).
+//! - *Shard heartbeat*: one heartbeat for all partitions that two shards of different nodes have in common. A shard
+//!   that acknowledges it may give a *lease promise*: for a while, its replicas vote for no other leader.
+//! - *Quiet*: said of a leader whose entries are all committed, and whose connected peers all have them and acknowledge
+//!   shard heartbeats. A *quiesced* replica exchanges no heartbeats of its own, and relies on shard heartbeats instead.
+//! - *Session*: a client's numbered sequence of appends, which lets the leader deduplicate retries.
+//! - *Fence*: a fencing token together with the *resource* that it protects, which is anything that applications lock,
+//!   such as a device or a role.
+//! - *Writer acquisition*: an entry that gives a client exclusive write access to the partition, and opens a session.
+//! - *Cursor*: a named offset that protects the records at and after it from trims and retention. A *hold* is the
+//!   cursor of a running backup.
+//! - *Trim*: to remove the records before an offset. To *seal* a partition is to close it for appends permanently.
+//! - *Corrupt*: said of an entry in this log whose local bytes are lost.
+//! - *Suspect*: corrupt, and it is impossible to tell whether the entry was ever durable here (it may be a torn write).
+//! - *Torn*: suspect, with the WAL's evidence that this is what an interrupted write leaves behind
+//!   (`raft/torn_tail.rs`).
+//! - *Unknown*: corrupted before this replica had read the entry, so its offsets and effects are not known.
+//! - *Missing*: a peer's response that it cannot supply an entry. If the entry is not in its log, the response is a
+//!   *denial*.
+//! - *Lost*: said of a peer that is missing entries that it had acknowledged, so it counts for no quorum
+//!   (`raft/leader.rs`). Its node is then *excluded*: it neither votes nor acknowledges anything until it is replaced.
 //!
 //! # Example
 //! A single voter, from its election to its first commit. The loop that reports tickets stands in for the shard's WAL.

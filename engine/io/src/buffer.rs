@@ -5,9 +5,9 @@
 //!
 //! The pool carves buffers out of slabs, so that one mapping serves many buffers instead of one allocator call each.
 //! Slabs for larger buffers use huge pages, so that the kernel and the device see a 1 MiB write as one contiguous range
-//! instead of 256 pages. Once a pool is *busy* (has at least a large slab's worth of memory in use), its small buffers
-//! use huge pages too. A pool retains unused (*idle*) buffers up to its *idle limit*. If that limit is too low to
-//! retain the rest of a slab, the pool allocates from the heap instead.
+//! instead of 256 pages. Once a pool has at least a large slab's worth of memory in use, its small buffers use huge
+//! pages too. A pool retains unused (*idle*) buffers up to its *idle limit*. If that limit is too low to retain the
+//! rest of a slab, the pool allocates from the heap instead.
 
 use crate::sys;
 use bytes::Bytes;

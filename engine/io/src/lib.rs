@@ -21,6 +21,13 @@
 //!   two polls.
 //!
 //! This crate knows nothing about records, frames or partitions.
+//!
+//! # Terminology
+//! `docs/reference/glossary.md` defines the terms that all crates share. This crate owns the following ones.
+//!
+//! - *Quiet*: said of the completion of an [`Op::SendQuietly`] that succeeds at once. The next poll returns it, but
+//!   does not stop waiting because of it.
+//! - *Guest*: a coroutine that lets blocking code run inside an application's event loop, which is its *host*.
 
 // No other crate may use `unsafe`. Every `unsafe` block documents who owns the memory and for how long.
 #![allow(unsafe_code)]

@@ -19,7 +19,7 @@ pub struct IoTag {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum IoClass {
-    /// The WAL of the shard (one thread of a node, with its partitions).
+    /// The WAL of the shard.
     Wal = 1,
     /// Networking: the connections between nodes, the server and the client.
     Net = 2,
@@ -218,8 +218,8 @@ pub enum Op {
         data: BufferList,
     },
     /// Like `Send`, for a caller that has nothing to do on success. If the kernel accepts every byte immediately, the
-    /// completion is *quiet*: the next poll returns it, but does not stop waiting because of it. A failure always ends
-    /// a wait, and so does the success of a send that was still in flight after one poll.
+    /// next poll returns the completion, but does not stop waiting because of it. A failure always ends a wait, and so
+    /// does the success of a send that was still in flight after one poll.
     SendQuietly {
         /// The connection. Each may have one send of either kind in flight.
         conn: ConnId,

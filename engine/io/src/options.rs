@@ -66,8 +66,7 @@ pub enum TaskWork {
     Deferred,
 }
 
-/// The limits and modes of a backend. The defaults suit a shard (one thread of a server node); [`IoOptions::small`] is
-/// for clients and tools.
+/// The limits and modes of a backend. The defaults suit a shard; [`IoOptions::small`] is for clients and tools.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct IoOptions {

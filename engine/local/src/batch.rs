@@ -1,8 +1,6 @@
 //! A batch: the changes of one atomic write to a local log.
 //!
-//! A *group* is one sequence of entries with a few keys, for example a Raft group. The log stores each entry as one or
-//! more WAL records of bounded size (*chunks*), and records the changes themselves in a separate part of the WAL (the
-//! *journal*).
+//! The log stores each entry as one or more chunks, and records the changes themselves in the journal.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

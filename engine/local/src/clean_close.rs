@@ -1,10 +1,10 @@
 //! The state of a local log at its last clean close, stored in a file next to the WAL.
 //!
-//! The state consists of the log's *groups* (sequences of entries, with their keys). Normally it is rebuilt from the
-//! *commits*, the WAL records that list the changes of each write. This snapshot supersedes all earlier commits, so
-//! corruption in those commits is not an error. If the tail of the WAL is lost, the snapshot shows what each group
-//! contained. The snapshot reflects only durable commits, which recovery never truncates, so it stays valid however old
-//! it is. The file is optional: the log also opens without it, and the WAL itself detects the loss of its tail.
+//! The state consists of the log's groups. Normally it is rebuilt from the commits in the journal. This snapshot
+//! supersedes all earlier commits, so corruption in those commits is not an error. If the tail of the WAL is lost, the
+//! snapshot shows what each group contained. The snapshot reflects only durable commits, which recovery never
+//! truncates, so it stays valid however old it is. The file is optional: the log also opens without it, and the WAL
+//! itself detects the loss of its tail.
 
 use crate::error::{Error, map_io_error};
 use crate::journal::{self, CommittedState};

@@ -1,10 +1,8 @@
 //! The committer appends the writes of a local log to the WAL.
 //!
-//! Each *group* of the log (a sequence of entries) has its own partition of the WAL, which stores the entries as
-//! records of bounded size (*chunks*). The committer first appends the chunks of the writes as they arrive. It then
-//! appends one *commit*, which lists the changes of all those writes, to the *journal* (partition 0). A write takes
-//! effect only with its commit. Chunks that are no longer needed are *released*, which lets the WAL reclaim their
-//! space.
+//! The committer first appends the chunks of the writes as they arrive, each to the partition of its group. It then
+//! appends one commit for all those writes to the journal. A write takes effect only with its commit. Chunks that are
+//! no longer needed are *released*, which lets the WAL reclaim their space.
 //!
 //! If a crash tears a WAL batch, recovery discards the batch's chunks and commits, but keeps its control records, such
 //! as releases and truncations. The committer therefore follows three rules:
@@ -12,7 +10,7 @@
 //! - After recovery, everything past the last valid commit is truncated before anything else is written. The journal is
 //!   truncated first. Otherwise a second crash could remove the torn chunks but keep their commit, which would then
 //!   look valid.
-//! - A checkpoint (the saved state from which recovery starts) is taken only between two commits.
+//! - A checkpoint is taken only between two commits.
 
 use crate::Error;
 use crate::frontend::MergedWrites;
@@ -308,8 +306,8 @@ impl Committer {
     }
 }
 
-/// Issues the increasing tickets (sequence numbers of writes) that the WAL requires. They are otherwise unused, because
-/// the committer tracks durability by WAL batch.
+/// Issues the increasing tickets that the WAL requires. They are otherwise unused, because the committer tracks
+/// durability by WAL batch.
 #[derive(Default)]
 struct Tickets(u64);
 
@@ -329,8 +327,8 @@ impl Tickets {
         payload: &[u8],
         payload_crc: u32,
     ) -> Result<(), Busy> {
-        // The WAL identifies a record by index and generation (Raft's term). Recovery may truncate an index and reuse
-        // it, so the WAL epoch, which advances at every open, serves as the generation.
+        // The WAL identifies a record by index and generation. Recovery may truncate an index and reuse it, so the WAL
+        // epoch, which advances at every open, serves as the generation.
         let (generation, prev_generation) = (Generation(wal.epoch()), wal.last(partition).generation);
         // As in Raft, the hard state must have a generation before an entry has it. A local log never votes.
         if prev_generation < generation

@@ -1,8 +1,8 @@
 //! The driver owns the I/O backend of a local log. The log's thread calls [`Driver::tick`], one iteration of its event
 //! loop, until the log has stopped.
 //!
-//! The driver connects two parts that it shares with the callers' threads. The *frontend* accepts their writes and
-//! reads. The *storage* holds the WAL, and queues I/O operations in its *outbox* for the driver to submit.
+//! The driver connects two parts that it shares with the callers' threads. The frontend accepts their writes and reads.
+//! The *storage* holds the WAL, and queues I/O operations in its *outbox* for the driver to submit.
 
 use crate::Error;
 use crate::clean_close::CleanCloseState;
@@ -21,8 +21,8 @@ use tidelog_io::{Completion, Io, IoTag, Op, Wait};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_wal::RESERVED_SEGMENTS;
 
-/// The WAL keeps `RESERVED_SEGMENTS` preallocated (*spare*) segment files for purges and recovery on a full disk.
-/// Opening a log stops waiting for these segments once the WAL has been idle for this long.
+/// The WAL keeps `RESERVED_SEGMENTS` spare segments for purges and recovery on a full disk. Opening a log stops waiting
+/// for these segments once the WAL has been idle for this long.
 const RESERVE_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum time that opening a log waits for the reserved segments.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,7 +55,7 @@ impl Driver {
         mut identity: StoreIdentity,
     ) -> Result<Driver, Error> {
         let (dir, wal_options) = (&options.dir, identity.wal_options(&options.dir));
-        // An entry is stored as WAL records (chunks) of at most this size.
+        // An entry is stored as chunks of at most this size.
         let chunk_bytes = wal_options.batch_bytes_max / 8;
         let space = SpaceMonitor::new(dir, wal_options.segment_bytes);
         let close_state = CleanCloseState::load(&mut *io, dir, identity.store_id)?;

@@ -1,6 +1,4 @@
 //! The errors of a local log, distinguished by how the caller should react.
-//!
-//! A local log holds many *groups*, each of which is a sequence of entries with a few keys (for example, a Raft group).
 
 use crate::options::{METADATA_BYTES_MAX, READS_MAX};
 use std::path::PathBuf;

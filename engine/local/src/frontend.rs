@@ -1,13 +1,12 @@
 //! The frontend: the state that the callers of a local log share with the log's thread, under one lock.
 //!
 //! The frontend orders writes, numbers them from 1, and makes them visible to readers immediately. For that it has a
-//! table of the log's *groups*, and a cache of the newest entries. A group stores, for example, one Raft group: an
-//! independent sequence of entries, and a few key-value pairs for state such as the vote. The frontend performs no I/O.
-//! Wakers and callbacks are the caller's code, so they are run and dropped only outside the lock.
+//! table of the log's groups, and a cache of the newest entries. The frontend performs no I/O. Wakers and callbacks are
+//! the caller's code, so they are run and dropped only outside the lock.
 //!
-//! A blocking caller with an *uncontended* write (no other writer is active) may perform the I/O *inline*, on its own
-//! thread, when it waits for the write. While callers do that, they do not wake the log's thread. That thread *polls*
-//! instead: it runs a *tick* (one event-loop iteration) at short intervals.
+//! A blocking caller with an *uncontended* write (no other writer is active) may perform the I/O on its own thread when
+//! it waits for the write. While callers do that, they do not wake the log's thread. That thread *polls* instead: it
+//! runs a tick at short intervals.
 
 use crate::Error;
 use crate::batch::Batch;
@@ -243,8 +242,8 @@ impl Frontend {
         waker: &Waker,
         is_blocking: bool,
     ) -> Poll<Result<(u64, Option<UncontendedWrite>), Error>> {
-        // A large entry is stored as several WAL records (*chunks*) of at most `chunk_bytes`. The table requires all
-        // entries of one append to have the same number of chunks.
+        // A large entry is stored as several chunks of at most `chunk_bytes`. The table requires all entries of one
+        // append to have the same number of chunks.
         batch.split_appends_for_chunk_size(self.chunk_bytes);
         let mut guard = self.lock_open()?;
         let state = &mut *guard;
@@ -355,8 +354,7 @@ impl Frontend {
         }
         let (partition, mut disk_extents, mut gathered) =
             (group.partition(), VecDeque::new(), GatheredEntries::new(bytes_max));
-        // An extent is a range of entries that lie together in the WAL. The cache holds only the newest entries, so
-        // those that must be read from disk come first.
+        // The cache holds only the newest entries, so those that must be read from disk come first.
         for extent in group.extents(range) {
             let mut cached_entries = state.recent.get(partition, extent);
             let uncached_count = extent.count - cached_entries.len() as u64;

@@ -114,9 +114,9 @@ impl StoreIdentity {
             // The WAL needs only a small cache, because the frontend caches the newest entries.
             cache_bytes_max: batch_bytes_max,
             epoch_min: self.epoch,
-            // An idle WAL writes a sync marker (an empty batch which records that the last batch is durable) after this
-            // delay. While callers write batches on their own threads, the log's thread wakes up every `POLL_INTERVAL`
-            // anyway. With a shorter delay, each of those batches would have to wake it for the marker.
+            // An idle WAL writes a sync marker after this delay. While callers write batches on their own threads, the
+            // log's thread wakes up every `POLL_INTERVAL` anyway. With a shorter delay, each of those batches would
+            // have to wake it for the marker.
             marker_after: POLL_INTERVAL,
             // A local log has neither nodes nor shards, so their ids are constants.
             ..tidelog_wal::Options::new(dir, NodeId(1), ShardId(0), Incarnation(self.store_id))

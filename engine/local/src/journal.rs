@@ -1,14 +1,11 @@
 //! The journal of a local log: the commits of all writes, in partition 0 of the WAL, and their replay.
 //!
-//! Each *group* of the log (a sequence of entries, with a few keys) has another partition, which stores its entries as
-//! records of bounded size (*chunks*). A *commit* lists the changes of one or more writes, and follows the chunks of
-//! their entries in the WAL. It is stored in one or more records. Each record consists of one byte that says whether it
-//! is the commit's last record, followed by its fragment of the list.
+//! A commit follows the chunks of its entries in the WAL. It is stored in one or more records. Each record consists of
+//! one byte that says whether it is the commit's last record, followed by its fragment of the list of changes.
 //!
 //! Recovery loads the state from the WAL's last checkpoint, and replays the later commits. The commits are *valid* up
-//! to the last commit that is intact, follows only intact commits, and leaves no entry with a torn chunk (a chunk whose
-//! write a crash may have interrupted). Recovery fails if a durable commit is not valid, or if a live entry needs a
-//! corrupt chunk. Other corruption is harmless.
+//! to the last commit that is intact, follows only intact commits, and leaves no entry with a torn chunk. Recovery
+//! fails if a durable commit is not valid, or if a live entry needs a corrupt chunk. Other corruption is harmless.
 
 use crate::Error;
 use crate::batch::GroupChange;

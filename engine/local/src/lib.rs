@@ -53,6 +53,18 @@
 //! - A batch that [`LocalLog::write`] rejects has changed nothing.
 //!
 //! `docs/internals/design/local-log.md` explains the design, and gives a map of the source.
+//!
+//! # Terminology
+//! The source uses the terms of `tidelog-wal` and of `docs/reference/glossary.md`, and the following ones of its own.
+//!
+//! - *Chunk*: a WAL record of bounded size that holds an entry, or a part of one. Each group has its own partition of
+//!   the WAL for its chunks.
+//! - *Extent*: a range of entries whose chunks are consecutive.
+//! - *Commit*: the list of the changes of one or more writes, with which those writes take effect. Commits are stored
+//!   in the *journal*, which is partition 0 of the WAL.
+//! - *Frontend*: the state that callers share with the log's thread. It accepts their writes and reads.
+//! - *Inline*: said of a write or a tick that a blocking caller performs on its own thread, instead of the log's
+//!   thread.
 
 mod batch;
 mod clean_close;

@@ -4,10 +4,9 @@ use crate::Error;
 use std::path::PathBuf;
 use tidelog_types::limits::{PAGE_BYTES, SEGMENT_BYTES_MAX};
 
-/// The maximum total size of the keys and values of all groups (the log's independent sequences of entries), which are
-/// kept in memory. Each key counts for 64 extra bytes, and each group for 256. Every checkpoint of the WAL contains all
-/// keys and values, and several checkpoints exist at a time, so the disk needs space for five times their size in
-/// addition to the entries.
+/// The maximum total size of the keys and values of all groups, which are kept in memory. Each key counts for 64 extra
+/// bytes, and each group for 256. Every checkpoint of the WAL contains all keys and values, and several checkpoints
+/// exist at a time, so the disk needs space for five times their size in addition to the entries.
 pub const METADATA_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of reads that may wait for the disk.
 pub const READS_MAX: usize = 1 << 14;

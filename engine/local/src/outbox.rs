@@ -2,7 +2,7 @@
 //! operations, so any thread may use it, whereas the real I/O backend belongs to the log's thread.
 //!
 //! The log's thread submits the queued operations to that backend. A caller that waits for its write may instead write
-//! *inline*, on its own thread. It takes only the write of a WAL batch from the queue, and leaves the other operations.
+//! on its own thread. It takes only the write of a WAL batch from the queue, and leaves the other operations.
 
 use std::sync::Arc;
 use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, IoTag, Op, Output, SharedFile, Wait, Waker};

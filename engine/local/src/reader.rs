@@ -1,8 +1,7 @@
 //! The reader serves the reads of a local log that need the disk.
 //!
-//! Each *group* of the log (a sequence of entries) has its own partition of the WAL, where an entry is stored as one or
-//! more records of bounded size (*chunks*). A read lists *extents*: ranges of entries whose chunks are consecutive. The
-//! reader fetches the chunks of one extent after the other, and reassembles the entries.
+//! A read lists the extents that it needs. The reader fetches the chunks of one extent after the other, and reassembles
+//! the entries.
 
 use crate::Error;
 use crate::frontend::{DiskRead, GatheredEntries, ReadResult};

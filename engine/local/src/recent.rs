@@ -1,10 +1,9 @@
 //! An in-memory cache of the newest entries of a local log. It makes a write readable before the WAL has it, and lets
 //! most reads complete without involving the log's thread.
 //!
-//! Each group (a sequence of entries) has its own partition of the WAL, where an entry is stored as one or more records
-//! (*chunks*). The cache keys an entry by its partition and the index of its first chunk. That index is never assigned
-//! to another entry, so the cache does not need to know about truncations and purges. The oldest entries are evicted
-//! first, and only once they are durable.
+//! The cache keys an entry by the WAL partition of its group and the index of its first chunk. That index is never
+//! assigned to another entry, so the cache does not need to know about truncations and purges. The oldest entries are
+//! evicted first, and only once they are durable.
 
 use crate::batch::OVERHEAD_BYTES;
 use crate::table::Extent;
@@ -27,8 +26,7 @@ impl RecentEntries {
         RecentEntries { entries: FixedMap::default(), eviction_order: VecDeque::new(), bytes: 0, bytes_max }
     }
 
-    /// Adds the entries of one extent (a range of entries in consecutive chunks), which belong to the write
-    /// `write_number`.
+    /// Adds the entries of one extent, which belong to the write `write_number`.
     pub(crate) fn add(
         &mut self,
         write_number: u64,

@@ -1,8 +1,7 @@
-//! The state that the callers of a local log share with the log's thread. It has two parts: the *frontend*, which
-//! accepts writes and numbers them from 1, and the *storage*, which holds the WAL and runs the steps of a *tick* (one
-//! event-loop iteration).
+//! The state that the callers of a local log share with the log's thread. It has two parts: the frontend, which accepts
+//! writes and numbers them from 1, and the *storage*, which holds the WAL and runs the steps of a tick.
 //!
-//! Ticks normally run on the log's thread. In an *inline* tick, a blocking caller writes a batch on its own thread
+//! Ticks normally run on the log's thread. In an inline tick, a blocking caller writes a batch on its own thread
 //! instead, which saves the handoff to the log's thread.
 //!
 //! Such a caller never blocks on the lock of the storage or of `inline_slot`. It leaves whatever it cannot do

@@ -1,7 +1,7 @@
 //! Reports the free space of the file system to the WAL of a local log.
 //!
-//! The WAL prepares *spare* segment files in advance, by filling them with zeros. On a full disk, the last
-//! `RESERVED_SEGMENTS` of them are the *reserve*, which only small writes without entries, purges and recovery may use.
+//! The WAL prepares spare segments in advance, by filling them with zeros. On a full disk, it reserves the last
+//! `RESERVED_SEGMENTS` of them for small writes without entries, purges and recovery.
 //!
 //! Without these reports, the WAL would detect a full disk only when zero-filling a new segment fails. By then, fast
 //! writers would have consumed a reserved segment that a later recovery needs.

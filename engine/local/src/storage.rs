@@ -1,11 +1,10 @@
-//! The storage of a local log: the WAL, and the steps of a *tick* (one event-loop iteration) before and after its I/O.
+//! The storage of a local log: the WAL, and the steps of a tick before and after its I/O.
 //!
-//! The storage takes writes and reads from the *frontend*, the state that it shares with the callers. The `Committer`
-//! appends each write to the WAL as *chunks* (the records that hold its entries) and a *commit* (the record that makes
-//! it take effect). It later *releases* obsolete chunks, so that the WAL can reclaim their space.
+//! The storage takes writes and reads from the frontend. The `Committer` appends each write to the WAL as chunks and a
+//! commit. It later *releases* obsolete chunks, so that the WAL can reclaim their space.
 //!
 //! No step blocks, because I/O operations are only queued in the `Outbox`. So any thread may run the steps: normally
-//! the log's thread, but also a caller that writes its own batch in an *inline* tick.
+//! the log's thread, but also a caller that writes its own batch in an inline tick.
 
 use crate::Error;
 use crate::clean_close::CleanCloseState;

@@ -1,9 +1,7 @@
-//! The group table of a local log: all *groups* (independent sequences of entries, such as Raft logs), their keys, and
-//! the locations of their entries in the WAL.
+//! The group table of a local log: all groups, their keys, and the locations of their entries in the WAL.
 //!
-//! Each group has its own partition of the WAL. The partition holds the entries split into *chunks* (WAL records of
-//! bounded size, with their own indexes), which are only ever appended. A truncation changes only the table, so the WAL
-//! has nothing to undo when a write stays incomplete.
+//! Each group has its own partition of the WAL. The partition holds the chunks of its entries, which are only ever
+//! appended. A truncation changes only the table, so the WAL has nothing to undo when a write stays incomplete.
 //!
 //! The table is a deterministic function of the changes applied to it. The callers, the log's thread and recovery each
 //! apply the same changes to their own table, and therefore agree on every location. Checkpoints serialize the table

@@ -1,4 +1,4 @@
-//! The metrics of a local log, and the size of each of its groups (independent sequences of entries, with a few keys).
+//! The metrics of a local log, and the size of each of its groups.
 //!
 //! ```
 //! # fn watch(log: &tidelog_local::LocalLog) -> Result<(), tidelog_local::Error> {

@@ -4,8 +4,8 @@
 //! The core is one more replicated partition of the cluster. Its log holds [`Command`]s, and [`Core`] is its state
 //! machine, so the same commands lead to the same state on every node.
 //!
-//! A disaster recovery can restart the core without the tail of its log. The core then enters a new *recovery epoch*,
-//! in which it issues only fencing tokens, versions and partition ids above those that the lost entries may have used.
+//! A disaster recovery can restart the core without the tail of its log. The core then enters a new recovery epoch, in
+//! which it issues only fencing tokens, versions and partition ids above those that the lost entries may have used.
 //!
 //! The modules form three layers. A module uses only its own layer and the layers that are listed before it.
 //!
@@ -52,6 +52,21 @@
 //!   requests.
 //!
 //! `docs/internals/formats/core.md` describes the encoding.
+//!
+//! # Terminology
+//! `docs/reference/glossary.md` defines the terms that all crates share. This crate owns the following ones.
+//!
+//! - *Consistent core*, or *the core*: the Raft group that stores the cluster's metadata.
+//! - *Catalog*: the list of logs, with their settings and partitions.
+//! - *Partition map*: the versioned record of which nodes hold the replicas of each partition.
+//! - *Move*: the replacement of one replica of a partition by a replica on another node.
+//! - *Drain*: to move a node's leaderships and replicas to other nodes.
+//! - *Admit*: to record a node's data directory as a member of the cluster.
+//! - *Registration*: the address and the topology that a node advertises.
+//! - *Task group*: a fixed number of tasks, which the core distributes over the applications that have joined the
+//!   group.
+//! - *Forced recovery*: an operator's restart of a partition that has lost its quorum, which may lose the tail of its
+//!   log.
 #![expect(
     clippy::result_large_err,
     reason = "a rejection is an `Outcome`, and each command returns one anyway"

@@ -2,6 +2,23 @@
 //!
 //! Applications depend on the crate `tidelog`, which re-exports this crate, adds the network and the client, and
 //! introduces the API on its front page. The examples here use the paths of `tidelog`.
+//!
+//! # Terminology
+//! `docs/reference/glossary.md` defines the terms that all crates share. The front pages of `tidelog-consensus`,
+//! `tidelog-wal` and `tidelog-metadata` define the terms of replication, storage and the metadata. This crate owns the
+//! following ones.
+//!
+//! - *Shard*: one thread of a node, with its own event loop, WAL and port. It serves many partitions.
+//! - *Tick*: one iteration of a shard's event loop. Its *housekeeping* consists of the steps that appends do not need.
+//! - *Apply threads*: the thread pool for state machines that do not run on the shard. Each such state machine has a
+//!   *lane* there, the queue that runs its calls one at a time.
+//! - *Log-only*: said of a node or a replica that stores a partition's entries, but does not run its state machine.
+//! - *Origin*: the name and the initial replicas of a partition, without which a shard cannot start a replica of it.
+//! - *Parked*: said of a read that waits for an entry or for the state machine.
+//! - *Incarnation*: the random id that a data directory gets when it is created.
+//! - *Identity file*: the file that says which node and cluster a data directory belongs to.
+//! - *Bootstrap*: the first meeting of a cluster's *initial members*, the nodes in `cluster.nodes`, at which they
+//!   record a random cluster id and each other's incarnations.
 
 mod api;
 mod control;

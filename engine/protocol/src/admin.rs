@@ -1,7 +1,4 @@
-//! Administrative requests to a node or to its replica of a partition (a Raft group), and their responses.
-//!
-//! A *generation* is Raft's term, and a *position* is an entry's index and generation. The *consistent core* is the
-//! Raft group that stores the cluster's metadata.
+//! Administrative requests to a node or to its replica of a partition, and their responses.
 //!
 //! The order of variants and fields is part of the wire format (`docs/internals/formats/wire.md`), so add new variants
 //! at the end.
@@ -129,9 +126,8 @@ impl Admin {
         RequestProfile { verb, permission: Permission::Admin, audited, cost: Cost::call(work_us), partition }
     }
 
-    /// Whether a decoded request may be passed to a shard (a thread of the node). Only the node id 0, which no node
-    /// has, is rejected here. The lists of nodes are not checked, because the frame size bounds them and the replica
-    /// validates them.
+    /// Whether a decoded request may be passed to a shard. Only the node id 0, which no node has, is rejected here. The
+    /// lists of nodes are not checked, because the frame size bounds them and the replica validates them.
     pub(crate) fn is_valid(&self) -> bool {
         !matches!(self, Admin::Admit { node: NodeId(0), .. })
     }

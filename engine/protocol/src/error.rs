@@ -1,16 +1,4 @@
 //! The errors that a node responds with, and whether the request took effect in each case.
-//!
-//! The errors refer to these concepts:
-//!
-//! - A *session* makes appends idempotent, like Kafka's producer id: the client gives each append a sequence number.
-//! - A *lease* makes a client the holder of a named *resource*. Leases are kept by the *consistent core*, the Raft
-//!   group that stores the cluster's metadata. Each lease has a *fencing token*, and later leases have higher ones.
-//! - A *fence* is a resource and a token that an append carries. A partition rejects a token that is lower than the
-//!   highest that it has seen for the resource. A client can also *acquire the writer* of a partition, which fences all
-//!   other writers.
-//! - A *trim* removes the records below an offset. A *cursor* is a durable, named offset, like a consumer offset, and
-//!   records at or after it are never trimmed.
-//! - A partition's *recovery epoch* changes when a disaster recovery may have discarded committed records.
 
 use crate::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 use core::time::Duration;
@@ -95,9 +83,9 @@ pub enum RequestError {
         /// The offset after the last committed record.
         end: Offset,
     },
-    /// A disaster recovery has discarded records before the position (offset and recovery epoch) in the request, and
-    /// their offsets may since have been assigned to other records. A position with a recovery epoch that the log does
-    /// not know also gets this error, with offset 0. Nothing was changed.
+    /// A disaster recovery has discarded records before the position in the request, and their offsets may since have
+    /// been assigned to other records. A position with a recovery epoch that the log does not know also gets this
+    /// error, with offset 0. Nothing was changed.
     #[error("{}", diverged_message(*from))]
     Diverged {
         /// The first offset whose record is lost.
@@ -211,7 +199,7 @@ pub enum RequestError {
     #[error("this node has no partition {0}: list its partitions with `tidelog status --partitions`")]
     NoSuchPartition(PartitionId),
     /// The node has not yet committed the entry that the read requires, either by its consistency level or by its read
-    /// token (a position from an earlier response, which the read must reflect).
+    /// token.
     #[error(
         "index {requested} is not committed on this node yet (last committed index: {high_water}). Retry later or on \
          another node, or use a weaker consistency level"
@@ -219,7 +207,7 @@ pub enum RequestError {
     Ahead {
         /// The index that the read requires.
         requested: Index,
-        /// The node's high-water mark (Raft's commit index).
+        /// The node's high-water mark.
         high_water: Index,
     },
     /// Leadership was not transferred as requested.
@@ -240,7 +228,7 @@ pub enum RequestError {
         message: String,
     },
     /// The client does not have the required permission, has reached a quota, or has referred to a session or lease of
-    /// another principal (authenticated identity).
+    /// another principal.
     #[error("denied: {reason}")]
     Denied {
         /// A human-readable explanation, with advice.

@@ -2,7 +2,8 @@
 //! connection.
 //!
 //! Applications use the same types whether they embed the engine or connect to a cluster over the network. [`frame`]
-//! encodes and decodes them as `docs/internals/formats/wire.md` describes.
+//! encodes and decodes them as `docs/internals/formats/wire.md` describes. `docs/reference/glossary.md` defines the
+//! terms that they use, such as session, fence, cursor and recovery epoch.
 //!
 //! - **Guarantees.** Decoders accept arbitrary bytes: they return an error for invalid input, never panic, and never
 //!   allocate more memory than the received bytes justify. For every error, [`RequestError::outcome`] says whether the

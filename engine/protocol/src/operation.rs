@@ -1,13 +1,6 @@
 //! Operations on the state of a partition, and their responses. Every operation is safe to retry.
 //!
-//! - A *fence* is a resource (anything that applications lock, such as a device or a role) together with the caller's
-//!   fencing token for it. A partition rejects a token that is lower than one it has already seen.
-//! - A partition's *writer* is the resource for exclusive write access. Acquiring it fences all earlier writers.
-//! - A *session* numbers a client's appends, which makes them idempotent.
-//! - A *cursor* is a named offset that protects the records from there on against trimming and retention.
-//! - The *recovery epoch* rises whenever a partition recovers in a way that may lose records, such as from a lost
-//!   quorum.
-//! - *Replicated time* is the time that the leader stamps on log entries, so it is the same on all replicas.
+//! A partition's *writer* is the resource for exclusive write access. Acquiring it fences all earlier writers.
 
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
@@ -62,9 +55,8 @@ pub enum Operation {
     },
     /// Changes nothing. The response is a linearizable [`Description`].
     Describe,
-    /// Moves the consistent core (the Raft group that stores the cluster's metadata), or a partition that is being
-    /// restored from a backup, to this recovery epoch or a later one. This requires an election. The response is
-    /// [`Bounds`].
+    /// Moves the consistent core, or a partition that is being restored from a backup, to this recovery epoch or a
+    /// later one. This requires an election. The response is [`Bounds`].
     BeginRecoveryEpoch(RecoveryEpoch),
     /// Closes a session, if it is open with this key. The response is [`Bounds`].
     CloseSession {

@@ -1,8 +1,7 @@
 //! Maps every request to the permission it requires, its cost for admission control, and the partition it is routed to.
 //!
-//! Admission control charges each request's cost to the *account* of the client that sent it, which limits the client's
-//! share of the memory and CPU time of a shard (a thread that owns partitions). The *consistent core* is the Raft group
-//! that stores the cluster's metadata.
+//! Admission control charges each request's cost to the account of the client that sent it, which limits the client's
+//! share of the memory and CPU time of a shard.
 //!
 //! The matches have no wildcard arms, so a new request or operation does not compile until it has been classified here.
 #![deny(clippy::wildcard_enum_match_arm)]
@@ -54,8 +53,7 @@ pub enum AdmissionPool {
     Write,
     /// Other requests that get a prompt response.
     Call,
-    /// Long polls, which may wait for a minute: reads at the end of a log, and watches (queries that wait for a
-    /// result).
+    /// Long polls, which may wait for a minute: reads at the end of a log, and watches.
     Wait,
 }
 
@@ -176,8 +174,6 @@ impl Request {
                             Operation::Describe => {
                                 (("describe a log", SeeLog, Never), Cost { bytes: RESULT_BYTES_MAX, ..cost })
                             }
-                            // A cursor is a named offset that protects records from removal, and a hold is the cursor
-                            // of a running backup.
                             Operation::SetCursor { name, .. } if name.unpack().is_hold() => {
                                 (("hold records for a backup", Admin, Once), cost.urgent())
                             }

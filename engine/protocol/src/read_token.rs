@@ -27,7 +27,7 @@ pub struct ReadToken {
     pub cluster: u32,
     /// The partition.
     pub partition: PartitionId,
-    /// The index and generation (Raft's term) of the log entry that holds the record.
+    /// The index and generation of the log entry that holds the record.
     pub position: Position,
 }
 

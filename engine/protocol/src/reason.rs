@@ -10,11 +10,9 @@ pub enum BusyReason {
     Load,
     /// A leadership transfer is in progress. The new leader will accept appends shortly.
     Transferring,
-    /// The disk has no space for another WAL segment. Until it has, the node writes only its Raft hard state (term and
-    /// vote).
+    /// The disk has no space for another WAL segment. Until it has, the node writes only its Raft hard state.
     DiskFull,
-    /// As far as this node knows, the consistent core (the Raft group that stores the cluster's metadata and leases)
-    /// has not granted the append's fencing token.
+    /// As far as this node knows, the consistent core has not granted the append's fencing token.
     NotGranted,
     /// The client has used up its share of the slots for long polls: reads that wait at the end of a log, and watches.
     Waits,
@@ -69,8 +67,7 @@ pub enum InvalidReason {
     UnknownNode,
     /// The state of the cluster does not permit the operator's request.
     NotPermitted,
-    /// The read token (the log position that a read-your-writes read must reflect) belongs to a different cluster or
-    /// partition, or to a record that the log does not have.
+    /// The read token belongs to a different cluster or partition, or to a record that the log does not have.
     Token,
     /// The batch is empty, has too many records, or does not match its declared format and count.
     Batch,

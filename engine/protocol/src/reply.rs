@@ -1,9 +1,8 @@
 //! Replies to clients, and the records that reads return.
 //!
-//! A client appends a *batch* of records, which is stored in one Raft log *entry*. Records are numbered by offset,
-//! while an entry is identified by its `Position`: its index and generation (Raft's term). An `OffsetAndEpoch` adds the
-//! partition's *recovery epoch* to an offset. That epoch rises whenever a recovery may have lost records, so a later
-//! request can detect such a loss.
+//! A client appends a batch of records, which is stored in one Raft log *entry*. Records are numbered by offset, while
+//! an entry is identified by its `Position`. An `OffsetAndEpoch` adds the partition's recovery epoch to an offset, so a
+//! later request can detect that a recovery has lost records.
 
 use crate::carried::visit_entry;
 use crate::kafka::{DECOMPRESSED_BYTES_MAX, KafkaBatch, KafkaBatchError, KafkaRecord};
@@ -43,8 +42,8 @@ pub enum Reply {
     },
     /// Committed records.
     Records(Box<Records>),
-    /// An operation is committed, such as a trim, a seal (which closes the log to appends) or the update of a cursor (a
-    /// named offset that holds back trims). Holds the partition's resulting range of committed records.
+    /// An operation is committed, such as a trim, a seal or the update of a cursor. Holds the partition's resulting
+    /// range of committed records.
     Bounds(Bounds),
     /// The client has acquired the partition's writer role, and the entry that fences earlier writers is committed.
     WriterAcquired(WriterAcquired),
@@ -88,9 +87,8 @@ pub enum NoResult {
         "the records were applied, but the node had no memory for their result: reduce the number of appends in flight"
     )]
     NoMemory = 3,
-    /// The request is a retry, and the leader no longer has the result. Each shard (a thread that owns partitions)
-    /// caches the newest 16 MiB of results in memory. After a restart, the cache only holds the results of entries that
-    /// the shard has applied again.
+    /// The request is a retry, and the leader no longer has the result. Each shard caches the newest 16 MiB of results
+    /// in memory. After a restart, the cache only holds the results of entries that the shard has applied again.
     #[error(
         "the records were applied earlier, and their result is no longer cached: query the state for their effect"
     )]
@@ -150,8 +148,8 @@ pub struct Records {
     /// The bounds of the partition on the responding node. While its last entries await repair, the end is only a lower
     /// bound.
     pub bounds: Bounds,
-    /// The responding node's high-water mark (commit index). The result of a linearizable read reflects the log at this
-    /// index or at a lower one.
+    /// The responding node's high-water mark. The result of a linearizable read reflects the log at this index or at a
+    /// lower one.
     pub high_water: Index,
     /// The response reflects every write that was acknowledged longer ago than this. `None` if the node does not know
     /// its staleness.
@@ -294,7 +292,7 @@ pub struct Record {
     /// small appends that arrived together. Compaction moves a record to another entry, which changes its index and its
     /// generation.
     pub index: Index,
-    /// The generation (Raft's term) of the leader that appended the record.
+    /// The generation of the leader that appended the record.
     pub generation: Generation,
     /// The time at which the record was appended. The leader assigns it, so it is the same on all replicas, and it
     /// never goes backwards within a partition.
@@ -326,7 +324,7 @@ pub struct Page {
     /// The bounds of the partition on the responding node. While its last entries await repair, the end is only a lower
     /// bound.
     pub bounds: Bounds,
-    /// The responding node's high-water mark (commit index).
+    /// The responding node's high-water mark.
     pub high_water: Index,
     /// The response reflects every write that was acknowledged longer ago than this. `None` if the staleness is
     /// unknown.

@@ -1,9 +1,4 @@
 //! Per-shard metrics and alarms for operators. The number of metrics does not depend on the number of partitions.
-//!
-//! A *shard* is one thread of a node. It has its own event loop, whose iterations are called *ticks*, and one
-//! write-ahead log (WAL) for all its partitions. Two background jobs read the WAL's segment files: *scrubbing* looks
-//! for corruption, and *segment rewrites* copy the live entries of old segments into *sorted segments*, in which each
-//! partition's entries are contiguous.
 
 use crate::{Histogram, QueueStatus};
 use serde::{Deserialize, Serialize};
@@ -121,8 +116,8 @@ pub struct ShardReport {
     pub replicas: ReplicaCounts,
     /// Statistics of the shard's WAL files.
     pub storage: Storage,
-    /// Commit latency on leaders. Each advance of a high-water mark (commit index) records the time since the oldest
-    /// newly committed entry was proposed.
+    /// Commit latency on leaders. Each advance of a high-water mark records the time since the oldest newly committed
+    /// entry was proposed.
     pub commit_us: Histogram,
     /// Latency of durable WAL writes, from submission to completion.
     pub write_us: Histogram,
@@ -172,7 +167,7 @@ pub struct Storage {
     pub rewrite_read_bytes: u64,
     /// Bytes written by segment rewrites.
     pub rewrite_written_bytes: u64,
-    /// Size of the newest WAL checkpoint, the saved state from which WAL recovery starts.
+    /// Size of the newest WAL checkpoint.
     pub checkpoint_bytes: u64,
 }
 
@@ -213,9 +208,8 @@ pub struct Traffic {
     pub top_throttled: Vec<(String, &'static str, u64)>,
 }
 
-/// Counts of a shard's replicas, including its replica of the consistent core (the Raft group that stores the cluster's
-/// metadata). The shard scans 4,000 replicas per second to count them, so with more replicas the figures are older than
-/// a second.
+/// Counts of a shard's replicas, including its replica of the consistent core. The shard scans 4,000 replicas per
+/// second to count them, so with more replicas the figures are older than a second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -230,8 +224,7 @@ pub struct ReplicaCounts {
     pub under_replicated: u64,
     /// Corrupt entries in these replicas that are not repaired yet.
     pub corrupt_entries: u64,
-    /// The largest number of bytes that a single cursor (a named offset that holds back trims) retains in any partition
-    /// that this shard leads.
+    /// The largest number of bytes that a single cursor retains in any partition that this shard leads.
     pub cursor_bytes: u64,
 }
 

@@ -1,10 +1,4 @@
 //! Client requests, which are the same in process and over the network.
-//!
-//! - A *session* numbers a client's appends, so that a retried append enters the log only once.
-//! - A *fence* is a resource (anything that applications lock, such as a device or a role) together with the writer's
-//!   fencing token for it. A partition rejects a token that is lower than one it has already seen.
-//! - An `OffsetAndEpoch` is an offset with an optional *recovery epoch*, a number that rises whenever a recovery may
-//!   have lost records. It lets the node detect that records which the client saw are gone.
 
 use crate::{Admin, Batch, Operation, ReadToken};
 use bytes::Bytes;
@@ -27,7 +21,7 @@ pub enum ConsistencyLevel {
     /// This relies on clocks: see the configuration key `replication.lease_reads`. Without a lease, and on other
     /// replicas, it behaves like [`ConsistencyLevel::Linearizable`].
     Lease,
-    /// The read reflects the node's own log up to its own high-water mark (commit index). No other node is contacted.
+    /// The read reflects the node's own log up to its own high-water mark. No other node is contacted.
     Local,
     /// Like [`ConsistencyLevel::Local`], but with bounded staleness: the read reflects every write that was
     /// acknowledged longer ago than this.
@@ -120,9 +114,8 @@ pub struct Conditions {
 /// The state of a partition that a backup must export separately, because it cannot be read as records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Export {
-    /// The cursors (named offsets that hold back trims), the fencing token of the partition's exclusive writer, and the
-    /// highest fencing token of each resource whose ID the application chose. A compacted log adds a log start that
-    /// names its carried set.
+    /// The cursors, the fencing token of the partition's exclusive writer, and the highest fencing token of each
+    /// resource whose ID the application chose. A compacted log adds a log start that names its carried set.
     Tokens,
     /// The state machine's progress. The response holds no entries, and its offsets end after the last applied record.
     /// The request is rejected if the state machine cannot continue.
@@ -205,9 +198,8 @@ pub enum Write {
         /// The client that sent the request. This is not on the wire: the node that accepted the connection sets it.
         principal: PrincipalId,
     },
-    /// Execute a command in the consistent core, the partition that holds the cluster's metadata. This is the only way
-    /// for a client to write to the core. The response is the same as for an append, with the command's outcome as the
-    /// result.
+    /// Execute a command in the consistent core. This is the only way for a client to write to the core. The response
+    /// is the same as for an append, with the command's outcome as the result.
     Command {
         /// The encoded command: see `docs/internals/formats/core.md`.
         command: Bytes,
@@ -265,8 +257,7 @@ pub enum Read {
         /// The part of the state to export.
         part: Export,
     },
-    /// Request the cluster's nodes and the partitions' leaders, as far as the receiving shard (one thread of a node)
-    /// knows them.
+    /// Request the cluster's nodes and the partitions' leaders, as far as the receiving shard knows them.
     Routes {
         /// A partition that the response must cover. The response covers up to [`crate::Routes::PARTITIONS_MAX`]
         /// partitions around it.

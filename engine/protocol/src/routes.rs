@@ -1,6 +1,6 @@
 //! Routing metadata: the nodes of a cluster and the leaders of many partitions, in one response.
 //!
-//! A node consists of *shards*: threads that each own some of its partitions and listen on their own port.
+//! Each shard of a node listens on its own port.
 
 use tidelog_types::{Address, NodeId, PartitionId};
 
@@ -20,8 +20,7 @@ use tidelog_types::{Address, NodeId, PartitionId};
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Routes {
-    /// The version of the node's copy of the partition map (the cluster's assignment of partitions to nodes), or 0 if
-    /// it has none.
+    /// The version of the node's copy of the partition map, or 0 if it has none.
     pub map_version: u64,
     /// The nodes: at most [`Self::HOSTS_MAX`], with a total encoded size of at most [`Self::HOST_BYTES_MAX`].
     pub hosts: Vec<Host>,
@@ -66,7 +65,7 @@ impl Host {
 
     /// The address at which the node serves a partition.
     pub fn address(&self, partition: PartitionId) -> Address {
-        // Shard 0 always serves the consistent core, the partition that stores the cluster's metadata.
+        // Shard 0 always serves the consistent core.
         let partition_number = if partition == PartitionId::CORE { 0 } else { partition.get() };
         let shard = usize::try_from(partition_number % (self.ports.len() as u64 + 1)).unwrap_or(0);
         let port = shard.checked_sub(1).and_then(|i| self.ports.get(i));

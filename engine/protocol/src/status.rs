@@ -1,12 +1,7 @@
 //! The state of a node, as reported to clients. It is sent as JSON, so fields are only ever added. A node with many
-//! partitions returns its status in several *pages*, each for a range of partitions.
+//! partitions returns its status in several pages, each for a range of partitions.
 //!
-//! - A *shard* is one thread of a node, with its own write-ahead log (WAL) for the partitions that it owns.
-//! - The *consistent core* is the Raft group that stores the cluster's metadata. That includes the *partition map*,
-//!   which assigns partitions to nodes.
-//! - A *generation* is Raft's term, and the *high-water mark* is Raft's commit index.
-//! - *Scrubbing* reads the WAL in the background to find corruption.
-//! - In a *lost-quorum recovery*, an operator lets one replica continue after a majority is permanently lost.
+//! In a *lost-quorum recovery*, an operator lets one replica continue after a majority is permanently lost.
 
 use crate::{Alarm, ShardReport};
 use serde::{Deserialize, Serialize};
@@ -42,8 +37,8 @@ pub struct NodeStatus {
     pub uptime_ms: u64,
     /// The Tidelog version that the node runs.
     pub version: String,
-    /// The cluster's tag (a 32-bit digest of the cluster ID) in hex, which is the same on all its nodes. Empty before
-    /// bootstrap. The cluster ID itself is never disclosed to clients.
+    /// The cluster's tag in hex, which is the same on all its nodes. Empty before bootstrap. The cluster ID itself is
+    /// never disclosed to clients.
     pub cluster: String,
     /// The name of the cluster. Empty before bootstrap, because an unauthenticated client could then use it to pose as
     /// an initial member.
@@ -242,8 +237,7 @@ pub struct ScrubStatus {
     pub repaired: u64,
     /// Corrupt ranges that needed no repair, because they held no entry that is still needed.
     pub superseded: u64,
-    /// Segment summaries (the per-segment indexes of entries) and copies of segment headers that were corrupt and were
-    /// rewritten.
+    /// Segment summaries and copies of segment headers that were corrupt and were rewritten.
     #[serde(default)]
     pub rewritten: u64,
     /// Snapshots and small files, such as `identity`, that are corrupt or missing and have not been replaced yet.
@@ -373,7 +367,7 @@ pub struct PartitionStatus {
     pub role: ReplicaRole,
     /// The partition's leader, if the replica knows one.
     pub leader: Option<NodeId>,
-    /// The replica's generation (Raft's term).
+    /// The replica's generation.
     pub generation: Generation,
     /// Highest index that the replica knows to be committed.
     pub high_water: Index,
@@ -447,7 +441,7 @@ pub struct PartitionStatus {
     /// The first corrupt entry that prevents the replica from leading.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub corruption: Option<CorruptionStatus>,
-    /// The newest generation whose hard state (generation and vote) is durable on this node.
+    /// The newest generation whose hard state is durable on this node.
     #[serde(default)]
     pub durable_generation: Generation,
     /// Whether the replica has had no leader for ten election timeouts. Only then does it take part in a lost-quorum

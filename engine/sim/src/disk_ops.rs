@@ -1,8 +1,8 @@
 //! Executes operations on a node's disk: draws their random durations and faults, and applies their effects.
 //!
 //! Every change to a disk gets a sequence number, and an fsync covers the changes up to `up_to_seq`, the number at its
-//! submission. The *subject* of an operation is the path that its error messages name, and `at` is the simulation's
-//! global time in nanoseconds.
+//! submission. `subject` is the path that an operation's error messages name, and `at` is the simulation's global time
+//! in nanoseconds.
 
 use crate::completion::{cancelled_completion, failed_completion};
 use crate::disk::DiskError;

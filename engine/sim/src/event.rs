@@ -1,12 +1,11 @@
 //! The events of the entire world: those that it reports to its driver, and those that it schedules for itself.
 
-/// The next event for the driver to handle. The driver is the test code that steps the world and runs the nodes. `Tick`
-/// and `Down` carry the ID of a node, and `Alarm` carries the tag that the driver chose.
+/// The next event for the driver to handle. `Tick` and `Down` carry the ID of a node, and `Alarm` carries the tag that
+/// the driver chose.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum SimEvent {
-    /// This node is due for a tick (one iteration of its event loop), because it has completions or its deadline has
-    /// passed. The driver runs the node's code, which polls and acts, and then sets the next deadline with
-    /// [`crate::World::sleep_until`].
+    /// This node is due for a tick, because it has completions or its deadline has passed. The driver runs the node's
+    /// code, which polls and acts, and then sets the next deadline with [`crate::World::sleep_until`].
     Tick(u64),
     /// This node's process was ended by [`crate::World::crash_at`] or by a random fault ([`crate::Nemesis`]). The
     /// driver should drop the node's state, and may restart it with [`crate::World::boot`] at any time.
@@ -19,9 +18,9 @@ pub enum SimEvent {
 /// another fault plan has been set.
 #[derive(Clone, Debug)]
 pub(crate) enum WorldEvent {
-    /// An alarm that the driver (the test that steps the world) has set.
+    /// An alarm that the driver has set.
     Alarm { tag: u64 },
-    /// The nemesis (the random fault injector) injects a node fault.
+    /// The nemesis injects a node fault.
     InjectFault { plan_number: u64, kind: NodeFault },
     /// A network partition ends, so its blocked links, each given as (sender, receiver), are restored.
     Heal { plan_number: u64, links: Vec<(u64, u64)> },

@@ -1,10 +1,9 @@
 //! The discrete-event loop. It dispatches the operations that processes submit, runs events in time order, and decides
 //! which node ticks next (runs one iteration of its own event loop).
 //!
-//! The *driver* is the test code that steps the world and runs the nodes. Times such as `at` and `now` are the
-//! simulation's global time in nanoseconds, not readings of a node's clock. The key of an event queue is the pair
-//! (time, sequence number), so `key.0` is the time of the event. Everything that happens is recorded in the *trace*,
-//! whose hash shows whether two runs behaved identically.
+//! Times such as `at` and `now` are the simulation's global time in nanoseconds, not readings of a node's clock. The
+//! key of an event queue is the pair (time, sequence number), so `key.0` is the time of the event. Everything that
+//! happens is recorded in the *trace*, whose hash shows whether two runs behaved identically.
 
 use crate::completion::{cancelled_completion, failed_completion};
 use crate::event::SimEvent;

@@ -62,8 +62,8 @@ impl DiskFaults {
     };
 }
 
-/// The fault rates of the network between nodes. Loopback connections never fail. A *frame* is one message of the
-/// protocol on a connection; the world knows its boundaries only after [`crate::World::set_framing`].
+/// The fault rates of the network between nodes. Loopback connections never fail. The world knows the boundaries of
+/// frames only after [`crate::World::set_framing`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NetFaults {
     /// An entire frame is dropped from a connection (only with [`crate::World::set_framing`]).
@@ -89,10 +89,9 @@ impl NetFaults {
     };
 }
 
-/// The rates of faults that affect entire nodes (a *nemesis*, in Jepsen's terms). Each rate is the mean time in
-/// nanoseconds between two faults of that kind, across all nodes; 0 means never. The world injects these faults by
-/// itself. It reports a crash with [`crate::SimEvent::Down`], and the driver (the test that steps the world) decides
-/// when to boot the node again.
+/// The rates of faults that affect entire nodes, which the nemesis injects. Each rate is the mean time in nanoseconds
+/// between two faults of that kind, across all nodes; 0 means never. The world injects these faults by itself. It
+/// reports a crash with [`crate::SimEvent::Down`], and the driver decides when to boot the node again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Nemesis {
     /// A node loses power.

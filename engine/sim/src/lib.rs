@@ -6,8 +6,8 @@
 //! tests.
 //!
 //! A test acts as the *driver*: it steps the world, and runs a node's code whenever the world reports that the node is
-//! due for a *tick* (one iteration of its event loop). Random faults come from a [`FaultPlan`], whose [`Nemesis`] (as
-//! in Jepsen) crashes, pauses and partitions entire nodes.
+//! due for a tick. Random faults come from a [`FaultPlan`], whose [`Nemesis`] (as in Jepsen) crashes, pauses and
+//! partitions entire nodes.
 //!
 //! # What a disk may do
 //! - **Power loss** ([`World::crash`]). Of writes that completed but were not fsynced, and of writes in progress, any

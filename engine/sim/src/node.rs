@@ -1,7 +1,7 @@
 //! A simulated node: a machine with a disk and a clock, which runs at most one process at a time.
 //!
 //! Times are in nanoseconds of *true time*, the global simulation time from which each node's drifting clock is
-//! derived. The *driver* is the test or simulator that calls [`crate::World::step`] and runs the nodes' code.
+//! derived.
 
 use crate::clock::NodeClock;
 use crate::completion::cancelled_completion;
@@ -242,7 +242,7 @@ pub(crate) struct Node {
     pub(crate) hung_until: u64,
     /// The extra time that each flush of the disk takes.
     pub(crate) flush_delay_ns: u64,
-    /// The true time at which the node wants its next tick (iteration of its event loop).
+    /// The true time at which the node wants its next tick.
     pub(crate) deadline: Option<u64>,
     /// Whether the driver was told to tick the node, and the node has not polled yet.
     pub(crate) tick_pending: bool,

@@ -76,7 +76,7 @@ pub(crate) struct Endpoint {
     pub(crate) is_transmit_scheduled: bool,
     /// The bytes of a frame that has only been sent in part so far.
     pub(crate) partial_frame: Vec<u8>,
-    /// Whether the stream is split into frames (whole messages), which faults may drop or duplicate.
+    /// Whether the stream is split into frames, which faults may drop or duplicate.
     pub(crate) framed: bool,
     /// The number of bytes in flight: those that were sent, and that the peer's process has not read yet.
     pub(crate) unacked: usize,

@@ -1,5 +1,5 @@
 //! The state of the world: its nodes, its time and its queues of scheduled events. The network, the disks, the nemesis
-//! (the injector of random faults) and the event loop all operate on this state, which depends on none of them.
+//! and the event loop all operate on this state, which depends on none of them.
 //!
 //! In the functions below, `id` is a node's ID and `at` is a global simulation time in nanoseconds.
 
@@ -42,12 +42,12 @@ pub(crate) struct WorldState {
     pub(crate) frame_length: Option<FrameLength>,
     /// Selects the frames that are never dropped.
     pub(crate) is_frame_protected: fn(&[u8]) -> bool,
-    /// The nodes among which connections carry frames (whole messages), which faults may drop or duplicate.
+    /// The nodes among which connections carry frames, which faults may drop or duplicate.
     pub(crate) framed_nodes: BTreeSet<u64>,
     pub(crate) random: Random,
     pub(crate) trace: Trace,
     pub(crate) fault_counts: FaultCounts,
-    /// Events that `step` returns to the driver (the test or simulator) before it runs anything else.
+    /// Events that `step` returns to the driver before it runs anything else.
     pub(crate) driver_events: VecDeque<SimEvent>,
 }
 

@@ -37,7 +37,6 @@ pub struct DurableRange {
 /// world.
 ///
 /// # How a driver uses it
-/// The *driver* is the test or simulator that runs the nodes' code, one *tick* (event-loop iteration) at a time.
 /// ```
 /// use tidelog_sim::{SimEvent, World};
 /// use tidelog_io::{Io, Op, IoTag, Wait};

@@ -53,8 +53,7 @@ id!(
 pub struct Clock {
     /// The monotonic clock.
     pub now: Monotonic,
-    /// The wall clock. A shard (the thread that runs a group of replicas) smooths out this clock's jumps before passing
-    /// the reading to its replicas.
+    /// The wall clock. A shard smooths out this clock's jumps before passing the reading to its replicas.
     pub wall: WallMs,
 }
 

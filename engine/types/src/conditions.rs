@@ -4,8 +4,8 @@ use crate::{OffsetAndEpoch, SessionRef};
 use core::num::NonZeroU128;
 
 /// Identifies a resource that fencing tokens protect. Ids from 2^127 upwards are *named*: they are hashes of resource
-/// names managed by the consistent core (the cluster's metadata store). Ids below that are *numbered*: the application
-/// chooses them. The ids are opaque and support no arithmetic.
+/// names managed by the consistent core. Ids below that are *numbered*: the application chooses them. The ids are
+/// opaque and support no arithmetic.
 ///
 /// # Examples
 /// ```
@@ -26,7 +26,7 @@ impl ResourceId {
     pub const NAMED_MIN: ResourceId = ResourceId::named(0);
 
     /// The resource that represents exclusive write access to a partition. Its token is raised only when a client
-    /// *acquires the writer*, which fences all earlier writers.
+    /// acquires the writer, which fences all earlier writers.
     pub const WRITER: ResourceId = ResourceId::new((1 << 127) - 1).expect("the id is not 0");
 
     /// Returns the resource with this id, or `None` for 0.
@@ -113,8 +113,8 @@ impl Fence {
     }
 }
 
-/// The authority under which a caller trims a partition, seals it (closes it to appends for good), or changes a cursor
-/// (a named offset that holds back trims). Each partition validates the authority against its own log.
+/// The authority under which a caller trims a partition, seals it, or changes a cursor. Each partition validates the
+/// authority against its own log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub enum Authority {
     /// The caller has no fencing token. It cannot trim or seal a partition that requires fences or whose writer has

@@ -4,12 +4,6 @@
 //! it, and the simulator reports the branches that a campaign (a series of seeds) never reached. This module lists all
 //! of them.
 //!
-//! The branch names use these terms: a *generation* is Raft's term, a *snapshot point* is the last entry before a
-//! replica's retained log, and an *excluded* replica may no longer vote because it has lost entries. A *lease promise*
-//! is a follower's promise to elect no other leader for a while. The *core* is the Raft group that stores the cluster's
-//! metadata, including applications' keys, watches on them, leases, and tasks (units of work that it assigns to lease
-//! holders).
-//!
 //! - **Guarantees.** A mark does not change behaviour, because production code never reads a counter. It costs one
 //!   thread-local increment, and is never placed on the path of an ordinary append or read.
 //! - **Out of scope.** Counts per node or partition. Each thread has one counter per branch, and a seed runs on one

@@ -48,7 +48,7 @@ pub fn encode(version: u32, value: &impl Serialize) -> Vec<u8> {
     wrap(&[], version, &encode_body(value), 1)
 }
 
-/// Decodes an envelope. Returns its value and its *tail*: the undecoded bytes of fields that a later release has added.
+/// Decodes an envelope. Returns its value and the undecoded bytes of fields that a later release has added.
 ///
 /// # Errors
 /// If the bytes are corrupt, or have a different version or type.

@@ -33,8 +33,7 @@ macro_rules! id {
 pub(crate) use id;
 
 id!(
-    /// Identifies a node (a process) of the cluster. It comes from the configuration, is never 0, and is at most
-    /// [`NodeId::MAX`].
+    /// Identifies a node of the cluster. It comes from the configuration, is never 0, and is at most [`NodeId::MAX`].
     NodeId(u64)
 );
 
@@ -43,8 +42,7 @@ impl NodeId {
     /// cannot be encoded in the footer of a WAL batch.
     pub const MAX: NodeId = NodeId(u64::MAX - 2);
     /// A placeholder for the vote of a replica that is waiting for an operator's recovery from a lost quorum. The
-    /// replica records that it is waiting by voting for this id, so the fact is durable with its hard state (Raft's
-    /// term and vote).
+    /// replica records that it is waiting by voting for this id, so the fact is durable with its hard state.
     pub const NOBODY: NodeId = NodeId(u64::MAX - 1);
 }
 
@@ -82,8 +80,8 @@ impl SessionId {
     /// Returns the client-visible id of the session opened by the entry at `open_entry`.
     ///
     /// After recovery from a lost quorum, new entries reuse the indexes of the lost ones. The high 16 bits hold the
-    /// *recovery epoch*, which distinguishes a lost session from a later session at the same index. They are 0 until
-    /// the first such recovery.
+    /// recovery epoch, which distinguishes a lost session from a later session at the same index. They are 0 until the
+    /// first such recovery.
     ///
     /// # Examples
     /// ```
@@ -97,7 +95,7 @@ impl SessionId {
         SessionId(open_entry.index.0 | recovery_epoch << SessionId::INDEX_BITS)
     }
 
-    /// Returns the id without its recovery epoch, which is the form that log entries store and state machines see.
+    /// Returns the id without its recovery epoch. This is the form that log entries store and state machines see.
     #[must_use]
     pub const fn without_recovery_epoch(self) -> SessionId {
         SessionId(self.0 & ((1 << SessionId::INDEX_BITS) - 1))

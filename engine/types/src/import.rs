@@ -1,7 +1,5 @@
 //! Import entries: log entries that restore the parts of a backup other than user records. They are written only during
 //! a restore. `docs/internals/design/backup.md` describes their rules.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::record::Extension;
 use crate::{Fence, Offset, RecoveryEpoch, ResourceId};
@@ -44,8 +42,7 @@ impl Import {
     pub const RECOVERY_EPOCH_MAX: RecoveryEpoch = RecoveryEpoch(1 << 15);
 
     /// Encodes the import as a header extension, the seven extra words after a WAL record's header. The first word
-    /// identifies the variant. A fence (the two halves of a resource's id, and its token) occupies the same words as in
-    /// a data entry.
+    /// identifies the variant. A fence occupies the same words as in a data entry.
     pub(crate) fn extension(self) -> Extension {
         Extension(match self {
             Import::Gap { end } => [1, end.0, 0, 0, 0, 0, 0],

@@ -1,6 +1,7 @@
 //! The basic types of Tidelog: ids, log positions, clocks, the WAL record format and size limits.
 //!
-//! All other crates depend on this one, and it depends on none of them. It does no I/O.
+//! All other crates depend on this one, and it depends on none of them. It does no I/O. `docs/reference/glossary.md`
+//! defines the terms that its comments use.
 //!
 //! - **Guarantees.** Numbers with different meanings have different types, so they cannot be mixed up. A record has
 //!   exactly one encoding. Decoders accept arbitrary bytes and return a typed error for invalid input.

@@ -1,8 +1,6 @@
 //! Size limits shared by formats and buffers. The relations between them are asserted at compile time.
 //!
-//! A node consists of *shards*: threads that each have one write-ahead log (WAL) for all their partitions. A *WAL
-//! batch* is what a shard writes with one fsync. It is unrelated to the batch of user records that a client appends,
-//! which is the payload of one log entry.
+//! Some limits apply to a WAL batch, and others to the batch of records that a client appends as one log entry.
 
 /// The alignment for direct I/O: the buffers, offsets and lengths of WAL writes are multiples of it.
 pub const PAGE_BYTES: usize = 4096;
@@ -14,7 +12,7 @@ pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
 pub const RECORDS_MAX: u32 = 1 << 16;
 /// Maximum number of records in a batch from a Kafka producer.
 pub const KAFKA_RECORDS_MAX: u32 = 1 << 20;
-/// Maximum number of cursors (named offsets that hold back trims) per partition.
+/// Maximum number of cursors per partition.
 pub const CURSORS_MAX: usize = 64;
 /// Maximum number of [holds](crate::CursorName::is_hold), the cursors of running backups, per partition. They do not
 /// count towards the cursor limit.
@@ -37,14 +35,13 @@ pub const SEGMENT_BYTES_MAX: u64 = 4 << 30;
 pub const APPEND_BYTES_MAX: usize = 3 << 20;
 /// Maximum number of voters per partition.
 pub const VOTERS_MAX: usize = 9;
-/// Maximum number of nodes in a cluster. Every node is a voter or learner of the consistent core, the Raft group that
-/// stores the cluster's metadata.
+/// Maximum number of nodes in a cluster. Every node is a voter or learner of the consistent core.
 pub const NODES_MAX: usize = 120;
-/// Maximum number of channels (TCP connections) from one shard to the shards of other nodes.
+/// Maximum number of channels from one shard to the shards of other nodes.
 pub const CHANNELS_MAX: usize = 512;
 /// Maximum number of shards per node.
 pub const SHARDS_MAX: u32 = 64;
-/// Maximum number of learners (non-voting members) per partition.
+/// Maximum number of learners per partition.
 pub const LEARNERS_MAX: usize = NODES_MAX;
 /// Maximum length of a zone name or host name in bytes.
 pub const ZONE_BYTES_MAX: usize = 64;

@@ -1,7 +1,4 @@
 //! The identity and the settings of a log, and the names that users give to logs and cursors.
-//!
-//! A *log* is a named set of partitions, like a Kafka topic. A *cursor* is a named offset in a partition that protects
-//! the records from there on against removal.
 
 use crate::limits::PAYLOAD_BYTES_MAX;
 use core::fmt;
@@ -233,7 +230,7 @@ pub struct LogSettings {
     pub quota_bytes: Option<NonZeroU64>,
     /// The maximum size of a record in bytes, at most [`PAYLOAD_BYTES_MAX`].
     pub record_bytes_max: u32,
-    /// Whether appends, trims and seals (which close the log to appends) without a fencing token are rejected.
+    /// Whether appends, trims and seals without a fencing token are rejected.
     pub require_fence: bool,
     /// Which functions of the log a restore from a backup has suspended.
     pub suspended: Suspended,

@@ -1,5 +1,5 @@
 //! Memory helpers for per-partition state: fields that are allocated only on first use. They matter because a shard
-//! (one thread of a node) holds the state of thousands of partitions.
+//! holds the state of thousands of partitions.
 
 use core::ops::{Deref, DerefMut};
 use std::collections::{BTreeMap, VecDeque};

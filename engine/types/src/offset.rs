@@ -35,8 +35,7 @@ impl Offset {
 }
 
 impl Generation {
-    /// Returns the recovery epoch to which this generation (Raft's term) belongs. Each epoch has its own range of
-    /// generations.
+    /// Returns the recovery epoch to which this generation belongs. Each epoch has its own range of generations.
     pub const fn recovery_epoch(self) -> RecoveryEpoch {
         RecoveryEpoch(self.0 / Generation::PER_RECOVERY_EPOCH)
     }

@@ -1,5 +1,5 @@
-//! Positions: of an entry in a partition's Raft log, and of a byte in a WAL. Each shard (one thread of a node) has one
-//! WAL, which all its partitions share.
+//! Positions: of an entry in a partition's Raft log, and of a byte in a WAL. Each shard has one WAL, which all its
+//! partitions share.
 
 use crate::ids::id;
 
@@ -49,10 +49,10 @@ pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
 impl Generation {
     /// Before any leader.
     pub const ZERO: Generation = Generation(0);
-    /// The number of generations in one *recovery epoch*, a period in which the log has lost no acknowledged entry. A
-    /// log that may have lost its tail skips this many generations, and so begins a new epoch. Session ids, fencing
-    /// tokens and the versions of metadata keys are derived from indexes. They carry the epoch in their high bits, so
-    /// they are never issued twice even though the lost indexes are reused.
+    /// The number of generations in one recovery epoch. A log that may have lost its tail skips this many generations,
+    /// and so begins a new epoch. Session ids, fencing tokens and the versions of metadata keys are derived from
+    /// indexes. They carry the epoch in their high bits, so they are never issued twice even though the lost indexes
+    /// are reused.
     pub const PER_RECOVERY_EPOCH: u64 = 1 << 16;
     /// Returns this generation advanced by the given number of recovery epochs.
     #[must_use]

@@ -44,8 +44,8 @@ impl core::fmt::Display for Principal {
 
 id!(
     /// Identifies a client as the owner of sessions, leases, metadata keys and logs. The id is a hash of the client's
-    /// name, so two names can collide. The consistent core (the Raft group that stores the cluster's metadata)
-    /// therefore grants no permissions to a name whose id collides with that of another name.
+    /// name, so two names can collide. The consistent core therefore grants no permissions to a name whose id collides
+    /// with that of another name.
     PrincipalId(u32)
 );
 
@@ -60,9 +60,8 @@ impl PrincipalId {
         PrincipalId(crate::checksum(name.as_bytes()).max(1))
     }
 
-    /// Returns the key under which a partition stores this client's session (its state for idempotent appends), given
-    /// the key that the client chose. The high bits are the client's id, so the keys of different clients cannot
-    /// collide.
+    /// Returns the key under which a partition stores this client's session, given the key that the client chose. The
+    /// high bits are the client's id, so the keys of different clients cannot collide.
     pub fn session_key(self, client_key: SessionKey) -> SessionKey {
         const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c061;
         // The id replaces the high 32 bits of the client's key, so mix those into the low bits first.

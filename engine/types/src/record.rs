@@ -2,23 +2,13 @@
 //! partition's log or a control record local to one WAL, and it has exactly one encoding. User records are stored in
 //! the payloads of data entries ([`BatchHead`]).
 //!
-//! A WAL record starts at a multiple of 64 bytes within its WAL batch (one group commit). It consists of a 64-byte
-//! header, a 64-byte extension if a flag is set, the payload, and zero padding up to the next multiple of 64. Integers
-//! are little-endian. `docs/internals/formats/record.md` has the field table and a worked example.
+//! A WAL record starts at a multiple of 64 bytes within its WAL batch. It consists of a 64-byte header, a 64-byte
+//! extension if a flag is set, the payload, and zero padding up to the next multiple of 64. Integers are little-endian.
+//! `docs/internals/formats/record.md` has the field table and a worked example.
 //!
 //! Nothing in a record depends on its location, so followers write exactly the bytes that the leader encoded. A header
 //! is valid if and only if its CRC-32C matches, its version and flags are known, and all reserved bytes are zero. The
 //! payload is valid if and only if its own CRC-32C matches.
-//!
-//! The record kinds use these terms:
-//!
-//! - A *shard* is one thread of a node. It has one WAL, which all its partitions share.
-//! - A *generation* is Raft's term. *Replicated time* is the timestamp that a leader assigns to each entry.
-//! - A *session* numbers a client's appends, which makes them idempotent.
-//! - A *fence* is a resource (anything that applications lock, such as a device or a role) together with the writer's
-//!   fencing token for it.
-//! - A *cursor* is a named offset that protects the records from there on against removal.
-//! - The *consistent core* is the Raft group that stores the cluster's metadata.
 
 use crate::checksum::CHECKSUM_NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
@@ -105,13 +95,13 @@ pub enum RecordKind {
     /// A truncation, which removes all entries with a higher index that were written earlier in the WAL. `index` and
     /// `generation` identify the last retained entry.
     Truncate = 65,
-    /// A hint of the high-water mark (commit index), which is stored in `index`.
+    /// A hint of the high-water mark, which is stored in `index`.
     HighWater = 66,
     /// The low-water mark. `index` is the first retained index.
     LowWater = 67,
     /// The commit point of a snapshot. `index` and `generation` identify the last entry that it covers.
     SnapshotMark = 68,
-    /// One chunk of a WAL checkpoint, the saved state from which WAL recovery starts.
+    /// One chunk of a WAL checkpoint.
     CheckpointChunk = 69,
     /// The end of a WAL checkpoint.
     CheckpointEnd = 70,

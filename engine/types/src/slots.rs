@@ -1,9 +1,9 @@
 //! A hash table keyed by partition id, optimised for the append path.
 //!
 //! Partition ids are never reused, so they grow without bound and cannot index a vector. But the ids of the partitions
-//! that one shard (one thread of a node) owns form a few arithmetic sequences, which Fibonacci hashing spreads evenly
-//! for most shard counts. So most lookups compare a single id. Collisions are resolved by linear probing (Knuth, "The
-//! Art of Computer Programming", volume 3, 6.4).
+//! that one shard owns form a few arithmetic sequences, which Fibonacci hashing spreads evenly for most shard counts.
+//! So most lookups compare a single id. Collisions are resolved by linear probing (Knuth, "The Art of Computer
+//! Programming", volume 3, 6.4).
 
 use crate::PartitionId;
 
@@ -80,8 +80,7 @@ impl<T> PartitionSlots<T> {
         self.slots.len() / 2
     }
 
-    /// Returns the slot at which probing for a partition starts. The partition of the consistent core (the Raft group
-    /// that stores the cluster's metadata) maps to slot 0.
+    /// Returns the slot at which probing for a partition starts. The partition of the consistent core maps to slot 0.
     #[inline]
     fn home_slot(&self, id: PartitionId) -> usize {
         // The hash is a fixed-point fraction in [0, 1), which is then scaled to the number of slots.

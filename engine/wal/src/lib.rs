@@ -5,10 +5,10 @@
 //! twice at once loses data. A call that breaks a rule of Tidelog's replication protocol is a bug in the caller, and
 //! panics.
 //!
-//! Replicas submit entries, hard state and truncations, each with a *ticket* (a sequence number). The WAL collects them
-//! in a growing batch (group commit), makes the batches durable in order with one aligned write each, and then reports
-//! the tickets. It finds entries by partition and by index, offset or time, serves recent entries from memory and older
-//! ones from disk, and replays its contents when it is opened.
+//! Replicas submit entries, hard state and truncations, each with a ticket. The WAL collects them in a growing batch,
+//! makes the batches durable in order with one aligned write each, and then reports the tickets. It finds entries by
+//! partition and by index, offset or time, serves recent entries from memory and older ones from disk, and replays its
+//! contents when it is opened.
 //!
 //! # Guarantees
 //!
@@ -25,8 +25,8 @@
 //!
 //! # Start reading here
 //!
-//! [`Wal`] (`wal/mod.rs`) has the public API and the order of the steps in a tick (an iteration of the event loop). The
-//! table lists the modules from the lowest layer to the highest, and each module imports only those listed before it:
+//! [`Wal`] (`wal/mod.rs`) has the public API and the order of the steps in a tick. The table lists the modules from the
+//! lowest layer to the highest, and each module imports only those listed before it:
 //!
 //! | Module | Content |
 //! |---|---|
@@ -50,14 +50,12 @@
 //!
 //! **Reading**
 //! 1. [`wal::read::reader`] consults the index, and serves the read from the tail cache if it can.
-//! 2. For an old segment or a sorted segment, it looks up the spans (ranges of entries) in the file's summary, which is
-//!    its on-disk index ([`index::summary_cache`]).
+//! 2. For an old segment or a sorted segment, it looks up the spans in the file's summary ([`index::summary_cache`]).
 //! 3. [`wal::read::job`] chooses the bytes to read, and verifies each record in them.
 //!
 //! **Rewriting segments** (garbage collection)
 //! 1. [`wal::background::rewrite`] chooses the source files by their live bytes, which [`segment::table`] counts.
-//! 2. It copies their live entries into *sorted segments*, which are ordered by partition ([`segment::file_writer`]),
-//!    and points the index at the copies.
+//! 2. It copies their live entries into sorted segments ([`segment::file_writer`]), and points the index at the copies.
 //! 3. [`wal::background::reclaim`] frees the source files after two checkpoints.
 //!
 //! **Recovery**
@@ -67,7 +65,7 @@
 //! 3. [`scan::scanner`] iterates over the batches, and [`state::log_state`] replays them.
 //! 4. [`scan::classify`] classifies invalid batches, and [`scan::salvage`] recovers what is left of them.
 //! 5. [`recovery::new_epoch`] rewrites the tail that is not known to be durable, through [`wal::epoch`]. This begins a
-//!    new *WAL epoch*, which writes to new segments only.
+//!    new WAL epoch, which writes to new segments only.
 //!
 //! **Scrubbing and repair**
 //! 1. [`wal::scrub`] reads old segments, and [`wal::scrub::verifier`] finds corrupt ranges.
@@ -76,10 +74,28 @@
 //! 3. The replica fetches the reported entries from its peers and passes them to [`Wal::append_repair`].
 //!
 //! # Terminology
+//! `docs/reference/glossary.md` defines the terms that all crates share. This crate owns the following ones.
 //!
-//! - *LSN* (log sequence number): a byte position in the WAL, counted across all of its files.
-//! - *Checkpoint*: a copy of the index and of the replicas' state, written into the WAL. Recovery starts from it.
+//! - *LSN* (log sequence number): a byte position in the WAL, counted across all of its files. The *base* of a file is
+//!   the LSN of its first byte.
+//! - *Ticket*: an increasing number that identifies a write, and by which the WAL reports that write as durable.
+//! - *Batch*: the entries and control records of one durable write (group commit). New records go into the *growing
+//!   batch*. The footer of a batch lists its contents, and the next footer repeats that list as its *echo*.
+//! - *Control record*: a record that is not an entry, such as a hard state, a truncation or a watermark.
+//! - *Sync marker*: a batch without entries, which an idle WAL writes to prove that the previous batch was durable.
+//! - *WAL epoch*: the part of the WAL that is written between one opening and the next.
+//! - *Checkpoint*: a copy of the index and of the replicas' state, written into the WAL as records called *chunks*.
+//!   Recovery starts from it.
+//! - *Span*: the exact location of consecutive entries of one partition. For an old file, only a *ref* stays in memory,
+//!   which names the file. Its spans are in the file's *summary*, its on-disk index.
+//! - *Extent*: a contiguous range of pages that one disk operation reads.
 //! - *Tail cache*: the most recent batches, which stay in memory for readers and peers.
+//! - *Segment rewrite*: the background work that copies the live entries of old files into *sorted segments*, in which
+//!   the entries of each partition are contiguous.
+//! - *Scrubbing*: reading the files in the background to find corruption early.
+//! - *Spare*: a segment file that is kept ready for future use. The next segment and the spares together are the
+//!   *prepared* segments. On a full disk, the last of them are the *reserve* for work that frees space.
+//! - *Tight*: said of disk space when less is free than a full set of prepared segments takes.
 //! - *Known durable*: a later batch records that the batch was fsynced.
 //! - *Corrupt*: bytes that were durable and are no longer intact. Some public names say *lost* or *bad* instead
 //!   ([`LostEntries`], [`BatchDefect`]).

@@ -106,8 +106,7 @@ impl Endpoints {
     }
 
     /// Returns the reason why a caller may not access `path`, or `None` if access is allowed. Only the endpoints that
-    /// expose the names of logs or clients need to consult the consistent core (the Raft group that holds the cluster's
-    /// metadata), which stores the clients' permissions.
+    /// expose the names of logs or clients need to consult the consistent core, which stores the clients' permissions.
     fn denial_reason(&self, path: &str, principal: Option<&Principal>) -> Option<&'static str> {
         let Config { security, admin, .. } = &self.config;
         match (path, principal) {

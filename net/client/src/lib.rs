@@ -29,14 +29,22 @@
 //!   or it times out after it was sent, the result is [`Error::Unknown`].
 //! - An append within a session is idempotent: it is resent with the same session and sequence number until it times
 //!   out, and is in the log at most once.
-//! - Requests for the same partition on the same lane (one of the connections to a node) are sent in submission order,
-//!   and are retried in that order, even after a redirect. If a node temporarily rejects some of them and accepts
-//!   others, or stops responding, only a session preserves their order in the log.
+//! - Requests for the same partition on the same lane are sent in submission order, and are retried in that order, even
+//!   after a redirect. If a node temporarily rejects some of them and accepts others, or stops responding, only a
+//!   session preserves their order in the log.
 //! - Retries stop at the request's timeout, and use exponential backoff with jitter.
 //! - A request's timeout is divided among the known nodes, and a node that does not respond within its share becomes
 //!   *suspected*. The client then tries other nodes as well, but never resends a non-idempotent append that the
 //!   suspected node may have accepted. When another node turns out to be the leader, those appends end with an unknown
 //!   outcome.
+//!
+//! # Terminology
+//! `docs/reference/glossary.md` defines the terms that all crates share. This crate owns the following ones.
+//!
+//! - *Seed*: a configured address, through which the other nodes of the cluster are found.
+//! - *Lane*: the number by which a request selects one of the client's connections to an address.
+//! - *Route*: the queue of requests for one destination, such as a partition's leader.
+//! - *Long poll*: a read that waits at a node until there is new data, as when tailing a log or watching keys.
 
 pub mod admin;
 mod coalescer;

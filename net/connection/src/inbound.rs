@@ -61,7 +61,7 @@ pub struct Inbound {
     payload: Option<Bytes>,
     /// The number of upcoming frames that are received one at a time, because a large payload may follow.
     one_by_one_remaining: u8,
-    /// The size of the head of the last large frame, which is the guess for the size of the next head.
+    /// The size of the head of the last large frame. It serves as the guess for the size of the next head.
     last_head_bytes: usize,
     /// The bytes of the largest payload that has arrived.
     largest_payload_bytes: usize,

@@ -1,8 +1,8 @@
 //! A node embedded in an application. It runs the gateway, which serves Kafka clients, and a state machine for the log
 //! named `digest`.
 //!
-//! Run it as `embedded_broker NODE.toml [SEED...]`. A seed is the address of a node of an existing cluster, which this
-//! node then joins. The chaos test scenario named `together` (see `tools/test/chaos`) runs five of these nodes.
+//! Run it as `embedded_broker NODE.toml [SEED...]`. With the addresses of seeds, this node joins their cluster. The
+//! chaos test scenario named `together` (see `tools/test/chaos`) runs five of these nodes.
 
 use std::io::{self, Read};
 use tidelog::config::Config;

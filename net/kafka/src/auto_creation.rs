@@ -1,7 +1,7 @@
 //! [`AutoCreation`] keeps a topic whose creation was rejected from being created automatically, with other settings.
 //!
-//! The request that would create it may arrive at any broker. A *block* is therefore a lease in the consistent core (the
-//! cluster's metadata Raft group), which also lets it expire.
+//! The request that would create it may arrive at any broker. A *block* is therefore a lease in the consistent core,
+//! which also lets it expire.
 
 use crate::lock;
 use crate::node::{CORE_TIMEOUT, LocalNode};

@@ -1,5 +1,5 @@
-//! [`Catalog`] maps topic names to logs and partitions. It is a local copy of the metadata in the consistent core (the
-//! cluster's metadata Raft group), so it may be stale.
+//! [`Catalog`] maps topic names to logs and partitions. It is a local copy of the metadata in the consistent core, so
+//! it may be stale.
 
 use crate::wire::Code;
 use std::sync::Arc;

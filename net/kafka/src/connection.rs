@@ -3,9 +3,9 @@
 //! Consecutive Produce requests are pipelined. Every other request runs alone, as in Kafka. Responses are sent in
 //! request order.
 //!
-//! Each client has an *account* that limits its memory and CPU time (see `client`). Requests and responses are charged
-//! to the account, and a connection reads no further request while the account is exhausted. A connection that
-//! is too slow is closed when another one needs its memory (see `memory`).
+//! Each client has an account that limits its memory and CPU time (see `client`). Requests and responses are charged to
+//! the account, and a connection reads no further request while the account is exhausted. A connection that is too slow
+//! is closed when another one needs its memory (see `memory`).
 
 use crate::authentication::authenticate;
 use crate::channel::{Channel, CloseReason, Response, Socket};

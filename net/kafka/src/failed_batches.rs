@@ -12,8 +12,8 @@ const FAILURES_MAX: usize = 1 << 16;
 /// For each producer and partition, the earliest batch that recently failed on this node with a retriable error, and so
 /// will be resent.
 ///
-/// A *session* is a partition's deduplication state for one producer. A new session accepts any sequence number for its
-/// first batch. If it accepted a later batch now, the failed batch could never be appended (KAFKA-15591).
+/// A new session accepts any sequence number for its first batch. If it accepted a later batch now, the failed batch
+/// could never be appended (KAFKA-15591).
 ///
 /// The key is the partition's hash and the producer's session key. The value is the failed batch's first sequence
 /// number and the time at which the failure is forgotten.

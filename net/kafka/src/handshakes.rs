@@ -1,5 +1,5 @@
-//! [`Handshakes`] is the budget of the connections that have not authenticated yet: how many there may be, and when each
-//! may spend CPU time on the next *step* of its TLS handshake or its login. It does no I/O and reads no clock.
+//! [`Handshakes`] is the budget of the connections that have not authenticated yet: how many there may be, and when
+//! each may spend CPU time on the next step of its TLS handshake or its login. It does no I/O and reads no clock.
 //!
 //! Such a connection has no account, so the budget is shared among the clients' hosts. "The budget for unauthenticated
 //! clients" in `docs/internals/design/kafka-login.md` explains the rules.

@@ -19,7 +19,7 @@
 //! | Formats and helpers | [`wire`], `batches`, `topic_config`, `signal` |
 //!
 //! See `docs/guide/kafka-clients.md` for the user documentation, and `docs/internals/design/kafka.md` for the design
-//! rationale.
+//! rationale. `docs/reference/glossary.md` defines Tidelog's terms, and translates Kafka's.
 
 mod admin;
 mod authentication;

@@ -1,8 +1,7 @@
 //! [`LocalNode`] is the node in which the gateway runs, as the rest of this crate sees it: handles for its replicas and
 //! for the cluster, its clocks, and its catalog. It knows nothing about connections, brokers or groups.
 //!
-//! The [`Catalog`] is the node's copy of the cluster's metadata, which the consistent core (the metadata Raft group)
-//! owns.
+//! The [`Catalog`] is the node's copy of the cluster's metadata, which the consistent core owns.
 
 use crate::catalog::Catalog;
 use crate::shard_set::ShardSet;
@@ -35,7 +34,6 @@ pub trait Time: Send + Sync {
 /// The state of a replica that is a leader, or that knows its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct ReplicaState {
-    /// The generation (Raft term).
     pub(crate) generation: Generation,
     pub(crate) is_follower: bool,
 }
@@ -113,7 +111,7 @@ impl LocalNode {
         replica.leadership().filter(|_| !self.is_hung(replica.id()))
     }
 
-    /// Returns the replica's generation (Raft term) if it is the leader.
+    /// Returns the replica's generation if it is the leader.
     pub(crate) fn leader_generation(&self, replica: &LocalReplica) -> Option<Generation> {
         self.leadership(replica).filter(is_leader).map(|leadership| leadership.generation)
     }

@@ -1,5 +1,5 @@
-//! The Produce and InitProducerId APIs. An idempotent producer has one *session* for each partition and producer
-//! epoch: the replicated state with which the partition deduplicates the producer's batches by sequence number.
+//! The Produce and InitProducerId APIs. An idempotent producer has one session for each partition and producer epoch,
+//! so that the partition deduplicates the producer's batches by sequence number.
 //!
 //! The engine may reject one append and accept the next. To preserve order, a batch therefore waits for the outcome of
 //! the previous batch on its connection and partition. Only a batch with a session is also attempted immediately,

@@ -1,7 +1,7 @@
 //! The CreateTopics, CreatePartitions and DeleteTopics APIs. Every broker acts as the controller.
 //!
-//! The topics are stored in the consistent core (the cluster's metadata Raft group), and a [`Catalog`] is this node's
-//! copy of them. A catalog is *fresh* if the core has confirmed it during the current request.
+//! The topics are stored in the consistent core, and a [`Catalog`] is this node's copy of them. A catalog is *fresh* if
+//! the core has confirmed it during the current request.
 
 use crate::auto_creation::AutoCreation;
 use crate::catalog::Catalog;

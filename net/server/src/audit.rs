@@ -1,9 +1,9 @@
 //! The audit log of a shard, which records who did or attempted what, and from where. Its lines are `tracing` events
 //! with the target `audit`.
 //!
-//! Every action of an admin is logged. The lines of every other *principal* (the client or node that a TLS certificate
-//! names) are rate-limited, yet none of its actions goes unrecorded: repeated actions are counted, and if there are too
-//! many distinct actions, further actions have to wait for the next one-second period.
+//! Every action of an admin is logged. The lines of every other principal are rate-limited, yet none of its actions
+//! goes unrecorded: repeated actions are counted, and if there are too many distinct actions, further actions have to
+//! wait for the next one-second period.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};

@@ -59,7 +59,7 @@ pub(crate) enum ConnectionRole {
 #[derive(Default)]
 pub(crate) struct Outgoing {
     pub(crate) frames: BufferList,
-    /// Whether nothing is waiting for this send to complete. The success of such a *quiet* send need not wake the event
+    /// Whether nothing is waiting for this send to complete. The success of such a quiet send need not wake the event
     /// loop.
     pub(crate) is_quiet: bool,
 }

@@ -1,6 +1,6 @@
 //! Rate limiting for the TLS handshakes of accepted connections.
 //!
-//! A *step* is the processing of the handshake bytes that one receive has delivered.
+//! Each step processes the handshake bytes that one receive has delivered.
 //!
 //! One handshake step costs as much CPU time as hundreds of appends, and any unauthenticated client can trigger one. So
 //! each event-loop iteration runs at most one step, and both the rate of steps and their share of the shard's time are

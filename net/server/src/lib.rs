@@ -15,6 +15,18 @@
 //!   replicas do that.
 //! - **Failures.** A peer or client that violates the wire format only loses its connection. The replicas notice a lost
 //!   connection and resend.
+//!
+//! # Terminology
+//! `docs/reference/glossary.md` defines the terms that all crates share. This crate owns the following ones.
+//!
+//! - *Hello*: the first frame of a connection, in which each end identifies itself.
+//! - *Peer*: a shard of another node. The *channel* is the one connection to it, on which both nodes have accepted each
+//!   other's hellos.
+//! - *Probe*: a short connection that only asks which node listens at an address. Both ends send an *introduction*,
+//!   which is a hello without the cluster's secrets.
+//! - *Peer allowlist*: the list of the members' data directories and their public keys.
+//! - *Principal*: the client or node that a TLS certificate names.
+//! - *Account*: the memory, request slots and CPU time that one principal uses on a shard.
 
 mod access;
 mod accounts;

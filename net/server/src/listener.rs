@@ -1,6 +1,6 @@
 //! The listening socket of a shard, and the accepted connections that have not identified themselves yet.
 //!
-//! Peers and clients use the same port. The listener distinguishes them by the first frame, a *hello*, and then hands
+//! Peers and clients use the same port. The listener distinguishes them by the hello in the first frame, and then hands
 //! the connection to the peer network or the client server. If the first bytes start a TLS handshake, the handshake
 //! completes before that frame is read. The listener does not check whether a hello is acceptable. It bounds the number
 //! of unidentified connections, their buffered bytes and their age.

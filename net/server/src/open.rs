@@ -12,9 +12,8 @@ use tidelog_node::embedded::MachineFactory;
 use tidelog_node::internal::engine::{self, MakeTransport, Prepared, Service};
 use tidelog_node::{Engine, EngineError, Error};
 
-/// The number of urgent (record-free) messages per partition that may be queued to one peer. The queue must have room
-/// for as many partitions as can exist, because a partition whose messages were always dropped could never keep a
-/// leader.
+/// The number of urgent messages per partition that may be queued to one peer. The queue must have room for as many
+/// partitions as can exist, because a partition whose messages were always dropped could never keep a leader.
 const URGENT_MESSAGES_PER_PARTITION: usize = 4;
 
 /// Prepares a node that listens for peers and clients. Its handles forward the requests that it cannot serve itself

@@ -130,7 +130,7 @@ pub struct NetOptions {
     pub seeds: Vec<Address>,
     /// The address on which this node listens. Port 0: any free port.
     pub listen: Address,
-    /// The idle time after which a channel (a connection to a peer) sends a keepalive.
+    /// The idle time after which a channel sends a keepalive.
     pub heartbeat: Duration,
     /// A channel that has received nothing for this long is considered down. The default is ten heartbeat intervals. If
     /// the peer announces a longer interval when it connects, ten of the peer's intervals apply instead.

@@ -4,9 +4,6 @@
 //! The [`Listener`] accepts a connection and reads its first frame. The connection then belongs to the [`PeerNetwork`]
 //! or to the [`ClientServer`]. These three components are independent of each other, and share only the table of
 //! [`Connections`].
-//!
-//! A *hello* is the first frame of a connection, in which the other end identifies itself. A send is *quiet* if its
-//! successful completion need not wake the event loop.
 
 use crate::access::AccessGate;
 use crate::clients::ClientServer;

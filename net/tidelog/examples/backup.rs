@@ -1,6 +1,6 @@
-//! Backs up a partition while it is being written. A *cursor*, a named offset that is stored with the log, protects the
-//! records that have not been copied yet: neither a trim nor retention removes a record at or after a cursor. The
-//! cursor expires automatically if the backup process dies.
+//! Backs up a partition while it is being written. A cursor protects the records that have not been copied yet: neither
+//! a trim nor retention removes a record at or after a cursor. The cursor expires automatically if the backup process
+//! dies.
 //!
 //! `cargo run --release -p tidelog --example backup -- /tmp/log /tmp/copy`
 

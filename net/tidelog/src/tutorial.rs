@@ -9,7 +9,7 @@
 //! reach the same state. The program's `Store` is a map in memory with four methods:
 //!
 //! - `apply` executes committed records. It must be deterministic, so it uses no clock and no randomness. An invalid
-//!   command gets an error text as its *result*, because an `Err` would stop every node at the same record.
+//!   command gets an error text as its result, because an `Err` would stop every node at the same record.
 //! - `query` reads the state without writing to the log. A query and its response may each have up to 32 KiB.
 //! - `snapshot` serializes the state. The node stores the snapshot, and sends it to peers that are too far behind.
 //! - `install` replaces the state with a snapshot, at a restart or on a new node.

@@ -58,7 +58,7 @@ impl Authority {
         Ok(Authority { dir: dir.to_owned(), cluster, key })
     }
 
-    /// Returns the paths of the files of a principal (a node or a client) in the CA directory `dir`.
+    /// Returns the paths of the files of a principal in the CA directory `dir`.
     pub fn files(dir: &Path, principal: &Principal) -> Files {
         let file = |extension| dir.join(format!("{principal}.{extension}").replace(' ', "-"));
         Files { ca: dir.join("ca.pem"), certificate: file("pem"), key: file("key") }

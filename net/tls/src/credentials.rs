@@ -47,7 +47,7 @@ impl Credentials {
         Credentials::start(files, Some(node))
     }
 
-    /// Returns the principal (the node or client) that the certificate identifies.
+    /// Returns the principal that the certificate identifies.
     pub fn principal(&self) -> Principal {
         self.endpoint().name.principal.clone()
     }

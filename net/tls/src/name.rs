@@ -1,5 +1,5 @@
-//! The identity in a certificate's subject alternative name: a cluster, and a *principal*, which is a node or a client.
-//! A Kafka listener may take a client's name from the subject's common name instead.
+//! The identity in a certificate's subject alternative name: a cluster and a principal. A Kafka listener may take a
+//! client's name from the subject's common name instead.
 
 use crate::der::elements;
 use tidelog_types::{NodeId, Principal};

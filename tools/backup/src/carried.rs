@@ -1,4 +1,4 @@
-//! Copies the *carried set* of a compacted partition: the entries that hold the surviving records up to some offset.
+//! Copies the carried set of a compacted partition.
 //!
 //! Each *compaction cycle* replaces the whole set, so its files form no chain with those of other cycles. A backup
 //! reuses the files of the same cycle that the destination has, and lists all files of the set in its manifest.

@@ -1,5 +1,4 @@
-//! The backup chunks of one partition, which form chains through their file names. A chunk is a file that holds a range
-//! of log entries.
+//! The backup chunks of one partition, which form chains through their file names.
 //!
 //! An entry is identified by its *fingerprint*, a hash of its header. A manifest has only the fingerprint of the
 //! partition's last entry. The name of the chunk that ends with this entry has the fingerprint of the entry before the

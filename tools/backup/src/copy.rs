@@ -1,11 +1,7 @@
 //! Copies one partition into a backup. [`crate::create`] calls the steps in order.
 //!
-//! Records are stored in *chunks*: files that hold a range of log entries. The name of a chunk has the *fingerprints*
-//! (hashes) of its last entry and of the entry before its first, so chunks form *chains*, and the end of a chain is its
-//! *tip*. A copy reuses the chains that match the partition's history, and reads only the remaining ranges.
-//!
-//! A *cursor* is a named offset, at or after which no record is trimmed. A partition's *recovery epoch* increases with
-//! each disaster recovery, which may lose records.
+//! The name of a chunk has the fingerprints of its last entry and of the entry before its first, so chunks form chains.
+//! A copy reuses the chains that match the partition's history, and reads only the remaining ranges.
 
 use crate::carried::SetCopy;
 use crate::chain::{Chains, Tip};
@@ -153,8 +149,8 @@ impl<'a> PartitionCopy<'a> {
         }
     }
 
-    /// Sets a hold (an expiring cursor) that protects the missing records from trimming, which fixes the backup's start
-    /// offset. If there is no room for a hold, the copy continues without one, and a trim then restarts the backup.
+    /// Sets a hold that protects the missing records from trimming, which fixes the backup's start offset. If there is
+    /// no room for a hold, the copy continues without one, and a trim then restarts the backup.
     pub(crate) async fn acquire_hold(&mut self, holds: &Holds) -> Result<()> {
         let first_missing = self.set.as_ref().and_then(SetCopy::first_missing);
         let from = first_missing.unwrap_or(self.missing_from(self.saved.bounds.start).start);

@@ -1,17 +1,14 @@
 //! Creates a backup. Each of the following steps completes for all partitions before the next step begins:
 //!
-//! 1. Read the start offsets, and place a *hold* on the records that the destination does not have yet. A hold is an
-//!    expiring *cursor*: a named offset, at or after which no record is trimmed.
+//! 1. Read the start offsets, and place a hold on the records that the destination does not have yet.
 //! 2. Read the cursors.
-//! 3. Read the metadata keys, the accounts and the log settings, all as of one entry of the consistent core (the Raft
-//!    group that stores the cluster's metadata, "the core" for short).
+//! 3. Read the metadata keys, the accounts and the log settings, all as of one entry of the consistent core.
 //! 4. Copy the snapshots of the state machines.
 //! 5. Read the end offsets and the fencing tokens.
 //!
 //! Because of this order, any cursor, key or snapshot that refers to a log is newer than the log's saved start and
-//! older than its saved end. After these steps, the records are copied and the *manifest*, which describes the backup,
-//! is written. It takes the next number in the destination's *history*, the sequence of its backups and *prunes*
-//! (removals of old backups).
+//! older than its saved end. After these steps, the records are copied and the manifest is written. It takes the next
+//! number in the destination's history.
 
 use crate::codec::Recipient;
 use crate::copy::PartitionCopy;
@@ -278,8 +275,7 @@ impl BackupAttempt<'_> {
         {
             // The first arm is for a partition's first backup, where `coverage` has nothing to compare with: it reports
             // the records that were trimmed since the earliest attempt. The second arm finds partitions that may have
-            // lost records since an earlier backup: their end has moved back, or they have a new recovery epoch (the
-            // number that a disaster recovery increases).
+            // lost records since an earlier backup: their end has moved back, or they have a new recovery epoch.
             match (previous_bounds.get(dir), earliest_starts.get(dir)) {
   (None, Some(&start)) if has_no_earlier_complete && start < saved.log_start() => gaps.push(Gap { log: log.into(), partition, start, end: saved.log_start() }),
   (Some((backup, old_bounds)), _) if old_bounds.end > Offset::ZERO && old_bounds.recovery_epoch != bounds.recovery_epoch || old_bounds.end > bounds.end => self.warnings.push(format!(

@@ -41,8 +41,7 @@ impl Error {
         |error| Error::Cluster { subject: subject.to_owned(), error }
     }
 
-    /// Returns the error for a call that has repeatedly lost races with other backups or prunes (removals of old
-    /// backups).
+    /// Returns the error for a call that has repeatedly lost races with other backups or prunes.
     pub(crate) fn too_many_conflicts(store: &Store) -> Error {
         Error::Rejected(format!(
             "too many conflicts with concurrent backups or prunes of {}: run the command again",

@@ -69,15 +69,14 @@ impl BackupFile {
         self.bytes() == bytes.len() as u64 && self.name_field(0, 16) == Some(checksum(bytes).into())
     }
 
-    /// A hash of the path. A prune (the removal of old backups) uses it to list the files that it marks for deletion.
+    /// A hash of the path. A prune uses it to list the files that it marks for deletion.
     pub(crate) fn id(&self) -> u64 {
         XxHash64::oneshot(0, self.0.as_bytes())
     }
 }
 
-/// A hash of a log entry, which also identifies the history that leads to the entry. The names of chunks (files
-/// of log entries) contain fingerprints, so that chunks can be chained. The default value, 0, stands for an unknown
-/// entry.
+/// A hash of a log entry, which also identifies the history that leads to the entry. The names of chunks contain
+/// fingerprints, so that chunks can be chained. The default value, 0, stands for an unknown entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Fingerprint(pub(crate) u64);
 
@@ -149,8 +148,7 @@ impl SetFile {
     }
 }
 
-/// A backup file that contains consecutive data entries of one recovery epoch, that is, without a disaster recovery of
-/// the partition between them.
+/// A backup file that contains consecutive data entries of one recovery epoch.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) offsets: Offsets,

@@ -1,6 +1,5 @@
 //! The history of a destination (the directory or bucket that holds backups): a numbered sequence of entries. Each
-//! entry is a file, and is either the manifest that describes a backup or the record of a *prune*, which removes old
-//! backups.
+//! entry is a file, and is either the manifest of a backup or the record of a prune.
 //!
 //! Each backup or prune claims the next number with a conditional write, so it has seen every earlier entry. A prune
 //! first lists the backups that it retains and the files that it *condemns* (marks for deletion), and deletes only
@@ -32,7 +31,7 @@ const MISSING_ENTRIES_MAX: u64 = 1000;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PruneEntry {
     pub(crate) number: u64,
-    /// The tag (short id) of the cluster that the backups belong to, in hexadecimal.
+    /// The tag of the cluster that the backups belong to, in hexadecimal.
     pub(crate) cluster: String,
     /// The numbers of the earlier backups that the prune retains.
     pub(crate) kept: BTreeSet<u64>,

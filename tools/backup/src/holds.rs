@@ -1,7 +1,6 @@
 //! Holds keep records from being trimmed (removed from the start of the log) until the running backup has copied them.
 //!
-//! A hold is a *cursor*: a named offset in a partition, at or after which no record is trimmed. These cursors expire
-//! unless they are renewed, so a backup that is killed cannot fill up a disk.
+//! Holds are cursors that expire unless they are renewed, so a backup that is killed cannot fill up a disk.
 
 use crate::remote::{RemotePartition, random, sleep};
 use crate::{Error, REQUESTS_MAX, Result, run_concurrently};

@@ -1,7 +1,6 @@
 //! Lists and verifies the backups in a destination (a directory or an S3 bucket). Neither needs a cluster.
 //!
-//! Each backup is described by its *manifest*. A *complete* backup covers all logs and was read from a quorum, unlike a
-//! partial or a stale one.
+//! A *complete* backup covers all logs and was read from a quorum, unlike a partial or a stale one.
 
 use crate::history::BackupHistory;
 use crate::manifest::{BackupKind, Manifest, Summary};

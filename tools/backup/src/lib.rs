@@ -3,10 +3,10 @@
 //! | Module | Content |
 //! |---|---|
 //! | `file`, `codec`, `store` | the names of files; their compression and encryption; the requests to a destination |
-//! | `chain`, `manifest` | the chunks (files of log entries) that lead to a partition's end; the description of one backup |
-//! | `history`, `requirements` | the order of a destination's backups and prunes (removals of old backups); the files that backups need |
+//! | `chain`, `manifest` | the chunks that lead to a partition's end; the description of one backup |
+//! | `history`, `requirements` | the order of a destination's backups and prunes; the files that backups need |
 //! | `remote`, `nodes` | the requests to a partition; the reachable nodes, and the cluster's time |
-//! | `create`, `copy`, `holds` | taking a backup; copying one partition; the cursors (named offsets) that keep records from being trimmed meanwhile |
+//! | `create`, `copy`, `holds` | taking a backup; copying one partition; the cursors that keep records from being trimmed meanwhile |
 //! | `carried`, `uploader` | copying the records that have survived compaction; writing files at a limited rate |
 //! | `inventory`, `prune` | listing and verifying backups; removing them |
 //! | `plan`, `preflight`, `restore` | the records that are restored; the checks before any change; the import |
@@ -20,6 +20,17 @@
 //!
 //! `docs/internals/design/backup.md` explains the design, and `docs/internals/formats/backup.md` specifies the file
 //! formats.
+//!
+//! # Terminology
+//! `docs/reference/glossary.md` defines the terms that all crates share. This crate owns the following ones.
+//!
+//! - *Destination*: the directory or S3 prefix that holds backups. Its *history* is the numbered sequence of its
+//!   backups and prunes.
+//! - *Manifest*: the file that describes one backup.
+//! - *Chunk*: a file with a range of a partition's entries. Its name has the *fingerprints* (hashes) of its last entry
+//!   and of the entry before its first, so chunks form a *chain*, whose end is its *tip*.
+//! - *Prune*: the removal of old backups, and of the files that no remaining backup needs.
+//! - *Hold*: the expiring cursor with which a running backup protects the records that it has yet to copy.
 
 mod carried;
 mod chain;

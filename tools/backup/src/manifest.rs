@@ -1,11 +1,7 @@
 //! The manifest, which describes one backup. `docs/internals/formats/backup.md` specifies the format.
 //!
-//! A partition's records are stored in *chunks*: files whose names chain each chunk to the one before it. The manifest
+//! A partition's records are stored in chunks, whose names chain each chunk to the one before it. The manifest
 //! identifies only the end of each chain, so its size does not depend on the number of chunks or of earlier backups.
-//!
-//! The *consistent core* is the Raft group that stores the cluster's metadata. The *recovery epoch* of the core or of a
-//! partition is a number that increases with each disaster recovery. A *resource* is anything that applications lock,
-//! such as a device or a role.
 
 use crate::chain::Tip;
 use crate::file::{BackupFile, Fingerprint, SetFile};
@@ -44,10 +40,10 @@ pub enum BackupKind {
 pub(crate) struct Manifest {
     /// The backup's number within its destination.
     pub(crate) number: u64,
-    /// The number of the last prune (removal of old backups) before this backup, or 0 if there was none.
+    /// The number of the last prune before this backup, or 0 if there was none.
     pub(crate) after_prune: u64,
     pub(crate) kind: BackupKind,
-    /// The tag (short id) of the cluster, in hexadecimal.
+    /// The tag of the cluster, in hexadecimal.
     pub(crate) cluster: String,
     pub(crate) cluster_name: String,
     /// The cluster time at which the backup began, in milliseconds since the Unix epoch.
@@ -287,8 +283,7 @@ impl SavedPartition {
             && self.carried.iter().all(|set| set.is_valid(start))
             && self.listed_files().all(|file| file.dir() == self.dir)
             && self.cursors.len() <= CURSORS_MAX
-            // A manifest never contains holds (the temporary cursors of running backups), or the tokens of leases
-            // (named resources).
+            // A manifest never contains holds, or the tokens of leases (named resources).
             && self.cursors.iter().all(|cursor| !cursor.name.is_hold())
             && self.tokens.iter().filter(|it| it.resource != ResourceId::WRITER).count()
                 <= NUMBERED_FENCES_MAX

@@ -69,8 +69,8 @@ impl ReachableNodes {
         monotonic_ms(&self.client).saturating_add(self.clock_offset_ms).max(0).cast_unsigned()
     }
 
-    /// Returns the members of the consistent core (the Raft group that stores the cluster's metadata), according to its
-    /// most up-to-date replica. They include learners, and the outgoing voters of a membership change.
+    /// Returns the members of the consistent core, according to its most up-to-date replica. They include learners, and
+    /// the outgoing voters of a membership change.
     pub(crate) async fn core_members(&self) -> Result<Vec<NodeId>> {
         let requests = self.statuses.keys().map(async |node| {
             self.client

@@ -1,19 +1,9 @@
 //! Plans a restore: selects the records to import, and builds the entries that import them. Nothing in this module
 //! contacts a cluster.
 //!
-//! A point-in-time restore combines two backups. The *base* is the last backup before the target time, and provides the
+//! A point-in-time restore combines two backups. The base is the last backup before the target time, and provides the
 //! start offsets, cursors, metadata keys and state machine snapshots. The first backup after that time provides the
 //! records since the base, the fencing tokens and the accounts.
-//!
-//! Terms:
-//!
-//! - A *manifest* describes one backup. A *prune* removes old backups.
-//! - A *chunk* is a backup file with a range of a partition's entries. Its name has the *fingerprints* (hashes) of its
-//!   last entry and of the entry before its first, so chunks form a *chain*, whose end is its *tip*.
-//! - A *cursor* is a named offset, at or after which no record is trimmed. A *sealed* partition accepts no more
-//!   appends.
-//! - A *recovery epoch* is a number that increases with each disaster recovery, which may lose records.
-//! - The *consistent core* is the Raft group that stores the cluster's metadata.
 
 use crate::chain::Chains;
 use crate::file::{BackupFile, Chunk, Fingerprint};

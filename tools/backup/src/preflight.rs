@@ -1,8 +1,8 @@
 //! The checks that a restore runs before it changes anything.
 //!
-//! The restore's commands are first applied to a local copy of the consistent core (the Raft group that stores the
-//! cluster's metadata, "the core" for short). That way, the core's own rules validate every name, setting, key and
-//! account, and its own placement logic determines how much data each disk will receive.
+//! The restore's commands are first applied to a local copy of the consistent core. That way, the core's own rules
+//! validate every name, setting, key and account, and its own placement logic determines how much data each disk will
+//! receive.
 
 use crate::manifest::SavedCore;
 use crate::nodes::ReachableNodes;
@@ -54,8 +54,7 @@ impl CorePreview {
                 .chain(nodes.statuses.keys().copied())
                 .collect(),
             // After a forced recovery, the core's partition map still contains the lost nodes, but nothing is placed on
-            // them. A forced recovery is an operator's restart of a partition that has lost its quorum, which may lose
-            // the tail of its log.
+            // them.
             _ => nodes.core_members().await?,
         };
         let placement_nodes = BTreeMap::from_iter(
@@ -250,8 +249,8 @@ pub(crate) async fn check_files(store: &Store, plan: &Plan, progress: &dyn Progr
             (Control::Carried(carried), _) => {
                 saved.carried.as_ref().is_some_and(|set| set.cycle == carried.cycle)
             }
-            // A chunk (a file of records) must have an entry boundary at the step's end, and neither timestamps nor
-            // recovery epochs may go back from the previous chunk.
+            // A chunk must have an entry boundary at the step's end, and neither timestamps nor recovery epochs may go
+            // back from the previous chunk.
             _ => {
                 let previous_chunk =
                     chunks[..chunks.partition_point(|it| it.offsets.end <= headers[0].offset)].last();

@@ -105,9 +105,8 @@ async fn plan_prune(
         (history.store, Requirements::default(), BTreeSet::new(), None);
     let reject =
         |reason: String, advice: &str| Error::Rejected(format!("{reason}, so nothing was removed. {advice}"));
-    // The *window* is the period of `options.keep`, within which a point-in-time restore must remain possible. That
-    // needs all backups in the window, and a *base*: the last complete backup before it. The loop goes from the newest
-    // backup to the oldest.
+    // A point-in-time restore must remain possible within the period of `options.keep`. That needs all backups in this
+    // period, and the last complete backup before it as their base. The loop goes from the newest backup to the oldest.
     let (mut unreadable, mut window_start_ms, mut has_base_backup, mut is_past_window) =
         (Vec::new(), None, false, false);
     let keep_ms = u64::try_from(options.keep.as_millis()).unwrap_or(u64::MAX);
@@ -167,9 +166,9 @@ async fn plan_prune(
                 "Take a backup first",
             ));
         }
-        // If a file is missing, keep the rest of the directory, because the chunks (files of records) below a missing
-        // chunk may still be salvaged. Also keep the files of any backup that began after the newest finished one,
-        // because it may still be in progress. A file's name has the number that its backup expected to get.
+        // If a file is missing, keep the rest of the directory, because the chunks below a missing chunk may still be
+        // salvaged. Also keep the files of any backup that began after the newest finished one, because it may still be
+        // in progress. A file's name has the number that its backup expected to get.
         let is_deletable = |file: &&BackupFile| {
             history.last_prune.condemned.contains(&file.id())
                 || missing.is_empty()

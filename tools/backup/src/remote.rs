@@ -1,7 +1,6 @@
 //! The requests that a backup or a restore sends to one partition. The client finds the leader and handles retries.
 //!
-//! The consistent core (the Raft group that stores the cluster's metadata) is addressed as a partition too. A *cursor*
-//! is a named offset in a partition, at or after which no record is trimmed.
+//! The consistent core is addressed as a partition too.
 
 use crate::{Error, Result, retry_delays};
 use bytes::Bytes;

@@ -1,9 +1,8 @@
 //! Determines which files a set of backups requires. Backups share files, and each partition has its own directory.
 //! Directories are resolved one at a time, and the work for each is linear in its number of files and backups.
 //!
-//! A partition's records are stored in *chunks*, files that each hold a range of log entries. A backup's manifest does
-//! not list them. It names only the *tip*, the partition's last entry, and the file name of each chunk identifies the
-//! entry before the chunk. The chunks thus form a *chain* that can be followed back from the tip.
+//! A backup's manifest does not list the chunks of a partition. It names only the tip, and the file name of each chunk
+//! identifies the entry before the chunk, so the chain can be followed back from the tip.
 
 use crate::chain::{Chains, Tip};
 use crate::file::BackupFile;

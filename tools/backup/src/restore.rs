@@ -1,10 +1,6 @@
 //! Restores a backup into a running cluster.
 //!
 //! A restore is an ordinary client. It relies on these concepts:
-//! - The *consistent core* is the Raft group that stores the cluster's metadata: the *catalog* of logs and partitions,
-//!   a key-value store (the metadata keys), and the clients' *accounts* (permissions, quotas and revocations).
-//! - A *recovery epoch* is a counter of each partition, and of the core, that advances when committed entries may have
-//!   been lost. Positions carry it, so that clients notice that a position from the lost history is no longer valid.
 //! - A log that is being restored is *suspended*. It rejects reads and appends, and accepts only *imports*: saved
 //!   entries, each at its original offset. To *open* the log is to lift this suspension.
 //!
@@ -56,8 +52,8 @@ const STATE_MACHINE_POLLS_MAX: u32 = 20;
 pub struct RestoreOutcome {
     /// The number of the backup.
     pub backup: u64,
-    /// For a point-in-time restore, the earlier backup that provides the start offsets, the cursors (named offsets,
-    /// like Kafka's consumer offsets) and the metadata keys.
+    /// For a point-in-time restore, the earlier backup that provides the start offsets, the cursors and the metadata
+    /// keys.
     pub base_backup: Option<u64>,
     /// The restored logs.
     pub logs: Vec<RestoredLog>,
@@ -328,8 +324,8 @@ impl<'a> RestoreTarget<'a> {
         self.execute_log_command(&plan.name, create).await?.ok_or_else(|| deleted_error(&plan.name))
     }
 
-    /// Deletes an unused log. The log is sealed (closed to appends for good) before the final check, so that no record
-    /// can be acknowledged between the check and the deletion.
+    /// Deletes an unused log. The log is sealed before the final check, so that no record can be acknowledged between
+    /// the check and the deletion.
     async fn remove_unused(&self, log: &LogInfo) -> Result<()> {
         let partitions_to_seal =
             RemotePartition::for_log(self.client, log).filter(|_| log.state != LogState::Deleting);

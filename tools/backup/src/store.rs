@@ -3,9 +3,8 @@
 //! Files appear atomically, and are durable by the time the write returns. A request to a bucket may lose its response,
 //! and may still take effect at any later time. Requests are retried during a short outage.
 //!
-//! A *run* is one execution of a backup or of a *prune*, the operation that deletes old backups and the files that only
-//! they need. Several runs may use a destination at the same time. The name of each data file includes its length and
-//! checksum. A *chunk* is a data file with a range of a partition's log entries.
+//! Several backups and prunes may use a destination at the same time. The name of each data file includes its length
+//! and checksum.
 
 use crate::codec::{DecodeError, Identities};
 use crate::file::{BackupFile, Chunk, FILE_BYTES_MAX, SetFile};
@@ -211,8 +210,7 @@ impl Store {
             .await
     }
 
-    /// Returns the tags of the clusters that have files in this destination. A tag is a cluster's short id of eight
-    /// hexadecimal digits, and names its top-level directory.
+    /// Returns the cluster tags that have a top-level directory in this destination.
     pub(crate) async fn clusters(&self) -> Result<BTreeSet<String>> {
         let root = self.request("", async || self.objects.list_with_delimiter(None).await).await?;
         let paths = root.common_prefixes.iter().chain(root.objects.iter().map(|it| &it.location));

@@ -1,5 +1,5 @@
-//! Derives advice from a host's hardware and settings: warnings, and the built-in profile (a named set of configuration
-//! values) that suits its storage device.
+//! Derives advice from a host's hardware and settings: warnings, and the built-in profile that suits its storage
+//! device.
 
 use serde::Serialize;
 use std::time::Duration;

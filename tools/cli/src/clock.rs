@@ -1,5 +1,5 @@
-//! The real clocks, for commands and threads that run outside a shard (one of a node's event-loop threads). A shard
-//! reads the time through its `Io` interface instead, so that the simulator can control it.
+//! The real clocks, for commands and threads that run outside a shard. A shard reads the time through its `Io`
+//! interface instead, so that the simulator can control it.
 
 use nix::time::{ClockId, clock_gettime};
 use std::time::Duration;

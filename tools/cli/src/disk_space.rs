@@ -69,8 +69,8 @@ impl DiskSpace {
                 format_rounded_size(file_bytes_max)
             ));
         }
-        // Spare segments (preallocated, but not in use yet) count as free space, because opening a WAL reuses a spare,
-        // and deletes the spares of a different size.
+        // Spare segments count as free space, because opening a WAL reuses a spare, and deletes the spares of a
+        // different size.
         let is_spare = |file: &DirEntry| file.file_name().to_string_lossy().starts_with("free-");
         let spare_bytes = total_bytes(wal_files(&config.node.data_dir).filter(is_spare));
         let shards = u64::from(Options::from(config).shard_count_for_new_dir());

@@ -1,4 +1,5 @@
 //! The `tidelog` binary, which runs a node, talks to a cluster, inspects data directories and runs benchmarks.
+//! `docs/reference/glossary.md` defines the terms that its comments use.
 //!
 //! - **Guarantees.** Results go to stdout, and nothing else does. Logs and errors go to stderr. The exit code is 0 for
 //!   success, 1 for a failure, and 2 for incorrect usage or configuration.

@@ -1,6 +1,6 @@
 //! Handling of SIGINT, SIGTERM and SIGHUP: an interrupted command removes its temporary files.
 //!
-//! To *sweep* a directory means to remove the temporary files in it whose names contain this process's id.
+//! Sweeping a directory removes the temporary files in it whose names contain this process's id.
 
 use crate::failure::{Exit, Failure};
 use crate::logging;

@@ -1,5 +1,5 @@
-//! Drives a WAL on a real disk without a node around it. `Driver` takes the place of the shard (the thread that owns
-//! the WAL), and runs the ticks of its event loop.
+//! Drives a WAL on a real disk without a node around it. `Driver` takes the place of the shard, and runs the ticks of
+//! its event loop.
 
 use crate::Result;
 use core::time::Duration;
@@ -10,7 +10,7 @@ use tidelog_types::{
 };
 use tidelog_wal::{Busy, LostEntries, Options, Replay, Wal, WalEvent};
 
-/// The generation (Raft term) of all entries.
+/// The generation of all entries.
 const GENERATION: Generation = Generation(1);
 
 /// Ignores all replayed records, because the measurements do not need them.
@@ -31,7 +31,7 @@ pub(super) struct Driver {
     io: Box<dyn Io>,
     options: Options,
     pub(super) wal: Wal,
-    /// The most recent ticket. A ticket is the sequence number of a write, by which the WAL reports it as durable.
+    /// The most recent ticket.
     last_ticket: u64,
     /// The most recent payload and its checksum, cached for reuse.
     payload: Vec<u8>,
@@ -134,7 +134,7 @@ impl Driver {
 
     /// Waits until everything appended so far is durable.
     pub(super) fn sync(&mut self) -> Result<()> {
-        // The growing batch is the batch that is still being filled. If it is empty, wait for its predecessor.
+        // If the growing batch is empty, wait for its predecessor.
         let last_batch = self.wal.growing_batch() - u64::from(self.wal.growing_bytes() == 0);
         while self.wal.durable_batch() < last_batch {
             self.tick()?;

@@ -1,7 +1,6 @@
 //! Builds the plots of a page from reports.
 //!
-//! Baselines, which write without an engine, are drawn in grey. A *sweep* is a series of runs at increasing offered
-//! rates, and its *knee* is the highest rate that the system sustains (see [`crate::sweep`]).
+//! Baselines are drawn in grey. [`crate::sweep`] explains sweeps and their knees.
 
 use super::metric::Metric;
 use super::plotted_run::{PlotGroup, PlottedRun};

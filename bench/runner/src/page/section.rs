@@ -1,7 +1,6 @@
 //! [`Section`], a part of the page that groups the runs of one workload that belong on the same plots.
 //!
-//! A *sweep* is a series of runs at increasing offered rates, and its *knee* is the highest rate that the system
-//! sustains (see [`crate::sweep`]).
+//! [`crate::sweep`] explains sweeps and their knees.
 
 use super::html::Html;
 use super::metric::Metric;

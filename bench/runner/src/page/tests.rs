@@ -75,8 +75,7 @@ fn stalled_round_has_rate_but_no_latency() {
     assert!(html.contains("<td>0<small>0–4.8k</small></td><td>200 µs</td>"), "{html}");
 }
 
-/// The knee is the highest sustained rate. At 4,000 records/s, 5,000 of the 20,000 due records are late, so the knee is
-/// at 2,000.
+/// At 4,000 records/s, 5,000 of the 20,000 due records are late, so the knee is at 2,000.
 #[test]
 fn sweep_plot_marks_knee() {
     let run_at_rate = |(offered, late): (f64, u64)| {

@@ -1,8 +1,8 @@
 //! A target that runs an engine's shard on the load generator's own thread.
 //!
-//! Requests and responses pass through an in-memory transport during the shard's ticks (event-loop iterations). There
-//! is no cross-thread queue and no wake-up, so the results show the cost of the engine alone. They are comparable with
-//! the raw baseline, which also does its I/O on the load generator's thread.
+//! Requests and responses pass through an in-memory transport during the shard's ticks. There is no cross-thread queue
+//! and no wake-up, so the results show the cost of the engine alone. They are comparable with the raw baseline, which
+//! also does its I/O on the load generator's thread.
 
 use super::{RoundRobin, outcome_of};
 use crate::clock::{self, Moment};

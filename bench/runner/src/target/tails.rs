@@ -1,8 +1,8 @@
-//! A target that appends to a partition while many tailing readers (*tails*) follow it. A record is complete when the
-//! last tail has received it.
+//! A target that appends to a partition while many tails follow it. A record is complete when the last tail has
+//! received it.
 //!
-//! As in any client, a tail is a sequence of long-polling reads, each of which waits at the node for its first record.
-//! All tails share the connections of one client.
+//! As in any client, each tail sends a sequence of long-polling reads, each of which waits at the node for its first
+//! record. All tails share the connections of one client.
 
 use super::outcome_of;
 use super::reads::decode_page;

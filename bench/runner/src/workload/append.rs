@@ -1,5 +1,4 @@
-//! The append workload, which measures durable appends through each of the engine's APIs or through a baseline (a
-//! reference writer without an engine).
+//! The append workload, which measures durable appends through each of the engine's APIs or through a baseline.
 
 use super::{RETENTION_BYTES, acquire_writers, check_size, writer_target};
 use crate::baseline::{self, Baseline};

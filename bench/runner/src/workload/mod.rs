@@ -1,6 +1,6 @@
-//! The benchmark workloads. A *run* measures one workload in several repetitions, called *rounds*, on a *deployment*:
-//! an embedded node, node processes that the run starts, or a running cluster. Each workload opens its log on that
-//! deployment, and defines what happens in one round.
+//! The benchmark workloads. A run measures one of them in several rounds, on a *deployment*: an embedded node, node
+//! processes that the run starts, or a running cluster. Each workload opens its log on that deployment, and defines
+//! what happens in one round.
 
 pub mod append;
 pub mod failover;

@@ -1,4 +1,4 @@
-//! The tail workload, which appends at a steady rate while many tailing readers (*tails*) follow the log.
+//! The tail workload, which appends at a steady rate while many tails follow the log.
 
 use super::{RETENTION_BYTES, payload_generator};
 use crate::deployment::{DeploymentSpec, LogRequirements, SystemUnderTest};

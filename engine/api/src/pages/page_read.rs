@@ -1,4 +1,4 @@
-//! [`PageRead`]: the read with which a stream asks for its next page, that is, for one response with records.
+//! [`PageRead`]: the read with which a stream asks for its next page.
 
 use crate::backend::{SendOptions, send};
 use crate::{Error, Partition, Pending};

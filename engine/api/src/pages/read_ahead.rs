@@ -2,8 +2,8 @@
 //!
 //! The reads are ordinary reads of disjoint ranges of offsets, so they need no state at the node, and any replica of
 //! any version serves them. They work like a cache. A page is returned only if it continues the stream at its position,
-//! within the same *recovery epoch* (which changes when a log may have lost committed records). Anything else, such as
-//! a rejection or a lagging replica, ends the read-ahead, and the stream's own read then finds out what has happened.
+//! within the same recovery epoch. Anything else, such as a rejection or a lagging replica, ends the read-ahead, and
+//! the stream's own read then finds out what has happened.
 
 use super::page_read::PageRead;
 use super::plan::{Claim, EntrySizes, Plan};

@@ -4,8 +4,7 @@
 //! *backend*, which is the embedded engine or the network client. The driver runs on the caller's thread for a send and
 //! on the backend's thread for a response, so a writer makes progress even if nobody polls its futures.
 //!
-//! A writer appends within a *session*: as with Kafka's idempotent producer, the partition detects retries by their
-//! sequence numbers.
+//! A writer appends within a session, so the partition detects retries by their sequence numbers.
 
 mod backlog;
 mod options;
@@ -198,7 +197,7 @@ impl Writer {
         self.partition().token(self.end_at())
     }
 
-    /// [`Self::end`] with its recovery epoch, a number that advances whenever the log may have lost its tail.
+    /// [`Self::end`] with its recovery epoch.
     pub fn end_at(&self) -> OffsetAndEpoch {
         self.driver().with_state(|state, _| state.protocol.end()).unwrap_or_default()
     }
@@ -218,8 +217,8 @@ impl Writer {
         self.partition().trim_with(self.fence(), before)
     }
 
-    /// Waits for the earlier sends, and then seals the partition (closes it to further appends) like
-    /// [`Partition::seal`], unless a newer writer has fenced this one.
+    /// Waits for the earlier sends, and then seals the partition like [`Partition::seal`], unless a newer writer has
+    /// fenced this one.
     pub fn seal(&self) -> Pending<Bounds> {
         let (flushed, partition, fence) = (self.flush(), self.partition().clone(), self.fence());
         Pending::start(async move {

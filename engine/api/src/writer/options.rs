@@ -1,14 +1,13 @@
 //! The options of a writer.
 //!
-//! A *send* is one batch of records from the application. Queued sends are *packed* into one log entry, unless the
-//! application runs a state machine on the partition: that returns one *result* per entry, so each send needs its own
-//! entry.
+//! Queued sends are *packed* into one log entry, unless the application runs a state machine on the partition: that
+//! returns one result per entry, so each send needs its own entry.
 
 use core::time::Duration;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
 /// The maximum number of entries that a writer may have in flight. To respond to retries, the partition remembers the
-/// offsets of that many entries in the writer's session (its deduplication state).
+/// offsets of that many entries in the writer's session.
 pub(super) const ENTRIES_IN_FLIGHT_MAX: usize = 1024;
 
 /// Whether a writer shares its partition or acquires it exclusively.

@@ -1,9 +1,8 @@
 //! [`WriterProtocol`]: the protocol logic of a writer, without I/O or threads.
 //!
-//! A *send* is one batch of records from the application. Sends wait in the backlog, where several may be *packed* into
-//! one log entry. Entries carry consecutive sequence numbers of one *session* (like Kafka's idempotent producer), and a
-//! partition rejects any gap in them. So the log always holds a prefix of what was sent, no matter which messages are
-//! lost, duplicated or reordered.
+//! Sends wait in the backlog, where several may be *packed* into one log entry. Entries carry consecutive sequence
+//! numbers of one session, and a partition rejects any gap in them. So the log always holds a prefix of what was sent,
+//! no matter which messages are lost, duplicated or reordered.
 //!
 //! A shared writer only opens a session. An exclusive writer *acquires* the partition: a single request opens its
 //! session and gives it a fencing token, which fences all earlier writers.
@@ -11,11 +10,11 @@
 //! After a failure, the writer waits for the responses to all requests in flight, backs off, and resends the
 //! unacknowledged entries in order. It acts on a permanent rejection only when all earlier entries are acknowledged.
 //!
-//! If the application runs a state machine on the partition, applying an entry produces one *result*, which is returned
+//! If the application runs a state machine on the partition, applying an entry produces one result, which is returned
 //! with the acknowledgement. Each send then needs its own entry, so sends are packed only after a response has shown
 //! that the partition has no state machine. If it has one, a writer with a backlog switches to a session with a wider
-//! *window* (more entries in flight) instead. A writer also widens its window if the round trip to the leader is so
-//! long that a window of full entries does not use the available bandwidth.
+//! window instead. A writer also widens its window if the round trip to the leader is so long that a window of full
+//! entries does not use the available bandwidth.
 
 use super::backlog::{Backlog, PackedSends, buffer_cost};
 use super::options::{WriterMode, WriterOptions};
@@ -60,7 +59,7 @@ pub(super) struct WriterProtocol {
     /// Whether the network path has room for more full entries than `options.entries_in_flight`, and some are waiting.
     has_long_path: bool,
     window: Window,
-    /// The generation (Raft's term) of the last acknowledged entry. Another generation may have another leader.
+    /// The generation of the last acknowledged entry. Another generation may have another leader.
     generation: Option<Generation>,
     /// The newest recovery epoch in which the partition has responded, or `None` until the first session is open. The
     /// recovery epoch advances whenever the log may have lost its tail.

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::task::Waker;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
-/// The waiting sends, each under its *ticket*, which is its number in order of arrival.
+/// The waiting sends, each under the number that it got on arrival.
 #[derive(Debug, Default)]
 pub(super) struct SpaceQueue {
     /// The payload bytes and the task of each send that has no grant yet.

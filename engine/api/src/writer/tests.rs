@@ -1,8 +1,7 @@
 //! Tests of the writer against a model of a partition, over a network that loses, delays and reorders messages.
 //!
-//! A *send* is one batch of records from the application. The writer appends within a *session*, whose sequence numbers
-//! let the partition detect retries and gaps. An exclusive writer also *acquires* the partition, which raises the
-//! fencing token.
+//! The writer appends within a session, so sequence numbers let the partition detect retries and gaps. An exclusive
+//! writer also *acquires* the partition, which raises the fencing token.
 
 use super::{WriterOptions, WriterProtocol};
 use crate::Error;
@@ -27,7 +26,7 @@ struct PartitionModel {
     sessions_by_key: BTreeMap<SessionKey, (SessionId, u64)>,
     /// The newest fencing token, or 0 if no writer has acquired the partition.
     token: u64,
-    /// Advances whenever the log may have lost its tail. Responses carry it as part of the generation (Raft's term).
+    /// Advances whenever the log may have lost its tail. Responses carry it as part of the generation.
     recovery_epoch: u64,
     /// Whether the partition is closed to further appends.
     sealed: bool,

@@ -1,6 +1,5 @@
-//! The blocking backend inside a `Guest`, a coroutine that runs on an application's event loop (the *host*). The host
-//! watches an eventfd to learn when the guest has work, but epoll cannot signal an eventfd, so a helper thread forwards
-//! the socket events.
+//! The blocking backend inside a `Guest`. The host watches an eventfd to learn when the guest has work, but epoll
+//! cannot signal an eventfd, so a helper thread forwards the socket events.
 
 use super::BlockingIo;
 use super::sockets::Poller;

@@ -42,7 +42,7 @@ pub struct BlockingIo {
     wake_fd: WakeFd,
     /// The completions that the next poll returns.
     ready: Vec<Completion>,
-    /// Counts the completions in `ready` that are *quiet*: successes of `Op::SendQuietly`, which do not end a wait.
+    /// Counts the quiet completions in `ready`, which do not end a wait.
     quiet: QuietSends,
     clock: Clock,
     entropy: Entropy,

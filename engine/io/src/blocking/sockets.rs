@@ -102,8 +102,8 @@ pub(super) struct Conn {
     send_flags: Cell<libc::c_int>,
     /// The tag of the connect, until it has completed.
     connect_tag: Option<IoTag>,
-    /// The pending send: its tag, its data, the number of bytes sent so far, and the poll in which its success is
-    /// *quiet* (does not end the wait; only for `Op::SendQuietly`).
+    /// The pending send: its tag, its data, the number of bytes sent so far, and the poll in which its success is quiet
+    /// (only for `Op::SendQuietly`).
     send: Option<(IoTag, BufferList, usize, QuietPoll)>,
     receive: Option<(IoTag, RecvBuffer)>,
     /// The last known readiness. It may be optimistic, in which case the next attempt gets `EAGAIN`.

@@ -1,6 +1,5 @@
-//! The I/O backend of a *guest*, a coroutine that an application's event loop (the *host*) resumes for one *tick* at a
-//! time. It polls a real backend without waiting, and yields to the host where that backend would sleep. The host
-//! resumes the guest when the guest's eventfd becomes readable.
+//! The I/O backend of a guest. It polls a real backend without waiting, and yields to the host where that backend would
+//! sleep. The host resumes the guest when the guest's eventfd becomes readable.
 
 use super::{GuestHandle, HostedBackEnd, Next, instant_in};
 use crate::spin::TIMER_WAIT_MIN;
@@ -37,8 +36,8 @@ impl<'a> GuestIo<'a> {
         Ok(GuestIo { handle, inner })
     }
 
-    /// Appends the available completions to `out`. Returns whether one of them ends a wait. All do, except the *quiet*
-    /// ones (immediate successes of `Op::SendQuietly`).
+    /// Appends the available completions to `out`. Returns whether one of them ends a wait. All do, except the quiet
+    /// ones.
     fn collect_completions(&mut self, out: &mut Vec<Completion>) -> bool {
         let initial_len = out.len();
         self.inner.poll(Wait::No, out);

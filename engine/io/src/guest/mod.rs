@@ -2,8 +2,8 @@
 //! executor.
 //!
 //! The code runs as a coroutine on its own stack. A poll that would sleep switches back to the *host*, the caller of
-//! [`Guest::tick`], and the next call (*tick*) resumes it. WAL recovery and all other code that waits for its
-//! operations therefore runs unchanged inside the application's event loop. The code never moves to another thread.
+//! [`Guest::tick`], and the next call resumes it. WAL recovery and all other code that waits for its operations
+//! therefore runs unchanged inside the application's event loop. The code never moves to another thread.
 //!
 //! The host watches a single eventfd, which is signalled by the io_uring, the helper threads and wakers on other
 //! threads.
@@ -222,8 +222,7 @@ pub(crate) trait HostedBackEnd: Io {
     /// Whether a poll would find nothing to do. If so, the next event will signal the eventfd.
     fn is_idle(&mut self) -> bool;
 
-    /// The number of completions in the last poll that were *quiet*: immediate successes of `Op::SendQuietly`, which do
-    /// not end a wait.
+    /// The number of quiet completions in the last poll.
     fn quiet_completions(&self) -> usize;
 
     /// Advances the shutdown of the operations in flight. Returns the deadline until which to wait for further

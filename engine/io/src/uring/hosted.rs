@@ -1,6 +1,5 @@
-//! The io_uring backend inside a `Guest`, a coroutine that runs on an application's event loop (the *host*). The host
-//! resumes the guest when an eventfd becomes readable. The ring signals that eventfd, both for completions and for
-//! deferred task work.
+//! The io_uring backend inside a `Guest`. The host resumes the guest when an eventfd becomes readable. The ring signals
+//! that eventfd, both for completions and for deferred task work.
 
 use super::UringIo;
 use crate::files::Files;

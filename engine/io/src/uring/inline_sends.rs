@@ -8,7 +8,7 @@
 //!
 //! Kernels before Linux 6.1 lose the byte count of a short inline send, so inline sends are not used there.
 //!
-//! Like every operation in flight, a send is stored in a *slot* of the backend, and is identified by that slot's index.
+//! Like every operation in flight, a send is stored in a slot of the backend, and is identified by that slot's index.
 
 use crate::BUFFERS_MAX;
 

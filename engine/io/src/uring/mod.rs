@@ -1,5 +1,4 @@
-//! The io_uring backend: one ring serves both the disk and the sockets of a shard (one thread of a node, with its
-//! partitions).
+//! The io_uring backend: one ring serves both the disk and the sockets of a shard.
 //!
 //! Socket operations, reads, writes, fsyncs and `fallocate` go through the ring. All other file operations run on file
 //! threads (the `files` module of this crate), and host names are resolved on threads of their own. A poll submits
@@ -111,7 +110,7 @@ pub struct UringIo {
     pending_connects: usize,
     /// The completions that the next poll returns.
     ready: Vec<Completion>,
-    /// Counts the completions in `ready` that are *quiet*: successes of `Op::SendQuietly`, which do not end a wait.
+    /// Counts the quiet completions in `ready`, which do not end a wait.
     quiet: QuietSends,
     clock: Clock,
     /// The time of the thread's last pause: see `pause_if_due`.

@@ -1,11 +1,11 @@
 //! Socket operations of the io_uring backend.
 //!
-//! An operation in flight occupies a *slot*, which owns the memory that the kernel uses. The user data of its ring
-//! entry is the slot's index shifted left by one bit (only file operations use the low bit). The caller identifies the
-//! operation by its *tag*. Two kinds of send are special:
+//! An operation in flight occupies a slot, which owns the memory that the kernel uses. The user data of its ring entry
+//! is the slot's index shifted left by one bit (only file operations use the low bit). The caller identifies the
+//! operation by its tag. Two kinds of send are special:
 //!
-//! - A *quiet* send (`Op::SendQuietly`) does not end the caller's wait if it succeeds at once.
-//! - An *inline* send implements a quiet send: the kernel performs it during submission, and posts no completion if it
+//! - A quiet send (`Op::SendQuietly`) must not end the caller's wait if it succeeds at once.
+//! - An inline send implements a quiet send: the kernel performs it during submission, and posts no completion if it
 //!   succeeds (see the `inline_sends` module).
 
 use super::UringIo;

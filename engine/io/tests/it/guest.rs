@@ -1,6 +1,5 @@
-//! Runs both I/O backends inside a `Guest`: a coroutine that lets blocking code run in another event loop, the *host*.
-//! Whenever the guest would sleep, it returns to the host, which waits for the guest's eventfd and then resumes the
-//! guest with `tick`. The host in these tests sleeps in `ppoll(2)`.
+//! Runs both I/O backends inside a `Guest`. Whenever the guest would sleep, it returns to the host, which waits for the
+//! guest's eventfd and then resumes the guest with `tick`. The host in these tests sleeps in `ppoll(2)`.
 
 use crate::scratch_dir;
 use std::time::Duration;

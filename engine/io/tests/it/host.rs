@@ -164,7 +164,7 @@ fn unpollable_write_falls_back_to_main_ring() {
 }
 
 /// Regression test: a brief shortage of kernel memory used to cause a panic. After a longer shortage, the write fails
-/// as it would on a failed device. In a node, that in turn stops the shard (the thread that owns the WAL).
+/// as it would on a failed device. In a node, that in turn stops the shard.
 #[test]
 fn writes_fail_after_kernel_out_of_memory_timeout() {
     for errno in [libc::ENOMEM, libc::EAGAIN] {

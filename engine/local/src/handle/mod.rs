@@ -1,8 +1,8 @@
 //! The public handle of a log, and the futures that its reads and writes return.
 //!
-//! The handle passes each call to the *frontend*, the state that callers share with the log's thread. That thread runs
-//! the `Driver`, which performs the I/O. As a shortcut, a caller that blocks on an *uncontended* write (no other write
-//! is pending) writes it to disk *inline*, on its own thread.
+//! The handle passes each call to the frontend. The log's thread runs the `Driver`, which performs the I/O. As a
+//! shortcut, a caller that blocks on an *uncontended* write (no other write is pending) writes it to disk on its own
+//! thread.
 
 mod log_thread;
 
@@ -180,8 +180,8 @@ impl LocalLog {
     /// # Errors
     /// As [`Self::metrics`].
     pub fn oldest_groups(&self, count_max: usize) -> Result<Vec<u64>, Error> {
-        // Each group's entries are records (chunks) in its own partition of the WAL. Sort the groups by the WAL
-        // position of their first chunk.
+        // Each group's entries are chunks in its own partition of the WAL. Sort the groups by the WAL position of their
+        // first chunk.
         let first_chunks: Vec<_> = self.0.log.frontend.with_table(|table| {
             let non_empty = table.groups().filter(|(_, group)| !group.bounds().is_empty());
             non_empty.map(|(id, group)| (id, group.partition(), Index(group.first_chunk()))).collect()

@@ -1,5 +1,5 @@
-//! Recovery of a local log from [`Error::Corrupt`]: inspect what each group (an independent sequence of entries, with a
-//! few keys) would lose, and copy the rest into a new log.
+//! Recovery of a local log from [`Error::Corrupt`]: inspect what each group would lose, and copy the rest into a new
+//! log.
 //!
 //! The corrupt log is never modified. The new log has the state after a prefix of the writes, and in that state each
 //! group ends before its first corrupt entry. The command `tidelog wal repair` uses these functions.

@@ -1,12 +1,10 @@
 //! The source of a salvage, which copies the intact data of a corrupt local log into a new log. This module
 //! reconstructs the newest possible state of the corrupt log, and finds the surviving entries of that state.
 //!
-//! Each *group* of the log (a sequence of entries, with a few keys) has its own partition of the WAL, where an entry is
-//! stored as one or more records (*chunks*). The *journal* is partition 0. It holds the *commits*, which list the
-//! changes of the writes. The state is a table of all groups, which results from applying the commits to a saved table.
+//! The state is a table of all groups, which results from applying the commits of the journal to a saved table.
 //!
-//! A record's *generation* is the WAL epoch that wrote it, and the epoch increases at every open. Recovery may truncate
-//! a record and reuse its index, and the old record can remain on disk, so only the generation tells the two apart.
+//! A record carries the WAL epoch that wrote it as its generation. Recovery may truncate a record and reuse its index,
+//! and the old record can remain on disk, so only the generation tells the two apart.
 
 use super::target::NewLog;
 use super::{GroupReport, Report};

@@ -16,7 +16,7 @@ use tidelog_io::{Foreground, Io, Op, OpenMode};
 
 /// A batch is written when it has this many bytes.
 const BATCH_BYTES: usize = 4 << 20;
-/// The longest wait for I/O in one iteration (tick) of the log's event loop.
+/// The longest wait for I/O in one tick of the log's event loop.
 const TICK_WAIT_MAX: Duration = Duration::from_millis(100);
 
 pub(super) struct NewLog {

@@ -1,8 +1,8 @@
 //! The semantics of a local log's calls, and the cases in which they are rejected.
 //!
-//! The `Harness` runs the log on a simulated disk, next to a reference model. The log holds *groups* (sequences of
-//! entries, with a few keys), and the first argument of most calls is a group id. `harness.append(group, lengths)`
-//! appends one random entry of each length, and `harness.write` takes `(group, change)` pairs.
+//! The `Harness` runs the log on a simulated disk, next to a reference model. The first argument of most calls is a
+//! group id. `harness.append(group, lengths)` appends one random entry of each length, and `harness.write` takes
+//! `(group, change)` pairs.
 
 use crate::harness::{Change, Harness, NODE, SEED, seeds};
 use std::time::Duration;

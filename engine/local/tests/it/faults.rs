@@ -1,9 +1,8 @@
 //! How a local log handles disk failures and corruption.
 //!
-//! The `Harness` runs the log on a simulated disk, next to a reference model. The log holds *groups* (sequences of
-//! entries, with a few keys), and the first argument of most calls is a group id. `harness.append(group, lengths)`
-//! appends one random entry of each length, and `harness.write` takes `(group, change)` pairs. In the WAL, each write
-//! consists of its entries and a *commit*, which lists its changes.
+//! The `Harness` runs the log on a simulated disk, next to a reference model. The first argument of most calls is a
+//! group id. `harness.append(group, lengths)` appends one random entry of each length, and `harness.write` takes
+//! `(group, change)` pairs. In the WAL, each write consists of its entries and a commit.
 
 use crate::harness::{Change, DIR, Harness, NODE, SEED, random_bytes};
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! The test harness: a local log on the simulator's disk, next to an independent reference model that shares no code
 //! with it.
 //!
-//! The log holds *groups*, each a sequence of entries with a few keys. Here it has no thread of its own: the test runs
-//! its event loop, one *tick* at a time.
+//! The log has no thread of its own here: the test runs its event loop, one tick at a time.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -17,7 +16,7 @@ use tidelog_sim::{Random, World};
 /// The id of the simulated machine on which the log runs.
 pub(crate) const NODE: u64 = 1;
 pub(crate) const DIR: &str = "/data/log";
-/// With this segment size, a WAL batch has 64 KiB, and entries are split into WAL records (chunks) of at most 8 KiB.
+/// With this segment size, a WAL batch has 64 KiB, and entries are split into chunks of at most 8 KiB.
 pub(crate) const SEGMENT_BYTES: u64 = 256 << 10;
 /// The seed of the simulator in tests that need only one.
 pub(crate) const SEED: u64 = 1;

@@ -1,9 +1,9 @@
-//! Tests of *inline* writes, on a real disk. A caller that blocks on its write to an idle local log writes the batch
+//! Tests of inline writes, on a real disk. A caller that blocks on its write to an idle local log writes the batch
 //! itself, instead of handing it to the log's thread.
 //!
-//! In most tests the test thread acts as the log's thread, and runs its event loop one *tick* at a time. The caller
-//! runs on another thread, where `watch_file_calls` pauses it just before its system call, so that the test can
-//! intervene. `append(group, index, entry)` builds a batch with one entry.
+//! In most tests the test thread acts as the log's thread, and runs its event loop one tick at a time. The caller runs
+//! on another thread, where `watch_file_calls` pauses it just before its system call, so that the test can intervene.
+//! `append(group, index, entry)` builds a batch with one entry.
 
 use crate::real_disk::{append, options};
 use std::cell::Cell;

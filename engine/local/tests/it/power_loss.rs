@@ -1,11 +1,9 @@
 //! Power loss at every operation that modifies a local log's disk: before the operation, after it, and with any subset
 //! of its sectors written.
 //!
-//! The `Harness` runs the log on a simulated disk, next to a reference model. The log holds *groups* (sequences of
-//! entries, with a few keys). `harness.append(group, lengths)` appends one random entry of each length, and
-//! `harness.write` takes `(group, change)` pairs. `harness.recover` reopens and checks the log, and returns the number
-//! of unacknowledged writes that were lost. In the WAL, a write consists of *chunks*, which hold its entries, and a
-//! *commit*, which lists its changes.
+//! The `Harness` runs the log on a simulated disk, next to a reference model. `harness.append(group, lengths)` appends
+//! one random entry of each length, and `harness.write` takes `(group, change)` pairs. `harness.recover` reopens and
+//! checks the log, and returns the number of unacknowledged writes that were lost.
 //!
 //! CI tests every fifth of these crash points. With `TIDELOG_TEST_ROUNDS` set, as in `.ci/long`, all are tested.
 
@@ -26,7 +24,7 @@ fn crash_point_filter() -> impl FnMut(&CrashPoint) -> bool {
 
 /// Simulates a power loss at each disk operation of a new log's first open and of `script`. It then checks the log,
 /// writes some more, and checks it again after a second power loss. Returns how often recovery found a torn WAL batch
-/// whose footer had survived. Such a batch is *suspect*, because it might instead be durable and corrupt.
+/// whose footer had survived. Such a batch is suspect, because it might instead be durable and corrupt.
 fn crash_at_every_operation(seed: u64, script: impl Fn(&mut Harness)) -> usize {
     // A run without crashes counts the disk operations, and records which sectors each write changes.
     let mut reference = Harness::opened(seed);

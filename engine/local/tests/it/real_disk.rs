@@ -1,5 +1,5 @@
-//! Tests of a local log with its own thread, on a real disk. The log holds *groups* (sequences of entries), and the
-//! first argument of `append`, `bounds` and `read` is a group id.
+//! Tests of a local log with its own thread, on a real disk. The first argument of `append`, `bounds` and `read` is a
+//! group id.
 
 use std::path::Path;
 use std::sync::mpsc;

@@ -1,10 +1,9 @@
 //! Corruption in a local log's obsolete data, lost tails, and the *salvage* that copies the intact data into a new log.
 //!
-//! The `Harness` runs the log on a simulated disk, next to a reference model. The log holds *groups* (sequences of
-//! entries, with a few keys). `harness.append(group, lengths)` appends one random entry of each length, and changes are
-//! given as `(group, change)` pairs. `harness.recover` reopens and checks the log, and returns the number of
-//! unacknowledged writes that were lost. In the WAL, a write consists of its entries and a *commit*, which lists its
-//! changes and holds the values of keys.
+//! The `Harness` runs the log on a simulated disk, next to a reference model. `harness.append(group, lengths)` appends
+//! one random entry of each length, and changes are given as `(group, change)` pairs. `harness.recover` reopens and
+//! checks the log, and returns the number of unacknowledged writes that were lost. In the WAL, a write consists of its
+//! entries and a commit, and the values of keys are in the commit.
 
 use crate::harness::{Change, DIR, Harness, NODE, SEED, random_bytes, seeds};
 use std::time::Duration;
@@ -19,8 +18,8 @@ const CORRUPTION_SITES: [fn(u64) -> u64; 3] =
     [|offset| offset, |offset| offset - 30, |offset| offset / 4096 * 4096 + 20];
 const SHUTDOWNS: [fn(&mut Harness); 2] = [Harness::close, Harness::lose_power];
 
-/// Writes the changes as a separate WAL batch, and idles until a later batch (a sync marker) records that this batch is
-/// durable. Recovery then cannot take corruption in the batch for a torn write.
+/// Writes the changes as a separate WAL batch, and idles until a sync marker records that this batch is durable.
+/// Recovery then cannot take corruption in the batch for a torn write.
 fn write_durably(harness: &mut Harness, changes: impl IntoIterator<Item = (u64, Change)>) {
     harness.write(changes).unwrap();
     harness.wait_durable();

@@ -1,11 +1,10 @@
 //! The disk space of a local log, and the memory used by writes that are waiting for the disk.
 //!
-//! The `Harness` runs the log on a simulated disk, next to a reference model. The log holds *groups* (sequences of
-//! entries, with a few keys). `harness.append(group, lengths)` appends one random entry of each length, and
-//! `harness.write` takes `(group, change)` pairs. `harness.recover` reopens and checks the log, and returns the number
-//! of unacknowledged writes that were lost.
+//! The `Harness` runs the log on a simulated disk, next to a reference model. `harness.append(group, lengths)` appends
+//! one random entry of each length, and `harness.write` takes `(group, change)` pairs. `harness.recover` reopens and
+//! checks the log, and returns the number of unacknowledged writes that were lost.
 //!
-//! The WAL preallocates *spare* segments. On a full disk, the last two are a *reserve* for recovery, purges, and small
+//! The WAL preallocates spare segments. On a full disk, the last two are reserved for recovery, purges, and small
 //! writes such as votes.
 
 use crate::harness::{Change, Harness, NODE, SEED, SEGMENT_BYTES};

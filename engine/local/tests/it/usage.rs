@@ -1,8 +1,8 @@
 //! Scans, sizes and metrics of a local log.
 //!
-//! The `Harness` runs the log on a simulated disk. The log holds *groups* (sequences of entries, with a few keys), and
-//! the first argument of most calls is a group id. `harness.append(group, lengths)` appends one random entry of each
-//! length, and `harness.write` takes `(group, change)` pairs.
+//! The `Harness` runs the log on a simulated disk. The first argument of most calls is a group id.
+//! `harness.append(group, lengths)` appends one random entry of each length, and `harness.write` takes
+//! `(group, change)` pairs.
 
 use crate::harness::{Change, Harness, SEED};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The 64-byte header that begins every frame, as specified in `docs/internals/formats/wire.md`.
 //!
 //! The header is followed by the frame's metadata (`meta`) and then its payload, each padded to a multiple of 64 bytes.
-//! Frames travel between clients and nodes, and between the shards (the threads that own partitions) of peer nodes.
+//! Frames travel between clients and nodes, and between the shards of peer nodes.
 
 use super::WireError;
 use super::version_0_3::version_error;
@@ -78,7 +78,7 @@ pub enum FrameKind {
     Query = 45,
     /// Request the cluster's nodes and the partitions' leaders.
     Routes = 46,
-    /// Submit a command to the consistent core, the Raft group that stores the cluster's metadata.
+    /// Submit a command to the consistent core.
     Command = 51,
     /// Change or describe the state of a partition.
     Operate = 52,

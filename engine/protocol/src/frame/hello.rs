@@ -1,7 +1,7 @@
-//! The handshake frames of a client connection (hellos), and the frame that rejects a connection.
+//! The hellos of a client connection, and the frame that rejects a connection.
 //!
-//! A connection reaches one *shard* of a node: a thread that owns some of the node's partitions and has its own port.
-//! Peer nodes send a different hello, which `tidelog-net` defines, but they are rejected with the same frame.
+//! A connection reaches one shard of a node, on that shard's own port. Peer nodes send a different hello, which
+//! `tidelog-net` defines, but they are rejected with the same frame.
 
 use super::header::{META_BYTES_MAX, TEXT_BYTES_MAX, put_frame};
 use super::reader::{Reader, text, truncate_utf8};

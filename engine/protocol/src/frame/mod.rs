@@ -59,7 +59,7 @@ pub enum WireError {
     /// The frame has an unsupported version.
     #[error("unsupported frame version {0} (supported: {VERSION})")]
     Version(u8),
-    /// The frame is the hello of a client of version 0.3.
+    /// A client of version 0.3 sends this frame as its hello.
     #[error(
         "the client is from Tidelog 0.3 or earlier, which nodes of 0.4 and later do not serve: upgrade the client"
     )]

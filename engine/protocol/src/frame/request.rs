@@ -3,15 +3,6 @@
 //! A frame consists of a header with five 64-bit fields, optional metadata, and an optional payload. In a request, the
 //! first field is the request ID and the second is the partition. The meaning of the other three (`field2` to `field4`)
 //! depends on the kind of frame.
-//!
-//! Some requests use these terms:
-//!
-//! - A *session* numbers a client's appends, which makes them idempotent. Its *window* is the number of appends that
-//!   the client may have in flight.
-//! - A *recovery epoch* is a number that rises whenever a partition recovers in a way that may lose records. An offset
-//!   can be qualified with it, so that the node can detect such a loss.
-//! - A *coalesced* request carries several single-record appends without a session in one frame.
-//! - A *cursor* is a named offset that protects the records from there on against trimming.
 
 use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX, WAIT_POLICY_BYTES};
 use super::reader::Reader;
@@ -161,8 +152,8 @@ pub fn request_meta(request: &Request) -> Option<[u8; CONDITIONS_BYTES]> {
     }
 }
 
-/// Encodes the conditions as six words: three for the expected end of the log, and three for the fence (the two halves
-/// of a resource's ID, and its fencing token).
+/// Encodes the conditions as six words: three for the expected end of the log, and three for the two halves of the
+/// fence's resource ID and its token.
 fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
     // The first word is 0 if no end is expected, 1 for an offset alone, and 2 for an offset with a recovery epoch.
     let expected = conditions.expected.map_or([0; 3], |end| match end.recovery_epoch {

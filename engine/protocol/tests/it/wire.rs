@@ -2,9 +2,8 @@
 //! specification alone, values round-trip, and decoders accept arbitrary bytes.
 //!
 //! The specification is `docs/internals/formats/wire.md`. Byte offsets and codes are written as literals on purpose, so
-//! that the tests do not depend on the constants of the code under test. A frame is a 64-byte header with five 64-bit
-//! fields, followed by metadata (`meta`) and a payload. The functions that return a `Strategy` or use `prop_compose!`
-//! generate arbitrary values of the protocol's types.
+//! that the tests do not depend on the constants of the code under test. The functions that return a `Strategy` or use
+//! `prop_compose!` generate arbitrary values of the protocol's types.
 
 use crate::reader::{crc, documented_bytes, parse_frame, u32_at, u64_at};
 use bytes::Bytes;
@@ -140,7 +139,7 @@ fn authority_of_operations_matches_documented_encoding() {
         authorities.map(|authority| encode(Operation::Seal { by: authority })),
         [&[1, 0][..], &[1, 1, 5, 6], &[1, 2]]
     );
-    // Operation 4 deletes a cursor (a named offset), here with the one-byte name "a" (97).
+    // Operation 4 deletes a cursor, here with the one-byte name "a" (97).
     let deletions = authorities.map(|authority| encode(Operation::DeleteCursor { name, by: authority }));
     assert_eq!(deletions, [&[4, 1, 97, 0][..], &[4, 1, 97, 1, 5, 6], &[4, 1, 97, 2]]);
 }
@@ -472,7 +471,7 @@ fn append_response_matches_documented_example() {
     // Request 7; code 4 (appended, with a result) for one record; and 11 bytes after the head: the offset and the
     // result.
     assert_eq!((u64_at(meta, 0), &meta[8..12], u32_at(meta, 12)), (7, &[4, 1, 0, 0][..], 11));
-    // The index, the generation (Raft's term) and the offset.
+    // The index, the generation and the offset.
     assert_eq!((u64_at(meta, 16), u64_at(meta, 24), u64_at(meta, 32)), (41, 2, 38));
     assert_eq!(&meta[40..], b"old\0\0\0\0\0");
     let position = Position::new(Index(41), Generation(2));

@@ -1,5 +1,4 @@
-//! Conformance checks of sockets, in which a backend connects to itself. A *quiet* send (`Op::SendQuietly`) is a send
-//! whose immediate success does not wake a waiting poll.
+//! Conformance checks of sockets, in which a backend connects to itself.
 
 use super::{Check, Harness, pattern_byte};
 use bytes::Bytes;

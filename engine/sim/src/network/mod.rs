@@ -5,8 +5,8 @@
 //! of the world for a while (see [`crate::World`]) therefore cannot change the current state of its peers.
 //!
 //! In the functions below, `node_id` is the node that acts, and `at` is the global simulation time of the action in
-//! nanoseconds. A stream is *framed* if [`crate::World::set_framing`] has told the simulation where its messages
-//! (frames) end, so that whole messages can be dropped or duplicated.
+//! nanoseconds. A stream is *framed* if [`crate::World::set_framing`] has told the simulation where its frames end, so
+//! that whole messages can be dropped or duplicated.
 
 mod delivery;
 mod transmission;

@@ -1,8 +1,8 @@
 //! Tests of TCP connections between simulated nodes.
 //!
-//! A `World` is the simulator, and its seed determines all random choices. It gives a node a *tick* (one iteration of
-//! its event loop) whenever the node has I/O completions to handle. `kill` ends only a node's process, while `crash`
-//! simulates a power loss of its machine. In this file, a *partition* is a network partition.
+//! A `World` is the simulator, and its seed determines all random choices. It gives a node a tick whenever the node has
+//! I/O completions to handle. `kill` ends only a node's process, while `crash` simulates a power loss of its machine.
+//! In this file, a *partition* is a network partition.
 
 use bytes::Bytes;
 use core::time::Duration;
@@ -306,7 +306,7 @@ fn close_delivers_eof_after_sent_data() {
     assert_eq!(net.peer(1).errors, [(RECV, IoErrorKind::Cancelled)]);
 }
 
-/// A frame is a length byte followed by that many bytes.
+/// Each message here consists of a length byte followed by that many bytes.
 fn frame_length(stream: &[u8]) -> Option<usize> {
     stream.first().map(|n| usize::from(*n) + 1)
 }
@@ -324,7 +324,7 @@ fn frames_are_dropped_or_duplicated_but_never_torn() {
         delay_ns: (1_000_000, 20_000_000),
         ..NetFaults::NONE
     });
-    // Each frame is the length 3, followed by three copies of the frame's number.
+    // Each frame consists of the length 3, followed by three copies of the frame's number.
     let frames: Vec<Vec<u8>> = (0..200u8).map(|n| vec![3, n, n, n]).collect();
     // Frames that are split over several sends are reassembled.
     let data = frames.concat();

@@ -84,7 +84,7 @@ impl Worker {
         if self.rounds.is_multiple_of(3) {
             match self.conn {
                 Some(conn) => {
-                    // A frame is a length byte, followed by that many bytes.
+                    // Each message here consists of a length byte, followed by that many bytes.
                     let frame = Bytes::from(vec![9, 0, 1, 2, 3, 4, 5, 6, 7, 8]);
                     self.io.submit(IoTag::net(SEND), Op::Send { conn, data: vec![frame].into() });
                 }
@@ -140,7 +140,7 @@ struct RunSummary {
     recoveries: u64,
 }
 
-/// A frame is a length byte, followed by that many bytes.
+/// Each message here consists of a length byte, followed by that many bytes.
 fn frame_length(stream: &[u8]) -> Option<usize> {
     stream.first().map(|n| usize::from(*n) + 1)
 }

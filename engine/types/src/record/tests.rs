@@ -1,6 +1,6 @@
 //! Tests of the record encoding. A record has a header of 64 bytes, an optional *extension* of 64 more, a payload, and
 //! padding up to a multiple of 64 bytes. The extension holds seven numbers whose meaning depends on the record's kind,
-//! and the generation (Raft term) of the previous entry if that differs.
+//! and the generation of the previous entry if that differs.
 
 use super::*;
 use proptest::prelude::*;
@@ -128,7 +128,6 @@ proptest! {
     }
 }
 
-/// A fence is a fencing token together with the 128-bit id of the resource that it protects.
 #[test]
 fn fence_preserves_all_resource_id_bits() {
     let fence = Fence { resource: ResourceId::named(5 << 64), token: 9 };

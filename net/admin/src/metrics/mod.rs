@@ -269,7 +269,7 @@ fn power_of_two_buckets(histogram: &Histogram, scale: f64) -> Vec<(f64, u64)> {
     histogram.buckets().filter_map(merge).collect()
 }
 
-/// Throttle counts for the principals (authenticated clients) that each shard has throttled most often.
+/// Throttle counts for the principals that each shard has throttled most often.
 #[derive(Debug)]
 pub(crate) struct ClientMetrics(pub(crate) Vec<Arc<ShardReport>>);
 

@@ -1,8 +1,8 @@
 //! [`Peers`] records which shards of the other nodes answer, and which leaders they report.
 //!
-//! A *probe* is a request to one shard for its *routes*, which list the cluster's nodes, the version of the node's
-//! catalog, and the leaders that the shard knows. A shard is *silent* once a probe has had no answer for the timeout,
-//! and its last report is then ignored. This type does no I/O: its owner sends the probes and reports the passing time.
+//! Each probe asks one shard for its routes, and so learns the cluster's nodes, the version of the node's catalog, and
+//! the leaders that the shard knows. A shard is *silent* once a probe has had no answer for the timeout, and its last
+//! report is then ignored. This type does no I/O: its owner sends the probes and reports the passing time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

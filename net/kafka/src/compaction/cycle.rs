@@ -1,7 +1,7 @@
 //! [`Cycle`] reads a partition twice: once to find the newest record of each key, and once to carry the survivors.
 //!
-//! If the dirty records have more keys than the table holds, the cycle divides the log into *windows* whose keys fit.
-//! It then reads the rest of the dirty records once more for each window, and still appends only one set.
+//! If the dirty records have more keys than the table holds, the cycle divides the log into windows whose keys fit. It
+//! then reads the rest of the dirty records once more for each window, and still appends only one set.
 
 use super::leader::{Entries, Failure, Leader};
 use super::policy::Backlog;

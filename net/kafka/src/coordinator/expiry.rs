@@ -1,8 +1,8 @@
 //! [`Expiry`] keeps a coordinator's time, and decides when groups and offsets expire. It does no I/O and reads no clock.
 //!
-//! The time is the *replicated time* of the coordinator's partition, on which a majority of its replicas agrees, so one
-//! wrong wall clock has no effect. The coordinator reads it every few seconds. Both uses of a reading err on the side of
-//! keeping offsets: records are stamped with an estimate that is slightly ahead, whereas expiry uses the reading itself.
+//! The coordinator uses the replicated time of its partition, so one wrong wall clock has no effect. The coordinator
+//! reads it every few seconds. Both uses of a reading err on the side of keeping offsets: records are stamped with an
+//! estimate that is slightly ahead, whereas expiry uses the reading itself.
 
 use super::group::Group;
 use super::records::{Commit, GroupRecord};
@@ -12,7 +12,7 @@ use tidelog_types::{Monotonic, ReplicatedMs};
 const READING_INTERVAL: Duration = Duration::from_secs(10);
 /// How far a reading may be ahead of the estimate through the gradual adjustment of clocks. More than this is a *leap*.
 const LEAP_MIN_MS: u64 = 1000;
-/// The longest interval between two *sweeps*, the scans of all groups for expired offsets.
+/// The longest interval between two scans of all groups for expired offsets.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// How long an empty group without offsets is retained.
 const EMPTY_GROUP_RETENTION: Duration = Duration::from_secs(600);

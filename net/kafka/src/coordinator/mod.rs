@@ -43,8 +43,8 @@ const LOAD_BACKOFF: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(crate) struct Coordinators([Mutex<Weak<Coordinator>>; PARTITIONS as usize]);
 
-/// Returns the local replica of a partition of `__consumer_offsets` and its generation (Raft term), if the replica is
-/// the leader and the log is not being restored from a backup.
+/// Returns the local replica of a partition of `__consumer_offsets` and its generation, if the replica is the leader
+/// and the log is not being restored from a backup.
 fn leader_replica(node: &LocalNode, index: u32) -> Option<(LocalReplica, Generation)> {
     let id = node
         .catalog()
@@ -102,7 +102,7 @@ impl Coordinators {
 
 pub(crate) struct Coordinator {
     replica: LocalReplica,
-    /// The generation (Raft term) in which the coordinator was loaded, not a consumer group's generation.
+    /// The generation in which the coordinator was loaded, not a consumer group's generation.
     generation: Generation,
     /// The groups, or `None` once the coordinator has failed or lost its leadership.
     table: Mutex<Option<GroupTable>>,

@@ -1,8 +1,8 @@
 //! [`Reader`] reads one partition for one connection, and remembers its bounds, so that it is read only after a commit.
 //!
 //! A consumer skips records after `OFFSET_OUT_OF_RANGE`, and trusts the end offset that it receives. Therefore the
-//! first read in each generation (Raft term) is linearizable, and so is the read that confirms that error. Otherwise a
-//! deposed leader could report a stale end.
+//! first read in each generation is linearizable, and so is the read that confirms that error. Otherwise a deposed
+//! leader could report a stale end.
 //!
 //! A follower serves the consumers of its own zone. It may fall behind without noticing, so its reads have a bounded
 //! staleness and a timeout. It never reports `OFFSET_OUT_OF_RANGE`, because the leader may retain more records.

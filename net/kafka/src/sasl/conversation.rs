@@ -1,5 +1,5 @@
 //! [`Conversation`] is the server's side of one SASL mechanism: PLAIN (RFC 4616) or SCRAM (RFC 5802). It exchanges
-//! *tokens*, and knows nothing about the Kafka requests that carry them.
+//! tokens, and knows nothing about the Kafka requests that carry them.
 
 use super::candidate::Candidate;
 use super::scram;

@@ -62,7 +62,7 @@ enum Stage {
     Negotiation,
     /// Each token is in a SaslAuthenticate request.
     Requests(Conversation),
-    /// Each frame is a token, because the client has used version 0 of SaslHandshake.
+    /// Each frame carries a bare token, because the client has used version 0 of SaslHandshake.
     BareTokens(Conversation),
     Ended,
 }

@@ -3,7 +3,7 @@
 //!
 //! The gateway has one [`Watch`] on each partition to which any connection subscribes. A commit or a change of
 //! leadership makes the shard add the partition to a set, and wake one task. That task, or the next Fetch request,
-//! *marks* the partition's subscriptions. The shard's work for a commit therefore does not depend on the number of
+//! marks the partition's subscriptions. The shard's work for a commit therefore does not depend on the number of
 //! consumers.
 //!
 //! Only an *armed* subscription is marked, and the mark disarms it, so a consumer that has stopped fetching causes no

@@ -124,7 +124,7 @@ impl From<Error> for Code {
                 E::SequenceGap { .. } => Code::OUT_OF_ORDER_SEQUENCE,
                 // A later epoch of the producer has fenced this one.
                 E::TokenTooOld { .. } => Code::INVALID_PRODUCER_EPOCH,
-                // A cursor (a named read position) protects the records from being trimmed until it advances.
+                // A cursor protects the records from being trimmed until it advances.
                 E::HeldByCursor { .. } => Code::REQUEST_TIMED_OUT,
                 E::Sealed { .. }
                 | E::FenceRequired

@@ -62,7 +62,7 @@ fn large_batches_replicate_and_native_read_pages_stay_bounded() {
     for batch in vec![gzip_batch(&[&*large_value; 9]); 3] {
         harness.produce(leader, batch).unwrap();
     }
-    // The three batches are small when compressed, but a page (the result of one read request) ends after two of them.
+    // The three batches are small when compressed, but a page ends after two of them.
     let page = harness.run(log.read_page(.., Default::default())).unwrap();
     assert_eq!((page.records.len(), page.next.offset), (18, Offset(18)));
     // A batch with very many records is accepted as well.

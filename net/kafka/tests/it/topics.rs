@@ -1,6 +1,5 @@
 //! Tests of topic metadata, administration and configuration. Each Kafka topic is a Tidelog log, which the tests also
-//! inspect through Tidelog's native API. The consistent core (the Raft group that stores the cluster's metadata) holds
-//! the list of logs and their settings.
+//! inspect through Tidelog's native API. The consistent core holds the list of logs and their settings.
 //!
 //! The harness is called as `Harness::new(seed, broker_count, settings)` and `call(broker, request)`.
 

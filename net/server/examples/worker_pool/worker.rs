@@ -1,9 +1,8 @@
 //! A worker that processes its share of a job. Every part of the job gets exactly one result, whichever workers fail in
 //! the meantime.
 //!
-//! The workers join a task group, in which each part is a task. The consistent core (the Raft group that stores the
-//! cluster's metadata) assigns each task to one worker under a lease, with a fencing token that is higher than that of
-//! every earlier holder.
+//! The workers join a task group, in which each part is a task. The consistent core assigns each task to one worker
+//! under a lease, with a fencing token that is higher than that of every earlier holder.
 //!
 //! The results are records in a partition. A lease alone cannot stop two workers from processing the same part, because
 //! a worker may be paused and resume after its lease has expired. So a worker that is assigned a part first appends a

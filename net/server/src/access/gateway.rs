@@ -2,7 +2,7 @@
 //! for that protocol uses the node's own handles, which have all permissions, so it must check its clients here.
 //!
 //! A [`PortGate`] does for the gateway's port what the client server does for the native port: it checks permissions,
-//! and charges each client's memory and CPU time to the *account* of the name in its certificate or login.
+//! and charges each client's memory and CPU time to the account of the name in its certificate or login.
 
 use super::{AccessGate, Caller, CallerPermissions, Rank, metadata_not_ready, truncated_name};
 use crate::accounts::{AccountId, Accounts, Pool, PoolUsage};

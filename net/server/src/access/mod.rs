@@ -1,9 +1,8 @@
 //! Access control for every client connection and request: permissions, revocations and audit logging.
 //!
-//! The shard that owns the connection decides, based on its node's copy of the consistent core (the cluster's
-//! replicated metadata). A *principal* is the client or node that a TLS certificate names, and a *grant* gives a client
-//! one permission on a name or a name prefix. Where the principal matters later, the shard writes it into the request,
-//! so that it travels with the request to other shards and into the log.
+//! The shard that owns the connection decides, based on its node's copy of the consistent core. A *grant* gives a
+//! client one permission on a name or a name prefix. Where the client's principal matters later, the shard writes it
+//! into the request, so that it travels with the request to other shards and into the log.
 //!
 //! A caller without TLS has all permissions. The listener accepts such a caller only if the configuration allows
 //! plaintext.

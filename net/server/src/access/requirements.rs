@@ -1,6 +1,6 @@
 //! The permissions that a request needs, and its cost. Both come from its [`RequestProfile`], or from the command or
 //! query for the consistent core that it carries. A client has a permission if one of its *grants* covers the name of
-//! the log, metadata key or *resource* (a name that a lease can hold) that the request refers to.
+//! the log, metadata key or resource that the request refers to.
 //!
 //! The matches have no wildcard arm, so a new command or query does not compile until it has a requirement here. Bytes
 //! that decode to no known command or query are denied.

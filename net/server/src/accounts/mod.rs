@@ -1,6 +1,5 @@
-//! The resource accounts of a shard, one for each *principal* (the client or node that a TLS certificate names). The
-//! memory, request slots and CPU time of a request are charged to its principal's account before the shard sees the
-//! request.
+//! The resource accounts of a shard, one for each principal. The memory, request slots and CPU time of a request are
+//! charged to its principal's account before the shard sees the request.
 //!
 //! - **Guarantees.** The total usage of all accounts is bounded. No account can exhaust a [`Pool`], or take more than
 //!   half of the shard's time while other accounts are active. An account exists as long as it holds resources or has
@@ -30,8 +29,8 @@ const ACTIVE_FOR: Duration = Duration::from_secs(1);
 const THROTTLE_COUNTS_RETENTION: Duration = Duration::from_secs(600);
 /// The maximum number of per-principal throttle counters in a report.
 const TOP_THROTTLED_MAX: usize = 64;
-/// The largest request that may use an account's reserve, which lets a throttled client send a few *urgent* requests
-/// (those that renew or free something). A command that renews the maximum number of leases is smaller.
+/// The largest request that may use an account's reserve, which lets a throttled client send a few urgent requests. A
+/// command that renews the maximum number of leases is smaller.
 const URGENT_BYTES_MAX: usize = 16 << 10;
 /// The highest CPU time of a request that is assumed to affect only this shard. A more expensive request, such as
 /// creating a log, also causes work on other shards. Those shards may have other clients, so the request is always

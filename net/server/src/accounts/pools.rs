@@ -4,8 +4,8 @@
 //! one request or response of any size. A limit that is too small therefore slows clients down, but never blocks them
 //! permanently.
 //!
-//! A *principal* (a client or node that a TLS certificate names) may take only its *fair share* of a pool, which is
-//! three times the amount that remains free. See [`FairShare`].
+//! A principal may take only its *fair share* of a pool, which is three times the amount that remains free. See
+//! [`FairShare`].
 
 use super::Rank;
 use core::ops::{Index, IndexMut};

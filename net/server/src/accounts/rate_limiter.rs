@@ -3,9 +3,8 @@
 //! Usage creates a *debt*, which is stored as the time at which it will be paid off (the generic cell rate algorithm of
 //! ITU-T I.371). A request of any size is admitted as long as the existing debt is small.
 //!
-//! An account holds the resource usage of one authenticated client. *Work* is the estimated CPU time of its requests. A
-//! read is *parked* when it has to wait at its connection until the account can afford it. *Urgent* requests renew or
-//! free something, so even a throttled account has a small *reserve* for them.
+//! *Work* is the estimated CPU time of its requests. Requests that renew or free something are *urgent*, so even a
+//! throttled account has a small reserve for them.
 
 use super::{Limit, Throttle};
 use core::time::Duration;

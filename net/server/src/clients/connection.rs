@@ -19,8 +19,7 @@ use tidelog_protocol::{Cost, NoResult, Reply, RequestError, Response, Unavailabl
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
-/// The maximum number of opened sessions that a connection tracks, unless the per-partition limit is higher. A session
-/// is the state with which a partition deduplicates a writer's appends.
+/// The maximum number of opened sessions that a connection tracks, unless the per-partition limit is higher.
 const TRACKED_SESSIONS_MAX: usize = 4096;
 /// The size of the largest send whose buffer is retained for reuse.
 const RETAINED_BYTES_MAX: usize = 16 << 10;

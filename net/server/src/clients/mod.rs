@@ -7,9 +7,8 @@
 //!   invalid frames loses its connection, and nothing else is affected.
 //! - **Out of scope.** Peers, partitions, and the meaning of requests. The [`AccessGate`] checks permissions.
 //!
-//! An *upload* is a request that is too large for the ordinary receive buffer and is still being received. A *parked*
-//! read waits at its connection, without blocking later requests, until the account can afford its response. A
-//! *coalesced append* is one frame into which the client has merged several appends.
+//! An *upload* is a request that is too large for the ordinary receive buffer and is still being received. A parked
+//! read waits at its connection, without blocking later requests, until the account can afford its response.
 
 mod connection;
 mod counters;

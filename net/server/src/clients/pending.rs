@@ -1,9 +1,9 @@
 //! [`PendingRequests`]: the requests of one connection that have no response yet, and the resources that they hold.
 //!
-//! A read is either at the shard or *parked*, which means that it waits here until its client's resource account can
-//! afford it. Later requests do not wait for a parked read. The size of a response is not known in advance, so a read
-//! that is already at the shard can be parked again. It is then *retried*, with memory reserved for its largest
-//! possible response. A read has no side effects, so a retry is indistinguishable from a read that arrived late.
+//! A read is either at the shard or parked here until its client's resource account can afford it. Later requests do
+//! not wait for a parked read. The size of a response is not known in advance, so a read that is already at the shard
+//! can be parked again. It is then *retried*, with memory reserved for its largest possible response. A read has no
+//! side effects, so a retry is indistinguishable from a read that arrived late.
 //!
 //! A *coalesced append* is one request into which the client has merged several appends. The shard responds either once
 //! for all of them, or to each append separately.

@@ -1,5 +1,4 @@
-//! [`WaitQueues`]: the connections that are waiting because their *account*, which tracks the resource usage of one
-//! client, is throttled.
+//! [`WaitQueues`]: the connections that are waiting because their client's account is throttled.
 //!
 //! Each account has its own queues, so a throttled client does not delay any other. The queues are served round-robin,
 //! and so are the connections within a queue.
@@ -16,7 +15,7 @@ pub(super) enum WaitKind {
     Write,
     /// The connection's next request, of any other kind.
     Call,
-    /// The connection's first *parked* read: a read that was admitted, but waits until the account can afford it.
+    /// The connection's first parked read.
     Read,
 }
 

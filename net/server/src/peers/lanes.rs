@@ -1,10 +1,9 @@
 //! The send queue of one peer. It has two priority *lanes*: urgent messages are sent ahead of bulk data, and both
 //! lanes are bounded (requirements R7 and R8 in `docs/internals/requirements.md`).
 //!
-//! Every message without records is urgent. Each takes one 64-byte *slot*, and consecutive urgent messages share a
-//! frame. *Shard heartbeats*, which cover all partitions that two shards have in common, keep their position among the
-//! urgent messages, because a heartbeat describes the state after the messages that precede it. Each message is
-//! encoded only once, directly into its lane's slot array.
+//! Every message without records is urgent. Each takes one 64-byte slot, and consecutive urgent messages share a frame.
+//! Shard heartbeats keep their position among the urgent messages, because a heartbeat describes the state after the
+//! messages that precede it. Each message is encoded only once, directly into its lane's slot array.
 //!
 //! The bulk lane holds only the frames of the next send, whose size is the [`SendBudget`]. Further bulk messages wait
 //! in the [`FairQueue`], which serves their partitions in turn and splits large messages into fragments.
@@ -155,7 +154,7 @@ impl BulkLane {
     }
 }
 
-/// The send queue of one *channel* (the connection to a peer).
+/// The send queue of one channel.
 #[derive(Debug, Default)]
 pub(crate) struct Lanes {
     /// Encoded frames of the channel itself, such as hellos.

@@ -1,18 +1,8 @@
 //! The peer network of a shard: dialling, hellos, messages and timeouts.
 //!
-//! A *peer* is a shard of another node, and a *channel* is the connection to it. A channel starts with an exchange of
-//! *hellos*, in which each node identifies itself, its process and the history of its WAL epochs. A *WAL epoch* lasts
-//! from one open of the WAL to the next.
-//!
-//! Further terms:
-//! - A hello is *live* if it echoes the random nonce of the receiving process, which proves that it is not a replay.
-//! - An *incarnation* is the random id of a data directory. The *peer allowlist* lists the members' directories.
-//! - A *registration* is the address and the topology that a node advertises.
-//! - A node is *excluded* if it must not take part in the cluster any more, for example because its data directory was
-//!   rolled back.
-//! - A *probe* is a short connection that only asks which node listens at an address. A *seed* is a configured address
-//!   that is probed to find the other nodes.
-//! - A *shard heartbeat* is one heartbeat for all partitions that two shards have in common.
+//! A channel starts with an exchange of hellos, in which each node identifies itself, its process and the history of
+//! its WAL epochs. A hello is *live* if it echoes the random nonce of the receiving process, which proves that it is
+//! not a replay.
 //!
 //! - **Guarantees.** Messages flow only over a channel on which both nodes have accepted each other's identity. There
 //!   is one channel for each shard of another node that may have a partition in common with this shard. Every queue is
@@ -1158,9 +1148,8 @@ impl PeerNetwork {
         self.channel_to((node, ShardId(0))).filter(|channel| is_shard_zero && channel.established)
     }
 
-    /// Compares a node's registration (its advertised address and topology) in the hello on its channel with the
-    /// address book. Only that hello counts, so a second process with the same node id changes nothing while the
-    /// channel is up.
+    /// Compares a node's registration in the hello on its channel with the address book. Only that hello counts, so a
+    /// second process with the same node id changes nothing while the channel is up.
     fn check_registration(&mut self, cx: &mut NetContext<'_>, node: NodeId) {
         let Some(channel) = self.shard_zero_channel(node) else { return };
         let local_registration = self.hello.as_ref().and_then(|local| local.registration.as_ref());
@@ -1224,8 +1213,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Builds this node's introduction (a reduced hello) for a probe or for the response to a probe. A response also
-    /// lists the known nodes, which every client learns anyway.
+    /// Builds this node's introduction for a probe or for the response to a probe. A response also lists the known
+    /// nodes, which every client learns anyway.
     fn introduction(&self, attempt: u64, is_response: bool) -> Option<PeerHello> {
         let local = self.hello.as_ref()?;
         let lists_nodes = is_response && local.bootstrapped.is_some();

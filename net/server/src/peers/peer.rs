@@ -1,8 +1,7 @@
 //! The state of each peer: when to dial it, and which of two connections to keep. A peer is a shard of another node
 //! that may have a partition in common with this shard.
 //!
-//! The connection that is kept is the peer's *channel*. Both ends start a connection with a *hello*, a frame in which
-//! the node identifies itself and its process. A node is *bootstrapped* once it has adopted the cluster's identity.
+//! The connection that is kept is the peer's channel. Both ends start a connection with a hello.
 
 use super::lanes::Lanes;
 use super::probes::ProbePurpose;
@@ -173,7 +172,7 @@ pub(crate) struct Channel {
     pub(crate) address: Option<Address>,
     /// Set if the connection only probes which node listens at `address`.
     pub(crate) probe: Option<ProbePurpose>,
-    /// The version of this node's registration (its advertised address and topology) that the peer has.
+    /// The version of this node's registration that the peer has.
     pub(crate) known_registration_version: u64,
     /// The peer's last hello.
     pub(crate) hello: Option<Hello>,
@@ -183,8 +182,8 @@ pub(crate) struct Channel {
     pub(crate) has_echoed_nonce: bool,
     /// Whether the peer's hello echoed this process's nonce, which proves that the hello is not a replay.
     pub(crate) is_live: bool,
-    /// Whether this node has started a new WAL epoch (reopened its WAL) since its first hello on this connection. If
-    /// so, a rejection may refer to that earlier hello.
+    /// Whether this node has started a new WAL epoch since its first hello on this connection. If so, a rejection may
+    /// refer to that earlier hello.
     pub(crate) has_sent_stale_hello: bool,
     /// The time of this node's last hello.
     pub(crate) hello_sent_at: Monotonic,

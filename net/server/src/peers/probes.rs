@@ -1,6 +1,5 @@
 //! Probes: short-lived connections that only ask which node listens at an address. Both ends send an *introduction*, a
-//! reduced form of the *hello* frame in which peers identify themselves. An introduction gives an unknown node nothing
-//! with which to impersonate a member.
+//! reduced form of the hello. An introduction gives an unknown node nothing with which to impersonate a member.
 
 use crate::connections::NetContext;
 use core::time::Duration;
@@ -26,8 +25,7 @@ pub(crate) enum ProbePurpose {
     Admission { lookup: LookupId, is_advertised: bool },
     /// A connected node advertises a new address, which this node verifies by connecting to it.
     DialBack(NodeId),
-    /// The *seed* (a configured address of some node) at this index in the options may know the addresses of other
-    /// nodes.
+    /// The seed at this index in the options may know the addresses of other nodes.
     Seed(usize),
 }
 

@@ -1,6 +1,6 @@
 //! Decides whether the other end of a TLS connection is the cluster member that it claims to be, based on the peer
-//! allowlist. The allowlist maps each member to its data directory: the directory's random id (its *incarnation*) and
-//! the public key whose possession the node proves after the TLS handshake. A stolen certificate is thus not enough.
+//! allowlist. The allowlist maps each member to the incarnation of its data directory, and to the public key whose
+//! possession the node proves after the TLS handshake. A stolen certificate is thus not enough.
 
 use core::time::Duration;
 use tidelog_connection::VerifiedIdentity;
@@ -48,8 +48,7 @@ impl Trust {
         })
     }
 
-    /// Checks a *hello*, the frame in which a peer identifies itself, against the allowlist. The caller has verified
-    /// that the hello's node id matches the certificate.
+    /// Checks a hello against the allowlist. The caller has verified that the hello's node id matches the certificate.
     pub(super) fn check_hello(
         &self,
         allowlist: &PeerAllowlist,

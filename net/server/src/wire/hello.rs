@@ -1,6 +1,5 @@
-//! The hello, which is the first frame between peers. It carries a node's identity, its settings and its *process
-//! nonce*, a random value that changes with every start of the process. The identity includes the *incarnation*, the
-//! random id of the node's data directory.
+//! The hello between peers. It carries a node's identity, its settings and its *process nonce*, a random value that
+//! changes with every start of the process. The identity includes the incarnation of the node's data directory.
 
 use tidelog_node::config::SHARDS_MAX;
 use tidelog_node::internal::bootstrap::{BootstrapRecord, Hello};
@@ -27,8 +26,7 @@ pub struct PeerHello {
     /// Whether this is only a probe, which asks which node listens at an address, or the response to a probe. `hello`
     /// is then reduced to an introduction ([`Hello::introduction`]).
     pub is_introduction: bool,
-    /// The version of the receiver's registration (its advertised address and topology) that the sender has, or 0 if it
-    /// has none.
+    /// The version of the receiver's registration that the sender has, or 0 if it has none.
     pub known_registration_version: u64,
     /// The nodes that the sender knows, at most [`KNOWN_NODES_MAX`]. The receiver treats their addresses as unconfirmed.
     pub known_nodes: Vec<(NodeId, Address)>,

@@ -352,8 +352,7 @@ pub fn decode_fetched(mut meta: &[u8]) -> Result<AddressedMessage, WireError> {
 ///
 /// # Errors
 /// The iterator ends with an error at the first message that is neither an append nor a snapshot point, or whose share
-/// does not fit the payload. A snapshot point is the last entry before the retained log, together with the log's state
-/// at that entry.
+/// does not fit the payload.
 #[inline]
 pub fn decode_appends(
     meta: &[u8],

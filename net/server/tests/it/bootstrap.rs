@@ -1,6 +1,6 @@
-//! Tests of cluster bootstrap over loopback, and of which nodes may take part in it. In the bootstrap, the initial
-//! members form a new cluster by exchanging hellos (handshake messages). A hello identifies the sender's data directory
-//! by a random ID (its incarnation), and the sender's process by a random nonce.
+//! Tests of cluster bootstrap over loopback, and of which nodes may take part in it. The initial members exchange
+//! hellos. A hello identifies the sender's data directory by its incarnation, and the sender's process by a random
+//! nonce.
 
 use crate::common::raw_endpoint::encode_hello_to;
 use crate::nodes::{LONG_TIMEOUT, Nodes};

@@ -1,11 +1,8 @@
 //! Tests of the channels between nodes: identity checks, connection replacement, failure detection and limits.
 //!
-//! A *channel* is a connection between two nodes that have accepted each other's *hello* (handshake message) and are
-//! both *bootstrapped*, which means that they know their cluster's ID and initial members. A hello carries the ID of
-//! the sender's data directory (its *incarnation*), a nonce that identifies its process, and its recent *WAL epochs*. A
-//! new epoch, with a random nonce, begins each time a node opens its WAL, so peers can detect a directory that was
-//! rolled back to an older copy. A channel sends from two queues (*lanes*): one for urgent messages, and one for bulk
-//! data.
+//! A hello carries the sender's incarnation, a nonce that identifies its process, and the nonces of its recent WAL
+//! epochs, so peers can detect a directory that was rolled back to an older copy. A channel sends from two lanes: one
+//! for urgent messages, and one for bulk data.
 //!
 //! The argument of `Cluster::new` and `Cluster::connected` is the simulation's seed. In `send(from, to, message)`,
 //! `heartbeat(round)` and `append(round, bytes)`, the round only labels the message.

@@ -3,7 +3,7 @@
 //!
 //! An *idempotent* append has a session and a sequence number, by which the leader deduplicates it, so the client may
 //! resend it. A *non-idempotent* append has neither. If it may have reached a log, the client must report its outcome
-//! as *unknown* instead of resending it.
+//! as unknown instead of resending it.
 //!
 //! The helpers are called as `start_cluster(seed, leader)`, `elect(leader, followers)` and `submit(client, tag,
 //! request)`, where the tag is a number that identifies the request among the results.
@@ -444,8 +444,8 @@ fn targeted_requests_are_served_by_that_node() {
     assert_eq!(requests::result_of(&cluster, 6), requests::result_of(&cluster, 4));
 }
 
-/// The client tries its seeds (initial addresses) to find node 3. It must move on from the addresses that refuse
-/// connections, even if their retry delay ends before it has tried the last seed.
+/// The client tries its seeds to find node 3. It must move on from the addresses that refuse connections, even if their
+/// retry delay ends before it has tried the last seed.
 #[test]
 fn target_node_is_found_despite_dead_seeds() {
     let mut cluster = start_cluster(6, 3);

@@ -193,7 +193,7 @@ fn each_coalesced_append_counts_against_uncommitted_limit() {
 
 #[test]
 fn wrong_shard_forwards_coalesced_appends_in_order() {
-    // One node with two shards (threads), each of which has its own address. Shard 1 owns partition 1.
+    // One node with two shards, each of which has its own address. Shard 1 owns partition 1.
     let nodes = Nodes::start_with(&[2], |config| (config.node.shards, config.cluster.partitions) = (2, 2));
     let client = nodes.client();
     let log = client.partition_by_id(tidelog::PartitionId(1)).within(LONG_TIMEOUT);

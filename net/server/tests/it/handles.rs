@@ -22,13 +22,11 @@ fn run_log_lifecycle(cluster: &Cluster) {
     assert!(matches!(cluster.open_log("a/b").wait(), Err(Error::InvalidName(_))));
 
     let partition = log.partition(1);
-    // A tail is a read that follows the log as it grows.
     let mut tail = partition.tail(Start::First).into_iter().map(Result::unwrap);
     assert_eq!(tail.next(), Some(TailEvent::CaughtUp { end: Offset(0) }));
     let writer = partition.acquire_writer().wait().unwrap();
     let appended = writer.send(Batch::from_iter(["a", "b", "c"])).wait().unwrap().wait().unwrap();
     assert_eq!(appended.offsets, Offsets::new(Offset(0), 3));
-    // A token is a position in a form that an application can store.
     let checkpoint = partition.token(writer.end_at());
     // Sealing makes the partition reject further appends, and ends its tails.
     assert_eq!(writer.seal().wait().unwrap().end, Offset(3));

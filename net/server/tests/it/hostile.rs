@@ -2,8 +2,8 @@
 //! within bounded time and memory, without affecting other clients or peers.
 //!
 //! `cluster_with(count, limits)` starts three nodes, one well-behaved client, and a raw endpoint, which sends arbitrary
-//! bytes to node 1 over `count` connections that are numbered from 1. A client's first frame must be a hello (handshake
-//! message). `forged_header(kind, meta_len, payload_len)` builds a frame header that announces any lengths.
+//! bytes to node 1 over `count` connections that are numbered from 1. A client's first frame must be a hello.
+//! `forged_header(kind, meta_len, payload_len)` builds a frame header that announces any lengths.
 
 use crate::common::raw_endpoint::*;
 use crate::common::requests::{CLIENT, PARTITION, call};
@@ -267,7 +267,7 @@ fn stuck_uploads_do_not_block_other_clients() {
     assert_healthy(&mut cluster);
 }
 
-/// A read is parked (set aside) while the node has no memory for its response.
+/// A read is parked while the node has no memory for its response.
 #[test]
 fn disconnect_is_detected_promptly_while_reads_are_parked() {
     let mut cluster = cluster_with(8, Limits { client_bytes_max: 4 << 20, ..Limits::default() });
@@ -344,9 +344,9 @@ fn clients_that_never_read_delay_others_only_briefly() {
     assert_healthy(&mut cluster);
 }
 
-/// A client's reads are parked (set aside), because their memory is held by reads that hang on a stalled disk. The
-/// hanging reads come from other connections or from the client's own. Later requests on the same connection are still
-/// served, and every read eventually completes.
+/// A client's reads are parked, because their memory is held by reads that hang on a stalled disk. The hanging reads
+/// come from other connections or from the client's own. Later requests on the same connection are still served, and
+/// every read eventually completes.
 #[test]
 fn parked_reads_do_not_block_later_requests() {
     let limits = Limits { client_bytes_max: 8 << 20, ..Limits::default() };

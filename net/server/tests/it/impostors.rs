@@ -1,10 +1,9 @@
 //! Tests with impostors that pose as a node. Their messages must reach no replica, and they must learn no identifier
 //! with which a node proves its identity.
 //!
-//! A node identifies itself in a *hello* (handshake message), with the cluster's ID, the random ID of its data
-//! directory (its *incarnation*), and a random nonce for its process. A connection becomes a *channel*, which carries
-//! Raft messages, once each side has echoed the other's nonce and both are *bootstrapped* (belong to a cluster). The
-//! first hello is addressed to the nonce 0, because the receiver's nonce is not known yet.
+//! A node identifies itself in a hello, with the cluster's ID, its incarnation, and a random nonce for its process. A
+//! connection becomes a channel once each side has echoed the other's nonce and both are bootstrapped. The first hello
+//! is addressed to the nonce 0, because the receiver's nonce is not known yet.
 //!
 //! The impostor is a raw endpoint that sends arbitrary bytes to node 1. `cluster_with(count, ..)` gives it `count`
 //! connections, numbered from 1.
@@ -184,7 +183,7 @@ fn status_reveals_neither_cluster_id_nor_incarnation() {
     }
     let text = String::from_utf8_lossy(&received);
     assert!(text.contains(&format!("{:08x}", cluster.tag())), "{text}");
-    // The nonces of the WAL epochs (one for each time the WAL was opened) are part of a node's hello, and secret too.
+    // The nonces of the WAL epochs are part of a node's hello, and secret too.
     let epoch_nonces = identity.epoch_history.iter().map(|wal_epoch| wal_epoch.nonce);
     assert_hides(&received, epoch_nonces.chain([cluster.0, identity.incarnation.0]));
     node.close().wait().unwrap();

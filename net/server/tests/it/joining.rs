@@ -1,11 +1,10 @@
 //! Tests of nodes that join an existing cluster: how a leader finds such a node, which nodes the members accept, and
 //! what an unknown node can learn.
 //!
-//! A joining node waits until the consistent core (the Raft group that stores the cluster's metadata) *admits* its data
-//! directory, which is identified by a random ID, its *incarnation*. To find that ID, the leader *probes* the node's
-//! address: both sides exchange an *introduction*, which is a hello (handshake message) without the cluster's secrets.
-//! An ordinary hello also carries the sender's *registration*, a versioned record of its address. Nodes that accept
-//! each other's hellos get a *channel*, the connection that carries their Raft messages.
+//! A joining node waits until the consistent core admits the incarnation of its data directory. To find that
+//! incarnation, the leader probes the node's address: both sides exchange introductions, which carry none of the
+//! cluster's secrets. An ordinary hello also carries the sender's registration. Nodes that accept each other's hellos
+//! get a channel.
 
 use crate::common::raw_endpoint::{RAW_ENDPOINT, encode_hello, received_frames, received_hellos};
 use crate::common::*;
@@ -284,8 +283,8 @@ fn node_known_only_by_connection_can_reconnect() {
     assert!(process_nonces.len() == 2 && process_nonces[0] == process_nonces[1], "{process_nonces:?}");
 }
 
-/// A probe reveals only the node's introduction (a hello without the cluster ID or data directory) to the listener,
-/// even if the node sends new hellos to its peers in the meantime.
+/// A probe reveals only the node's introduction to the listener, even if the node sends new hellos to its peers in the
+/// meantime.
 #[test]
 fn probe_reveals_no_identity_to_unknown_listener() {
     let mut cluster = cluster_with_waiting_node();

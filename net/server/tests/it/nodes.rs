@@ -1,8 +1,8 @@
 //! Real nodes in this process, with threads, files and loopback sockets.
 //!
 //! Prefer `TestCluster`, which runs nodes in the simulator. These nodes are for what it cannot simulate: the kernel I/O
-//! backends, blocking calls, multiple shards (event-loop threads) per node, a clean shutdown, and a node that forwards
-//! the requests of the application that embeds it.
+//! backends, blocking calls, multiple shards per node, a clean shutdown, and a node that forwards the requests of the
+//! application that embeds it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

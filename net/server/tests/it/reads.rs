@@ -1,8 +1,8 @@
-//! Tests of reads at every consistency level on every replica, and of tails (reads that follow the log as it grows).
+//! Tests of reads at every consistency level on every replica, and of tails.
 //!
 //! A `Linearizable` read reflects every acknowledged append. A `Stale` read may lag by at most a given time, and a
-//! `Local` read by any time. A `Session` read carries a *read token* (the position of an earlier append), and reflects
-//! at least that append. A node *parks* a read that has to wait for a record.
+//! `Local` read by any time. A `Session` read carries a read token, and reflects at least that append. A node *parks* a
+//! read that has to wait for a record.
 
 use crate::nodes::{Nodes, PARTITION};
 use std::collections::BTreeSet;
@@ -141,7 +141,7 @@ fn read_token_works_on_all_replicas_and_rejects_mismatches() {
             );
             assert_eq!(read.unwrap().records[0].index, appended.index);
         }
-        // Tokens of another cluster, of another partition, and of an entry with another generation (Raft's term).
+        // Tokens of another cluster, of another partition, and of an entry with another generation.
         let invalid_tokens = [
             ReadToken { cluster: !token.cluster, ..token },
             ReadToken { partition: PartitionId(7), ..token },

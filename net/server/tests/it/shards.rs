@@ -1,5 +1,5 @@
-//! Tests of nodes with several shards, over real connections. A shard is an event-loop thread with its own address, and
-//! owns a subset of its node's partitions. The nodes of one cluster may have different numbers of shards.
+//! Tests of nodes with several shards, over real connections. The nodes of one cluster may have different numbers of
+//! shards.
 
 use crate::nodes::{LONG_TIMEOUT, Nodes, wait_for};
 use std::collections::BTreeMap;
@@ -109,7 +109,7 @@ fn nodes_with_different_shard_counts_form_one_cluster() {
     for id in 1..=3 {
         let status = complete_status(|| nodes.engine(id).status().wait().unwrap());
         assert_eq!(status.core_partition, Some(PartitionId::CORE));
-        // The additional partition is the consistent core, the Raft group that stores the cluster's metadata.
+        // The additional partition is the consistent core.
         assert_eq!(status.partitions.len() as u64, PARTITIONS + 1, "node {id}");
         assert!(
             status
@@ -120,9 +120,9 @@ fn nodes_with_different_shard_counts_form_one_cluster() {
         );
     }
 
-    // A node-wide request goes to all of the node's shards. The first example raises the feature level (the version of
-    // the formats that the cluster uses), which is rejected until the other nodes have reconnected to the restarted
-    // node. The second drains the node, which makes it give up its leaderships.
+    // A node-wide request goes to all of the node's shards. The first example raises the feature level, which is
+    // rejected until the other nodes have reconnected to the restarted node. The second drains the node, which makes it
+    // give up its leaderships.
     let raise_level = || client.request(ClientRequest::raise_feature_level(NodeId(3))).wait();
     let reply = wait_for("the feature level", || raise_level().ok());
     assert!(matches!(reply, Reply::Admin(AdminReply::FeatureLevelRaised { .. })), "{reply:?}");
@@ -150,7 +150,7 @@ fn any_shard_serves_requests_for_entire_node() {
             assert_eq!(read.wait().unwrap().records[0].payload, "here");
         }
         let status = complete_status(|| client.status(Target::Address(address.clone())).wait().unwrap());
-        // The status lists the partitions of all shards, and the one that stores the cluster's metadata.
+        // The status lists the partitions of all shards, and the consistent core.
         assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS + 1), "{address}");
         assert!(status.partitions.iter().all(|partition| partition.high_water > Index(0)));
     }

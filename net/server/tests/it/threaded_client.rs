@@ -1,8 +1,7 @@
 //! Tests of the threaded client against a real node, over both I/O backends (io_uring and blocking system calls).
 //!
 //! A background thread normally runs the client's event loop. With the blocking backend, a caller that finds the client
-//! idle *drives* the loop itself while it waits for its response, which saves two thread wake-ups. A request's *lane*
-//! selects which of the client's connections to a node it uses.
+//! idle *drives* the loop itself while it waits for its response, which saves two thread wake-ups.
 
 use crate::nodes::{LONG_TIMEOUT, Nodes, PARTITION};
 use bytes::Bytes;
@@ -210,8 +209,8 @@ fn callers_competing_for_event_loop_lose_no_request() {
     assert_eq!(stop_and_count_records(server), 2000);
 }
 
-/// Regression test: an application that had dropped its tail (a read that follows the log) blocked on dropping the
-/// client, until the tail's last request timed out.
+/// Regression test: an application that had dropped its tail blocked on dropping the client, until the tail's last
+/// request timed out.
 #[test]
 fn dropped_client_finishes_appends_but_abandons_waiting_reads() {
     let nodes = Nodes::start(1);

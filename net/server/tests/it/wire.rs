@@ -2,9 +2,7 @@
 //! independent decoder written from that document alone), round trips, and decoding of arbitrary bytes.
 //! `tidelog-protocol` tests the client frames.
 //!
-//! A frame has a 64-byte header, metadata and a payload. In the metadata, each Raft message fills a 64-byte *slot*. A
-//! *hello* is the handshake message of a node, which identifies its data directory by an *incarnation* (a random ID).
-//! *Generation* is Raft's term, and the *high-water mark* is its commit index.
+//! A frame has a 64-byte header, metadata and a payload. In the metadata, each Raft message fills a 64-byte slot.
 
 use crate::reader::{crc, documented_bytes, parse_frame, u32_at, u64_at};
 use bytes::Bytes;
@@ -427,7 +425,7 @@ proptest! {
         }
     }
 
-    /// An introduction is the reduced hello that a node sends to an unknown party.
+    /// A node sends its introduction to an unknown party.
     #[test]
     fn introduction_reveals_directory_only_while_awaiting_admission(original in peer_hello()) {
         let hello = original.hello.introduction();

@@ -1,6 +1,6 @@
-//! Benchmarks the ways to drive a shard (the event loop of a node), in interleaved rounds: as a task of the
-//! application's async runtime (the *host*), and on the engine's own thread. Arguments: DIRECTORY SECONDS ROUNDS
-//! [TIDELOG]. If the path of the `tidelog` binary is given, its `bench append --inline` is measured too.
+//! Benchmarks the ways to drive a shard, in interleaved rounds: as a task of the application's async runtime, and on
+//! the engine's own thread. Arguments: DIRECTORY SECONDS ROUNDS [TIDELOG]. If the path of the `tidelog` binary is
+//! given, its `bench append --inline` is measured too.
 //!
 //! The writers are tasks on one thread, and each waits for its 128-byte record before it sends the next. Zero writers
 //! measures an idle node.

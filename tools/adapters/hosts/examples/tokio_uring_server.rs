@@ -1,7 +1,7 @@
 //! A thread-per-core server on tokio-uring. Its arguments are a node's configuration file and the first UDP port.
 //!
-//! Each thread runs one shard (an event loop of the Tidelog node, with its own partitions) and appends the datagrams
-//! that arrive at the thread's port. `server/mod.rs` has the code that does not depend on the runtime.
+//! Each thread runs one shard and appends the datagrams that arrive at the thread's port. `server/mod.rs` has the code
+//! that does not depend on the runtime.
 
 mod server;
 

@@ -1,4 +1,4 @@
-//! Runs a shard (one event loop of a Tidelog node) as a task on glommio 0.9. A *tick* is one iteration of that loop.
+//! Runs a shard as a task on glommio 0.9.
 //!
 //! An idle shard signals its readiness descriptor when it has work again. This version of glommio cannot poll a foreign
 //! file descriptor, so this module reads from the descriptor as if it were a file.

@@ -1,5 +1,5 @@
-//! Runs Tidelog's shards as tasks of an async runtime (the *host*), on the same threads that issue the application's
-//! requests. A shard is one single-threaded event loop of a node, with its own WAL and partitions.
+//! Runs Tidelog's shards as tasks of an async runtime, on the same threads that issue the application's requests.
+//! `docs/reference/glossary.md` defines shards and ticks.
 //!
 //! [`tidelog::hosted`] returns the shards of a node. Start each shard on its own thread, and spawn the `run`
 //! function for that thread's runtime as a local task. Dropping the task before it finishes also drops its

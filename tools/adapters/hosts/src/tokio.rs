@@ -1,8 +1,7 @@
-//! Runs a shard (one event loop of a Tidelog node) as a task on tokio or tokio-uring. The runtime must have its I/O
-//! driver and its timers enabled.
+//! Runs a shard as a task on tokio or tokio-uring. The runtime must have its I/O driver and its timers enabled.
 //!
-//! A *tick* is one iteration of the shard's loop. Between ticks, an idle shard's task sleeps until the shard's next
-//! deadline, or until the shard signals through its readiness descriptor that it has work again.
+//! Between ticks, an idle shard's task sleeps until the shard's next deadline, or until the shard signals through its
+//! readiness descriptor that it has work again.
 
 use std::future::poll_fn;
 use std::os::fd::OwnedFd;

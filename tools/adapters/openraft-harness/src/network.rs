@@ -1,5 +1,5 @@
 //! The transport of the openraft test cluster, between nodes and from clients: requests and responses over Unix
-//! sockets. A frame is a four-byte length followed by a MessagePack value.
+//! sockets. Each message consists of a four-byte length followed by a MessagePack value.
 
 use crate::state_machine::Counts;
 use crate::{Record, Types};

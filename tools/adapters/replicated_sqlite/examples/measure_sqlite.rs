@@ -183,7 +183,7 @@ fn measure_throughput(cluster: &Cluster) {
 fn measure_slow_state_machine(cluster: &Cluster) {
     let (slow_partition, other_partition) =
         (cluster.move_leader_to_first_node(PARTITION), cluster.move_leader_to_first_node(PartitionId(1)));
-    // A generation is Raft's term, so it changes with every election.
+    // The generation changes with every election.
     let generations =
         || [0, 1].map(|id| cluster.nodes[0].replica(PartitionId(id)).leadership().unwrap().generation);
     let generations_before = generations();

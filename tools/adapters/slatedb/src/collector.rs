@@ -1,6 +1,5 @@
-//! Garbage collection of the WAL: a single *trim* (the removal of a prefix of the Tidelog log), up to the first write
-//! batch that is still referenced or younger than the minimum age. A batch is stored as one or more records, its
-//! *chunks*.
+//! Garbage collection of the WAL: a single trim, up to the first write batch that is still referenced or younger than
+//! the minimum age.
 //!
 //! The trim is forced (it carries no fencing token), because a collector may run outside the writer's process. A
 //! collector that works from an outdated manifest is safe, because that manifest only makes it retain more.

@@ -1,7 +1,8 @@
 //! The encoding of a SlateDB write batch in a Tidelog log. Integers are little-endian. The format has no checksum,
 //! because Tidelog checksums the records.
 //!
-//! The rows of a batch are encoded back to back, and the result is split into *chunks*. Each chunk is one record:
+//! The rows of a batch are encoded back to back, and the result is split into chunks. Each chunk is stored as one
+//! record:
 //!
 //! | Bytes | Field |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! [`BatchIterator`]: reads the write batches in a range of WAL file ids, for WAL replay and for SlateDB readers.
 //!
-//! Each write batch counts as one SlateDB WAL file. It is stored in the Tidelog log as one or more records (*chunks*),
-//! and its id is the offset after its last chunk.
+//! Each write batch counts as one SlateDB WAL file. It is stored in the Tidelog log as one or more chunks, and its id
+//! is the offset after its last chunk.
 //!
 //! A bounded range is served by a linearizable read. An unbounded range tails the log.
 
@@ -67,8 +67,8 @@ pub(crate) struct BatchIterator {
     partition: Option<Partition>,
     /// The open read. `None` before the first record and after an error, so that it is opened again at `next`.
     source: Option<Source>,
-    /// The position of the next record. Besides the offset it has the cluster's recovery epoch (which counts forced
-    /// recoveries), so a read fails with `Diverged` if a recovery has replaced records that were already returned.
+    /// The position of the next record. Besides the offset it has the cluster's recovery epoch, so a read fails with
+    /// `Diverged` if a recovery has replaced records that were already returned.
     next: OffsetAndEpoch,
     /// The exclusive end offset of the range, or `None` for a tail.
     to: Option<u64>,
@@ -147,7 +147,7 @@ impl BatchIterator {
                     Some(Err(TailError::Lagged { first })) => RequestError::Truncated { first }.into(),
                     Some(Err(TailError::Diverged { next })) => RequestError::Diverged { from: next }.into(),
                     Some(Err(other)) => Error::Unavailable { reason: other.to_string() },
-                    // A tail ends only if the log is sealed, that is, closed for appends.
+                    // A tail ends only if the log is sealed.
                     None => RequestError::Sealed { end: self.next.offset }.into(),
                 },
             };

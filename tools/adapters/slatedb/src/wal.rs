@@ -95,8 +95,7 @@ impl TidelogWal {
         let partition = match self.find_partition(required_end).await.map_err(to_wal_error)? {
             Some(partition) => partition,
             None => {
-                // Records stay until the garbage collector trims (removes) them, and every append needs a fencing
-                // token.
+                // Records stay until the garbage collector trims them, and every append needs a fencing token.
                 let create =
                     || self.cluster.create_log(&self.log, LogOptions::until_trimmed().require_fence(true));
                 self.retry().run(create).await.map_err(|error| to_wal_error(error.into()))?.partition(0)

@@ -1,8 +1,8 @@
 //! [`BatchWriter`]: sends SlateDB's write batches through one Tidelog [`Writer`].
 //!
-//! A batch is stored as one or more records (*chunks*), and its WAL file id is the offset after its last chunk. Each
-//! batch is sent immediately, so there is nothing to flush. Earlier writers are fenced, so this is the only writer, and
-//! offsets have no gaps. The id of a batch is therefore known before the batch is durable.
+//! A batch is stored as one or more chunks, one per record, and its WAL file id is the offset after its last chunk.
+//! Each batch is sent immediately, so there is nothing to flush. Earlier writers are fenced, so this is the only
+//! writer, and offsets have no gaps. The id of a batch is therefore known before the batch is durable.
 //!
 //! One task, the [`Reporter`], awaits the batches in order and calls SlateDB's listeners. If the outcome of an append
 //! is unknown, for example after a failover, the `Writer` finds out whether it was committed. If the `Writer` gives up,

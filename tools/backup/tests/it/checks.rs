@@ -1,5 +1,5 @@
 //! Tests of the checks that a restore runs before it changes anything, of aborting a restore, and of restoring
-//! permissions. A *manifest* is the JSON file that describes one backup (see `docs/internals/formats/backup.md`).
+//! permissions. `docs/internals/formats/backup.md` describes the manifest.
 //!
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
 //! batches, of three records each, and the record size in bytes.

@@ -1,8 +1,7 @@
 //! Tests of which files a backup writes, and which existing files it trusts.
 //!
-//! Backups share their files. Records are stored in *chunks*, files named `records-START-END-…` after their offsets,
-//! and each backup ends by writing its *manifest*, `backups/NUMBER.json`. While it runs, a backup *holds* the records
-//! with an expiring cursor, a named offset that blocks trims. A *prune* deletes old backups.
+//! Backups share their files. Chunks are named `records-START-END-…` after their offsets, and each backup ends by
+//! writing its manifest, `backups/NUMBER.json`. While it runs, a backup holds the records with an expiring cursor.
 //!
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
 //! batches, of three records each, and the record size in bytes.
@@ -181,8 +180,8 @@ fn records_lost_from_log_are_excluded_from_later_backup() {
 }
 
 /// Regression test: a cluster was recovered twice from the same copy of a data directory, and the second cluster's
-/// backup mistook the files of the first for its own. The two clusters had the same ids and the same recovery epoch
-/// (the counter that normally tells such histories apart). Two simulated clusters with the same seed do too.
+/// backup mistook the files of the first for its own. The two clusters had the same ids and the same recovery epoch,
+/// which normally tells such histories apart. The same happens to two simulated clusters with the same seed.
 #[test]
 fn backup_excludes_divergent_records_of_same_recovery_epoch() {
     let destination = Destination::new();

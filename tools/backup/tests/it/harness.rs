@@ -178,8 +178,7 @@ impl Destination {
             .collect()
     }
 
-    /// Prunes (deletes) as many old backups as possible. The backups in `forget` are discarded if their manifests are
-    /// unreadable.
+    /// Prunes as many old backups as possible. The backups in `forget` are discarded if their manifests are unreadable.
     pub(crate) fn prune(&self, forget: &[u64]) -> Result<PruneOutcome, Error> {
         run_without_cluster(tidelog_backup::prune(
             &self.store,

@@ -1,8 +1,7 @@
 //! Tests of how a backup affects its cluster, and of how the cluster's applications affect a backup.
 //!
-//! A *cursor* is a named offset in a partition, and records at or after it cannot be trimmed. A *hold* is the cursor
-//! with which a running backup protects the records that it has yet to copy. A trim with `Authority::Admin` overrides
-//! the cursors of backups, but not those of readers. `Authority::Force` overrides no cursor.
+//! A trim with `Authority::Admin` overrides the cursors of backups, but not those of readers. `Authority::Force`
+//! overrides no cursor.
 //!
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
 //! batches, of three records each, and the record size in bytes. `run_until_copied` pauses a backup after the given

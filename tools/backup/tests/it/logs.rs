@@ -1,9 +1,8 @@
 //! Tests of the content of restored logs, and of restores that run into faults or existing data.
 //!
-//! Besides records, a backup saves each partition's fencing tokens, its cursors (named offsets that block trims) and
-//! its seal (which ends the log for good). It also saves the keys of the consistent core, the Raft group that stores
-//! the cluster's metadata. A restore advances the *recovery epoch*, a counter that log positions carry, so that
-//! positions from after the backup are recognized as invalid.
+//! Besides records, a backup saves each partition's fencing tokens, its cursors and its seal. It also saves the keys of
+//! the consistent core. A restore advances the recovery epoch so that positions from after the backup are recognized as
+//! invalid.
 //!
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
 //! batches, of three records each, and the record size in bytes.

@@ -1,7 +1,7 @@
-//! A randomized model test that interleaves appends, trims, deletions of logs, backups, prunes (deletions of old
-//! backups) and kills of running backups and prunes on a [`FaultyBucket`]. After each step, every listed backup must
-//! restore to the model's records. The test runs four seeds for each round of `TIDELOG_TEST_ROUNDS`, or a single seed
-//! if that variable is unset, as in CI.
+//! A randomized model test that interleaves appends, trims, deletions of logs, backups, prunes and kills of running
+//! backups and prunes on a [`FaultyBucket`]. After each step, every listed backup must restore to the model's records.
+//! The test runs four seeds for each round of `TIDELOG_TEST_ROUNDS`, or a single seed if that variable is unset, as in
+//! CI.
 
 use crate::bucket::FaultyBucket;
 use crate::harness::*;

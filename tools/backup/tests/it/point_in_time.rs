@@ -1,9 +1,8 @@
 //! Tests of point-in-time restores.
 //!
-//! Such a restore combines two backups. The *base*, the last backup before the target time, provides the start offsets
-//! and the metadata keys. The first backup after that time provides the newer records. A *gap* is a range of records
-//! that existed at the target time but may be in no backup. A *partial* backup skips some logs, and a *prune* deletes
-//! old backups.
+//! Such a restore combines two backups. The last backup before the target time provides the start offsets and the
+//! metadata keys, and the first backup after that time provides the newer records. Records that existed at the target
+//! time but may be in no backup are reported as a gap.
 //!
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
 //! batches, of three records each, and the record size in bytes.

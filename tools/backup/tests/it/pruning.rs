@@ -1,8 +1,7 @@
 //! Tests of prunes that run concurrently with backups, and of the faults that stop a prune.
 //!
-//! A *prune* deletes old backups, and the files that no remaining backup needs. Backups and prunes take their numbers
-//! from one sequence. Each backup has a *manifest*, `NUMBER.json`, and stores records in *chunks*, files that it shares
-//! with other backups.
+//! Backups and prunes take their numbers from one sequence. Each backup has a manifest, `NUMBER.json`, and stores
+//! records in chunks that it shares with other backups.
 //!
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
 //! batches, of three records each, and the record size in bytes. `run_until_copied` pauses a backup after the given

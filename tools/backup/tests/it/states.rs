@@ -1,7 +1,7 @@
 //! Tests of backing up and restoring state machines.
 //!
 //! A backup saves a snapshot of a partition's state machine, and a restore imports it through the log, in chunks of
-//! `Import::CHUNK_BYTES`. A *log-only* node stores a partition's records but runs no state machine.
+//! `Import::CHUNK_BYTES`.
 //!
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
 //! batches, of three records each, and the record size in bytes. `hash_state_machines` takes the snapshot size in

@@ -1,8 +1,8 @@
 //! `tidelog acl` and `tidelog quota`: manage the permissions and quotas of clients.
 //!
-//! Both belong to a client's *account*, which the consistent core (the Raft group that holds the cluster's metadata)
-//! stores under the name in the client's certificate. Each node enforces its own copy of the accounts, so a command
-//! that changes an account waits until every node has the change.
+//! Both belong to a client's account, which the consistent core stores under the name in the client's certificate. Each
+//! node enforces its own copy of the accounts, so a command that changes an account waits until every node has the
+//! change.
 
 use super::ClusterArgs;
 use super::enforcement::EnforcementArgs;

@@ -118,7 +118,7 @@ struct AppendLine {
     partition: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
-    /// The generation (Raft's term) of the log entry that contains the record.
+    /// The generation of the log entry that contains the record.
     #[serde(skip_serializing_if = "Option::is_none")]
     generation: Option<u64>,
     /// The Raft index of that entry.
@@ -135,8 +135,7 @@ struct AppendLine {
     no_result: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
-    /// The log's next offset, if the record was rejected because of `--expect`, or because the log is sealed
-    /// (permanently closed for appends).
+    /// The log's next offset, if the record was rejected because of `--expect`, or because the log is sealed.
     #[serde(skip_serializing_if = "Option::is_none")]
     end: Option<u64>,
     /// The highest fencing token in the log, if the record was rejected because of `--fence`.
@@ -293,9 +292,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             Event::InputEnded => batches = None,
             Event::Results => {
                 for mut completed in results.drain(..) {
-                    // The partition may have been looked up in a cached copy of the catalog (the cluster's list of
-                    // logs), which can be outdated. The partition's handle translates errors for that case, but the
-                    // queue bypasses the handle, so translate them here.
+                    // The partition may have been looked up in a cached copy of the catalog, which can be outdated. The
+                    // partition's handle translates errors for that case, but the queue bypasses the handle, so
+                    // translate them here.
                     if uses_cached_catalog {
                         completed.outcome = completed.outcome.map_err(Error::for_cached_catalog);
                     }

@@ -24,7 +24,7 @@ pub(super) struct AppendWindow {
     /// The size and the departure of each batch in flight, by sequence number.
     batches: BTreeMap<u64, (usize, Departure)>,
     bytes: usize,
-    /// The generation (Raft's term) of the last acknowledged batch. Another generation may have another leader.
+    /// The generation of the last acknowledged batch. Another generation may have another leader.
     generation: Option<Generation>,
 }
 

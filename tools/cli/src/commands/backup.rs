@@ -1,7 +1,6 @@
 //! `tidelog backup` and `tidelog restore`. The implementation is in the crate `tidelog-backup`.
 //!
-//! A *destination* (a `Store`) is a directory or an S3 prefix with numbered, incremental backups. Each backup has a
-//! *manifest*, which lists its contents.
+//! A *destination* (a `Store`) is a directory or an S3 prefix with numbered, incremental backups.
 
 use super::ClusterArgs;
 use super::confirmation::YesArgs;

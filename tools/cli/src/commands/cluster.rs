@@ -1,8 +1,7 @@
 //! `tidelog cluster`: dispatches the subcommands, and implements `tidelog cluster finalize-upgrade`, which raises the cluster's
 //! feature level after all nodes have been upgraded.
 //!
-//! The feature level is a version number that determines which features the nodes may use, like Kafka's
-//! `metadata.version`. During a rolling upgrade it stays at the old value, so that old and new binaries work together.
+//! During a rolling upgrade the feature level stays at the old value, so that old and new binaries work together.
 
 pub(crate) mod health;
 mod settings;

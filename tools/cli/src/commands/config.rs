@@ -177,7 +177,7 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         return Err(ConfigError::Invalid { source_name: file.display().to_string(), diagnostics });
     }
     config.warnings.extend(tidelog_kafka::Port::warnings(&config));
-    // `node.shards` may be "auto", so check the limits again with the number of shards (threads) that it resolves to.
+    // `node.shards` may be "auto", so check the limits again with the number of shards that it resolves to.
     if let Ok(shards) = shards(&mut *io, &options) {
         config.check_shards(shards).map_err(|error| match error {
             ConfigError::Invalid { mut diagnostics, .. } => {

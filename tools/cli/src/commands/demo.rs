@@ -45,8 +45,7 @@ cluster does not recover, or if less than 90% of the records sent outside the fa
 
 /// The name of the log.
 const LOG_NAME: &str = "demo";
-/// The number of partitions of the log under load. It is raised to the number of shards (event-loop threads) per node
-/// if that is larger.
+/// The number of partitions of the log under load. It is raised to the number of shards per node if that is larger.
 const PARTITIONS: u32 = 3;
 
 #[derive(Debug, clap::Args)]

@@ -1,7 +1,4 @@
 //! The flags `--fence` and `--force`, with which a command acts on a partition that a fencing token protects.
-//!
-//! A *fence* is a resource, such as the name of a lease, together with a fencing token. Each new holder of the resource
-//! gets a higher token, and a partition rejects a request whose token is lower than one that it has already seen.
 
 use super::CommonArgs;
 use crate::failure::Failure;
@@ -31,8 +28,8 @@ pub(super) fn fence(text: &str) -> Result<FenceArg, String> {
 }
 
 impl FenceArg {
-    /// Builds the fence. The resource is a numeric id, a name, or `@writer` for the partition's exclusive writer. A
-    /// name is looked up in the consistent core (the Raft group that stores the cluster's metadata).
+    /// Builds the fence. The resource is given as a numeric id, a name, or `@writer` for the partition's exclusive
+    /// writer. A name is looked up in the consistent core.
     pub(super) fn resolve(&self, client: &Client) -> Result<Fence, Failure> {
         let FenceArg { resource, token } = self;
         let id = match resource.parse().ok().and_then(ResourceId::new) {
@@ -79,13 +76,13 @@ impl AuthorityArgs {
     }
 }
 
-/// Whether a trim was rejected because a backup's cursor (a named offset that prevents trimming) retains the records.
+/// Whether a trim was rejected because a backup's cursor retains the records.
 pub(super) fn is_held_for_backup(error: &Error) -> bool {
     matches!(error.rejection(), Some(RequestError::HeldByCursor { name, .. }) if name.is_for_backup())
 }
 
-/// Builds the failure for a trim, a seal (closing a log for appends) or a cursor change, with a hint if a fence is
-/// missing or a backup holds the records.
+/// Builds the failure for a trim, a seal or a cursor change, with a hint if a fence is missing or a backup holds the
+/// records.
 pub(super) fn failure_with_hint(action: String, error: &Error) -> Failure {
     if *error == RequestError::FenceRequired {
         Failure::failed(format!("{action}: it is protected by a fencing token")).advise(

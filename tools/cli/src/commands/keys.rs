@@ -1,5 +1,4 @@
-//! `tidelog kv`: reads, writes and watches the key-value store of the consistent core, the Raft group that holds the
-//! cluster's metadata.
+//! `tidelog kv`: reads, writes and watches the key-value store of the consistent core.
 //!
 //! Every change gets a *version* from one increasing sequence, like a revision in etcd. A key has the version of its
 //! last change, and version 0 means that the key does not exist.

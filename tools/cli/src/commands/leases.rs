@@ -1,10 +1,7 @@
 //! `tidelog lease` and `tidelog task`: leases on named resources and on the tasks of a group, which an application
 //! holds for as long as it keeps renewing them.
 //!
-//! The consistent core (the Raft group that holds the cluster's metadata) grants the leases. A lease's id is also its
-//! fencing token. A *fence* pairs a resource with such a token: a partition rejects an append whose token is below the
-//! highest one that it has seen for that resource. A *task group* is a fixed number of tasks that the core distributes
-//! over the applications that have joined the group.
+//! The consistent core grants the leases. A lease's id is also its fencing token.
 
 pub(crate) mod job;
 mod run;

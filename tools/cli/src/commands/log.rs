@@ -1,7 +1,4 @@
 //! `tidelog log`: creates, changes, describes, trims, seals and deletes logs.
-//!
-//! A log corresponds to a Kafka topic. A *trim* removes the records below an offset, and a *seal* permanently closes a
-//! partition for appends. A *cursor* is a named offset: records at or after it are never trimmed or expired.
 
 use super::CommonArgs;
 use super::confirmation::{Confirmation, DestructiveArgs};

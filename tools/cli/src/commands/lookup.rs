@@ -1,8 +1,7 @@
 //! Finds the log or the partition that the flags of a command name.
 //!
-//! Names are resolved in the *catalog*, the list of logs and their partitions. It is stored in the consistent core, the
-//! Raft group that holds the cluster's metadata. Partitions stay available while the core has no quorum, so a lookup
-//! then falls back to one node's cached copy of the catalog.
+//! Names are resolved in the consistent core's catalog. Partitions stay available while the core has no quorum, so a
+//! lookup then falls back to one node's cached copy of the catalog.
 //!
 //! A partition has both a *number*, which counts from 0 within its log, and an *id*, which is unique in the cluster.
 

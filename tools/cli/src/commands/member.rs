@@ -1,11 +1,9 @@
 //! Cluster membership and the replica sets of partitions, for `tidelog node` and `tidelog partition`.
 //!
-//! Nodes join and leave the cluster as a whole, and the consistent core (the Raft group that holds the cluster's
-//! metadata) then moves the partitions: see [`requests`]. Only `partition reconfigure`, which is meant for emergencies,
-//! changes a partition's members without the core.
+//! Nodes join and leave the cluster as a whole, and the consistent core then moves the partitions: see [`requests`].
+//! Only `partition reconfigure`, which is meant for emergencies, changes a partition's members without the core.
 //!
-//! A *configuration* is a partition's set of voters and learners, and its id is the index of the log entry that set it.
-//! The *partition map* is the core's versioned record of the nodes that each partition is placed on.
+//! The id of a configuration is the index of the log entry that set it.
 
 pub(crate) mod forecast;
 pub(crate) mod partitions;

@@ -55,7 +55,7 @@ use tidelog::Cluster;
 use tidelog_net::Client;
 use tidelog_net::client::ConsistentCore;
 
-/// Connects to the cluster and returns a handle to its consistent core, the Raft group that holds its metadata.
+/// Connects to the cluster and returns a handle to its consistent core.
 fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
     Ok(args.connect()?.consistent_core())
 }

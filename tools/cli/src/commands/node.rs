@@ -1,10 +1,8 @@
 //! `tidelog node`: lists, adds, removes, replaces and drains nodes, announces a maintenance, or adopts the moved data
 //! directory of a stopped node.
 //!
-//! To *drain* a node is to move its leaderships and replicas to other nodes. A node does not start on a data directory
-//! that was copied, because two nodes with one identity could lose acknowledged records. To *adopt* the directory is to
-//! declare that it was moved instead. An *excluded* node is missing data that it once acknowledged, so it may neither
-//! vote nor acknowledge records.
+//! A node does not start on a data directory that was copied, because two nodes with one identity could lose
+//! acknowledged records. To *adopt* the directory is to declare that it was moved instead.
 
 pub(super) mod list;
 mod maintain;

@@ -1,5 +1,4 @@
-//! `tidelog recover skip-entry`: makes the consistent core (the Raft group that holds the cluster's metadata) skip an
-//! entry that no node can apply.
+//! `tidelog recover skip-entry`: makes the consistent core skip an entry that no node can apply.
 
 use super::ClusterArgs;
 use super::confirmation::DestructiveArgs;

@@ -2,8 +2,7 @@
 //! own `shard-N` directory. All subcommands are read-only, except for `repair --apply`.
 //!
 //! The *identity file* of a data directory says which node and cluster the directory belongs to. It also records the
-//! last *WAL epoch*, a number that increases each time the WAL is opened, so that a missing or rolled-back WAL is
-//! detected.
+//! last WAL epoch, so that a missing or rolled-back WAL is detected.
 
 mod backup;
 mod diff;

@@ -14,7 +14,7 @@ fn config_init(dir: &Path, flags: &str) -> ProgramOutput {
 #[test]
 fn each_drive_gets_node_with_own_ports_and_shards_of_profile() {
     let dir = tempfile::tempdir().unwrap();
-    // A profile is a file of default settings. This one sets the number of shards (threads, each with its own WAL).
+    // This profile sets the number of shards.
     std::fs::write(dir.path().join("own.toml"), "[node]\nshards = 1\n").unwrap();
     // `--shared-drive` allows both directories to be on the same drive, as they are in this test.
     config_init(dir.path(), "--host db1 --data-dir DIR/a,DIR/b --shared-drive --profile DIR/own.toml")

@@ -1,9 +1,7 @@
-//! Tests of named logs (like Kafka topics) through the command line: their lifecycle, invalid input, and the commands
-//! for operators.
+//! Tests of named logs through the command line: their lifecycle, invalid input, and the commands for operators.
 //!
-//! A *trim* removes the records below an offset, a *cursor* is a named offset that blocks trims, and a *seal* ends a
-//! log for good. Every cluster also has the log `default`, and the *consistent core*, a partition that stores the
-//! cluster's metadata. `assert_failure` takes the exit code: 1 for a failed operation, and 2 for invalid usage.
+//! Every cluster also has the log `default` and the consistent core. `assert_failure` takes the exit code: 1 for a
+//! failed operation, and 2 for invalid usage.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -127,8 +125,7 @@ fn log_lifecycle_from_create_to_delete() {
     assert!(run_ok(&cluster, "cursor list orders").is_empty());
 
     run_ok(&cluster, "log create fenced --require-fence");
-    // `7:3` is a fence: the resource 7 with the fencing token 3. A resource is anything that applications lock, such as
-    // a device or a role.
+    // `7:3` is a fence: the resource 7 with the fencing token 3.
     run_ok(&cluster, "cursor set fenced a --offset 0 --fence 7:3");
     for line in ["cursor delete fenced a", "log trim fenced --before 0", "log seal fenced"] {
         try_run(&cluster, line).assert_failure(1, &["protected by a fencing token", "--force"]);

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::process::Command;
 
-/// Enables the admin port, and raises the alarm `cursor_behind` once a cursor (a reader's named offset) retains 1 KiB.
+/// Enables the admin port, and raises the alarm `cursor_behind` once a cursor retains 1 KiB.
 const ADMIN_CONFIG: &str = "[admin]\nlisten = \"127.0.0.1:0\"\ncursor_bytes = \"1KiB\"\n";
 
 /// Requests `path` from the admin port that the node announced in its ready line, and returns the entire response.
@@ -40,7 +40,7 @@ fn admin_port_and_monitoring_commands_report_node_state() {
     cluster.run_ok(&["log", "create", "many", "--partitions", "100"]);
     cluster.run_ok(&["cursor", "set", "reader", "--offset", "0"]);
     // More partitions must not add time series. The node now leads 102: the 100 new ones, that of the cluster's initial
-    // log (named `default`), and the consistent core (the Raft group that stores the cluster's metadata).
+    // log (named `default`), and the consistent core.
     assert_eq!(
         wait_for_metric("tidelog_partitions_led", " 102.0").lines().count(),
         baseline_metrics.lines().count()

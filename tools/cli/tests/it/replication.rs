@@ -1,8 +1,6 @@
-//! Normal operation of a three-node cluster: appends, reads, sessions (idempotent producers), status, and a clean
-//! shutdown.
+//! Normal operation of a three-node cluster: appends, reads, sessions, status, and a clean shutdown.
 //!
-//! A record has an *offset*, and lies in a Raft entry with an *index* and a *generation* (Raft's term). The *high-water
-//! mark* is the commit index. The helpers of `Cluster` identify nodes and partitions by number, the node first, as in
+//! The helpers of `Cluster` identify nodes and partitions by number, the node first, as in
 //! `wait_high_water(node, partition, index)`.
 
 use crate::clock::{Deadline, wait_for};
@@ -317,9 +315,8 @@ fn retention_removes_entries_on_followers() {
     let lines: Vec<String> = (0..2000).map(|n| format!("{n}:{}", "r".repeat(500))).collect();
     assert_eq!(cluster.append(&lines.join("\n"), &[]).code, 0);
     for node in cluster.nodes() {
-        // The low-water mark is the first index that a node still stores. Its exact value varies, because a follower
-        // retains its own 64 KiB, and retention measures the log's size only at intervals. So the test only requires
-        // that more than half of the entries are gone.
+        // The exact low-water mark varies, because a follower retains its own 64 KiB, and retention measures the log's
+        // size only at intervals. So the test only requires that more than half of the entries are gone.
         wait_for(&format!("node {node} to remove old entries"), || {
             let log = &cluster.status(node)?["partitions"][0];
             (log["end"] == 2000 && log["low_water"].as_u64()? > log["last"].as_u64()? / 2 + 2).then_some(())

@@ -1,11 +1,6 @@
 //! Black-box tests of `tidelog wal dump`, `verify`, `diff` and `repair`, on WALs that the production code writes and
 //! the tests then corrupt.
 //!
-//! Each shard (thread) of a node has one WAL for all its partitions. The WAL consists of segment files, which hold
-//! *batches*: groups of records that are written and fsynced together. A bad batch is *corrupt* if later data shows
-//! that it was once durable. Otherwise it may just be *torn* by a crash. A *generation* is Raft's term, and the
-//! *high-water mark* is the commit index.
-//!
 //! The commands exit with 1 if they find a problem, and with 2 for invalid usage.
 
 use crate::cli::{exit_code, tidelog};
@@ -31,7 +26,7 @@ impl Replay for NoopReplay {
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn corrupt(&mut self, _: PartitionId, lost: LostEntries) {
-        // Entries that are only suspect (torn, but possibly acknowledged) are expected.
+        // Entries that are only suspect are expected.
         assert!(lost.suspect, "no entry may be definitely corrupt: {lost:?}");
     }
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
@@ -42,7 +37,7 @@ impl Replay for NoopReplay {
 struct WalWriter {
     io: Box<dyn Io>,
     wal: Wal,
-    /// The ticket (sequence number) of the last write. The WAL reports durability by ticket.
+    /// The ticket of the last write. The WAL reports durability by ticket.
     last_ticket: u64,
     /// The index of each partition's last entry.
     last_index: [u64; 2],
@@ -60,10 +55,10 @@ impl WalWriter {
             segment_bytes: 16 << 20,
             // One preallocated segment.
             spares: 1,
-            // Longer than the test runs. Otherwise the idle WAL would write a sync marker, an empty batch which records
-            // that the last batch is durable, and a torn last batch would count as corrupt.
+            // Longer than the test runs. Otherwise the idle WAL would write a sync marker, and a torn last batch would
+            // count as corrupt.
             marker_after: std::time::Duration::from_secs(3600),
-            // The incarnation is the id of the data directory, which is normally random.
+            // The incarnation is normally random.
             ..Options::new(dir, NodeId(1), ShardId(0), Incarnation(7))
         };
         let (wal, _, _) = Wal::open(io.as_mut(), options, &mut NoopReplay).expect("a new log");
@@ -643,8 +638,8 @@ fn repair_leaves_torn_tail_of_replicated_voter() {
     assert_outcome(repair(dir.path(), &["--apply"]), 0, "intact");
 }
 
-/// Regression: once a node's startup has marked an entry as suspect (torn, but possibly acknowledged), no bad batch
-/// reveals that entry any more. `verify` then reported corruption without a reason, while `repair` reported none.
+/// Regression: once a node's startup has marked an entry as suspect, no bad batch reveals that entry any more. `verify`
+/// then reported corruption without a reason, while `repair` reported none.
 #[test]
 fn verify_and_repair_report_entry_marked_suspect_earlier() {
     let dir = crashed_wal();
@@ -757,8 +752,8 @@ fn verify_validates_every_file_read_at_startup() {
     );
     cluster.start_all();
     cluster.wait_serving();
-    // Give the consistent core, the Raft group that stores the cluster's metadata, a snapshot that the node depends on.
-    // `low_water` is the first index that the node still stores.
+    // Give the consistent core a snapshot that the node depends on. `low_water` is the first index that the node still
+    // stores.
     cluster.run_ok(&["kv", "put", "key", &"x".repeat(20_000)]);
     let client = Client::connect(ClientOptions::new(vec![first_address])).expect("a client");
     let snapshot = ClientRequest::snapshot(PartitionId::CORE, Target::Node(NodeId(1)));

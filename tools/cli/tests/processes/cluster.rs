@@ -1,6 +1,6 @@
 //! A test cluster of real node processes, with helpers that run client commands against it.
 //!
-//! Nodes are numbered from 1. A *generation* is Raft's term, and the *high-water mark* is the commit index.
+//! Nodes are numbered from 1.
 
 use crate::clock::{Watchdog, wait_for};
 use crate::command::{ProgramOutput, TIDELOG_BIN, tidelog, tidelog_with_stdin};
@@ -13,7 +13,7 @@ use std::process::Stdio;
 use tempfile::TempDir;
 use tidelog_launcher::LocalCluster;
 
-/// The partition id of the consistent core, the Raft group that stores the cluster's metadata.
+/// The partition id of the consistent core.
 pub(crate) const CORE: u64 = tidelog_types::PartitionId::CORE.get();
 
 /// The configuration of a test cluster.

@@ -1,8 +1,5 @@
 //! Records the outcomes that clients received for their appends (the history), and checks the logs of the nodes against
 //! them.
-//!
-//! A record has an *offset*, which counts only records, and lies in a Raft entry with an *index* and a *generation*
-//! (Raft's term). Several records may share an entry. The *high-water mark* is the commit index.
 
 use crate::clock::wait_for;
 use crate::cluster::Cluster;

@@ -1,8 +1,7 @@
 //! Runs `tidelog bench` with real processes: the workloads that kill nodes, and the cleanup after a run.
 //!
-//! A benchmark run consists of several measured *rounds*. `--rate` offers a fixed number of records per second, and
-//! `--closed N` runs N writers that each wait for their acknowledgement. `assert_failure` takes the exit code: 1 for a
-//! failed run, and 2 for invalid usage.
+//! `--rate` offers a fixed number of records per second, and `--closed N` runs N writers that each wait for their
+//! acknowledgement. `assert_failure` takes the exit code: 1 for a failed run, and 2 for invalid usage.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -73,8 +72,7 @@ fn failover_bench_reports_fault_and_gap_without_errors() {
     }
 }
 
-/// Regression: the client's connection limit allowed connections to only one shard of each node, so the load stalled. A
-/// shard is a thread with its own port and partitions.
+/// Regression: the client's connection limit allowed connections to only one shard of each node, so the load stalled.
 #[test]
 fn every_writer_reaches_every_shard_of_every_node() {
     let line =

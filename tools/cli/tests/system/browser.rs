@@ -127,7 +127,6 @@ fn demo_page_shows_timeline_and_kill() {
     );
 }
 
-/// The *knee* is the highest rate that a system sustains before its latency climbs.
 #[test]
 fn result_page_shows_bars_and_latency_knee() {
     let dir = tempfile::tempdir().expect("a temporary directory");

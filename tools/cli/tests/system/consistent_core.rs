@@ -1,8 +1,7 @@
-//! Cluster membership and placement through the consistent core, the Raft group that stores the cluster's metadata and
-//! plans the moves of replicas. Nodes join and leave the cluster, and replicas move accordingly.
+//! Cluster membership and placement through the consistent core. Nodes join and leave the cluster, and replicas move
+//! accordingly.
 //!
-//! To *drain* a node is to move its leaderships and replicas to other nodes. A *zone* is a failure domain, such as a
-//! rack. `wait_high_water(node, partition, index)` waits until a node knows that the index is committed.
+//! `wait_high_water(node, partition, index)` waits until a node knows that the index is committed.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};

@@ -1,9 +1,8 @@
 //! Changes bytes of a WAL without the node's knowledge. A torn tail must be truncated and reported. Corruption must be
 //! reported, and repaired from other nodes if there are any.
 //!
-//! The WAL's segment files hold *batches*: a header, records, and a footer that lists the records of this batch and of
-//! the previous one. The *scrubber* reads the WAL in the background to find corruption. A *checkpoint* is the saved
-//! state of the WAL from which recovery starts, and each start of a node begins a new *WAL epoch*.
+//! The WAL's segment files hold batches: a header, records, and a footer that lists the records of this batch and of
+//! the previous one.
 //!
 //! The helpers of `Cluster` take node and partition numbers, the node first. For example, `wait_high_water(node,
 //! partition, index)` waits until a node knows that the index is committed.

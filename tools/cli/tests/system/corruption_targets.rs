@@ -4,9 +4,8 @@
 //! formats in `docs/internals/formats`. This module does not know which data is still live, so every batch is a target,
 //! except for batches that a corruption report would not identify by their own offset.
 //!
-//! The WAL's segment files hold *batches*: a header, records, and a footer that lists those records. Each start of the
-//! node begins a new *WAL epoch*. An LSN is a byte position in the WAL. A running node may *reclaim* a segment that it
-//! no longer needs at any time, which removes the file.
+//! The WAL's segment files hold batches: a header, records, and a footer that lists those records. A running node may
+//! *reclaim* a segment that it no longer needs at any time, which removes the file.
 
 use crate::clock::wait_for;
 use crate::command::tidelog;
@@ -40,7 +39,7 @@ pub(crate) enum Kind {
     FooterOwn,
     /// The part of a batch footer that repeats the contents of the previous batch.
     FooterEcho,
-    /// A record with a replica's generation (Raft's term) and vote.
+    /// A record with a replica's generation and vote.
     HardState,
     /// The empty entry with which a leader begins its generation.
     NoOp,
@@ -48,13 +47,13 @@ pub(crate) enum Kind {
     HighWater,
     /// The index of a segment's entries, which is stored in a separate file.
     Summary,
-    /// A part of a checkpoint, the saved state of the WAL from which recovery starts.
+    /// A part of a checkpoint.
     CheckpointChunk,
     /// The record that completes a checkpoint.
     CheckpointEnd,
     /// A batch that was written during WAL recovery.
     RecoveryBatch,
-    /// The last batch of an earlier WAL epoch, that is, of an earlier run of the node.
+    /// The last batch of an earlier WAL epoch.
     LastBatchOfEpoch,
     /// The last batch of the WAL.
     LastBatch,
@@ -145,8 +144,8 @@ fn scan(data_dir: &Path) -> Option<Targets> {
             }
             "record" => {
                 let offset = number("offset");
-                // Summaries and sorted segments (files that group old entries by partition) have no batches, so
-                // corruption in them is reported at the record's offset.
+                // Summaries and sorted segments have no batches, so corruption in them is reported at the record's
+                // offset.
                 let reported_offset = last_batch
                     .as_ref()
                     .filter(|(batch_file, _)| *batch_file == file())

@@ -2,8 +2,7 @@
 //! a message, and stays unchanged.
 //!
 //! A data directory has an *identity file*, which records its node and its cluster in two copies of 4096 bytes each. It
-//! also has one WAL for each shard (thread), in `shard-0000` and so on. The *bootstrap* is the first start of a
-//! cluster, at which the nodes agree on a random cluster id. `assert_failure` takes the exit code: 1 for a failed
+//! also has one WAL for each shard, in `shard-0000` and so on. `assert_failure` takes the exit code: 1 for a failed
 //! operation, and 2 for an invalid configuration.
 
 use crate::clock::wait_for;
@@ -280,7 +279,7 @@ fn directory_without_wal_is_rejected() {
     std::fs::rename(&wal_dir, &saved_dir).expect("a rename");
     assert_rejected_unchanged(&cluster, 1, &["the WAL is missing", "must not vote", "Restore"]);
     assert_tools_report_missing_wal(&cluster);
-    // A WAL directory with only spare segments (preallocated files without records) is rejected too.
+    // A WAL directory with only spare segments is rejected too.
     std::fs::create_dir_all(&wal_dir).expect("a directory");
     for entry in std::fs::read_dir(&saved_dir).expect("a directory") {
         let path = entry.expect("an entry").path();
@@ -352,8 +351,8 @@ fn identity_with_one_intact_copy_is_repaired_at_startup() {
     let mut last_index = cluster.append_acked("here\n", &[])[0];
     cluster.stop();
     let path = cluster.paths(1).data.join("identity");
-    // Ignore the fields that each start rewrites: the WAL epoch (a counter of starts) and its history, the file's inode
-    // and creation time, and the checksums.
+    // Ignore the fields that each start rewrites: the WAL epoch and its history, the file's inode and creation time,
+    // and the checksums.
     let stable_fields = |file: &[u8]| {
         let pages = file.chunks(4096).map(|page| Identity::decode(page).expect("an intact page"));
         let pages = pages.map(|page| Identity {

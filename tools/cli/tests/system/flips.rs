@@ -6,11 +6,7 @@
 //! several bytes, so that the node fails to start. The bytes are then restored, as from a backup, and the node must be
 //! intact. The two copies of a segment header may be corrupted one after the other, because a bad copy is rewritten.
 //!
-//! The *scrubber* is the background task that rereads a node's WAL to find corruption. A *summary* is the index of a
-//! segment's entries, and a *checkpoint* saves the WAL's state so that recovery need not replay everything. Each WAL
-//! batch ends in a footer that lists the contents of both that batch and the previous one. A *WAL epoch* is the part of
-//! the WAL that one run of the node wrote, and the *identity file* says which node and cluster a data directory belongs
-//! to.
+//! Each WAL batch ends in a footer that lists the contents of both that batch and the previous one.
 //!
 //! Set `TIDELOG_TEST_ROUNDS` to run more rounds.
 

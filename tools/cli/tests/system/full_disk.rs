@@ -1,6 +1,6 @@
 //! Nodes of a real cluster whose disks are full, on real kernel file systems.
 //!
-//! Some tests use the consistent core ("the core"), the Raft group that stores the cluster's metadata.
+//! Some tests use the consistent core.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -84,7 +84,7 @@ pub(crate) fn append_until_rejected(cluster: &Cluster, name: &str, history: &mut
 /// Appends `lines` to a full disk, and returns the reason why the first line was rejected.
 ///
 /// The client retries a busy append until its timeout. If an attempt is in flight at that moment, the outcome is
-/// *unknown*, which says nothing about the node, so the command is run again.
+/// unknown, which says nothing about the node, so the command is run again.
 pub(crate) fn rejection_reason(cluster: &Cluster, lines: &str) -> String {
     wait_for("a definite outcome of an append", || {
         let output = cluster.append(lines, &["--timeout", "1s"]);

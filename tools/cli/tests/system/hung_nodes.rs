@@ -60,7 +60,7 @@ fn status_of_many_partitions_is_paginated() {
     let status = cluster.status(1).expect("the node responds");
     let partitions = status["partitions"].as_array().expect("partitions");
     let partition_ids: Vec<u64> = partitions.iter().filter_map(|p| p["partition"].as_u64()).collect();
-    // The list ends with the consistent core, the partition that stores the cluster's metadata.
+    // The list ends with the consistent core.
     assert!(
         partition_ids.into_iter().eq((0..600).chain([crate::cluster::CORE])),
         "each partition once, in order"

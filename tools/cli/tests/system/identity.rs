@@ -2,9 +2,8 @@
 //!
 //! Such a node may have forgotten votes and entries that it acknowledged, so it must not count towards a quorum. A node
 //! detects a copied directory itself, because its `identity` file records the inode and creation time. Its peers detect
-//! a rollback, because they remember how far its WAL had advanced: each start of the node begins a new numbered *WAL
-//! epoch* ("opening" in log messages). The node is then *excluded*: it neither votes nor acknowledges entries until an
-//! operator replaces it.
+//! a rollback, because they remember how far its WAL had advanced: each start of the node begins a new numbered WAL
+//! epoch. The node is then excluded until an operator replaces it.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG, STABLE_LEADER_HOOKS};
@@ -190,8 +189,8 @@ fn peers_detect_older_state_restored_in_place() {
     cluster
         .node(victim)
         .wait_logged(&["this data directory is missing entry", "no longer votes or acknowledges"]);
-    // The consistent core (the Raft group that stores the cluster's metadata) may have lost an entry too, and may have
-    // another leader. Whichever leader first notices a loss excludes the node from all partitions.
+    // The consistent core may have lost an entry too, and may have another leader. Whichever leader first notices a
+    // loss excludes the node from all partitions.
     let mut has_noticed = |node: &u64| {
         cluster.node(*node).log().contains("a follower is missing an entry that it had acknowledged")
     };
@@ -303,9 +302,8 @@ fn second_process_on_copied_directory_is_rejected() {
     cluster.stop();
 }
 
-/// Regression: an initial member was wiped before the bootstrap, the step in which the initial members first meet and
-/// record each other's incarnations (the random ids of their data directories). Its old incarnation was recorded, so
-/// the node was rejected forever.
+/// Regression: an initial member was wiped before the bootstrap. Its old incarnation was recorded, so the node was
+/// rejected forever.
 #[test]
 fn member_wiped_before_bootstrap_still_joins() {
     let mut cluster = Cluster::prepare(&ClusterSpec::default());

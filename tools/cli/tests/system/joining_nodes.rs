@@ -1,7 +1,7 @@
 //! The commands `node add` and `node replace`. Joins and replacements under faults are covered by the simulator's
 //! scenarios.
 //!
-//! A joining node waits until the consistent core (the Raft group that stores the cluster's metadata) admits it.
+//! A joining node waits until the consistent core admits it.
 
 use crate::clock::wait_for;
 use crate::cluster::{CORE, Cluster, ClusterSpec};

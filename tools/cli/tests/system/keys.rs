@@ -1,5 +1,5 @@
-//! The `core` command, for the key-value store of the consistent core (the Raft group that stores the cluster's
-//! metadata). The semantics of that store are tested by the simulator's scenarios.
+//! The `core` command, for the key-value store of the consistent core. The semantics of that store are tested by the
+//! simulator's scenarios.
 //!
 //! Every change gets the next version from one counter that all keys share. A missing key has version 0.
 

@@ -1,8 +1,7 @@
 //! The `lease` and `task` commands, the client thread that renews leases, and the example `worker_pool`.
 //!
-//! The consistent core (the Raft group that stores the cluster's metadata) grants leases on named resources. A lease's
-//! id is also its fencing token. A *fence* is the pair `resource:token`: a partition rejects an append whose token is
-//! lower than one that it has already seen. The *tasks* of a group are leased to the group's members in the same way.
+//! The consistent core grants leases on named resources. A lease's id is also its fencing token. The *tasks* of a group
+//! are leased to the group's members in the same way.
 //!
 //! The semantics of leases, fences and tasks are tested by the simulator's scenarios.
 

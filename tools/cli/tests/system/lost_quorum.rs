@@ -6,7 +6,7 @@
 //!
 //! `recover plan` prints an `outcome` for each partition: `works` if it has a leader, `waits` if a majority responds
 //! and can still elect one, and `recoverable` if it can continue from a surviving replica, whose log is kept up to the
-//! index `kept_to`. The consistent core ("the core") is the Raft group that stores the cluster's metadata.
+//! index `kept_to`.
 
 use crate::clock::wait_for;
 use crate::cluster::{CORE, Cluster, ClusterSpec};
@@ -195,8 +195,7 @@ fn restore_and_member_add_account_for_recovery_losses() {
     cluster.append_acked("kept\n", &[]);
     run(&cluster, "backup create --to DEST").assert_success();
     run(&cluster, "log create solo --replicas 1 --partitions 3").assert_success();
-    // Node 1 will be the only survivor, so it needs the core's entry that adds `solo` to the catalog (the list of
-    // logs).
+    // Node 1 will be the only survivor, so it needs the consistent core's entry that adds `solo` to the catalog.
     wait_for("the catalog on node 1", || {
         let [durable_on_1, durable_on_others @ ..] =
             [1, 2, 3].map(|node| cluster.partition_status(node, CORE)?["durable"].as_u64());

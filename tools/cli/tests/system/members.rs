@@ -123,8 +123,7 @@ fn single_peer_cannot_make_node_delete_its_replica() {
     let contact = cluster.cluster_addresses();
     let old_voters = voters(&initial_membership);
     let (remaining_node, offline_node) = (old_voters[0], old_voters[2]);
-    // Otherwise the consistent core (the Raft group that manages the placement of replicas) would re-replicate the
-    // partition.
+    // Otherwise the consistent core would re-replicate the partition.
     assert_eq!(command(&contact, &["cluster", "set", "--balancing", "off"]).code, 0);
     let indexes = cluster.append_acked("one\ntwo\n", &[]);
     cluster.wait_confirmed(offline_node, 0, indexes[1]);

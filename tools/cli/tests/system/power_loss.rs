@@ -2,7 +2,7 @@
 //! If a node has also lost its disk, one command recovers them.
 //!
 //! Killing a process tears no write, so the tests append a torn batch to the WAL of a killed node. The batch affects
-//! every partition, including the consistent core (the Raft group that stores the cluster's metadata).
+//! every partition, including the consistent core.
 
 use crate::clock::wait_for;
 use crate::cluster::{CORE, Cluster, ClusterSpec};
@@ -53,7 +53,7 @@ impl WalEnd {
         let mut prev_header = [0; 128];
         file.read_exact_at(&mut prev_header, self.batch_offset).unwrap();
         // Reads eight bytes of the previous batch's header. It has `store_id` at offset 16, `segment_seq` at 24, `lsn`
-        // (the batch's byte position in the WAL) at 40, `batch_seq` at 48, and `total_len` at 80.
+        // at 40, `batch_seq` at 48, and `total_len` at 80.
         let prev_field =
             |offset: usize| u64::from_le_bytes(prev_header[offset..offset + 8].try_into().unwrap());
         let prev_batch_bytes = prev_field(80) & 0xffff_ffff;
@@ -63,7 +63,7 @@ impl WalEnd {
         for (partition, (generation, index)) in last_intact {
             let last_index = self.last_entries[partition].1;
             let count = index + 1 - last_index;
-            // A span is a range of entries: partition, generation, first index, count and byte offset, and kind (2 for
+            // Each span has these fields: partition, generation, first index, count and byte offset, and kind (2 for
             // ordinary entries). The batch header and each imaginary record take 128 bytes.
             spans.extend([
                 *partition,

@@ -81,9 +81,8 @@ fn tail_of_one_node_waits_while_it_has_no_replica() {
     cluster.subcommand("tail", &["--timeout", "300ms"]).assert_failure(1, &["connection refused"]);
 }
 
-/// Regression: a client retried an append with the same session (like Kafka's producer id) and sequence number. To
-/// handle the retry, the node read the entry that had opened the session, and failed because retention had removed that
-/// entry.
+/// Regression: a client retried an append with the same session and sequence number. To handle the retry, the node read
+/// the entry that had opened the session, and failed because retention had removed that entry.
 #[test]
 fn conditional_append_retry_is_deduplicated_after_retention() {
     let mut cluster = Cluster::start(&ClusterSpec {

@@ -1,5 +1,4 @@
-//! Nodes with several shards, in real processes. A shard is a thread with its own WAL and its own port. Partition `p`
-//! belongs to shard `p % shards`.
+//! Nodes with several shards, in real processes. Partition `p` belongs to shard `p % shards`.
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::command::tidelog;

@@ -90,8 +90,7 @@ impl ClusterPair {
         self.raft_rs.deliver_all(&self.groups);
     }
 
-    /// Tells the Tidelog replicas which channels (connections to peers) are up, so that they do not wait for responses
-    /// that cannot arrive.
+    /// Tells the Tidelog replicas which channels are up, so that they do not wait for responses that cannot arrive.
     fn update_channels(&mut self) {
         for id in self.members().filter(|id| self.is_running(*id)).collect::<Vec<_>>() {
             for peer in self.members().filter(|peer| *peer != id) {

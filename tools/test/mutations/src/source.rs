@@ -157,8 +157,8 @@ fn test_names<'a>(path: &'a Path, text: &'a str) -> Vec<&'a str> {
     }
 }
 
-/// Returns the byte ranges of the tokens in `text`. A token is an identifier, a number or a single punctuation
-/// character.
+/// Returns the byte ranges of the tokens in `text`. Each identifier, number and single punctuation character counts as
+/// one.
 fn tokenize(text: &str) -> Vec<Range<usize>> {
     let is_identifier_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_' || !byte.is_ascii();
     let (bytes, mut tokens, mut offset) = (text.as_bytes(), Vec::<Range<usize>>::new(), 0);

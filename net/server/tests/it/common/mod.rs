@@ -1,11 +1,7 @@
-//! A simulated cluster for tests of the network layer. Its nodes run the real transport, but a stub replaces the shard
-//! (the event loop that runs a node's replicas), so there is no Raft and no disk. Its clients run the real client
-//! logic, without a thread.
+//! A simulated cluster for tests of the network layer. Its nodes run the real transport, but a stub replaces the shard,
+//! so there is no Raft and no disk. Its clients run the real client logic, without a thread.
 //!
-//! Nodes, clients and raw endpoints each run on a simulated machine, and are identified by that machine's ID. A *hello*
-//! is the handshake message with which a node identifies itself. A *channel* is a connection between two nodes that
-//! have accepted each other's hellos and are both *bootstrapped*, which means that they know their cluster's ID and
-//! initial members.
+//! Nodes, clients and raw endpoints each run on a simulated machine, and are identified by that machine's ID.
 //!
 //! Prefer `TestCluster`, which runs complete nodes. The stub is for tests that inspect the transport events that a
 //! shard consumes, or that need hellos and responses which a healthy node does not produce on demand.

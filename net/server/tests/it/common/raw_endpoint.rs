@@ -1,7 +1,6 @@
 //! Helpers for tests in which a `RawEndpoint`, which sends arbitrary bytes to node 1, plays an unauthenticated client
 //! or an unknown node: cluster setup, and building and parsing frames. `docs/internals/formats/wire.md` describes the
-//! frames. Each begins with a 64-byte header that has five fields, and a connection's first frame is a hello (handshake
-//! message).
+//! frames. Each begins with a 64-byte header that has five fields, and a connection's first frame is a hello.
 
 use super::requests::{CLIENT, PARTITION, call};
 use super::*;
@@ -23,8 +22,7 @@ pub(crate) fn cluster_with(raw_connections: u64, limits: Limits) -> Cluster {
     cluster
 }
 
-/// Asserts that the client is served, and that each node has a channel (an established connection) to both of its
-/// peers.
+/// Asserts that the client is served, and that each node has a channel to both of its peers.
 pub(crate) fn assert_healthy(cluster: &mut Cluster) {
     call(cluster, CLIENT, ClientRequest::append(PARTITION, "fine"), SECOND).unwrap();
     assert!(cluster.all_up() && cluster.nodes.values().all(|n| n.down_count == n.up_count - 2));

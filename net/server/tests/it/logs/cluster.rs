@@ -1,8 +1,7 @@
 //! A test harness that runs complete nodes and their clients in the simulator. Each runs on a simulated machine, and is
 //! identified by that machine's ID.
 //!
-//! Logs are created, altered and deleted by commands to the consistent core, the Raft group that stores the cluster's
-//! metadata.
+//! Logs are created, altered and deleted by commands to the consistent core.
 
 use crate::common::{MS, PORT, SECOND};
 use std::collections::{BTreeMap, BTreeSet};
@@ -178,8 +177,8 @@ impl Cluster {
         requests: impl Iterator<Item = ClientRequest>,
     ) -> Vec<Result<Reply, Error>> {
         let client = self.clients.get_mut(&self.active_client).unwrap();
-        // An idle client's clock still shows the time of its last event-loop iteration (tick). Run another tick first,
-        // because the requests' timeouts would otherwise start in the past.
+        // An idle client's clock still shows the time of its last tick. Run another tick first, because the requests'
+        // timeouts would otherwise start in the past.
         client.tick(Wait::No);
         let mut count = 0;
         for request in requests {

@@ -1,10 +1,8 @@
 //! Tests of the log lifecycle on simulated nodes: logs are created, altered and deleted while nodes are offline,
 //! restart or lose their disks.
 //!
-//! The consistent core ("the core") is the Raft group that stores the cluster's metadata. That includes the list of
-//! logs, and the partition map, which says where each partition's replicas are. A log has *settled* when all of its
-//! partitions have applied its latest change. A node that has lost its disk returns with a new data directory, which
-//! the core must *admit* in place of the old one.
+//! A log has *settled* when all of its partitions have applied its latest change. A node that has lost its disk returns
+//! with a new data directory, which the consistent core must admit in place of the old one.
 //!
 //! A cluster is started with `Cluster::start(seed, node_count)`. It has an initial log (named `default`), whose only
 //! partition has the ID 0. `append` returns the offset of its record.

@@ -163,7 +163,6 @@ fn messages_of_any_size_arrive_intact_over_tls() {
     }
 }
 
-/// A channel is an established connection between two nodes.
 #[test]
 fn node_with_wrong_certificate_gets_no_channel_and_leaks_no_connections() {
     let (pki, other_pki) = (Pki::new(), Pki::new());

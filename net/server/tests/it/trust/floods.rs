@@ -1,10 +1,9 @@
 //! Tests of client isolation (requirement B30): a hostile client floods a node with requests, never reads a response,
 //! and reconnects repeatedly.
 //!
-//! Two kinds of request wait at the node, where they are *parked*: a *tail* read waits for the next record of a log,
-//! and a *watch* waits for a change in the key-value store of the consistent core (the Raft group that stores the
-//! cluster's metadata). The hostile client has permissions on names that start with `def`, such as the cluster's
-//! initial log (named `default`).
+//! Two kinds of request are parked at the node: a tail waits for the next record of a log, and a watch waits for a
+//! change in the key-value store of the consistent core. The hostile client has permissions on names that start with
+//! `def`, such as the cluster's initial log (named `default`).
 
 use super::permissions::{PREFIX_PERMISSIONS, requests_by_permission};
 use super::*;

@@ -1,9 +1,8 @@
 //! Tests of node identity under TLS. A node's certificate alone does not make it a member. Each data directory has its
 //! own key pair, and the node must also prove that it has the key of the directory that was admitted to the cluster.
 //!
-//! The consistent core (the Raft group that stores the cluster's metadata) records these keys. Each node stores a copy
-//! of the members and their keys, its *peer allowlist*, and accepts a *channel* (a connection between nodes) only from
-//! them.
+//! The consistent core records these keys. Each node copies them into its peer allowlist, and accepts channels only
+//! from the members on it.
 
 use super::*;
 use crate::common::{MS, PORT, SECOND};
@@ -83,8 +82,8 @@ fn node_certificate_requires_key_of_admitted_directory() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(3);
     cluster.wait_for_directory_keys();
-    // The impostor runs on node 3's disk, so it knows the cluster ID and the directory's ID (its incarnation). It also
-    // has a valid certificate, but not the directory key.
+    // The impostor runs on node 3's disk, so it knows the cluster ID and the incarnation. It also has a valid
+    // certificate, but not the directory key.
     let (original_tls, impostor_tls) = (cluster.tls_of(3), pki.tls(3));
     cluster.restart_with(3, secured(impostor_tls.clone()));
     cluster.assert_excluded(3, impostor_tls);

@@ -1,9 +1,8 @@
 //! Security tests with real TLS between complete nodes and clients in the simulator: certificates, node identities,
 //! permissions, quotas and request floods.
 //!
-//! A certificate names a *principal*: a node or a client. A client's *account* holds its permissions and quotas.
-//! Accounts are stored in the consistent core (the Raft group that stores the cluster's metadata), which also offers a
-//! key-value store and leases on named resources.
+//! The clients' permissions and quotas are stored in the consistent core, which also offers a key-value store and
+//! leases on named resources.
 
 mod certificates;
 mod floods;

@@ -1,7 +1,6 @@
-//! Tests of client permissions. A permission is granted to a principal (the name in a client's certificate), for an
-//! exact name or a name prefix. It applies to logs, to the keys of the key-value store, or to the resources that can be
-//! leased. The consistent core ("the core", the Raft group that stores the cluster's metadata) holds the permissions,
-//! the keys and the leases, and each node authorizes requests from its own copy of that state.
+//! Tests of client permissions. A permission is granted to a principal, for an exact name or a name prefix. It applies
+//! to logs, to the keys of the key-value store, or to the resources that can be leased. The consistent core holds the
+//! permissions, the keys and the leases, and each node authorizes requests from its own copy of that state.
 
 use super::*;
 use crate::common::{PORT, SECOND};
@@ -25,8 +24,7 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
     let operate = |partition, operation| R::new(Request::operate(partition, operation));
     let (command, query) =
         (|it| R::command(&it), |it: Query| R::query(CORE, it.encode(), ConsistencyLevel::Local));
-    // A cursor is a named position that protects records from being trimmed. The cursors of backups have a reserved
-    // prefix.
+    // The cursors of backups have a reserved prefix.
     let [cursor, backup_cursor] = ["c", "tidelog-backup-1"].map(|name| name.parse().unwrap());
     let fenced_options =
         filled!(AppendOptions { fence: Some(Fence { resource: ResourceId::numbered(1), token: u64::MAX }) });
@@ -219,7 +217,7 @@ fn each_request_needs_permission_and_denial_changes_nothing() {
             &[permission],
             if permission == Observe { "" } else { "def" },
         );
-        // Returns the last index and the generation (Raft's term) of every partition, and the number of denials.
+        // Returns the last index and the generation of every partition, and the number of denials.
         let log_ends_and_denials = |cluster: &mut Cluster| {
             cluster.run_until(3 * SECOND, |_| false);
             let status = cluster.status(1);
@@ -359,8 +357,7 @@ fn node_stops_using_permissions_known_to_be_stale() {
     cluster.change_account("shop", AccountChange::Revoke);
     cluster.run_until(SECOND, |_| false);
     // Two nodes out of five cannot elect a leader, so the stale node cannot catch up with the core. But its peer's
-    // handshake carries the peer allowlist (the list of members), which has the version of the last change of
-    // permissions.
+    // handshake carries the peer allowlist, which has the version of the last change of permissions.
     (1..=5).filter(|id| *id != stale_node).for_each(|id| cluster.crash(id));
     [1, stale_node].into_iter().for_each(|id| cluster.boot(id));
     cluster.until("the peer allowlist", |c| c.allowlist(stale_node) == c.allowlist(1));

@@ -1,6 +1,5 @@
 //! Tests of per-client quotas: durable state, connections and byte rate. Most of the durable state (keys, leases, logs
-//! and partitions) is in the consistent core, the Raft group that stores the cluster's metadata. Sessions, which
-//! deduplicate appends, are in the partitions.
+//! and partitions) is in the consistent core. Sessions are in the partitions.
 //!
 //! Each cluster has the number of nodes that is passed to `Pki::cluster`. An empty prefix grants a permission on all
 //! names.
@@ -182,8 +181,8 @@ fn lease_renewal_bypasses_rate_throttling() {
     let results = cluster.request_all([append.clone(), append, renew.clone()].into_iter());
     // The first append uses up twenty seconds of the rate, so the second times out. The renewal does not wait.
     assert_eq!(Vec::from_iter(results.iter().map(Result::is_ok)), [true, false, true]);
-    // The client library requests routes (the partitions' leaders) every ten seconds. That request is throttled too,
-    // and must not delay a renewal.
+    // The client library requests routes every ten seconds. That request is throttled too, and must not delay a
+    // renewal.
     for _ in 0..15 {
         cluster.run_until(SECOND, |_| false);
         cluster.request(renew.clone()).unwrap();

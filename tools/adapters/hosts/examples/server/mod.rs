@@ -1,9 +1,8 @@
 //! The code of the thread-per-core example servers that is the same for each runtime.
 //!
-//! A node runs one *shard* on each CPU core: an event loop with its own WAL and partitions. Core c listens on PORT + c,
-//! and owns shard c, which has a partition of the cluster's initial log (named `default`). Each datagram is one record,
-//! and the response is its offset. The core that leads the partition receives the record, appends it, replicates it and
-//! responds.
+//! A node runs one shard on each CPU core. Core c listens on PORT + c, and owns shard c, which has a partition of the
+//! cluster's initial log (named `default`). Each datagram is one record, and the response is its offset. The core that
+//! leads the partition receives the record, appends it, replicates it and responds.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -14,8 +13,9 @@ pub type ServerResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 /// The size of the largest datagram.
 pub const DATAGRAM_BYTES: usize = 64 << 10;
 
-/// Opens the node that the command line specifies, and calls `run_core` on one thread per shard. `run_core` gets the
-/// shard, a future that yields the node's `Engine` once all shards are open, and the UDP address to listen on.
+/// Opens the node that the command line specifies, and calls `run_core` on one thread per shard. `run_core` gets three
+/// arguments: the shard, a future that yields the node's `Engine` once all shards are open, and the UDP address to
+/// listen on.
 pub fn main(run_core: fn(UnstartedShard, Opening, SocketAddr) -> ServerResult) -> ServerResult {
     let [_, config_file, port] = &std::env::args().collect::<Vec<_>>()[..] else {
         return Err("give the node's configuration file and the first UDP port".into());

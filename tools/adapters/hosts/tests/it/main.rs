@@ -1,5 +1,4 @@
-//! Runs the same tests on each async runtime that can *host* a shard, that is, run the event loop of a Tidelog node as
-//! one of its tasks. A *tick* is one iteration of that loop.
+//! Runs the same tests on each async runtime that can host a shard as one of its tasks.
 #![allow(clippy::disallowed_methods)] // these tests run in real time
 
 use std::net::SocketAddr;

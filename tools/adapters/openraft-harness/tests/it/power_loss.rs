@@ -51,7 +51,7 @@ fn open(world: &World) -> io::Result<(Driver, [LogStore<Types>; 2])> {
     Ok((driver, [0, 1].map(|group| LogStore::new(log.clone(), group))))
 }
 
-/// Blocks on `future`, by running iterations (ticks) of the log's event loop until the future completes.
+/// Blocks on `future`, by running ticks of the log's event loop until the future completes.
 fn run<T>(driver: &mut Driver, future: impl Future<Output = T>) -> T {
     let mut future = std::pin::pin!(future);
     for _ in 0..100_000 {

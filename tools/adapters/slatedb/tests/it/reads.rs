@@ -1,4 +1,4 @@
-//! Tests reads of a SlateDB WAL in a Tidelog log: bounded ranges, tails (unbounded ranges) and `DbReader`.
+//! Tests reads of a SlateDB WAL in a Tidelog log: bounded ranges, tails and `DbReader`.
 //!
 //! Each put is one write batch, which takes one record, or three with `three_chunk_value`. The WAL file id of a batch
 //! is the offset after its last record. `next` returns a batch as the text "id: keys".

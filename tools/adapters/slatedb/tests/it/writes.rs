@@ -1,8 +1,8 @@
 //! Tests the writer of a SlateDB WAL in a Tidelog log: replay, fencing, durability events and failures.
 //!
-//! A write batch is stored as one or more records (*chunks*), and its WAL file id is the offset after the last chunk. A
-//! database that opens first fences its predecessor in the manifest, and then in the log, where the manifest's writer
-//! epoch is the fencing token.
+//! A write batch is stored as one or more chunks, and its WAL file id is the offset after the last chunk. A database
+//! that opens first fences its predecessor in the manifest, and then in the log, where the manifest's writer epoch is
+//! the fencing token.
 
 use crate::fixture::*;
 use async_trait::async_trait;

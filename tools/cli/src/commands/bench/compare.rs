@@ -1,5 +1,5 @@
-//! `tidelog bench compare`: compares two result files, or two subjects (an executable and its configuration) that are
-//! measured in alternating rounds. A round is one short measurement of a workload.
+//! `tidelog bench compare`: compares two result files, or two subjects that are measured in alternating rounds. Each
+//! subject consists of an executable and its configuration.
 
 use crate::failure::{Exit, Failure};
 use crate::output::OutputArgs;

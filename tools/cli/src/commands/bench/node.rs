@@ -1,5 +1,5 @@
-//! The configuration of the nodes that a benchmark starts. It is merged from a configuration file, profiles (named sets
-//! of configuration values) and single keys, where each source overrides the previous one.
+//! The configuration of the nodes that a benchmark starts. It is merged from a configuration file, profiles and single
+//! keys, where each source overrides the previous one.
 
 use crate::failure::Failure;
 use crate::logging;

@@ -1,7 +1,7 @@
 //! `tidelog bench report`: renders result files as one HTML page, or as individual SVG files.
 //!
-//! A result file has one report for each run. A report names its *subject* (the system that was measured), its workload
-//! and its *shape* (the parameters of the load).
+//! A result file has one report for each run. A report names the system that was measured, its workload and its *shape*
+//! (the parameters of the load).
 
 use super::prepare_to_write;
 use crate::failure::{Exit, Failure};

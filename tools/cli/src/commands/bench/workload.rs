@@ -1,7 +1,7 @@
 //! The workloads of `tidelog bench`: their flags, how they are run, and their output.
 //!
-//! A *run* measures one load in several *rounds*, and yields one report. A workload has one run, except
-//! for a *sweep*, which appends at a range of rates and has a run for each rate.
+//! Each run measures one load in several rounds, and yields one report. A workload has one run, except that a sweep has
+//! a run for each rate.
 
 use super::deployment::DeploymentArgs;
 use crate::failure::{Exit, Failure};
@@ -513,7 +513,7 @@ impl Progress for StdinPacer {
     fn print_line(&self, _: &str) {}
 }
 
-/// Formats a rate sweep as a table, followed by the position of its knee (the highest sustained rate).
+/// Formats a rate sweep as a table, followed by the position of its knee.
 fn sweep_table(reports: &[Report]) -> Vec<String> {
     let row = |cells: [&dyn std::fmt::Display; 4]| {
         format!("{:>10} {:>10}  {:<30} {}", cells[0], cells[1], cells[2], cells[3])
@@ -553,7 +553,7 @@ fn note_lines(reports: &[Report]) -> Vec<String> {
     notes.iter().map(|note| format!("note on some runs: {note}")).collect()
 }
 
-/// Describes the position of a sweep's knee, which is the highest rate that was sustained.
+/// Describes the position of a sweep's knee.
 fn knee_line(reports: &[Report]) -> String {
     let rate = |index: usize| reports[index].shape.offered_per_s.unwrap_or_default();
     match sweep::knee(&Vec::from_iter(reports)) {

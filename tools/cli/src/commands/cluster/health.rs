@@ -55,8 +55,7 @@ fn parse_node_or_host(text: &str) -> Result<NodeOrHost, String> {
 }
 
 /// Returns the nodes that would be stopped. Reachable nodes report their own host, so this works even if the consistent
-/// core (the Raft group that stores the cluster's metadata) is unavailable. Unreachable nodes are included, because
-/// they may be on that host as well.
+/// core is unavailable. Unreachable nodes are included, because they may be on that host as well.
 fn nodes_to_stop(target: &NodeOrHost, reports: &[NodeReport]) -> Vec<NodeId> {
     let is_on_host = |report: &NodeReport| Some(&report.status.host) == target.host.as_ref();
     let is_host_known = reports.iter().any(is_on_host);

@@ -1,6 +1,5 @@
-//! `tidelog cluster set`: shows or changes the cluster-wide settings, which the consistent core (the Raft group that
-//! holds the cluster's metadata) stores. They control when the replicas of an offline node are re-replicated to other
-//! nodes, and the disk watermarks: the usage percentages that limit the placement of replicas.
+//! `tidelog cluster set`: shows or changes the cluster-wide settings, which the consistent core stores. They control
+//! when the replicas of an offline node are re-replicated to other nodes, and the disk watermarks.
 
 use crate::commands::ClusterArgs;
 use crate::commands::member::{MembersClient, forecast};

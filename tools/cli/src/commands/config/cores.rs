@@ -1,8 +1,7 @@
 //! Divides a host's CPU cores among its drives, each of which runs one node.
 //!
-//! A shard (one of a node's event-loop threads) keeps a core busy, so it gets a physical core to itself: only the first
-//! hardware thread of each core is used. The topology is read from sysfs, as described in Linux's
-//! `Documentation/admin-guide/cputopology.rst`.
+//! A shard keeps a core busy, so it gets a physical core to itself: only the first hardware thread of each core is
+//! used. The topology is read from sysfs, as described in Linux's `Documentation/admin-guide/cputopology.rst`.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! `tidelog config init`: writes an initial configuration file, or one file for each drive of a host, because a host
-//! runs one node per drive. Each node gets a share of the host's cores, with one shard (an event-loop thread) on each.
+//! runs one node per drive. Each node gets a share of the host's cores, with one shard on each.
 
 use super::cores;
 use crate::disk_space::nearest_existing;

@@ -30,7 +30,7 @@ pub(super) type ReplicaRecords<T> = Vec<(u64, T)>;
 pub(super) struct DemoLog {
     pub(super) client: Client,
     pub(super) log: Log,
-    /// The number of shards on each node. A shard is a thread with its own WAL directory.
+    /// The number of shards on each node.
     pub(super) shards: u32,
 }
 
@@ -86,7 +86,7 @@ impl DemoLog {
     pub(super) fn leaders(&self, cluster: &LocalCluster) -> Result<BTreeMap<u64, u64>, Failure> {
         let (all_partitions, mut replicas) = (Vec::from_iter(0..self.partition_count()), BTreeMap::new());
         for node in cluster.nodes() {
-            // A high-water mark (Raft's commit index) above zero shows that a leader has committed an entry.
+            // A high-water mark above zero shows that a leader has committed an entry.
             let has_leader =
                 |_, replica: &PartitionStatus| replica.leader.is_some() && replica.high_water > Index::ZERO;
             replicas =

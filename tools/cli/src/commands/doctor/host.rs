@@ -1,5 +1,5 @@
 //! The total resources that the nodes of one host need, and checks for resources that they must not share. A host runs
-//! one node for each drive, and each node has one or more shards (threads with their own WAL and buffers).
+//! one node for each drive, and each node has one or more shards.
 
 use crate::output::{count, human_size};
 use crate::preflight::row;

@@ -1,5 +1,5 @@
-//! `--dry-run` for the commands that make the consistent core (the Raft group that holds the cluster's metadata) move
-//! partitions. A *forecast* predicts the moves from a local copy of the core's current state.
+//! `--dry-run` for the commands that make the consistent core move partitions. A *forecast* predicts the moves from a
+//! local copy of the core's current state.
 
 use super::{Members, MembersClient};
 use crate::commands::lookup::partition_label;

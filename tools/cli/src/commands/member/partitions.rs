@@ -1,9 +1,8 @@
 //! `tidelog partition`: shows and changes the placement of partitions, and changes their membership directly in
 //! emergencies.
 //!
-//! The consistent core (the Raft group that holds the cluster's metadata) manages the placement, and records it in the
-//! versioned *partition map*. A *move* replaces a replica: the target node joins as a learner, catches up, and then
-//! becomes a voter instead of the source node.
+//! The consistent core manages the placement, and records it in the versioned partition map. During a move, the target
+//! node joins as a learner, catches up, and then becomes a voter instead of the source node.
 
 use super::forecast::{self, DryRunArgs};
 use super::{

@@ -5,9 +5,9 @@
 //! committed. The planner in [`tidelog_net::client::admin`] makes the decisions. This module finds the nodes, prints
 //! the plan, and waits for it to be executed.
 //!
-//! The consistent core (the Raft group that holds the cluster's metadata) is recovered like any other partition. If it
-//! thereby loses the entry that created a log, that log's partitions become *orphans*: they keep their records, but
-//! belong to no log until `tidelog recover name` attaches them to one.
+//! The consistent core is recovered like any other partition. If it thereby loses the entry that created a log, that
+//! log's partitions become *orphans*: they keep their records, but belong to no log until `tidelog recover name`
+//! attaches them to one.
 
 use crate::clock;
 use crate::commands::ClusterArgs;
@@ -432,8 +432,8 @@ fn discarded_text(DiscardedEntries { first, last, known_committed, .. }: Discard
     format!("discards {entries} ({committed})")
 }
 
-/// Returns a single line for a partition whose only problem is a torn tail (an incompletely written end of the log),
-/// because a power loss may leave thousands of such partitions.
+/// Returns a single line for a partition whose only problem is a torn tail, because a power loss may leave thousands of
+/// such partitions.
 fn torn_tail_text(partition_plan: &PartitionPlan) -> Option<String> {
     let is_only_torn = partition_plan.outcome == RecoveryOutlook::Undecidable
         && has_no_known_loss(partition_plan)

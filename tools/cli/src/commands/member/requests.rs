@@ -1,5 +1,4 @@
-//! `tidelog node add|remove|replace` and `tidelog node drain`: membership requests to the consistent core, the Raft
-//! group that holds the cluster's metadata. To *admit* a node is to register its data directory there.
+//! `tidelog node add|remove|replace` and `tidelog node drain`: membership requests to the consistent core.
 //!
 //! [`Admin`] submits the requests and tracks their progress. This file adds the flags, the dry runs and the advice on
 //! errors.
@@ -233,9 +232,8 @@ fn discover_host_nodes(
 }
 
 /// Returns the commands that simulate a node's admission in a dry run. `joined` says whether its data directory is
-/// registered as having joined after the cluster's bootstrap. The incarnation (the directory's random id) is a
-/// placeholder, because the new directory only has to differ from the old one. If the node does not report its free
-/// space, it is assumed to have enough.
+/// registered as having joined after the cluster's bootstrap. Any incarnation will do, because the new directory only
+/// has to differ from the old one. If the node does not report its free space, it is assumed to have enough.
 fn admission_commands(
     cluster: &MembersClient<'_>,
     (node, address): (NodeId, Address),

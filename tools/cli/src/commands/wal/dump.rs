@@ -3,10 +3,6 @@
 //! The output contains everything that was written, in WAL order, including entries that were later truncated and
 //! records that were copied by a repair or a scrub (the background check for corruption). The command does not verify
 //! the WAL, but it fails when it reaches a position past which it cannot read.
-//!
-//! A segment file contains batches, and a batch contains WAL records. A WAL record is either an *entry* of a
-//! partition's Raft log, or a *control record* with local state such as a vote. An LSN (log sequence number) is a byte
-//! position in the WAL as a whole.
 
 use super::selection::Selection;
 use super::verify::InvalidBatch;
@@ -93,7 +89,7 @@ enum DumpLine {
         file: String,
         shard: u32,
         node: u64,
-        /// The incarnation (the random id) of the data directory that wrote the segment.
+        /// The incarnation of the data directory that wrote the segment.
         store: String,
         segment_seq: u64,
         base_lsn: u64,

@@ -21,7 +21,7 @@ pub(super) struct Inspection {
     /// The error that prevented the scan, if any.
     pub(super) error: Option<OpenError>,
     /// The number of intact batches with a corrupt footer. Their content is still known, because the next batch's
-    /// footer repeats its description (the echo).
+    /// footer repeats its description.
     pub(super) corrupt_footers: u64,
     /// For each partition, the newest entry whose bytes were read, and the offset after that entry.
     last_entries: BTreeMap<PartitionId, (Position, Offset)>,

@@ -5,10 +5,9 @@
 //! up before it changes, and nothing that may have been committed is removed.
 //!
 //! **Repairs.** A corrupt copy of a segment header is rewritten from the other copy. If the WAL is intact, files that
-//! are not part of it are removed. A tail that is torn (its write never completed) or suspect (it is either torn, or
-//! complete and corrupt) is left to the next startup, where each partition decides what to do with it. Corrupt entries
-//! are left as they are, because a running node fetches them from the other voters, which can prove that they are the
-//! right entries. A tool that sees only one disk cannot do that.
+//! are not part of it are removed. A tail that is torn or suspect is left to the next startup, where each partition
+//! decides what to do with it. Corrupt entries are left as they are, because a running node fetches them from the other
+//! voters, which can prove that they are the right entries. A tool that sees only one disk cannot do that.
 //!
 //! **Failures.** A disk error aborts the repair. Every step before it was durable and safe on its own, and the backup
 //! has the original files.
@@ -336,8 +335,7 @@ impl std::fmt::Display for RepairStep {
     }
 }
 
-/// Whether the name is that of a segment file, or of a spare (a preallocated segment that is not in use yet), whose
-/// creation was interrupted.
+/// Whether the name is that of a segment file or a spare whose creation was interrupted.
 fn is_unfinished(name: &str) -> bool {
     let is_segment = |stem: &str| stem.len() == 16 && stem.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_spare =

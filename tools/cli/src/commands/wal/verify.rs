@@ -4,8 +4,8 @@
 //! The exit code is 1 if data that may have been acknowledged is not intact, if its state is unknown, or if the WAL
 //! cannot be read. Other faults are listed but do not count as corruption: the leftovers of a crash (a torn or suspect
 //! tail, stray files), records that a later record made obsolete, and parts of which another copy is intact (a footer,
-//! one copy of a header). A tail is *suspect* if one disk cannot tell whether its write was torn, or was complete and
-//! is corrupt. Because the node may be running, a fault counts as corruption only after two scans have found it.
+//! one copy of a header). Because the node may be running, a fault counts as corruption only after two scans have found
+//! it.
 
 use super::diff::compare_pairs;
 use super::headers::{CorruptHeaderCopy, find_corrupt_copies};
