@@ -2,11 +2,22 @@
 
 README.md in this directory gives the reason for each setting."""
 
-import argparse, collections, contextlib, json, os, re, shutil, signal, subprocess, time
+import argparse
+import collections
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import device, kafka, systems
+import device
+import kafka
+import systems
 from compare import ROOT
 from entries import info
 from kafka import apache

@@ -7,13 +7,22 @@
 
 The script builds Tidelog and the drivers with cargo. README.md in this directory describes how each system is run."""
 
-import argparse, contextlib, json, os, shlex, shutil, signal, subprocess, sys
+import argparse
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
 from pathlib import Path
 
 sys.dont_write_bytecode = True
-import device, goals
-from entries import check, entry, save_reports, info, table, run_interleaved
-from systems import OPERATIONS, COMPETITORS, Cell, Failure, systems
+import device
+import goals
+from entries import check, entry, info, run_interleaved, save_reports, table
+from systems import COMPETITORS, OPERATIONS, Cell, Failure, systems
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = {'etcd': 'etcd-server', 'fio': 'fio'}
@@ -87,14 +96,27 @@ def arguments():
 
         return parse
 
-    within = lambda convert, low, high: checked(convert, lambda value: low <= value <= high, f'a number from {low} to {high}')
-    listed = lambda parse: lambda text: list(dict.fromkeys(map(parse, text.split(','))))
-    path = lambda test, expected: checked(lambda text: Path(text).resolve(), test, expected)
-    writable = lambda folder: folder.is_dir() and os.access(folder, os.W_OK)
+    def within(convert, low, high):
+        return checked(convert, lambda value: low <= value <= high, f'a number from {low} to {high}')
+
+    def listed(parse):
+        return lambda text: list(dict.fromkeys(map(parse, text.split(','))))
+
+    def path(test, expected):
+        return checked(lambda text: Path(text).resolve(), test, expected)
+
+    def writable(folder):
+        return folder.is_dir() and os.access(folder, os.W_OK)
+
     program = path(lambda file: file.is_file() and os.access(file, os.X_OK), 'a program')
     result = path(lambda file: writable(file.parent) and (file.is_file() or not file.exists()), 'a file that can be written')
-    is_free = lambda name: name and name not in ('tidelog', 'competitor', *COMPETITORS)
-    fewer = lambda text: (text.partition('=')[0], within(int, 1, 1000)(text.partition('=')[2]))
+
+    def is_free(name):
+        return name and name not in ('tidelog', 'competitor', *COMPETITORS)
+
+    def fewer(text):
+        return text.partition('=')[0], within(int, 1, 1000)(text.partition('=')[2])
+
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 
     def other(text):

@@ -8,11 +8,25 @@ Apache BookKeeper, dragonboat, NATS JetStream, Apache Kafka and etcd.
 
 README.md in this directory describes how each system is run, and what favours whom."""
 
-import argparse, bisect, contextlib, datetime, json, os, platform, random, re, resource, shutil, signal, sys, time
+import argparse
+import bisect
+import contextlib
+import datetime
+import json
+import os
+import platform
+import random
+import re
+import resource
+import shutil
+import signal
+import sys
+import time
 from pathlib import Path
 
 sys.dont_write_bytecode = True
-import complete_report, device
+import complete_report
+import device
 from clusters import SYSTEMS, TimeLimitExceeded
 from compare import build, build_drivers, on_signals, run
 from entries import info, save
@@ -144,7 +158,10 @@ def compare(options):
             compare_workload(options, systems, cell, workload, lambda: save(options.save, json.dumps(results, indent=1) + '\n'))
     print(complete_report.tables(results))
     info(f'wrote {options.save}')
-    is_faulty = lambda workload: any(each['gave_up'] for each in workload['failures']) or any(each['flushed'] is False for each in workload['turns'])
+
+    def is_faulty(workload):
+        return any(each['gave_up'] for each in workload['failures']) or any(each['flushed'] is False for each in workload['turns'])
+
     if options.strict and any(map(is_faulty, results['workloads'])):
         raise Failure('a system did not finish, or acknowledged records without flushing them; see the notes above')
 

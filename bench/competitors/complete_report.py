@@ -1,6 +1,8 @@
 """Turns a result file of complete.py into Markdown tables and an SVG plot."""
 
-import html, math, re
+import html
+import math
+import re
 from statistics import median
 
 from entries import OTHER_CORES_MAX, markdown
@@ -152,7 +154,10 @@ def panel(results, workload, left, top, width):
 def plot(results):
     """Returns an SVG with a panel for each workload. Its opaque background keeps it legible on a dark page."""
     width, panel_height = (PLOT_WIDTH - 2 * MARGIN - PANEL_GAP) // 2, 42 + len(results['systems']) * ROW_HEIGHT
-    corner = lambda index: (MARGIN + index % 2 * (width + PANEL_GAP), 82 + index // 2 * panel_height)
+
+    def corner(index):
+        return MARGIN + index % 2 * (width + PANEL_GAP), 82 + index // 2 * panel_height
+
     title = 'Records per second, acknowledged after fsync on a majority of three nodes'
     elements = [text(MARGIN, 30, title, size=16, bold=True), text(MARGIN, 50, host_description(results), MUTED_COLOUR)]
     for index, workload in enumerate(results['workloads']):

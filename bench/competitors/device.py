@@ -1,6 +1,14 @@
 """The block device under test: its I/O counters, and a RAM disk that emulates a fast device."""
 
-import contextlib, ctypes, fcntl, itertools, os, subprocess, tempfile, threading, time
+import contextlib
+import ctypes
+import fcntl
+import itertools
+import os
+import subprocess
+import tempfile
+import threading
+import time
 from pathlib import Path
 
 SAMPLE_SECONDS = 0.04
@@ -37,7 +45,9 @@ def flushes(folder):
 def needs_flushes(folder):
     """Whether a write is only durable after a flush. That is so if the disk has a volatile cache that writes cannot bypass (FUA)."""
     with contextlib.suppress(FileNotFoundError):
-        setting = lambda name: (whole_disk(folder) / 'queue' / name).read_text().strip()
+        def setting(name):
+            return (whole_disk(folder) / 'queue' / name).read_text().strip()
+
         # A virtual device, such as one of LVM, passes flushes on without counting them.
         return setting('write_cache') == 'write back' and setting('fua') == '0' and bool(flushes(folder))
     return False
@@ -46,7 +56,10 @@ def needs_flushes(folder):
 def wait_until_quiet(folder):
     """Waits until the device is idle, so that the I/O of one round does not affect the next."""
     os.sync()
-    io_bytes = lambda: sum((counters(folder) or ())[:2])
+
+    def io_bytes():
+        return sum((counters(folder) or ())[:2])
+
     for _ in range(QUIET_TRIES):
         before = io_bytes()
         time.sleep(QUIET_SECONDS)

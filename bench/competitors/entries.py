@@ -1,6 +1,11 @@
 """The entries of a comparison (one system under one workload), their warm-up, and their interleaved rounds."""
 
-import contextlib, json, os, random, sys, time
+import contextlib
+import json
+import os
+import random
+import sys
+import time
 from statistics import median
 
 import device

@@ -1,10 +1,13 @@
 """The performance goals that docs/reference/benchmarks.md defines, and the table of their results."""
 
-import copy, dataclasses, json, math
+import copy
+import dataclasses
+import json
+import math
 from statistics import median
 
-from entries import entry, markdown, save, save_reports, info, table, run_interleaved
-from systems import MIB, Cell, Failure, builds, embedded, competitors, disk_reads, loopback, round_trips, tidelog
+from entries import entry, info, markdown, run_interleaved, save, save_reports, table
+from systems import MIB, Cell, Failure, builds, competitors, disk_reads, embedded, loopback, round_trips, tidelog
 
 DISK, FAST = 'disk', 'ram-disk'
 IN_FLIGHT = 4096
@@ -203,16 +206,24 @@ NAMES = ['S2', 'S3', 'S4', 'S5', 'S7', 'S8', 'S9', 'P1', 'P2', 'P9', 'P10', 'plo
 def format_result(measurement):
     if not measurement or not measurement['value']:
         return ''
-    number = lambda value: f'{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}'
-    ranged = lambda of: f'{number(of["median"])} ({number(of["min"])} to {number(of["max"])})'
+
+    def number(value):
+        return f'{value:,.{0 if value >= 100 else 1 if value >= 10 else 2}f}'
+
+    def ranged(of):
+        return f'{number(of["median"])} ({number(of["min"])} to {number(of["max"])})'
+
     text = f'{ranged(measurement["ratio"])}; {number(measurement["value"]["median"])}' if measurement['ratio'] else ranged(measurement['value'])
     return '; '.join([text, *measurement['faults']])
 
 
 def goal_table(options, rows):
     columns = {name: name.capitalize() for name, *_ in options.also} | dict(tidelog='Tidelog', competitor='Competitor', baseline='Baseline')
-    line = lambda row: [row['goal'], row['load'], row['device'], row['target'] or '', {True: 'yes', False: '**no**', None: ''}[row['met']],
-                        *(format_result(row['results'].get(name)) for name in columns), row['unit']]
+
+    def line(row):
+        return [row['goal'], row['load'], row['device'], row['target'] or '', {True: 'yes', False: '**no**', None: ''}[row['met']],
+                *(format_result(row['results'].get(name)) for name in columns), row['unit']]
+
     legend = f'Medians of {options.rounds} round(s), with the lowest and the highest. A ratio is followed by the figure itself.\n\n'
     return legend + markdown(['Goal', 'Load', 'Device', 'Target', 'Met', *columns.values(), 'Unit'], map(line, rows))
 

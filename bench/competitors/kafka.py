@@ -5,13 +5,23 @@
 
 README.md in this directory describes how each system is run."""
 
-import argparse, base64, contextlib, os, random, re, subprocess, sys, threading, time
+import argparse
+import base64
+import contextlib
+import operator
+import os
+import random
+import re
+import subprocess
+import sys
+import threading
+import time
 from pathlib import Path
 
 sys.dont_write_bytecode = True
 from compare import ROOT, build, run
 from device import wait_until_quiet
-from entries import markdown, info
+from entries import info, markdown
 from goals import format_result, spread
 from systems import Failure, SystemRun, free_addresses, kill
 
@@ -157,7 +167,7 @@ def rows(system_run, options):
     for batch, targets in (16, '≥ 2; ≥ 1'), (256, '≥ 1.5; ≥ 0.8'):
         for partitions in 1, 100:
             title = f'K1: records/s, {partitions} partition{"s" * (partitions > 1)}, batches of {batch} KiB'
-            yield row(title, targets, *measure(partitions, lambda topic: topic.throughput(batch << 10)))
+            yield row(title, targets, *measure(partitions, operator.methodcaller('throughput', batch << 10)))
     yield row('K2: mean ms from send to receipt', '≤ 0.5; ≤ 1', *measure(1, Topic.latency))
     yield row('resident MiB of a node after these loads', '', [tidelog_side.resident_mib()], None, [kafka_side.resident_mib()])
     for title, figure in ('longest wait when the leader is killed, ms', Topic.failover), ('from a kill of all to an acknowledgement, ms', Topic.startup):

@@ -5,13 +5,16 @@
 
 README.md in this directory describes how each system is run."""
 
-import argparse, os, shutil, sys
+import argparse
+import os
+import shutil
+import sys
 from pathlib import Path
 from statistics import median
 
 sys.dont_write_bytecode = True
 from compare import FREE_BYTES_MIN, build_drivers, run
-from entries import entry, table, run_interleaved
+from entries import entry, run_interleaved, table
 from systems import Cell, Failure, SystemRun, embedded
 
 # A large log must be written within this time.
@@ -24,22 +27,27 @@ def appends(options, groups, writers):
     if writers > 1:
         systems |= {'local-log-batched': ('local-log', 1), 'raft-engine-batched': ('raft-engine', 1)}
     cell = Cell('append', 1, writers, options.payload, groups)
-    variant = lambda driver, threads: (embedded, options.drivers, driver, f'threads={threads}', f'groups={groups}')
+
+    def variant(driver, threads):
+        return embedded, options.drivers, driver, f'threads={threads}', f'groups={groups}'
+
     entries = {name: entry(options, cell, name, [variant(*system)]) for name, system in systems.items()}
     run_interleaved(options, list(entries.values()))
     print(table(f'{groups} group(s), W={writers}', list(entries.values()), entries['raft-engine']), flush=True)
 
 
 def recovery(options, groups):
+    def drive(system_run, driver):
+        return system_run.result(*system_run.driver(driver, dir='data', threads=1, groups=groups, mib=options.open_mib))
+
     print(f'\n| Opening {options.open_mib} MiB in {groups} group(s) | Seconds | Lowest to highest |\n' + '|---' * 3 + '|')
     for name in 'local-log', 'raft-engine':
         with SystemRun(options, Cell('append', 1, 1, options.payload, groups), 0, FILL_SECONDS_MAX) as system_run:
-            drive = lambda verb: system_run.result(*system_run.driver(f'{name}-{verb}', dir='data', threads=1, groups=groups, mib=options.open_mib))
-            drive('fill')
+            drive(system_run, f'{name}-fill')
             times = []
             for _ in range(options.rounds):
                 drop_page_cache(system_run.dir / 'data')
-                times.append(drive('open')['seconds'])
+                times.append(drive(system_run, f'{name}-open')['seconds'])
         print(f'| {name} | {median(times):.3f} | {min(times):.3f} to {max(times):.3f} |', flush=True)
 
 
@@ -61,7 +69,10 @@ def arguments():
         return [positive(word) for word in text.split(',') if word]
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    add = lambda flag, parse, default, text: parser.add_argument(flag, type=parse, default=default, help=text + ' (default: %(default)s)')
+
+    def add(flag, parse, default, text):
+        return parser.add_argument(flag, type=parse, default=default, help=text + ' (default: %(default)s)')
+
     parser.add_argument('--dir', required=True, type=lambda text: Path(text).resolve(), help='on the disk to measure')
     add('--groups', numbers, '1,1000', 'Raft groups')
     add('--writers', numbers, '1,16,256', 'each has one record in flight; an empty list leaves the appends out')

@@ -1,6 +1,19 @@
 """The systems of a comparison, and the processes that run them."""
 
-import contextlib, dataclasses, itertools, json, math, mmap, os, select, signal, socket, subprocess, tempfile, threading, time
+import contextlib
+import dataclasses
+import itertools
+import json
+import math
+import mmap
+import os
+import select
+import signal
+import socket
+import subprocess
+import tempfile
+import threading
+import time
 from pathlib import Path
 
 # Tidelog's default segment size, and the size of its smallest WAL batch.
@@ -189,7 +202,9 @@ def disk_reads(system_run):
 
 def loopback(system_run):
     """One TCP stream of 1 MiB writes between two threads."""
-    def send(address, data=os.urandom(MIB)):
+    data = os.urandom(MIB)
+
+    def send(address):
         # The receiver ends the stream by closing its socket.
         with contextlib.suppress(ConnectionError), socket.create_connection(address) as sender:
             while True:
@@ -233,7 +248,9 @@ def systems(options, cell):
 
 
 def competitors(options, cell):
-    each = lambda name, *threads: [(embedded, options.drivers, name, f'threads={count}') for count in threads if count <= cell.writers]
+    def each(name, *threads):
+        return [(embedded, options.drivers, name, f'threads={count}') for count in threads if count <= cell.writers]
+
     if cell.operation != 'append':
         return {'etcd': [(etcd,)]}
     if cell.partitions > 1:

@@ -18,7 +18,7 @@ def properties(path, settings):
     return path
 
 
-def broker(folder, id, addresses, controllers, settings={}, options=SMALL_JVM):
+def broker(folder, id, addresses, controllers, settings=None, options=SMALL_JVM):
     """Returns the commands that format and run one of three brokers, each of which is also a controller. Ids begin at 1."""
     file = properties(f'{folder}/kafka-{id}.properties', {
         'process.roles': 'broker,controller',
@@ -31,6 +31,6 @@ def broker(folder, id, addresses, controllers, settings={}, options=SMALL_JVM):
         'min.insync.replicas': 2,
         'log.segment.delete.delay.ms': 1000,
         'group.initial.rebalance.delay.ms': 0,
-        **settings,
+        **(settings or {}),
     })
     return java('kafka.tools.StorageTool', 'format', '-t', 'AAAAAAAAAAAAAAAAAAABAQ', '-c', file), java('kafka.Kafka', file, options=options)

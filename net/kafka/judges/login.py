@@ -1,6 +1,7 @@
 """Logs in with confluent-kafka, produces a word, and consumes it in the group of that name. The arguments are those of Login.java."""
 
 import sys
+
 from confluent_kafka import Consumer, KafkaError, Producer
 
 brokers, protocol, mechanism, user, password, ca, topic, word = sys.argv[1:]

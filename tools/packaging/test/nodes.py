@@ -92,7 +92,10 @@ def service():
 def backup_service():
     """The unit's commands work under its user, with the files of docs/operations/install.md."""
     unit, page = Path('/lib/systemd/system/tidelog-backup.service').read_text(), (PACKAGING / '../../docs/operations/install.md').read_text()
-    values = lambda key: re.findall(f'^{key}=(.*)', unit, re.M)
+
+    def values(key):
+        return re.findall(f'^{key}=(.*)', unit, re.M)
+
     env = dict(line.split('=', 1) for line in values('Environment') + re.findall('^ *(TIDELOG_TLS_.*)', page, re.M))
     env |= {'TIDELOG_CLUSTER': '127.0.0.1:7101', 'DESTINATION': '/var/tmp/backups'}
     user = pwd.getpwnam(*values('User'))

@@ -1,10 +1,19 @@
 """Backups of real nodes, to a directory or to a real S3 server."""
 
-import asyncio, base64, functools, json, os, pathlib, re, subprocess, urllib.request
+import asyncio
+import base64
+import functools
+import json
+import os
+import pathlib
+import re
+import subprocess
+import urllib.request
 from typing import Literal
+
 import tidelog
 from clients import Clients
-from rig import run_checked, require, info, until
+from rig import info, require, run_checked, until
 from storage import MIB, io_bytes
 
 PARTITIONS, BULK_MIB, TRIMMED = 10, 40, 1001

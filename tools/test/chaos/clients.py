@@ -1,6 +1,10 @@
 """The workload clients. Each outcome is recorded in the ledger, which checks the history for consistency."""
 
-import asyncio, collections, itertools, random
+import asyncio
+import collections
+import itertools
+import random
+
 import tidelog
 from ledger import KEYS, Ledger
 from rig import require, until

@@ -1,10 +1,15 @@
 """Scenarios whose clients are the commands `append`, `read` and `tail`."""
 
-import asyncio, contextlib, functools, itertools, signal
+import asyncio
+import contextlib
+import functools
+import itertools
+import signal
 from typing import Literal
+
 import tidelog
 from clients import Clients
-from rig import PORT, require, info, until
+from rig import PORT, info, require, until
 from tidelog import Record, now
 
 GAP_MAX, PROXY_PORT = 2, 7900

@@ -1,11 +1,15 @@
 """Compaction by key, as Kafka clients see it."""
 
-import asyncio, collections, functools, pathlib
+import asyncio
+import collections
+import functools
+import pathlib
+
 import tidelog
 from backups import run_json
 from control import Apache, Client, System, start_program, stop_program
 from kafka import SOURCES, brokers, gateway, java
-from rig import CachedDisk, run_checked, require, info, until
+from rig import CachedDisk, info, require, run_checked, until
 from storage import MIB
 from tidelog import crc, now
 

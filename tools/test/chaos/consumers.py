@@ -1,9 +1,13 @@
 """Many Kafka consumers that wait on many partitions. They speak the protocol directly, because hundreds of real clients would overload a small host."""
 
-import asyncio, itertools, re, struct
+import asyncio
+import itertools
+import re
+import struct
+
 from backups import run_json
 from kafka import gateway
-from rig import host, require, info, until
+from rig import host, info, require, until
 from tidelog import crc, now
 
 TOPIC, PRODUCE, FETCH, METADATA = b'wide', 0, 1, 3

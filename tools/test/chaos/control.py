@@ -1,9 +1,13 @@
 """The parts that the scenarios for a move from Kafka share: Apache Kafka as their control, and a client that works with both systems."""
 
-import asyncio, contextlib, os, subprocess
+import asyncio
+import contextlib
+import os
+import subprocess
 from typing import Literal
+
 from kafka import apache
-from rig import host, run_checked, require, until
+from rig import host, require, run_checked, until
 from tidelog import run
 
 System = Literal['tidelog', 'kafka']
@@ -31,10 +35,10 @@ class Apache:
     def __init__(self, rig):
         self.rig, self.process = rig, None
 
-    async def start(self, settings={}):
+    async def start(self, settings=None):
         os.mkdir(folder := f'{self.rig.root}/{self.name}')
         single = {name: 1 for name in ('default.replication.factor', 'min.insync.replicas', 'offsets.topic.replication.factor', 'offsets.topic.num.partitions')}
-        format, self.serve = apache.broker(folder, 1, [self.address], [self.controller], single | {'log.cleaner.backoff.ms': 1000} | settings)
+        format, self.serve = apache.broker(folder, 1, [self.address], [self.controller], single | {'log.cleaner.backoff.ms': 1000} | (settings or {}))
         await run_checked(*format)
         await self.restart()
         return self
@@ -56,18 +60,19 @@ class Apache:
 class Client:
     """Uses a cluster through confluent-kafka. Its blocking calls run on other threads. A record is (offset, timestamp, key, value)."""
 
-    def __init__(self, brokers, settings={}):
-        import confluent_kafka, confluent_kafka.admin
+    def __init__(self, brokers, settings=None):
+        import confluent_kafka
+        import confluent_kafka.admin
 
         self.library, self.api = confluent_kafka, confluent_kafka.admin
-        self.settings = {'bootstrap.servers': brokers, 'log_level': 0, 'reconnect.backoff.max.ms': 1000, **settings}
+        self.settings = {'bootstrap.servers': brokers, 'log_level': 0, 'reconnect.backoff.max.ms': 1000, **(settings or {})}
         self.admin = self.api.AdminClient(self.settings)
 
     async def results(self, futures):
         return [await asyncio.to_thread(future.result) for future in futures.values()]
 
-    async def create(self, topic, partitions=1, settings={}):
-        await self.results(self.admin.create_topics([self.api.NewTopic(topic, partitions, config=settings)], operation_timeout=60))
+    async def create(self, topic, partitions=1, settings=None):
+        await self.results(self.admin.create_topics([self.api.NewTopic(topic, partitions, config=settings or {})], operation_timeout=60))
         # A broker may learn of the topic a little later.
         await until(f'the topic {topic}', lambda: self.has_topic(topic))
 
@@ -117,11 +122,11 @@ class Client:
 
         await until('compaction to pause', compare, 180)
 
-    def producer(self, settings={}):
+    def producer(self, settings=None):
         defaults = {'enable.idempotence': True, 'allow.auto.create.topics': False, 'message.timeout.ms': 600_000, 'queue.buffering.max.kbytes': 32 << 10}
-        return self.library.Producer(self.settings | defaults | settings)
+        return self.library.Producer(self.settings | defaults | (settings or {}))
 
-    async def produce(self, topic, records, on_ack=lambda message: None, settings={}):
+    async def produce(self, topic, records, on_ack=lambda message: None, settings=None):
         """Produces each record exactly once, or fails. A record is given as the arguments of `Producer.produce`."""
         producer, errors = self.producer(settings), []
 
@@ -137,8 +142,8 @@ class Client:
         await asyncio.to_thread(send)
         require(not errors, 'the producer has failed', topic, *errors[:1])
 
-    def consumer(self, group, settings={}):
-        return self.library.Consumer(self.settings | {'group.id': group, 'enable.auto.commit': False, 'check.crcs': True} | settings)
+    def consumer(self, group, settings=None):
+        return self.library.Consumer(self.settings | {'group.id': group, 'enable.auto.commit': False, 'check.crcs': True} | (settings or {}))
 
     async def read(self, topic, partition=0, is_growing=False):
         """The records that a new consumer gets.

@@ -1,11 +1,16 @@
 """Scenarios of three nodes whose processes, links and disks fail, under clients that speak the wire format."""
 
-import asyncio, contextlib, functools, itertools, signal
+import asyncio
+import contextlib
+import functools
+import itertools
+import signal
 from typing import Literal
+
 import tidelog
 from clients import Clients
 from ledger import falsify
-from rig import CLIENTS, Disk, run_checked, require, info, until
+from rig import CLIENTS, Disk, info, require, run_checked, until
 from tidelog import now
 
 GAP_MAX = 5

@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import tidelog
-from rig import EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH, run_checked, require, info, until
+from rig import EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH, info, require, run_checked, until
 
 PAGE = Path(__file__).resolve().parents[3] / 'docs/operations/nvme.md'
 HOSTS = 'db1', 'db2', 'db3'

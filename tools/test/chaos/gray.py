@@ -1,9 +1,13 @@
 """Gray failures: links and disks that work, but slowly."""
 
-import asyncio, contextlib, itertools, subprocess
+import asyncio
+import contextlib
+import itertools
+import subprocess
+
 import tidelog
 from clients import Clients
-from rig import CLIENTS, SlowDisk, run_checked, require, info, until
+from rig import CLIENTS, SlowDisk, info, require, run_checked, until
 from shaping import Shaper, both_ways
 from tidelog import now
 

@@ -2,8 +2,14 @@
 
 Like tidelog.py, this is written from docs/internals/formats. The permissions are those of docs/operations/security.md."""
 
-import asyncio, hashlib, hmac, struct, subprocess, tempfile
+import asyncio
+import hashlib
+import hmac
+import struct
+import subprocess
+import tempfile
 from pathlib import Path
+
 import tidelog
 from tidelog import CORE, Response, command, crc, encode, frame
 
@@ -78,7 +84,7 @@ def proof(key_log, directory_key):
 async def attempt(address, identity, request, directory_key=None):
     """Sends a request on a new connection. Returns the local address and the response.
 
-    The response code is `shut out` if the node rejects the connection as denied, and `closed` if no frame arrived."""
+    The response code is `connection denied` if the node rejects the connection as denied, and `closed` if no frame arrived."""
     reader, writer = await asyncio.open_connection(*address.split(':'))
     source, transport = '%s:%d' % writer.get_extra_info('sockname'), writer.transport
     async with asyncio.timeout(20):
@@ -94,7 +100,7 @@ async def attempt(address, identity, request, directory_key=None):
                 while True:
                     kind, fields, meta, _ = await tidelog.read_frame(reader)
                     if kind == tidelog.REFUSED:
-                        return source, Response(code='shut out' if fields[0] == DENIED else 'rejected', extra=meta)
+                        return source, Response(code='connection denied' if fields[0] == DENIED else 'rejected', extra=meta)
                     if kind >= tidelog.ANSWERS:
                         return source, next(tidelog.responses(meta))[1] if kind == tidelog.ANSWERS else Response(code='answer', extra=b'')
             except (OSError, EOFError) as error:

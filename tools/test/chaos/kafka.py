@@ -1,10 +1,19 @@
 """Kafka clients against real nodes. net/kafka/judges/fetch downloads all of them except kcat."""
 
-import asyncio, collections, functools, glob, json, os, re, subprocess, sys
+import asyncio
+import collections
+import functools
+import glob
+import json
+import os
+import re
+import subprocess
+import sys
 from datetime import datetime, timezone
+
 import tidelog
 from backups import run_json
-from rig import PROJECT, CachedDisk, host, run_checked, require, info, until
+from rig import PROJECT, CachedDisk, host, info, require, run_checked, until
 
 sys.path.append(str(PROJECT / 'net/kafka/judges'))
 import apache

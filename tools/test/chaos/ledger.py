@@ -3,7 +3,9 @@
 A log is a partition, or KEYS: the changes of the key space. Both count from 1, by *ordinals*: a record has its offset plus 1, and a change
 its version. An entry is (generation, payload). Each payload is sent by one operation only. Times are monotonic."""
 
-import bisect, collections
+import bisect
+import collections
+
 from rig import Failure, require
 
 KEYS = 'keys'

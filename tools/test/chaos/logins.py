@@ -1,11 +1,19 @@
 """Kafka clients that log in with passwords, on two listeners."""
 
-import asyncio, contextlib, itertools, json, os, pathlib, struct, sys
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import pathlib
+import struct
+import sys
+
 import tidelog
 from backups import run_json
 from control import Apache, Client, System
 from kafka import JUDGES, SOURCES, java
-from rig import host, run_checked, require, info, until
+from rig import host, info, require, run_checked, until
 from tidelog import now
 
 TOPIC, PARTITIONS = 'shop-orders', 6

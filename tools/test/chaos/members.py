@@ -2,11 +2,16 @@
 
 Each round begins on a healthy cluster and destroys at most one disk, so nothing that was acknowledged may be lost."""
 
-import asyncio, collections, contextlib, json, signal
+import asyncio
+import collections
+import contextlib
+import json
+import signal
+
 import tidelog
 from clients import Clients
 from ledger import KEYS, falsify
-from rig import CachedDisk, Failure, require, info
+from rig import CachedDisk, Failure, info, require
 from tidelog import CORE, now
 
 PARTITIONS, INITIAL_MEMBERS, SHARDS, RETENTION = 12, range(1, 6), 2, 60

@@ -1,9 +1,20 @@
 """The migration guide, followed as written: its commands are taken from the page."""
 
-import asyncio, collections, contextlib, itertools, os, pathlib, re, shlex, subprocess, time, tomllib
+import asyncio
+import collections
+import contextlib
+import itertools
+import os
+import pathlib
+import re
+import shlex
+import subprocess
+import time
+import tomllib
+
 from control import Apache, Client, System
 from kafka import brokers, gateway, java
-from rig import PROJECT, require, info, until
+from rig import PROJECT, info, require, until
 from suites import BROKERS, start_apache
 
 GUIDE, GROUP, PARTITIONS, BACKLOG, YEAR_2015_MS = PROJECT / 'docs/guide/migrate-from-kafka.md', 'billing', 3, 6000, 1_420_070_400_000

@@ -3,12 +3,26 @@
 A fault is a generator named after its runbook. It injects the fault and yields what is `Expected`. It is resumed at each step of the
 runbook that has no commands, and then performs the operator's manual action."""
 
-import asyncio, contextlib, ctypes, dataclasses, glob, json, math, os, re, signal, subprocess, urllib.error, urllib.parse, urllib.request
+import asyncio
+import contextlib
+import ctypes
+import dataclasses
+import glob
+import json
+import math
+import os
+import re
+import signal
+import subprocess
+import urllib.error
+import urllib.parse
+import urllib.request
 from pathlib import Path
+
 import tidelog
 from clients import Clients
 from faults import stop
-from rig import PROJECT, CachedDisk, host, run_checked, require, info, until
+from rig import PROJECT, CachedDisk, host, info, require, run_checked, until
 from tidelog import now, run
 
 SHIPPED = PROJECT / 'tools/monitoring'
@@ -397,7 +411,10 @@ async def backup_old(drill, node):
     yield Expected('backup_old', [await drill.rig.leader(tidelog.CORE)], variables={'DESTINATION': 'backups'})
 
 
-async def monitoring(rig, faults=','.join(FAULTS)):
+ALL_FAULTS = ','.join(FAULTS)
+
+
+async def monitoring(rig, faults=ALL_FAULTS):
     """Each alert fires in a real Prometheus, and its runbook makes the cluster healthy again. Needs root.
 
     Also checks the metrics, the rules and the dashboard, the probes, and that `tidelog health` names node and cause within 30 s."""

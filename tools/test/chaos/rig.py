@@ -2,9 +2,33 @@
 
 A run has private network, mount and PID namespaces, so the kernel cleans up its processes, mounts and loop devices at exit."""
 
-import argparse, asyncio, collections, contextlib, ctypes, datetime, fcntl, glob, inspect, json, os, pathlib, random, select, shutil, signal, socket
-import struct, subprocess, sys, threading, time, traceback, typing
-import slow_file, tidelog
+import argparse
+import asyncio
+import collections
+import contextlib
+import ctypes
+import datetime
+import fcntl
+import glob
+import inspect
+import json
+import os
+import pathlib
+import random
+import select
+import shutil
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+import traceback
+import typing
+
+import slow_file
+import tidelog
 from tidelog import now, run
 
 PROJECT = pathlib.Path(__file__).resolve().parents[3]
@@ -357,8 +381,8 @@ class Rig:
         await node.disk.create()
         return node
 
-    async def start(self, partitions=1, shards=(1, 1, 1), settings={}, disk=Folder, cuts=False, zone=lambda id: None, environment=lambda node: {},
-                    hooks={}):
+    async def start(self, partitions=1, shards=(1, 1, 1), settings=None, disk=Folder, cuts=False, zone=lambda id: None, environment=lambda node: {},
+                    hooks=None):
         """Starts a new cluster, with one initial member for each number in `shards`. `cuts` needs root, and `hooks` a build with test hooks."""
         while self.nodes:
             _, node = self.nodes.popitem()
@@ -367,8 +391,8 @@ class Rig:
             await node.disk.destroy()
             os.remove(node.log)
         self.partitions, self.disk, self.zone, self.environment = range(partitions), disk, zone, environment
-        self.hooks = hooks
-        self.settings = {'cluster.partitions': partitions, 'cluster.replication': min(3, len(shards)), **settings}
+        self.hooks = hooks or {}
+        self.settings = {'cluster.partitions': partitions, 'cluster.replication': min(3, len(shards)), **(settings or {})}
         if cuts:
             self.network = Network()
             self.network.verify()

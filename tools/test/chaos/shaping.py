@@ -3,7 +3,18 @@
 nftables marks the packets of a shaped direction, and a routing rule sends them into a TUN device instead of the loopback device.
 A process of its own (this module as a program) delays or drops each packet, and writes it back. TCP therefore reacts as on a real path."""
 
-import asyncio, collections, contextlib, fcntl, itertools, os, random, select, struct, subprocess, sys, time
+import asyncio
+import collections
+import contextlib
+import fcntl
+import itertools
+import os
+import random
+import select
+import struct
+import subprocess
+import sys
+import time
 
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x1, 0x1000
 # Jumbo frames keep the number of packets low enough for Python.

@@ -3,7 +3,14 @@
 Arguments: the file that stores the bytes, the mount point (a file), and a file with the `DELAYS`, which may change at any time.
 The server prints an empty line once it is mounted, and exits when it is unmounted. The messages are those of linux/fuse.h."""
 
-import contextlib, ctypes, errno, os, stat, struct, sys, time
+import contextlib
+import ctypes
+import errno
+import os
+import stat
+import struct
+import sys
+import time
 
 # The seconds that each flush takes, and those that each read and write takes.
 DELAYS = struct.Struct('dd')

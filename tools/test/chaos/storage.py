@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 import tidelog
-from rig import now, require, info, until
+from rig import info, now, require, until
 
 MIB = 1 << 20
 

@@ -1,8 +1,14 @@
 """The scenario `remote-wal`: the example `remote_wal`, a key-value store with its write-ahead logs in the cluster, is killed and fenced."""
 
-import asyncio, glob, itertools, os, signal, subprocess
+import asyncio
+import glob
+import itertools
+import os
+import signal
+import subprocess
+
 import tidelog
-from rig import require, info, until
+from rig import info, require, until
 
 # The keys of `unique` are written once, so any lost write is detected. `wide` overwrites a few keys, and provides the data volume.
 TABLES, WIDE_GROUPS, WIDE_BYTES, BATCH = ('unique', 'wide'), 16, 4000, 4

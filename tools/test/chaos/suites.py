@@ -1,10 +1,16 @@
 """The test suites of three Kafka clients, run against Apache Kafka and against the gateway."""
 
-import asyncio, json, os, re, shlex, subprocess
+import asyncio
+import json
+import os
+import re
+import shlex
+import subprocess
 from pathlib import Path
 from typing import Literal
+
 from kafka import JUDGES, apache, gateway
-from rig import PROJECT, host, run_checked, require, info, until
+from rig import PROJECT, host, info, require, run_checked, until
 from tidelog import run
 
 BROKERS = ','.join(f'{host(id)}:9092' for id in (1, 2, 3))

@@ -2,9 +2,20 @@
 
 The wire client is written from docs/internals/formats/wire.md, record.md and core.md, and shares no code with the product."""
 
-import asyncio, base64, collections, contextlib, itertools, json, os, signal, ssl, struct, subprocess
+import asyncio
+import base64
+import collections
+import contextlib
+import itertools
+import json
+import os
+import signal
+import ssl
+import struct
+import subprocess
 from time import monotonic as now
 from types import SimpleNamespace as Response
+
 from google_crc32c import value as crc
 
 BIN = os.environ.get('TIDELOG', 'target/release/tidelog')

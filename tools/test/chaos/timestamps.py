@@ -1,11 +1,14 @@
 """Kafka's lookup by time, in a large partition of records with old timestamps."""
 
-import asyncio, bisect, itertools
+import asyncio
+import bisect
+import itertools
+
 import tidelog
 from backups import run_json
 from control import Apache, Client, System
 from kafka import brokers, gateway, java
-from rig import require, info, until
+from rig import info, require, until
 from storage import MIB, io_bytes
 from tidelog import now
 

@@ -1,14 +1,37 @@
 """A soak test of all features on one cluster, during faults. It needs the modules confluent-kafka and matplotlib."""
 
-import asyncio, collections, contextlib, functools, itertools, json, os, re, shutil, statistics
-import intruder, tidelog
+import asyncio
+import collections
+import contextlib
+import functools
+import itertools
+import json
+import os
+import re
+import shutil
+import statistics
+
+import intruder
+import tidelog
 from backups import run_json
 from clients import Clients
 from ledger import Ledger
-from rig import CLIENTS, PORT, SlowCachedDisk, host, run_checked, require, info, until
+from rig import CLIENTS, PORT, SlowCachedDisk, host, info, require, run_checked, until
 from shaping import Shaper, both_ways
 from tidelog import now
-from workload import NODE, PASSWORD, SASL_PORT, TIMEOUT_SECONDS, USER, Audit, CompactedTopic, KafkaClients, gateway_with_sasl, password_login, voters
+from workload import (
+    NODE,
+    PASSWORD,
+    SASL_PORT,
+    TIMEOUT_SECONDS,
+    USER,
+    Audit,
+    CompactedTopic,
+    KafkaClients,
+    gateway_with_sasl,
+    password_login,
+    voters,
+)
 
 SHARDS, RETENTION = (1, 2, 1, 2, 1), 240
 SETTINGS = {'wal.budget': '64MiB', 'wal.segment_size': '16MiB', 'wal.cache': '8MiB', 'kafka.memory': '32MiB',

@@ -1,12 +1,23 @@
 """The scenario `trust`: under constant load, a plaintext cluster switches to TLS, is attacked, rotates its CA, and returns to plaintext."""
 
-import asyncio, collections, contextlib, http.client, json, os, re, shutil, signal, socket, ssl
+import asyncio
+import collections
+import contextlib
+import http.client
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import ssl
 from pathlib import Path
+
 import tidelog
 from clients import Clients
 from intruder import CANCEL, ROLES, admin_request, attempt, requests
 from monitoring import PROJECT, admin
-from rig import PORT, host, run_checked, require, info, until
+from rig import PORT, host, info, require, run_checked, until
 from tidelog import CORE, Connection, Identity, run
 
 NAME, AUDIT_LINES_A_SECOND, ETH_P_IP = 'secret', 20, 0x0800
@@ -189,7 +200,7 @@ class Run:
         steps = f'node add 66 --address {node.address}', f'partition reconfigure 0 --expect {members} --voters 66', 'read --partition 0'
         steps = 'cluster set --balancing off', *(f'{step} --timeout 3s' for step in steps)
         async with self.unchanged():
-            await until("the rejection of the stranger's node", lambda: self.logged('rejected', 'anonymous', 'accepts only TLS'))
+            await until('the rejection of the unauthenticated node', lambda: self.logged('rejected', 'anonymous', 'accepts only TLS'))
             attackers = (None, 'accepts only TLS'), (self.issue('observe'), 'missing permission'), (self.issue(66), 'only be used by the running member')
             await asyncio.gather(*(self.expect_failure(identity, step, text) for identity, text in attackers for step in steps))
         rogue_node.cancel()
@@ -228,9 +239,9 @@ class Run:
         kinds = set(map(int, re.findall(r'^\| (\d+) \| \w+ \| client, node', (PROJECT / 'docs/internals/formats/wire.md').read_text(), re.M)))
         require(not (missing := kinds ^ {tidelog.CLIENT_HELLO, CANCEL, *(request[0] for request, _ in table)}), 'a kind has no request', missing)
         callers = [(f'client {role}', self.issue(role), 'denied', ' may ') for role in (*ROLES, 'elsewhere', 'nothing', 'admin')]
-        callers += [('anonymous', None, 'shut out', 'accepts only TLS'), ('anonymous', Identity(self.rig.authority.ca, None, None), 'closed', 'no certificate')]
+        callers += [('anonymous', None, 'connection denied', 'accepts only TLS'), ('anonymous', Identity(self.rig.authority.ca, None, None), 'closed', 'no certificate')]
         # A member's certificate without its directory, and a removed node with both.
-        callers += [(f'node {id}', self.issue(id), 'shut out', 'only be used by the running member', self.removed_key) for id in (1, 4)]
+        callers += [(f'node {id}', self.issue(id), 'connection denied', 'only be used by the running member', self.removed_key) for id in (1, 4)]
 
         async def send(address, rows):
             for request, roles in rows:
@@ -246,7 +257,7 @@ class Run:
         for request, roles in table:
             for role in sorted(roles - {'admin'}):
                 _, response = await attempt(self.nodes[leaders[self.p if request[1] == self.p else CORE]].address, self.issue(role), request)
-                require(response.code not in ('denied', 'shut out', 'rejected', 'closed'), 'a right does not count', role, request, response)
+                require(response.code not in ('denied', 'connection denied', 'rejected', 'closed'), 'a right does not count', role, request, response)
                 self.counts['request allowed'] += 1
         await until('the audit line of an act', lambda: self.logged('allowed', 'principal="client own-logs"', f'delete a log ({NAME})'), 10)
 
@@ -269,7 +280,7 @@ class Run:
         await self.restart_node(down)
         await self.settle()
         for address in self.ports:
-            await self.expect_rejected(address, 'client read-logs', identity, self.read, 'shut out', 'is revoked')
+            await self.expect_rejected(address, 'client read-logs', identity, self.read, 'connection denied', 'is revoked')
 
     async def check_admin_port(self):
         """Node 2 has `admin.tls`."""
@@ -302,7 +313,9 @@ class Run:
             await self.clients.progress(5)
             self.counts['rotation'] += 1
 
-        disturbances = lambda: (self.counts['append unknown'], self.counts['append not sent'], len(self.logged(tidelog.ELECTED)))
+        def disturbances():
+            return self.counts['append unknown'], self.counts['append not sent'], len(self.logged(tidelog.ELECTED))
+
         self.other = await OpenSsl().create(f'{self.rig.root}/openssl')
         new = {id: await self.other.issue(f'chaos/node/{id}') for id in self.nodes} | {'admin': await self.other.issue('chaos/client/admin')}
         self.old, ca = shutil.copytree(self.rig.authority.directory, f'{self.rig.root}/old'), self.rig.authority.ca

@@ -3,7 +3,13 @@
 The cluster has three logs: `default` for native clients, `events` with four partitions for Kafka clients, and `digest` for the state machine.
 A `CompactedTopic` adds a fourth."""
 
-import asyncio, collections, contextlib, itertools, os, random
+import asyncio
+import collections
+import contextlib
+import itertools
+import os
+import random
+
 import tidelog
 from backups import run_json
 from control import Client
