@@ -30,7 +30,7 @@ chmod +x "$out/slowed"
 
 # Small segments shorten the start of each round.
 trials() { # name, number, B
-  for trial in $(seq "$2"); do
+  for _ in $(seq "$2"); do
     "$TIDELOG" bench compare default "$3" --pairs "${PAIRS:-40}" --output json -- append --dir "$dir" --closed 4 \
       --seconds "${ROUND:-0.1}" --warmup 0.02 --set wal.segment_size=16MiB 2> "$out/progress" || { cat "$out/progress" >&2; exit 1; }
   done | tee "$out/$1.jsonl" | jq -r --arg name "$1" '.outcome as $all | .loads[0].metrics[0]

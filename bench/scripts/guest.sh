@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # The guest of nvme-qemu.sh and numa-qemu.sh: Debian's cloud kernel, busybox and tidelog. KERNEL_DEB names a kernel package to use;
 # by default apt downloads one. Nothing is installed.
 

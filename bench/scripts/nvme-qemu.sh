@@ -71,7 +71,7 @@ done </disks
 poweroff -f
 GUEST
 
-devices=(-device nvme-subsys,id=subsystem)
+devices=(-device "nvme-subsys,id=subsystem")
 while read -r serial sector cache system _; do
     image=$work/$serial.img
     truncate -s 4G "$image"
