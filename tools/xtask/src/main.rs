@@ -39,7 +39,7 @@ const TASKS: &[Task] = &[
     script("seeds [OPTIONS]", "Run the cluster simulator, for example with --seed 7 --log"),
     script("features", "Test the optional features: S3, encrypted backups and the screen of `top`"),
     script("system [FILTER...]", "Run the tests with real processes and disks (needs root)"),
-    script("lint [--quick]", "Check formatting, clippy, links, dependencies and rustdoc"),
+    script("lint [--quick]", "Check formatting, clippy, scripts, links, dependencies and rustdoc"),
     cargo(
         "bugs [NAME...]",
         "Check that the tests catch the seeded bugs",
