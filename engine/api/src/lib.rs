@@ -101,7 +101,7 @@ pub mod public {
         pub use tidelog_types::{CursorName, LogId, LogName, LogSettings, Suspended};
     }
 
-    /// Writer options, conditional appends, sessions (for idempotent appends) and bulk appends.
+    /// Writer options, conditional appends, sessions and bulk appends.
     pub mod writes {
         pub use crate::request_queue::RequestQueue;
         pub use crate::response::Completed;
@@ -142,8 +142,8 @@ pub mod public {
         pub use tidelog_types::PossibleLoss;
     }
 
-    /// The parts of a [`Token`], and replication-level numbers such as generations (Raft terms) and log indexes. Tools
-    /// need these types; an application uses offsets and tokens.
+    /// The parts of a [`Token`], and replication-level numbers such as generations and log indexes. Tools need these
+    /// types; an application uses offsets and tokens.
     pub mod positions {
         pub use crate::token::TokenSource;
         pub use tidelog_protocol::ReadToken;

@@ -110,8 +110,8 @@ pub const IS_DEV_BUILD: bool = cfg!(debug_assertions);
 
 use tidelog_types::{Clock, Monotonic};
 
-/// The I/O interface. Each shard (one thread of a node, with its partitions) owns one instance. It is deliberately not
-/// `Send`, because a backend must stay on the thread that opened it.
+/// The I/O interface. Each shard owns one instance. It is deliberately not `Send`, because a backend must stay on the
+/// thread that opened it.
 pub trait Io {
     /// Submits an operation. A later [`Io::poll`] returns its completion under `tag`.
     fn submit(&mut self, tag: IoTag, op: Op);

@@ -17,6 +17,7 @@
 //! - *Parked*: said of a read that waits for an entry or for the state machine.
 //! - *Incarnation*: the random id that a data directory gets when it is created.
 //! - *Identity file*: the file that says which node and cluster a data directory belongs to.
+//! - *Cluster tag*: a 32-bit digest of the cluster id, which every WAL record carries.
 //! - *Bootstrap*: the first meeting of a cluster's *initial members*, the nodes in `cluster.nodes`, at which they
 //!   record a random cluster id and each other's incarnations.
 

@@ -113,8 +113,8 @@ pub fn decode_client_hello(header: &FrameHeader, meta: &[u8]) -> Result<String, 
 pub struct ServerHello {
     /// The node's ID.
     pub node: NodeId,
-    /// The cluster's tag (a 32-bit digest of the cluster ID, which every WAL record also carries), or `None` before the
-    /// cluster is bootstrapped. The cluster ID itself is never disclosed to clients.
+    /// The cluster's tag, or `None` before the cluster is bootstrapped. The cluster ID itself is never disclosed to
+    /// clients.
     pub cluster: Option<u32>,
     /// The number of partitions that the cluster's first log was created with, or 0 if the node does not know it yet.
     /// These partitions have consecutive IDs from 0.

@@ -1,8 +1,8 @@
 //! Compaction by key, for the partitions that this node leads. `docs/internals/design/compaction.md` explains it.
 //!
-//! A *cycle* replaces the first records of a partition with a carried set, which has only the newest record of each
-//! key. The records after the set are *dirty*. The engine guarantees that a set takes effect entirely or not at all, so
-//! a cycle may fail at any point, and is then simply repeated.
+//! A compaction cycle replaces the first records of a partition with a carried set, which has only the newest record of
+//! each key. The records after the set are *dirty*. The engine guarantees that a set takes effect entirely or not at
+//! all, so a cycle may fail at any point, and is then simply repeated.
 //!
 //! The decisions are made by [`Policy`], [`Schedule`] and [`Survivors`], which do no I/O. This module passes them what
 //! it reads, and runs one [`Cycle`] at a time.

@@ -124,7 +124,7 @@ fn assert_hides(received: &[u8], secrets: impl IntoIterator<Item = u64>) {
 }
 
 /// Neither a rejection nor the hello to a client reveals the cluster ID or a data directory's incarnation. The hello to
-/// a client does contain the cluster tag, a 32-bit digest of the ID, but that tag is not accepted in place of the ID.
+/// a client does contain the cluster tag, but that tag is not accepted in place of the ID.
 #[test]
 fn impostor_learns_no_secret_identifiers() {
     let mut cluster = cluster_with(5, Limits::default());

@@ -396,8 +396,7 @@ proptest! {
         }
     }
 
-    /// A shard heartbeat is one heartbeat for all partitions that two shards (event-loop threads) of different nodes
-    /// share. It lists the leaderships that have ended, and the leaders' watermarks.
+    /// A shard heartbeat lists the leaderships that have ended, and the leaders' watermarks.
     #[test]
     fn shard_heartbeats_round_trip(
         (wal_epoch, number, acked_number, wall) in any::<(u64, u64, u64, u64)>(),

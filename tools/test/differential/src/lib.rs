@@ -16,7 +16,7 @@ pub const ELECTION_TICKS: u32 = 10;
 /// An entry of a log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
-    /// The generation (Raft's term) of the leader that created the entry.
+    /// The generation of the leader that created the entry.
     pub generation: u64,
     /// The client's payload, `""` for a new leader's no-op, or `"members"` for a membership change.
     pub content: String,

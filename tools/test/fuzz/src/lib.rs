@@ -178,8 +178,7 @@ pub fn footer(data: &[u8]) {
     let read_count = |offset: usize| {
         data.get(offset..).and_then(<[u8]>::first_chunk).map_or(0, |b| u32::from_le_bytes(*b) as usize)
     };
-    // The footer counts the spans (ranges of records) of its own batch at byte 40, and those that it repeats from the
-    // previous batch (the echo) at byte 44.
+    // The footer counts the spans of its own batch at byte 40, and those of its echo at byte 44.
     let spans = read_count(40).saturating_add(read_count(44)).min(data.len());
     decode_raw_and_with_valid_crc(data, 4, 8..footer_bytes(spans), |data| {
         let Ok(footer) = Footer::decode(data) else { return };
@@ -218,8 +217,7 @@ pub fn identity(data: &[u8]) {
 }
 
 /// Fuzzes a checkpoint's end record, the replica state that a checkpoint stores, and two payloads that share parts of
-/// that encoding: a snapshot point and a membership change. A snapshot point is the last entry before the retained log,
-/// together with the log's state at that entry.
+/// that encoding: a snapshot point and a membership change.
 pub fn checkpoint(data: &[u8]) {
     if let Ok(end) = CheckpointEnd::decode(data) {
         assert_eq!(end.encode(), data);
@@ -295,10 +293,10 @@ pub fn peer_files(data: &[u8]) {
     });
 }
 
-/// Applies the input as a log of the consistent core (the replicated metadata state machine). Each entry has an event
-/// byte, a length byte and a payload, which is also used as a query. A node that restarts from snapshots must agree
-/// with a node that never restarts. The entire input is also decoded as a snapshot. The two highest bits of the event
-/// byte select the author: none, or the client `a` or `b`.
+/// Applies the input as a log of the consistent core. Each entry has an event byte, a length byte and a payload, which
+/// is also used as a query. A node that restarts from snapshots must agree with a node that never restarts. The entire
+/// input is also decoded as a snapshot. The two highest bits of the event byte select the author: none, or the client
+/// `a` or `b`.
 pub fn consistent_core(data: &[u8]) {
     let bootstrap = || Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
     let _ = (QueryResponse::decode(data), Outcome::decode(data));
