@@ -24,7 +24,7 @@
 //! Each check that finds a failure doubles the interval to the next check, because clients are blocked during a
 //! transfer that fails.
 
-use super::{LinkMonitor, NEVER, ReplicaSet, ReplicaView};
+use super::{LinkMonitor, NEVER, ReplicaView, ReplicaViews};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog_metadata::PartitionMap;
@@ -177,7 +177,7 @@ impl LeaderBalancer {
     pub(crate) fn check(
         &mut self,
         clock: Clock,
-        view: &BalancerView<'_, impl ReplicaSet>,
+        view: &BalancerView<'_, impl ReplicaViews>,
     ) -> Vec<LeaderTransfer> {
         self.record_outcomes(
             |id| view.replicas.find_leader(id).is_some(),
@@ -234,7 +234,7 @@ impl LeaderBalancer {
     fn is_eligible(
         &self,
         clock: Clock,
-        view: &BalancerView<'_, impl ReplicaSet>,
+        view: &BalancerView<'_, impl ReplicaViews>,
         (id, to): LeaderTransfer,
     ) -> bool {
         !self.failed.contains(&(id, to))
@@ -250,7 +250,7 @@ impl LeaderBalancer {
     fn drain_transfers(
         &mut self,
         clock: Clock,
-        view: &BalancerView<'_, impl ReplicaSet>,
+        view: &BalancerView<'_, impl ReplicaViews>,
     ) -> Vec<LeaderTransfer> {
         let mut transfers = Vec::new();
         let transfers_max = if self.is_disk_lagging { URGENT_TRANSFERS_MAX } else { TRANSFERS_MAX };
@@ -275,7 +275,7 @@ impl LeaderBalancer {
     fn cut_link_transfers(
         &mut self,
         clock: Clock,
-        view: &BalancerView<'_, impl ReplicaSet>,
+        view: &BalancerView<'_, impl ReplicaViews>,
     ) -> Vec<LeaderTransfer> {
         let led_partitions =
             view.replicas.all().filter(|(_, replica)| replica.is_leader() && !replica.is_transferring());
@@ -299,7 +299,7 @@ impl LeaderBalancer {
     fn balancing_transfers(
         &mut self,
         clock: Clock,
-        view: &BalancerView<'_, impl ReplicaSet>,
+        view: &BalancerView<'_, impl ReplicaViews>,
     ) -> Vec<LeaderTransfer> {
         let partitions = || {
             view.replicas
@@ -329,7 +329,7 @@ impl LeaderBalancer {
 /// Returns how many of the `unreachable` nodes have or will get a replica of the partition, and how many there are in
 /// all. The first number matters more, because those nodes would receive no entries.
 fn count_cuts(
-    view: &BalancerView<'_, impl ReplicaSet>,
+    view: &BalancerView<'_, impl ReplicaViews>,
     id: PartitionId,
     unreachable: impl Iterator<Item = NodeId>,
 ) -> (usize, usize) {
@@ -393,7 +393,7 @@ mod tests {
         );
     }
 
-    fn check(balancer: &mut LeaderBalancer, ms: u64, replicas: &impl ReplicaSet) -> Vec<LeaderTransfer> {
+    fn check(balancer: &mut LeaderBalancer, ms: u64, replicas: &impl ReplicaViews) -> Vec<LeaderTransfer> {
         let view =
             BalancerView { replicas, map: None, is_disk_healthy: true, links: &LinkMonitor::default() };
         let transfers = balancer.check(clock(ms), &view);

@@ -25,7 +25,7 @@ use super::reconciler::{ReconcileActions, Reconciler};
 use super::reports::{MemberReporter, StateMachineReporter};
 use super::{
     ClusterNodes, ControlActions, CoreView, MOVE_CHECK_INTERVAL, MemberChange, NEVER, REPORT_DELAY,
-    RETRY_INTERVAL, ReplicaSet, ReplicaView,
+    RETRY_INTERVAL, ReplicaView, ReplicaViews,
 };
 use crate::model::space::ShardSpace;
 use crate::model::view::ShardEvent;
@@ -248,7 +248,7 @@ impl Controller {
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        replicas: &impl ReplicaSet,
+        replicas: &impl ReplicaViews,
     ) -> ReconcileActions {
         self.reconciler.check(now, map, replicas)
     }
@@ -276,7 +276,7 @@ impl Controller {
         &mut self,
         clock: Clock,
         map: &PartitionMap,
-        replicas: &impl ReplicaSet,
+        replicas: &impl ReplicaViews,
         nodes: ClusterNodes<'_>,
     ) -> ControlActions {
         let move_actions = self.moves.check(clock, map, replicas, nodes);
@@ -318,7 +318,7 @@ impl Controller {
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        replicas: &impl ReplicaSet,
+        replicas: &impl ReplicaViews,
     ) -> Option<Command> {
         if now < self.member_report_at || self.member_reporter.is_idle() {
             return None;

@@ -1,7 +1,7 @@
 //! Handles an operator's request to raise the feature level, which determines the record and message formats that a
 //! node may use. The shard checks that the peers support the new level, and the node then persists it.
 
-use super::{ClusterNodes, ReplicaSet, ReplicaView};
+use super::{ClusterNodes, ReplicaView, ReplicaViews};
 use crate::request::{InvalidReason, RequestError, UnavailableReason};
 use std::collections::BTreeSet;
 use tidelog_types::NodeId;
@@ -24,7 +24,7 @@ impl FeatureUpgrade {
     pub(crate) fn request(
         &mut self,
         (current_level, new_level): (u32, u32),
-        replicas: Option<&impl ReplicaSet>,
+        replicas: Option<&impl ReplicaViews>,
         nodes: ClusterNodes<'_>,
     ) -> Result<(), RequestError> {
         let local_node = nodes.local_node;

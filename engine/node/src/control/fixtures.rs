@@ -1,6 +1,6 @@
 //! In-memory fakes of a cluster and its replicas, for the tests of the control plane. The local node is node 1.
 
-use super::{ClusterNodes, LinkMonitor, PeerDirectories, ReplicaSet, ReplicaView};
+use super::{ClusterNodes, LinkMonitor, PeerDirectories, ReplicaView, ReplicaViews};
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::{BootstrapRecord, Member};
 use std::collections::BTreeMap;
@@ -200,7 +200,7 @@ impl ReplicaView for FakeReplica {
     }
 }
 
-impl ReplicaSet for BTreeMap<PartitionId, FakeReplica> {
+impl ReplicaViews for BTreeMap<PartitionId, FakeReplica> {
     type Replica = FakeReplica;
 
     fn find(&self, partition: PartitionId) -> Option<&FakeReplica> {

@@ -55,7 +55,7 @@ pub(crate) use links::{LinkMonitor, LinkReport};
 pub(crate) use moves::MemberChange;
 pub(crate) use planner::{CoreView, placement_nodes};
 pub(crate) use routes::{RouteCache, RouteTarget};
-pub(crate) use view::{ClusterNodes, ReplicaSet, ReplicaView};
+pub(crate) use view::{ClusterNodes, ReplicaView, ReplicaViews};
 
 use crate::model::options::Options;
 use std::time::Duration;

@@ -8,7 +8,7 @@
 //! [`MoveExecutor`] decides which steps are due, and records what blocks the others. It does no I/O.
 
 use super::view::{joined_node_in, member_directory_tag};
-use super::{ClusterNodes, RETRY_INTERVAL, ReplicaSet, ReplicaView};
+use super::{ClusterNodes, RETRY_INTERVAL, ReplicaView, ReplicaViews};
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -130,7 +130,7 @@ impl MoveExecutor {
         &mut self,
         clock: Clock,
         map: &PartitionMap,
-        replicas: &impl ReplicaSet,
+        replicas: &impl ReplicaViews,
         nodes: ClusterNodes<'_>,
     ) -> MoveActions {
         self.0.retain(|id, _| {

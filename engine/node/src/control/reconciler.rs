@@ -5,7 +5,7 @@
 //! to the consistent core once that entry is committed. The proposal is made immediately, because a new partition
 //! accepts no record before it. Reports are delayed briefly so that they can be batched.
 
-use super::{NEVER, REPORT_DELAY, RETRY_INTERVAL, ReplicaSet, ReplicaView};
+use super::{NEVER, REPORT_DELAY, RETRY_INTERVAL, ReplicaView, ReplicaViews};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{Command, DesiredState, ITEMS_MAX, PartitionMap, RecoveryEpochs};
 use tidelog_types::{Monotonic, PartitionId};
@@ -59,7 +59,7 @@ impl Reconciler {
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        replicas: &impl ReplicaSet,
+        replicas: &impl ReplicaViews,
     ) -> ReconcileActions {
         let mut actions = ReconcileActions::default();
         if now >= self.check_at {
@@ -80,7 +80,7 @@ impl Reconciler {
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        replicas: &impl ReplicaSet,
+        replicas: &impl ReplicaViews,
         actions: &mut ReconcileActions,
     ) {
         let (mut reports, mut next_check_in) = (Vec::new(), RETRY_INTERVAL);
@@ -109,7 +109,7 @@ impl Reconciler {
 fn next_step(
     partition: PartitionId,
     map: &PartitionMap,
-    replicas: &impl ReplicaSet,
+    replicas: &impl ReplicaViews,
 ) -> Option<ReconcileStep> {
     let (leader, entry) = (replicas.find_leader(partition)?, map.entry(partition)?);
     let desired = map.log(entry.log)?.desired_state();

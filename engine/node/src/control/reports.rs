@@ -1,7 +1,7 @@
 //! A shard's reports to the consistent core about partition members and state machines. A report may be lost, so it is
 //! repeated until the partition map reflects it.
 
-use super::{MOVE_CHECK_INTERVAL, NEVER, REPORT_DELAY, RETRY_INTERVAL, ReplicaSet, ReplicaView};
+use super::{MOVE_CHECK_INTERVAL, NEVER, REPORT_DELAY, RETRY_INTERVAL, ReplicaView, ReplicaViews};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_metadata::{Command, ITEMS_MAX, PartitionMap, StateMachineReport};
@@ -35,7 +35,7 @@ impl MemberReporter {
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        replicas: &impl ReplicaSet,
+        replicas: &impl ReplicaViews,
     ) -> (Option<Command>, Duration) {
         let (mut reports, mut next_check_in) = (Vec::new(), RETRY_INTERVAL);
         self.unreported.retain(|partition, (reported_position, repeat_at)| {
@@ -102,7 +102,7 @@ impl StateMachineReporter {
         now: Monotonic,
         node: NodeId,
         map: &PartitionMap,
-        replicas: &impl ReplicaSet,
+        replicas: &impl ReplicaViews,
     ) -> Option<Command> {
         if !self.begin_check(now) {
             return None;

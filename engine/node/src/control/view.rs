@@ -56,7 +56,7 @@ pub(crate) trait ReplicaView {
 }
 
 /// The replicas of a shard.
-pub(crate) trait ReplicaSet {
+pub(crate) trait ReplicaViews {
     type Replica: ReplicaView;
 
     fn find(&self, partition: PartitionId) -> Option<&Self::Replica>;

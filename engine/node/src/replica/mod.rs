@@ -52,7 +52,7 @@ mod requests;
 mod retention;
 pub(crate) mod schedule;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 pub(crate) mod waits;
 mod write;
 

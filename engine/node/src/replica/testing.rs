@@ -2,6 +2,7 @@
 //! replica reaches its shard).
 
 use super::ports::{Clients, LogReader, Peers};
+use super::{ApplyBudget, ClusterView, Context, Messaging, Outbox, PartitionReplica, Scratch, Storage};
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::retention::RetentionOptions;
@@ -9,18 +10,21 @@ use crate::model::transport::{
     ClientRef, ClientTransport, PeerBody, PeerMessage, PeerShard, PeerTransport, ShardHeartbeat,
 };
 use crate::request::Response;
-use crate::services::{BatchDelay, ReadScheduler, WalLoad};
+use crate::services::{BatchDelay, FullDiskBudget, LeaseSettings, Liveness, ReadScheduler, WalLoad};
+use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{Config, Configuration, Effects, Input, LogOpKind, Replica, RestoredState};
+use tidelog_io::{Io, Wait};
+use tidelog_metadata::GrantedTokens;
 use tidelog_sim::SimIo;
 use tidelog_types::{
     Clock, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId, Position,
     RecordHeader, RecordKind, ShardId, Ticket, WallMs,
 };
-use tidelog_wal::{LostEntries, Options, RecordRange, Replay, Wal};
+use tidelog_wal::{LostEntries, Options, RecordRange, Replay, Wal, WalEvent};
 
-pub(super) const ID: PartitionId = PartitionId(0);
-pub(super) const CLIENT: ReplyTo = ReplyTo::Client(ClientRef { connection: 1, request: 1 });
+pub(crate) const ID: PartitionId = PartitionId(0);
+pub(crate) const CLIENT: ReplyTo = ReplyTo::Client(ClientRef { connection: 1, request: 1 });
 pub(super) const CLOCK: Clock = Clock { now: Monotonic(100_000_000_000), wall: WallMs(0) };
 
 /// The header of an entry of generation 1 with one empty record.
@@ -94,6 +98,11 @@ pub(crate) fn replica(voter_count: u64, log: RestoredState) -> Replica {
         seed: 1,
     };
     Replica::new(config, log, CLOCK)
+}
+
+/// Returns a partition's replica that has the Raft state of [`follower`], and no state machine.
+pub(crate) fn follower_of(id: PartitionId) -> PartitionReplica {
+    PartitionReplica::new(id, follower(|_| {}), None, Arc::default(), retention(0), CLOCK)
 }
 
 /// Returns retention options with which no snapshot is ever due.
@@ -185,6 +194,110 @@ impl PeerTransport for TestPeers {
     fn send_heartbeat(&mut self, _: PeerShard, _: ShardHeartbeat) {}
     fn send_capacity(&self, _: NodeId, _: PartitionId) -> usize {
         usize::MAX
+    }
+}
+
+/// The owner of everything that a shard lends to its replicas.
+pub(crate) struct TestContext {
+    wal: TestWal,
+    clients: TestClients,
+    liveness: Liveness,
+    full_disk_budget: FullDiskBudget,
+    granted_tokens: GrantedTokens,
+    apply_budget: ApplyBudget,
+    outbox: Outbox,
+    scratch: Scratch,
+}
+
+impl Default for TestContext {
+    fn default() -> TestContext {
+        let options = crate::model::options::Options::from(&crate::config::Config::single("/data"));
+        let election_timeout = Duration::from_secs(1);
+        TestContext {
+            wal: TestWal::default(),
+            clients: TestClients::default(),
+            liveness: Liveness::new(
+                election_timeout / 10,
+                election_timeout,
+                LeaseSettings::from_options(&options),
+            ),
+            full_disk_budget: FullDiskBudget::default(),
+            granted_tokens: GrantedTokens::default(),
+            apply_budget: ApplyBudget::default(),
+            outbox: Outbox::default(),
+            scratch: Scratch::default(),
+        }
+    }
+}
+
+impl TestContext {
+    pub(crate) fn cx(&mut self) -> Context<'_> {
+        Context {
+            clock: CLOCK,
+            storage: Storage {
+                io: &mut self.wal.io,
+                wal: &mut self.wal.wal,
+                reads: &mut self.wal.reads,
+                load: &self.wal.load,
+                full_disk_budget: &mut self.full_disk_budget,
+                disk: Default::default(),
+            },
+            network: Messaging {
+                transport: &mut self.clients.responses,
+                addresses: &self.clients.addresses,
+                liveness: &mut self.liveness,
+                batch_delay: &mut self.clients.batch_delay,
+            },
+            cluster: ClusterView { tag: 0, catalog: None, granted_tokens: &self.granted_tokens },
+            apply_budget: &mut self.apply_budget,
+            outbox: &mut self.outbox,
+            scratch: &mut self.scratch,
+        }
+    }
+
+    pub(crate) fn responses(&self) -> &[Response] {
+        self.clients.responses()
+    }
+
+    /// Returns the only voter of partition [`ID`], which has won its election and written its log to this WAL.
+    pub(crate) fn sole_leader(&mut self) -> PartitionReplica {
+        let voter = replica(1, RestoredState::new());
+        let mut partition = PartitionReplica::new(ID, voter, None, Arc::default(), retention(0), CLOCK);
+        partition.handle(&mut self.cx(), Input::FirstCampaign);
+        for _ in 0..1000 {
+            for event in self.advance_wal() {
+                if let WalEvent::Durable { ticket, .. } = event {
+                    partition.on_durable(&mut self.cx(), ticket);
+                }
+            }
+            if partition.watermarks().high_water > Index::ZERO {
+                return partition;
+            }
+        }
+        panic!("the only voter has not committed its first entry");
+    }
+
+    /// Submits the WAL's batch, waits for the next completions, and returns the events that they cause.
+    fn advance_wal(&mut self) -> Vec<WalEvent> {
+        let TestWal { wal, io, .. } = &mut self.wal;
+        let mut completions = Vec::new();
+        let mut events = Vec::new();
+        wal.tick(io, &mut events);
+        wal.flush(io);
+        io.poll(Wait::Until(io.clock().now.after(Duration::from_millis(10))), &mut completions);
+        completions.into_iter().for_each(|completion| wal.complete(io, completion, &mut events));
+        events
+    }
+}
+
+/// The transport of a [`TestContext`] has no channels to peers.
+impl PeerTransport for Responses {
+    fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
+        false
+    }
+    fn send_heartbeat(&mut self, _: PeerShard, _: ShardHeartbeat) {}
+    fn send_capacity(&self, _: NodeId, _: PartitionId) -> usize {
+        0
     }
 }
 

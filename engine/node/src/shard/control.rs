@@ -11,7 +11,7 @@ use super::open_wal::OpenWal;
 use super::stop::StopState;
 use crate::control::{
     AdmissionAction, BalancerView, ClusterNodes, ControlActions, ControlPlane, CoreView, MemberChange,
-    ReplicaSet, ReplicaSizes, ReplicaView, check_members, placement_nodes,
+    ReplicaSizes, ReplicaView, ReplicaViews, check_members, placement_nodes,
 };
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::identity::ExclusionReason;
@@ -84,14 +84,15 @@ impl ControlHost<'_> {
             return;
         }
         open.replicas
-            .partitions
+            .running
+            .all_without_touch()
             .iter_mut()
             .for_each(|replica| replica.heartbeats().refresh(&open.liveness, clock));
         if self.stop.has_begun() {
             return;
         }
         let view = BalancerView {
-            replicas: &open.replicas.partitions,
+            replicas: &*open.replicas.running,
             map: self.node.map.as_deref(),
             links: &self.control.links,
             is_disk_healthy: open.disk.health == DiskHealth::Steady,
@@ -99,7 +100,7 @@ impl ControlHost<'_> {
         let transfers = self.control.balancer.check(clock, &view);
         let (replicas, _, mut cx) = open.split(io, self.network, clock);
         for (id, target) in transfers {
-            let Some(partition) = replicas.touch(id) else { continue };
+            let Some(partition) = replicas.running.touch(id) else { continue };
             if partition.begin_transfer(&mut cx, Some(target)).is_ok() {
                 self.control.balancer.record_started((id, target));
             }
@@ -181,7 +182,7 @@ impl ControlHost<'_> {
     fn check_led_partitions(&mut self, io: &mut dyn Io, open: &mut OpenWal, map: &PartitionMap) {
         let now = self.clock.now;
         self.reconcile_desired_state(io, open, map);
-        let replicas = &open.replicas.partitions;
+        let replicas = &*open.replicas.running;
         if let Some(report) =
             self.control.controller.state_machine_reporter.check(now, self.options.node, map, replicas)
         {
@@ -190,7 +191,7 @@ impl ControlHost<'_> {
         if self.control.controller.is_moves_check_due(now) {
             self.advance_moves(io, open, map);
         }
-        if let Some(report) = self.control.controller.report_members(now, map, &open.replicas.partitions) {
+        if let Some(report) = self.control.controller.report_members(now, map, &*open.replicas.running) {
             self.control.commands.push(report);
         }
     }
@@ -203,7 +204,7 @@ impl ControlHost<'_> {
             Duration::from_millis(heartbeat.map_or(0, |heartbeat| heartbeat.disk.oldest_write_age_ms))
         };
         let wal_epoch = |node: NodeId| open.liveness.wal_epoch(node, CORE);
-        let view = open.replicas.partitions.find_leader(CORE).map(|replica| {
+        let view = open.replicas.running.find_leader(CORE).map(|replica| {
             let watermarks = replica.watermarks();
             let is_fresh = replica.replica().fresh_since(clock).is_some();
             CoreView {
@@ -237,7 +238,7 @@ impl ControlHost<'_> {
         actions.commands.extend(bootstrap);
         self.execute_actions(io, open, actions);
 
-        let core_leader = open.replicas.partitions.find_leader(CORE);
+        let core_leader = open.replicas.running.find_leader(CORE);
         let core_leader = core_leader.and_then(|core| Some((core.replica().generation(), core.core()?)));
         for command in self.control.controller.check_leases(clock.now, core_leader) {
             self.control.commands.push(command);
@@ -250,14 +251,14 @@ impl ControlHost<'_> {
         if !self.control.controller.is_reconcile_due(self.clock.now) {
             return;
         }
-        let due_work = self.control.controller.reconcile(self.clock.now, map, &open.replicas.partitions);
+        let due_work = self.control.controller.reconcile(self.clock.now, map, &*open.replicas.running);
         let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
         for (id, desired_state) in due_work.to_propose {
-            let Some(leader) = replicas.touch(id) else { continue };
+            let Some(leader) = replicas.running.touch(id) else { continue };
             leader.propose_desired_state(&mut cx, &desired_state, map.initial_cursors(id));
         }
         // The writes that were waiting for the settings go into the same batch, after the settings.
-        replicas.resume_writes(&mut cx);
+        replicas.writes.resume_writes(&mut replicas.running, &mut cx);
         if let Some(report) = due_work.report {
             self.control.commands.push(report);
         }
@@ -295,14 +296,11 @@ impl ControlHost<'_> {
         for (partition, _) in map.move_requests() {
             // A quiesced partition is idle and sends no heartbeats of its own. It hears from its peers only through the
             // heartbeats between shards, so its view of them must be refreshed before the check.
-            let leader = open
-                .replicas
-                .partitions
-                .get_mut(partition)
-                .filter(|local_replica| local_replica.replica().is_leader());
-            leader
-                .into_iter()
-                .for_each(|local_replica| local_replica.heartbeats().refresh(&open.liveness, clock));
+            if let Some(mut local_replica) = open.replicas.running.get_without_touch(partition)
+                && local_replica.replica().is_leader()
+            {
+                local_replica.heartbeats().refresh(&open.liveness, clock);
+            }
         }
         let nodes = ClusterNodes::new(
             self.options.node,
@@ -310,7 +308,7 @@ impl ControlHost<'_> {
             &self.network.addresses,
             &self.control.directories,
         );
-        let actions = self.control.controller.check_moves(clock, map, &open.replicas.partitions, nodes);
+        let actions = self.control.controller.check_moves(clock, map, &*open.replicas.running, nodes);
         self.execute_actions(io, open, actions);
     }
 
@@ -324,7 +322,7 @@ impl ControlHost<'_> {
     ) {
         let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
         for id in copy_checks {
-            if let Some(leader) = replicas.partitions.get_mut(id) {
+            if let Some(mut leader) = replicas.running.get_without_touch(id) {
                 leader.probe_state_copies(&mut cx);
             }
         }
@@ -336,7 +334,7 @@ impl ControlHost<'_> {
     fn propose_members(&mut self, io: &mut dyn Io, open: &mut OpenWal, change: MemberChange) {
         let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
         let partition = change.partition();
-        let Some(replica) = replicas.touch(partition) else { return };
+        let Some(replica) = replicas.running.touch(partition) else { return };
         replica.heartbeats().refresh(cx.network.liveness, cx.clock);
         if let Some(target) =
             self.control.controller.transfer_target_before_change(cx.clock, &change, &*replica)
@@ -357,7 +355,7 @@ impl ControlHost<'_> {
         partition: PartitionId,
         request: &Request,
     ) -> Option<RequestError> {
-        let leader = open.replicas.partitions.find_leader(partition)?;
+        let leader = open.replicas.running.find_leader(partition)?;
         match request {
             Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
                 let nodes = ClusterNodes::new(
@@ -450,7 +448,7 @@ impl ControlHost<'_> {
     }
 }
 
-impl ReplicaSet for Partitions {
+impl ReplicaViews for Partitions {
     type Replica = PartitionReplica;
 
     fn find(&self, partition: PartitionId) -> Option<&PartitionReplica> {

@@ -50,7 +50,7 @@ impl DiskWatch {
                      transferring its partition leaderships to nodes with healthy disks"
                 );
                 events.publish(crate::mailbox::events::Event::DiskStalled { oldest: oldest_write_age });
-                open.replicas.on_disk_change(self.health.disk_state());
+                open.replicas.running.on_disk_change(self.health.disk_state());
             }
             Some(DiskChange::Recovered { stalled_for, deprioritized_for }) => {
                 tracing::warn!(
@@ -59,7 +59,7 @@ impl DiskWatch {
                     "the disk is completing writes again"
                 );
                 events.publish(crate::mailbox::events::Event::DiskSteady { stalled: stalled_for });
-                open.replicas.on_disk_change(self.health.disk_state());
+                open.replicas.running.on_disk_change(self.health.disk_state());
             }
             None => {}
         }

@@ -119,7 +119,7 @@ impl Shard {
         )?;
         open.disk = self.base.services.disk.health.disk_state();
         open.granted_tokens = Arc::clone(&self.base.services.node.granted_tokens);
-        open.register_channels(&self.base.network.connected, clock);
+        open.replicas.running.register_channels(&mut open.liveness, clock, &self.base.network.connected);
         let (is_first_open, out_of_space_since) = (
             matches!(self.state, WalState::Offline(OfflineWal::Unopened)),
             self.state.view().space_wait().map(|wait| wait.since),
@@ -172,9 +172,14 @@ impl Shard {
     fn drop_replicas(&mut self) -> Option<(Wal, Snapshots)> {
         let open = self.state.take_open()?;
         self.base.meter.on_wal_close(&open);
-        let OpenWal { replicas, wal, snapshots, .. } = open;
+        let OpenWal { mut replicas, wal, snapshots, .. } = open;
         self.base.services.modify().replica_manager.state_machines.retain(
-            replicas.partitions.into_iter().map(|(id, replica)| (id, replica.into_machine())).collect(),
+            replicas
+                .running
+                .take_all()
+                .into_iter()
+                .map(|(id, replica)| (id, replica.into_machine()))
+                .collect(),
         );
         Some((wal, snapshots))
     }

@@ -20,7 +20,7 @@
 //! | `shard_services` | the components that only the housekeeping and rare inputs change, and the list of their tasks |
 //! | `scheduler` | decides which ticks run the housekeeping |
 //! | `requests` | the path of a request to its replica: routing, rejections, admin requests |
-//! | `replicas` | the replicas and their pending work: the `WriteQueue`, buffered messages, removed replicas |
+//! | `replicas` | the replicas and their pending work: `ReplicaSet`, `PeerInbox`, `WriteQueue`, `AbsentReplicas` |
 //! | `replica_manager` | starts and removes replicas and their state machines |
 //! | `catalog` | the shard's progress through the catalog of logs |
 //! | `open_wal` | an open WAL, and everything that exists only with it |
@@ -211,7 +211,7 @@ impl Shard {
         let replicas = match &mut self.state {
             WalState::Open(open) => {
                 open.granted_tokens = Arc::clone(&self.base.services.node.granted_tokens);
-                Some(&open.replicas.partitions)
+                Some(&*open.replicas.running)
             }
             WalState::Offline(_) => None,
         };
@@ -311,9 +311,9 @@ impl Shard {
         };
         self.state.view().space_wait().is_some()
             || self.state.as_open().is_some_and(|open| {
-                open.replicas.is_disk_full
+                open.replicas.writes.is_disk_full()
                     || open.catalog.is_caught_up(self.base.services.node.map.as_ref())
-                        && open.replicas.partitions.iter().all(|(_, partition)| {
+                        && open.replicas.running.iter().all(|(_, partition)| {
                             let (replica, watermarks) = (partition.replica(), partition.watermarks());
                             // Waiting would not help if corruption prevents the only voter from becoming leader, or if
                             // the state machine needs a snapshot or an operator, so these replicas count as settled
@@ -338,7 +338,7 @@ impl Shard {
 
     /// The replica of a partition, for the simulator's checkers and for the status.
     pub fn replica(&self, partition: PartitionId) -> Option<&Replica> {
-        self.state.as_open()?.replicas.partitions.get(partition).map(PartitionReplica::replica)
+        self.state.as_open()?.replicas.running.get(partition).map(PartitionReplica::replica)
     }
 
     /// The WAL, for the simulator's checkers and for measurements.
@@ -348,7 +348,7 @@ impl Shard {
 
     /// The partitions that have a replica on this shard, for the simulator's checkers.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.state.as_open().into_iter().flat_map(|open| open.replicas.partitions.iter().map(|(id, _)| id))
+        self.state.as_open().into_iter().flat_map(|open| open.replicas.running.iter().map(|(id, _)| id))
     }
 
     /// The partition map, if this shard hosts the consistent core's replica. Used by the simulator's checkers.
@@ -389,7 +389,7 @@ impl Shard {
     /// If a call does not return, or panics.
     pub(crate) fn shutdown_state_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         if let WalState::Open(open) = &mut self.state {
-            open.replicas.partitions = Default::default();
+            drop(open.replicas.running.take_all());
         }
         self.base.services.modify().replica_manager.state_machines.retain(Default::default());
         self.base.services.modify().replica_manager.state_machines.threads.shutdown(io)

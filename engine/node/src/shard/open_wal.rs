@@ -10,7 +10,7 @@ use super::scheduler::Task;
 use crate::mailbox::reply_to::QueuedRequest;
 use crate::model::error::Error;
 use crate::model::options::Options;
-use crate::model::transport::{PeerShard, PeerTransport};
+use crate::model::transport::PeerTransport;
 use crate::replica::{
     ApplyBudget, BATCH_BYTES_TARGET, Blocked, ClusterView, Context, Messaging, Outbox, PartitionReplica,
     Scratch, Storage,
@@ -19,10 +19,11 @@ use crate::services::{BatchDelay, LeaseSettings, Liveness, ReadScheduler, WalLoa
 use crate::shard::catalog::{CatalogFollower, Presence};
 use crate::shard::network::Network;
 use crate::shard::replicas::Replicas;
+use crate::shard::replicas::absent_replicas::AbsentReplicas;
 use crate::snapshot::Snapshots;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
-use tidelog_consensus::{DiskState, Observation};
+use tidelog_consensus::DiskState;
 use tidelog_io::Io;
 use tidelog_metadata::GrantedTokens;
 use tidelog_types::{Clock, Monotonic, PartitionId, ReplicatedMs};
@@ -78,7 +79,7 @@ impl OpenWal {
     ) -> OpenWal {
         let mut outbox = Outbox::default();
         replicas
-            .partitions
+            .running
             .iter()
             .filter(|(_, replica)| replica.is_corrupt())
             .for_each(|(id, _)| outbox.report_corrupt_at_open(id));
@@ -114,17 +115,6 @@ impl OpenWal {
             blocked_since: None,
             failure: None,
         }
-    }
-
-    /// Registers the channels that were established before the WAL was opened.
-    pub(super) fn register_channels(&mut self, peers: &BTreeSet<PeerShard>, clock: Clock) {
-        for peer in peers {
-            self.liveness.on_connected(*peer);
-            self.replicas
-                .shared_with(*peer)
-                .for_each(|replica| replica.observe(clock.now, Observation::ChannelUp(peer.node)));
-        }
-        self.replicas.touch_all();
     }
 
     /// Borrows the replicas, the snapshots and the context separately, so that a replica can be called with a context
@@ -197,7 +187,7 @@ impl OpenWal {
     /// Whether the local disk alone keeps writers waiting, because the followers have committed everything that was
     /// admitted.
     pub(super) fn is_disk_the_bottleneck(&self) -> bool {
-        let replicas = self.replicas.partitions.iter();
+        let replicas = self.replicas.running.iter();
         self.waits_for_overdue_write()
             && replicas.filter_map(|(_, replica)| replica.has_committed_all_without_disk()).all(|has| has)
     }
@@ -211,7 +201,7 @@ impl OpenWal {
     #[inline]
     pub(super) fn has_urgent_work(&self) -> bool {
         self.outbox.has_pending_events()
-            || !self.replicas.unrouted_messages.is_empty()
+            || self.replicas.peer_inbox.has_unrouted()
             || self.replicas.writes.has_holds()
     }
 
@@ -225,7 +215,7 @@ impl OpenWal {
             || self.reads.has_work()
             || self.apply_budget.has_waiting()
             || self.replicas.has_snapshot_requests()
-            || self.replicas.backlog_bytes() > 0
+            || self.replicas.peer_inbox.backlog_bytes() > 0
             || self.replicas.writes.blocked() == Some(Blocked::NoRoom)
             || self.waits_for_overdue_write()
     }
@@ -237,7 +227,7 @@ impl OpenWal {
             return;
         }
         if self.liveness.is_heartbeat_due(clock.now) {
-            self.replicas.queue_watermarks(&mut self.liveness);
+            self.replicas.running.queue_watermarks(&mut self.liveness);
         }
         self.liveness
             .send(clock, wal_epoch, self.disk, |peer, heartbeat| transport.send_heartbeat(peer, heartbeat));
@@ -245,9 +235,7 @@ impl OpenWal {
 
     /// Whether a partition that has no replica on this shard may soon get one, or soon appear in the catalog.
     pub(super) fn awaits_partition(&self, id: PartitionId) -> bool {
-        id != PartitionId::CORE
-            && self.replicas.presence(id) == Presence::Absent
-            && self.catalog.awaits_partition(id)
+        is_awaited(&self.replicas.absent, &self.catalog, id)
     }
 
     /// The deadline of a wait for a new partition that begins now.
@@ -258,25 +246,18 @@ impl OpenWal {
     /// Buffers this tick's messages for partitions that may start soon. Returns the held requests that need not wait
     /// any longer.
     pub(super) fn release_held_requests(&mut self, now: Monotonic) -> Vec<QueuedRequest> {
-        for (from, message) in std::mem::take(&mut self.replicas.unrouted_messages) {
-            if self.awaits_partition(message.partition) {
-                self.replicas.early_messages.push(from, message, self.new_partition_deadline(now));
-            }
-        }
-        // The queue is moved out temporarily, because the closure borrows all of `self`.
-        let mut writes = std::mem::take(&mut self.replicas.writes);
-        let released_requests =
-            writes.release_leader_holds(now, |id| match self.replicas.partitions.get(id) {
-                Some(local_replica) => local_replica.replica().leader().is_some(),
-                None => !self.awaits_partition(id),
-            });
-        self.replicas.writes = writes;
-        released_requests
+        let deadline = self.new_partition_deadline(now);
+        let Replicas { running, peer_inbox, writes, absent, .. } = &mut self.replicas;
+        peer_inbox.buffer_unrouted(deadline, |id| is_awaited(absent, &self.catalog, id));
+        writes.release_leader_holds(now, |id| match running.get(id) {
+            Some(local_replica) => local_replica.replica().leader().is_some(),
+            None => !is_awaited(absent, &self.catalog, id),
+        })
     }
 
     /// The consistent core's replica, if this shard hosts it.
     pub(super) fn core(&self) -> Option<&PartitionReplica> {
-        self.replicas.partitions.get(PartitionId::CORE)
+        self.replicas.running.get(PartitionId::CORE)
     }
 
     /// Returns the error of a failed state machine, which shuts the node down. The replicas and the WAL are not
@@ -288,7 +269,7 @@ impl OpenWal {
     /// The newest timestamp in the logs of the replicas. Logs that are being restored are ignored, because their
     /// timestamps are still in the past.
     pub(super) fn newest_timestamp(&self) -> ReplicatedMs {
-        let logs = self.replicas.partitions.iter().map(|(_, replica)| replica.replica().log());
+        let logs = self.replicas.running.iter().map(|(_, replica)| replica.replica().log());
         let logs = logs.filter(|log| !log.newest_state().is_restoring());
         logs.map(|log| log.newest_timestamp()).max().unwrap_or_default()
     }
@@ -310,9 +291,9 @@ impl OpenWal {
             Task {
                 name: "shard heartbeats",
                 deadline: self.liveness.deadline(),
-                has_work: self.replicas.has_heartbeats() || self.liveness.has_pending_message(),
+                has_work: self.replicas.peer_inbox.has_heartbeats() || self.liveness.has_pending_message(),
             },
-            Task::polled("early messages", !self.replicas.early_messages.is_empty()),
+            Task::polled("early messages", self.replicas.peer_inbox.has_early_messages()),
             Task {
                 name: "the work that replicas have left",
                 deadline: Monotonic::earliest([
@@ -324,4 +305,9 @@ impl OpenWal {
             },
         ]
     }
+}
+
+/// [`OpenWal::awaits_partition`], for callers that have borrowed other parts of the `OpenWal`.
+fn is_awaited(absent: &AbsentReplicas, catalog: &CatalogFollower, id: PartitionId) -> bool {
+    id != PartitionId::CORE && absent.presence(id) == Presence::Absent && catalog.awaits_partition(id)
 }

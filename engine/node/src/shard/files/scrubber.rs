@@ -51,7 +51,7 @@ impl FileOwners<'_> {
 
     /// Whether the snapshot mark of a replica on this shard names this snapshot.
     fn is_marked(&self, header: &SnapshotHeader) -> bool {
-        let local = self.open.replicas.partitions.get(header.partition);
+        let local = self.open.replicas.running.get(header.partition);
         local.is_some_and(|local| local.replica().log().snapshot() == header.covered)
     }
 }
@@ -205,7 +205,7 @@ impl FileScrubber {
         first: PartitionId,
         owners: &mut FileOwners<'_>,
     ) -> Option<FileCheck> {
-        let mut replicas = owners.open.replicas.partitions.starting_at(first);
+        let mut replicas = owners.open.replicas.running.starting_at(first);
         let found = replicas.by_ref().take(REPLICAS_PER_STEP).find(|(_, local)| has_needed_snapshot(local));
         self.next_file = replicas.next().map_or(NextFile::EndOfPass, |(next, _)| NextFile::Snapshot(next));
         self.next_at = now.after(SEARCH_PAUSE);
@@ -233,7 +233,7 @@ impl FileScrubber {
                 None => self.replace_identity_at = Some(now),
             },
             Content::Snapshot(SnapshotHeader { partition, .. }, _) => {
-                if let Some(local) = owners.open.replicas.touch(partition) {
+                if let Some(local) = owners.open.replicas.running.touch(partition) {
                     local.on_snapshot_corrupt();
                     owners.open.snapshots.schedule(partition);
                 }

@@ -103,26 +103,26 @@ impl ReplicaManager {
             let restored = replayed.take(id)?;
             if restored.is_removed() {
                 let retained_until = clock.now.after(self.options.retention.removed_age);
-                replicas.insert_former(
+                replicas.absent.insert_former(
                     id,
                     &restored,
                     (wal.last(id) != Position::ZERO).then_some(retained_until),
                 );
                 continue;
             }
-            let stored_origin = replicas.origins.get(&id).cloned();
+            let stored_origin = replicas.absent.origin(id).cloned();
             match stored_origin.or_else(|| PartitionOrigin::for_core(&initial_placement, id)) {
                 // This node has either an initial replica, or a replica that a membership change has added.
                 Some(origin) if origin.starts_on(local_node) || restored.added() != Position::ZERO => {
-                    replicas
-                        .partitions
-                        .insert(id, builder.recover(io, (id, &origin), restored, other_completions)?);
+                    let partition = builder.recover(io, (id, &origin), restored, other_completions)?;
+                    // All replicas are touched when the shard registers its channels.
+                    replicas.running.all_without_touch().insert(id, partition);
                 }
                 Some(_) => {} // there was never a replica here
                 None => {
                     tracing::warn!(partition = %id, "the partition's creation metadata is missing from the WAL. The \
                          replica will start once the consistent core has supplied it");
-                    replicas.dormant.insert(id, restored);
+                    replicas.absent.insert_dormant(id, restored);
                 }
             }
         }
@@ -172,7 +172,7 @@ impl ReplicaManager {
             if let Some(map) = map {
                 let is_origin_outdated = |id| {
                     let stored_has_state_machine =
-                        open.replicas.origins.get(&id).map(|origin| origin.has_state_machine);
+                        open.replicas.absent.origin(id).map(|origin| origin.has_state_machine);
                     stored_has_state_machine.zip(map.entry(id)).is_some_and(|(has_state_machine, entry)| {
                         has_state_machine != entry.state_machines.has_state_machine
                     })
@@ -181,7 +181,7 @@ impl ReplicaManager {
                     false => Presence::OtherShard,
                     true if is_origin_outdated(id) => Presence::Dormant,
                     true if id == PartitionId::CORE => Presence::Present,
-                    true => open.replicas.presence(id),
+                    true => open.replicas.absent.presence(id),
                 });
             }
             let is_step_done = match open.catalog.next_step() {
@@ -243,10 +243,10 @@ impl ReplicaManager {
             _ => open.new_partition_deadline(clock.now),
         };
         let (replicas, _, mut cx) = open.split(io, network, clock);
-        replicas.origins.insert(id, origin);
+        replicas.absent.set_origin(id, origin);
         replicas.writes.expect_leader(id, deadline);
         if should_campaign {
-            replicas.campaign(&mut cx, id);
+            replicas.running.campaign(&mut cx, id);
         }
         Some(())
     }
@@ -267,12 +267,12 @@ impl ReplicaManager {
         if open.wal.append_creation_metadata(id, &origin.to_bytes()).is_err() {
             return Ok(false);
         }
-        open.replicas.origins.insert(id, origin.clone());
-        if let Some(replica) = open.replicas.touch(id) {
+        open.replicas.absent.set_origin(id, origin.clone());
+        if let Some(replica) = open.replicas.running.touch(id) {
             replica.set_partition_has_state_machine(origin.has_state_machine);
         }
-        let local_node = (self.options.node, open.replicas.directory());
-        let restored = open.replicas.dormant.remove(&id);
+        let local_node = (self.options.node, open.replicas.absent.directory());
+        let restored = open.replicas.absent.take_dormant(id);
         let restored =
             restored.filter(|restored| origin.starts_on(local_node) || restored.added() != Position::ZERO);
         if let Some(restored) = restored {
@@ -383,16 +383,16 @@ impl OpenWal {
     /// If a leader's message may start a replica of this partition, returns the partition's origin, and stores the
     /// origin if it is new.
     fn origin_for_new_replica(&mut self, id: PartitionId) -> Option<PartitionOrigin> {
-        if self.is_deleted(id) || self.replicas.dormant.contains_key(&id) {
+        if self.is_deleted(id) || self.replicas.absent.presence(id) == Presence::Dormant {
             return None;
         }
-        let stored_origin = self.replicas.origins.get(&id).cloned();
+        let stored_origin = self.replicas.absent.origin(id).cloned();
         let origin = match stored_origin.or_else(|| PartitionOrigin::for_core(&self.initial_placement, id)) {
             Some(origin) => origin,
             None => {
                 let origin = PartitionOrigin::from_catalog(self.catalog.trusted_map()?, id)?;
                 self.wal.append_creation_metadata(id, &origin.to_bytes()).ok()?;
-                self.replicas.origins.insert(id, origin.clone());
+                self.replicas.absent.set_origin(id, origin.clone());
                 origin
             }
         };
@@ -419,13 +419,13 @@ mod tests {
         let (opened, _) = OpenedWal::open(&mut io, &options, &identity, &mut Vec::new()).unwrap();
         let (clock, mut network) = (io.clock(), Network::new(&options, Box::new(NoTransport)));
         let mut open = manager.start(&mut io, clock, opened, false, &mut Vec::new()).unwrap();
-        assert!(open.replicas.partitions.get(PartitionId::CORE).is_some());
+        assert!(open.replicas.running.get(PartitionId::CORE).is_some());
         let (id, [_, map_with_log, map_after_delete]) = crate::shard::catalog::tests::history();
         for (map, is_stopping, has_replica) in
             [(&map_with_log, true, false), (&map_with_log, false, true), (&map_after_delete, false, false)]
         {
             manager.follow_catalog(&mut io, &mut open, &mut network, clock, Some(map), is_stopping).unwrap();
-            assert_eq!(open.replicas.partitions.get(id).is_some(), has_replica);
+            assert_eq!(open.replicas.running.get(id).is_some(), has_replica);
         }
         manager
             .follow_catalog(&mut io, &mut open, &mut network, clock, Some(&map_after_delete), false)

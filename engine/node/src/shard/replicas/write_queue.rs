@@ -14,12 +14,15 @@
 //!
 //! A *coalesced* request carries several appends that one client has sent together.
 //!
-//! The queue depends on neither the replicas nor the WAL.
+//! The queue submits its writes to the replicas of a [`ReplicaSet`]. It does not inspect the WAL, and learns from a
+//! replica that a write does not fit.
 
+use super::replica_set::ReplicaSet;
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
-use crate::replica::Blocked;
+use crate::replica::{Blocked, Context, PartitionReplica};
 use crate::request::{Read, Request, RequestError};
+use crate::shard::DISK_FULL;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tidelog_types::{Monotonic, PartitionId};
@@ -74,12 +77,154 @@ pub(in crate::shard) struct WriteQueue {
     holds: BTreeMap<(PartitionId, HoldReason), HeldRequests>,
     held_count: usize,
     held_bytes: usize,
+    is_disk_full: bool,
 }
 
 impl WriteQueue {
     /// Whether no request is queued or held.
     pub(in crate::shard) fn is_empty(&self) -> bool {
         self.queue.is_empty() && self.held_count == 0
+    }
+
+    // --- admitting and submitting writes -----------------------------------------------------------------
+
+    /// Whether a write can be queued without further checks. The checks run once for consecutive writes to one
+    /// partition.
+    #[inline]
+    pub(in crate::shard) fn can_enqueue(&self, running: &ReplicaSet, id: PartitionId) -> bool {
+        let can_start_batch = || {
+            self.blocked().is_none()
+                && !self.is_disk_full
+                && !self.is_held(id, HoldReason::NoLeader)
+                && running.get(id).is_some()
+        };
+        id != PartitionId::CORE && (self.extends_last_batch(id) || can_start_batch())
+    }
+
+    /// Moves up to `max_count` writes from the front of `requests` into the write queue, and returns how many it moved.
+    #[inline]
+    pub(in crate::shard) fn enqueue_writes(
+        &mut self,
+        running: &ReplicaSet,
+        requests: &mut VecDeque<QueuedRequest>,
+        max_count: usize,
+    ) -> usize {
+        let mut last_partition = None;
+        let is_queueable_write = |queued: &&QueuedRequest| {
+            let id = queued.partition;
+            matches!(queued.request, Request::Write(_))
+                && (last_partition.replace(id) == Some(id) || self.can_enqueue(running, id))
+        };
+        let count = requests
+            .as_slices()
+            .0
+            .iter()
+            .take(max_count.min(self.remaining_capacity()))
+            .take_while(is_queueable_write)
+            .count();
+        self.push_paced(requests, count);
+        count
+    }
+
+    /// Passes a request to its replica now, or queues it if it has to wait. The caller must first submit the queued
+    /// writes.
+    pub(in crate::shard) fn submit_request(
+        &mut self,
+        running: &mut ReplicaSet,
+        cx: &mut Context<'_>,
+        queued: QueuedRequest,
+    ) {
+        let is_write = matches!(queued.request, Request::Write(_));
+        if is_write && (self.blocked().is_none() || must_stay_queued(running, &queued)) {
+            self.push(queued.reply_to, queued.partition, queued.request);
+            self.submit_writes(running, cx);
+        } else {
+            bypass(running, cx, queued);
+        }
+    }
+
+    /// Submits the queued writes to their replicas, as far as they fit into the WAL's current batch.
+    pub(in crate::shard) fn submit_writes(&mut self, running: &mut ReplicaSet, cx: &mut Context<'_>) {
+        if self.next_batch().is_some() && !self.submit_batches(running, cx) {
+            self.bypass_blocked_queue(running, cx);
+        }
+    }
+
+    /// Retries the writes that were waiting for room in the WAL or for their partition's settings.
+    #[inline]
+    pub(in crate::shard) fn resume_writes(&mut self, running: &mut ReplicaSet, cx: &mut Context<'_>) {
+        if self.is_empty() {
+            return;
+        }
+        self.unblock();
+        let is_ready = |id| !running.get(id).is_some_and(PartitionReplica::awaits_settings);
+        let has_released_writes = self.has_holds()
+            && self.release_settings_holds(cx.clock.now, is_ready, |reply_to, error| {
+                cx.respond(reply_to, Err(error))
+            });
+        if !self.submit_batches(running, cx) && has_released_writes {
+            self.bypass_blocked_queue(running, cx);
+            // An append that arrived before the disk filled up must not block a trim.
+            if self.is_disk_full {
+                self.reject_disk_full(cx);
+            }
+        }
+    }
+
+    /// Submits the queued writes in batches by partition, so that each replica is looked up only once. Returns `false`
+    /// if the queue is blocked.
+    fn submit_batches(&mut self, running: &mut ReplicaSet, cx: &mut Context<'_>) -> bool {
+        self.group_by_partition();
+        while let Some(id) = self.next_batch() {
+            running.prefetch(|| self.second_batch());
+            let mut local_replica = running
+                .get_without_touch(id)
+                .expect("a replica's queued writes are rejected when it is dropped");
+            if local_replica.awaits_settings() || self.is_held(id, HoldReason::NoSettings) {
+                local_replica.touch();
+                self.await_settings(cx.clock.now, |reply_to, error| cx.respond(reply_to, Err(error)));
+                continue;
+            }
+            if self.first_batch_exceeds(local_replica.coalesced_appends_max()) {
+                self.split_coalesced();
+            }
+            self.submit_batch(|writes| local_replica.handle_requests(cx, writes));
+            if !local_replica.awaits_only_local_disk() {
+                local_replica.touch();
+            }
+        }
+        self.blocked().is_none()
+    }
+
+    /// Removes the requests that need no room in the WAL from a blocked queue and handles them, for example writes to
+    /// partitions that another node leads.
+    pub(super) fn bypass_blocked_queue(&mut self, running: &mut ReplicaSet, cx: &mut Context<'_>) {
+        for queued in self.remove(|queued| !must_stay_queued(running, queued)) {
+            bypass(running, cx, queued);
+        }
+    }
+
+    /// Whether the disk has no space for another segment.
+    #[inline]
+    pub(in crate::shard) fn is_disk_full(&self) -> bool {
+        self.is_disk_full
+    }
+
+    /// Rejects the queued writes. Until [`Self::on_space_available`], each further write has to pass the checks of the
+    /// router.
+    pub(super) fn on_disk_full(&mut self, cx: &mut Context<'_>) {
+        self.is_disk_full = true;
+        self.reject_disk_full(cx);
+    }
+
+    pub(super) fn on_space_available(&mut self) {
+        self.is_disk_full = false;
+    }
+
+    fn reject_disk_full(&mut self, cx: &mut Context<'_>) {
+        for write in self.remove(|_| true) {
+            cx.respond(write.reply_to, Err(DISK_FULL));
+        }
     }
 
     // --- the queue ---------------------------------------------------------------------------------------
@@ -101,7 +246,7 @@ impl WriteQueue {
 
     /// Moves the first `count` of `writes`, which must all be paced, to the back of the queue.
     #[inline]
-    pub(in crate::shard) fn push_paced(&mut self, writes: &mut VecDeque<QueuedRequest>, count: usize) {
+    fn push_paced(&mut self, writes: &mut VecDeque<QueuedRequest>, count: usize) {
         self.ungrouped_count += count;
         self.paced_count += count;
         if self.queue.is_empty() && count == writes.len() {
@@ -120,7 +265,7 @@ impl WriteQueue {
     /// Groups the new writes by partition, preserving their order within each partition. Writes that were already
     /// waiting stay in front.
     #[inline]
-    pub(in crate::shard) fn group_by_partition(&mut self) {
+    fn group_by_partition(&mut self) {
         let grouped_count = self.queue.len().saturating_sub(std::mem::take(&mut self.ungrouped_count));
         if self.queue.len() > grouped_count + 1
             && !self.queue.range(grouped_count..).is_sorted_by_key(|write| write.partition)
@@ -131,7 +276,7 @@ impl WriteQueue {
 
     /// Whether a write to this partition would extend the last batch of an unblocked queue.
     #[inline]
-    pub(in crate::shard) fn extends_last_batch(&self, partition: PartitionId) -> bool {
+    fn extends_last_batch(&self, partition: PartitionId) -> bool {
         self.blocked.is_none() && self.queue.back().is_some_and(|last| last.partition == partition)
     }
 
@@ -142,7 +287,7 @@ impl WriteQueue {
     }
 
     /// The partition of the batch after [`Self::next_batch`].
-    pub(in crate::shard) fn second_batch(&self) -> Option<PartitionId> {
+    fn second_batch(&self) -> Option<PartitionId> {
         let first = self.queue.front()?.partition;
         self.queue.iter().map(|write| write.partition).find(|partition| *partition != first)
     }
@@ -150,10 +295,7 @@ impl WriteQueue {
     /// Passes the front of the queue to `submit` until the first batch has been consumed. `submit` returns how many
     /// writes of that batch it has accepted, or an error that blocks the queue.
     #[inline]
-    pub(in crate::shard) fn submit_batch(
-        &mut self,
-        mut submit: impl FnMut(&mut [QueuedRequest]) -> Result<usize, Blocked>,
-    ) {
+    fn submit_batch(&mut self, mut submit: impl FnMut(&mut [QueuedRequest]) -> Result<usize, Blocked>) {
         let Some(id) = self.next_batch() else { return };
         while let (front, _) = self.queue.as_mut_slices()
             && front.first().is_some_and(|first| first.partition == id)
@@ -173,7 +315,7 @@ impl WriteQueue {
     /// Whether the first batch has more than `appends_max` appends. Each append of a coalesced request counts
     /// separately.
     #[inline]
-    pub(in crate::shard) fn first_batch_exceeds(&self, appends_max: usize) -> bool {
+    fn first_batch_exceeds(&self, appends_max: usize) -> bool {
         let count_appends = || {
             let batch = self.queue.iter().take_while(|write| write.partition == self.queue[0].partition);
             batch
@@ -186,7 +328,7 @@ impl WriteQueue {
     }
 
     /// Splits each coalesced client request in the first batch into its individual appends.
-    pub(in crate::shard) fn split_coalesced(&mut self) {
+    fn split_coalesced(&mut self) {
         let id = self.next_batch();
         let first_batch = self.queue.iter().take_while(|write| Some(write.partition) == id);
         let coalesced = first_batch.enumerate().filter(|(_, write)| write.request.as_coalesced().is_some());
@@ -211,7 +353,7 @@ impl WriteQueue {
     }
 
     /// Unblocks the queue, so that its writes are retried.
-    pub(in crate::shard) fn unblock(&mut self) {
+    fn unblock(&mut self) {
         self.blocked = None;
     }
 
@@ -227,10 +369,7 @@ impl WriteQueue {
     }
 
     /// Removes and returns the queued writes that match `predicate`. The remaining writes keep their order.
-    pub(in crate::shard) fn remove(
-        &mut self,
-        predicate: impl Fn(&QueuedRequest) -> bool,
-    ) -> VecDeque<QueuedRequest> {
+    fn remove(&mut self, predicate: impl Fn(&QueuedRequest) -> bool) -> VecDeque<QueuedRequest> {
         let mut removed = VecDeque::new();
         if self.queue.iter().any(&predicate) {
             (removed, self.queue) = self.queue.drain(..).partition(predicate);
@@ -242,7 +381,8 @@ impl WriteQueue {
 
     /// Removes all queued and held requests, and returns their reply-to addresses.
     pub(in crate::shard) fn abandon(&mut self) -> impl Iterator<Item = ReplyTo> + use<> {
-        let WriteQueue { queue, holds, .. } = std::mem::take(self);
+        let empty_queue = WriteQueue { is_disk_full: self.is_disk_full, ..WriteQueue::default() };
+        let WriteQueue { queue, holds, .. } = std::mem::replace(self, empty_queue);
         holds.into_values().flat_map(|hold| hold.requests).chain(queue).map(|queued| queued.reply_to)
     }
 
@@ -307,11 +447,7 @@ impl WriteQueue {
     }
 
     /// Moves the first batch from the queue into a hold until its partition has settings.
-    pub(in crate::shard) fn await_settings(
-        &mut self,
-        now: Monotonic,
-        mut reject: impl FnMut(ReplyTo, RequestError),
-    ) {
+    fn await_settings(&mut self, now: Monotonic, mut reject: impl FnMut(ReplyTo, RequestError)) {
         let id = self.next_batch();
         while let Some(write) = self.queue.pop_front_if(|write| Some(write.partition) == id) {
             self.paced_count -= usize::from(write.is_paced);
@@ -321,7 +457,7 @@ impl WriteQueue {
 
     /// Returns the held writes whose partitions are ready to the front of the queue, where they came from, and rejects
     /// the other writes whose deadline has passed. Returns whether any write was requeued.
-    pub(in crate::shard) fn release_settings_holds(
+    fn release_settings_holds(
         &mut self,
         now: Monotonic,
         is_ready: impl Fn(PartitionId) -> bool,
@@ -372,9 +508,28 @@ impl WriteQueue {
     }
 }
 
+/// Passes a request that needs no room in the WAL directly to its replica.
+fn bypass(running: &mut ReplicaSet, cx: &mut Context<'_>, mut queued: QueuedRequest) {
+    if let Some(local_replica) = running.touch(queued.partition) {
+        local_replica
+            .handle_requests(cx, std::slice::from_mut(&mut queued))
+            .expect("only a write to a leader's log needs room");
+    }
+}
+
+/// Whether a write must keep its position in a blocked queue, because it needs room in the WAL or the partition's
+/// settings.
+fn must_stay_queued(running: &ReplicaSet, write: &QueuedRequest) -> bool {
+    running.get(write.partition).is_some_and(|local_replica| {
+        local_replica.is_leader_write(&write.request) || local_replica.awaits_settings()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::testing::{CLIENT, ID, TestContext};
+    use crate::shard::replicas::replica_set::tests::{followers, poll};
     use tidelog_types::AppendOptions;
 
     const P: PartitionId = PartitionId(8);
@@ -491,6 +646,62 @@ mod tests {
                 .for_each(|_| queue.await_leader(write(P, bytes), Monotonic(10), |_, _| rejected_count += 1));
             assert_eq!((rejected_count, queue.release_leader_holds(NOW, |_| true).len()), (1, capacity));
         }
+    }
+
+    fn client_write(partition: PartitionId) -> QueuedRequest {
+        QueuedRequest::new(CLIENT, partition, write(partition, 1).request)
+    }
+
+    #[test]
+    fn write_touches_its_replica_unless_that_awaits_only_the_local_disk() {
+        let mut context = TestContext::default();
+        let mut running = followers(&[P, Q]);
+        running.insert(ID, context.sole_leader());
+        poll(&mut running);
+        let last_index = |running: &ReplicaSet| running.get(ID).unwrap().replica().log().last().index;
+        let last_before = last_index(&running);
+        let mut queue = WriteQueue::default();
+        queue.submit_request(&mut running, &mut context.cx(), client_write(ID));
+        queue.submit_request(&mut running, &mut context.cx(), client_write(Q));
+        assert_eq!(last_index(&running), last_before.next());
+        assert!(matches!(context.responses(), [Err(RequestError::NotLeader { .. })]));
+        assert_eq!(poll(&mut running), [Q]);
+        assert!(queue.is_empty());
+    }
+
+    #[test]
+    fn write_to_follower_bypasses_blocked_queue() {
+        let mut context = TestContext::default();
+        let mut running = followers(&[Q]);
+        let mut queue = queue_of(&[P]);
+        submit(&mut queue, 0);
+        queue.submit_request(&mut running, &mut context.cx(), client_write(Q));
+        assert!(matches!(context.responses(), [Err(RequestError::NotLeader { .. })]));
+        assert_eq!(queue.blocked(), Some(Blocked::NoRoom));
+    }
+
+    #[test]
+    fn inbox_is_consumed_up_to_first_write_that_needs_checks() {
+        let running = followers(&[P]);
+        let mut queue = WriteQueue::default();
+        let mut requests = VecDeque::from([P, P, Q, P].map(|id| write(id, 1)));
+        assert_eq!(queue.enqueue_writes(&running, &mut requests, 1), 1);
+        assert_eq!(queue.enqueue_writes(&running, &mut requests, 9), 1, "the next partition has no replica");
+        assert_eq!(requests.len(), 2);
+    }
+
+    #[test]
+    fn full_disk_rejects_queued_writes_and_admits_none_until_space_is_available() {
+        let mut context = TestContext::default();
+        let running = followers(&[P]);
+        let mut queue = WriteQueue::default();
+        queue.push(CLIENT, P, write(P, 1).request);
+        queue.on_disk_full(&mut context.cx());
+        assert_eq!(context.responses(), [Err(DISK_FULL)]);
+        assert_eq!(queue.abandon().count(), 0);
+        assert!(!queue.can_enqueue(&running, P));
+        queue.on_space_available();
+        assert!(queue.can_enqueue(&running, P));
     }
 
     #[test]

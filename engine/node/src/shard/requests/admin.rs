@@ -80,7 +80,7 @@ impl AdminHandler<'_> {
             self.administer_replica(io, open, reply_to, append);
         } else {
             let (replicas, _, mut cx) = open.split(io, self.router.network, self.router.clock);
-            replicas.submit_core_command(&mut cx, command);
+            replicas.running.submit_core_command(&mut cx, command);
         }
     }
 
@@ -129,7 +129,7 @@ impl AdminHandler<'_> {
         admin: &Admin,
         other_replies: &[Reply],
     ) -> Response {
-        let replicas = open.map(|open| &open.replicas.partitions);
+        let replicas = open.map(|open| &*open.replicas.running);
         Ok(Reply::Admin(match *admin {
             Admin::AcceptTime => AdminReply::TimeAccepted { step_ms: self.steady_clock.accept_wall_clock() },
             Admin::Drain { drained } => {
@@ -190,13 +190,17 @@ impl AdminHandler<'_> {
         match request {
             Request::Admin(Admin::Snapshot { .. }) => snapshots.handle_request(&mut cx, partition, reply_to),
             Request::Read(Read::Export { end, part, .. }) => {
-                let replica = replicas
-                    .partitions
-                    .get_mut(partition)
+                let mut replica = replicas
+                    .running
+                    .get_without_touch(partition)
                     .expect("a request for a partition without a local replica was already rejected");
-                snapshots.exports.handle_request(&mut cx, replica, reply_to, (end, part));
+                snapshots.exports.handle_request(&mut cx, &mut replica, reply_to, (end, part));
             }
-            _ => replicas.submit_request(&mut cx, QueuedRequest::new(reply_to, partition, request)),
+            _ => replicas.writes.submit_request(
+                &mut replicas.running,
+                &mut cx,
+                QueuedRequest::new(reply_to, partition, request),
+            ),
         }
     }
 
@@ -227,7 +231,7 @@ impl AdminHandler<'_> {
     fn routes(&mut self, open: Option<&OpenWal>, around: PartitionId) -> Arc<Routes> {
         let target = |partition| {
             let open = open.filter(|_| self.router.options.owns_partition(partition))?;
-            match open.replicas.partitions.get(partition) {
+            match open.replicas.running.get(partition) {
                 Some(local_replica) => local_replica.replica().leader().map(RouteTarget::Leader),
                 None => {
                     self.router.rejections().connected_replica_node(open, partition).map(RouteTarget::Replica)

@@ -24,9 +24,9 @@ impl OpenWal {
             _ => !reply_to.is_awaited(),
         };
         self.reads.remove_readers(is_abandoned);
-        let partitions = &mut self.replicas.partitions;
+        let running = &mut self.replicas.running;
         self.outbox.retain_parked(|id| {
-            partitions.get_mut(*id).is_some_and(|partition| partition.drop_readers(&is_abandoned))
+            running.get_without_touch(*id).is_some_and(|mut partition| partition.drop_readers(&is_abandoned))
         });
         for client in cancelled_clients.into_inner() {
             transport.respond(

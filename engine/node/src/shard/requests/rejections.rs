@@ -38,7 +38,7 @@ impl Rejections<'_> {
         if self.is_stopping {
             return Some(self.stopping_error(open, partition, request));
         }
-        let Some(local_replica) = open.replicas.partitions.get(partition) else {
+        let Some(local_replica) = open.replicas.running.get(partition) else {
             return Some(match request {
                 _ if open.is_deleted(partition) => RequestError::LogDeleted,
                 Request::Read(Read::Records {
@@ -51,7 +51,7 @@ impl Rejections<'_> {
         };
         // A full disk still allows reads, operations such as a trim, the deletion of a log, and the requests that move
         // a partition off this node.
-        if open.replicas.is_disk_full
+        if open.replicas.writes.is_disk_full()
             && matches!(
                 request,
                 Request::Write(Write::Append { .. } | Write::OpenSession { .. })
@@ -86,7 +86,7 @@ impl Rejections<'_> {
     /// redirects cannot loop.
     fn redirect_for(&self, open: &OpenWal, partition: PartitionId) -> RequestError {
         let is_known = partition == PartitionId::CORE
-            || open.replicas.origins.contains_key(&partition)
+            || open.replicas.absent.origin(partition).is_some()
             || self.node.map.as_ref().is_some_and(|map| map.entry(partition).is_some());
         if !is_known {
             return RequestError::NoSuchPartition(partition);
@@ -108,7 +108,7 @@ impl Rejections<'_> {
             self.connected.iter().any(|peer| peer.node == *node && peer.owns_partition(partition))
         };
         let former_configuration =
-            open.replicas.former.get(&partition).and_then(|former| former.last_configuration.as_ref());
+            open.replicas.absent.former(partition).and_then(|former| former.last_configuration.as_ref());
         // Prefer the voters in the partition map, because the map reflects later moves of the partition. They are
         // current only if the partition's leader has reported them, and they are stale if they still include this node.
         let entry = self.node.map.as_ref().and_then(|map| map.entry(partition));
@@ -120,7 +120,7 @@ impl Rejections<'_> {
         match (voters, entry) {
             (Some(voters), _) => voters.iter().copied().find(is_connected),
             (None, Some(entry)) => entry.initial_replicas.iter().map(|(node, _)| *node).find(is_connected),
-            (None, None) => open.replicas.origins.get(&partition)?.nodes().find(is_connected),
+            (None, None) => open.replicas.absent.origin(partition)?.nodes().find(is_connected),
         }
     }
 
@@ -145,7 +145,7 @@ impl Rejections<'_> {
     /// The error for a request while the node is stopping. Requests that need the leader are redirected to the new
     /// leader.
     fn stopping_error(&self, open: &OpenWal, partition: PartitionId, request: &Request) -> RequestError {
-        let replica = open.replicas.partitions.get(partition);
+        let replica = open.replicas.running.get(partition);
         let leader = replica
             .and_then(|local_replica| local_replica.replica().leader())
             .filter(|node| *node != self.local_node);

@@ -105,7 +105,7 @@ impl RequestRouter<'_> {
     /// Releases the requests that no longer need to wait for their new partitions.
     #[inline]
     pub(in crate::shard) fn poll_new_partitions(&mut self, io: &mut dyn Io, open: &mut OpenWal) {
-        if open.replicas.writes.has_holds() || !open.replicas.unrouted_messages.is_empty() {
+        if open.replicas.writes.has_holds() || open.replicas.peer_inbox.has_unrouted() {
             for queued in open.release_held_requests(self.clock.now) {
                 let rejection = self.rejections().check(open, queued.partition, &queued.request);
                 self.submit_or_reject(io, open, rejection, queued);
@@ -136,7 +136,7 @@ impl RequestRouter<'_> {
             Some(error) => self.network.respond(queued.reply_to, Err(error)),
             None => {
                 let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
-                replicas.submit_request(&mut cx, queued);
+                replicas.writes.submit_request(&mut replicas.running, &mut cx, queued);
             }
         }
     }

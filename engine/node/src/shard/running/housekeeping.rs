@@ -42,15 +42,18 @@ impl RunningShard<'_> {
         base.services.expire();
         match event {
             TransportEvent::ShardHeartbeat { from, heartbeat } => {
-                return open.replicas.receive_heartbeat(from, heartbeat);
+                return open.replicas.peer_inbox.receive_heartbeat(from, heartbeat);
             }
             TransportEvent::Up(peer) => {
                 base.services.modify().control.directories.record_accepted_epoch(peer.node, open.wal.epoch());
-                open.replicas.on_peer_connected(&mut open.liveness, clock, peer, election_timeout);
+                open.replicas.running.on_peer_connected(&mut open.liveness, clock, peer, election_timeout);
             }
-            TransportEvent::Down(peer) => open.replicas.on_peer_disconnected(&mut open.liveness, clock, peer),
+            TransportEvent::Down(peer) => {
+                open.replicas.peer_inbox.forget(peer);
+                open.replicas.running.on_peer_disconnected(&mut open.liveness, clock, peer);
+            }
             TransportEvent::ProcessExited(peer) => {
-                open.replicas.on_peer_exited(clock, peer, election_timeout)
+                open.replicas.running.on_peer_exited(clock, peer, election_timeout)
             }
             TransportEvent::Rejected { node, exclusion: Some(exclusion), .. }
                 if base.network.is_peer(node) =>
@@ -87,8 +90,9 @@ impl RunningShard<'_> {
 
     /// Releases the messages and requests that were waiting for their partitions to start.
     pub(in crate::shard) fn release_early_inputs(&mut self, io: &mut dyn Io) {
-        if !self.open.replicas.early_messages.is_empty() {
-            self.open.replicas.receive_early(self.base.clock.now);
+        let replicas = &mut self.open.replicas;
+        if replicas.peer_inbox.has_early_messages() {
+            replicas.peer_inbox.receive_early(&replicas.running, self.base.clock.now);
         }
         self.base.router().poll_new_partitions(io, self.open);
     }
@@ -97,15 +101,15 @@ impl RunningShard<'_> {
     #[cold]
     pub(super) fn process_peer_updates(&mut self, io: &mut dyn Io) {
         self.with_replicas(io, |replicas, cx| {
-            replicas.process_heartbeats(cx);
-            replicas.deletion_probe.run(cx, &replicas.partitions, &mut replicas.unrouted_messages);
+            replicas.peer_inbox.process_heartbeats(&mut replicas.running, cx);
+            replicas.deletion_probe.run(cx, &replicas.running, replicas.peer_inbox.unrouted_mut());
         });
         let RunningShard { base, open } = self;
-        link_reports::exchange(&mut base.control_host(), &mut open.replicas.unrouted_messages);
+        link_reports::exchange(&mut base.control_host(), open.replicas.peer_inbox.unrouted_mut());
         open.liveness.has_cut_link = base.services.control.balancer.has_cut_link();
         let is_disk_nearly_full =
             open.wal.free_bytes().is_some_and(|free_bytes| base.services.node.is_disk_space_low(free_bytes));
-        open.replicas.delete_expired_logs(&mut open.wal, base.clock.now, is_disk_nearly_full);
+        open.replicas.absent.delete_expired_logs(&mut open.wal, base.clock.now, is_disk_nearly_full);
         base.services.modify().replica_manager.apply_membership_changes(
             io,
             open,
@@ -121,7 +125,7 @@ impl RunningShard<'_> {
         let RunningShard { base, open } = self;
         if base.services.stop.has_begun() {
             let (replicas, _, mut cx) = open.split(io, &mut base.network, base.clock);
-            let transfer = |remaining| replicas.transfer_leaderships(&mut cx, remaining);
+            let transfer = |remaining| replicas.running.transfer_leaderships(&mut cx, remaining);
             base.services.modify().stop.advance(
                 base.clock.now,
                 base.options.replication.heartbeat,
@@ -164,10 +168,7 @@ impl RunningShard<'_> {
         // node then makes the exclusion durable.
         base.network.transport.on_excluded(io);
         open.is_excluded = true;
-        for replica in open.replicas.partitions.iter_mut() {
-            replica.observe(base.clock.now, Observation::Excluded);
-        }
-        open.replicas.touch_all();
+        open.replicas.running.update_all(|replica| replica.observe(base.clock.now, Observation::Excluded));
         shard_events.push(ShardEvent::Excluded(exclusion));
     }
 }

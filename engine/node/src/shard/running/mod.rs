@@ -127,18 +127,15 @@ impl RunningShard<'_> {
         }
         if self.open.overdue_at().is_some_and(|at| now >= at) && !self.has_wal_completion() {
             let waiting_partitions = self.open.wal.mark_overdue();
-            self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting_partitions));
+            self.with_replicas(io, |replicas, cx| replicas.running.apply(cx, waiting_partitions));
         }
         if self.base.detect_process_pause() {
             self.open.liveness.on_process_pause(now);
-            for partition in self.open.replicas.partitions.iter_mut() {
-                partition.observe(now, Observation::Paused);
-            }
-            self.open.replicas.touch_all();
+            self.open.replicas.running.update_all(|replica| replica.observe(now, Observation::Paused));
         }
         if self.open.apply_budget.has_waiting() {
             let waiting_partitions = self.open.apply_budget.take_waiting();
-            self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting_partitions));
+            self.with_replicas(io, |replicas, cx| replicas.running.apply(cx, waiting_partitions));
         }
     }
 
@@ -200,7 +197,7 @@ impl RunningShard<'_> {
 
     /// Resumes the replicas whose state machines have finished a call.
     pub(super) fn resume_replicas(&mut self, io: &mut dyn Io, ids: impl IntoIterator<Item = PartitionId>) {
-        self.with_replicas(io, |replicas, cx| replicas.apply(cx, ids));
+        self.with_replicas(io, |replicas, cx| replicas.running.apply(cx, ids));
     }
 
     // --- inputs ------------------------------------------------------------------------------------------
@@ -244,7 +241,7 @@ impl RunningShard<'_> {
                     if let Some(TransportEvent::Peer { from, message }) = self.base.network.events.pop()
                         && is_owned
                     {
-                        self.open.replicas.receive(from.node, message);
+                        self.open.replicas.peer_inbox.receive(from.node, message);
                     }
                 }
                 TransportEvent::Request { .. } => {
@@ -270,11 +267,12 @@ impl RunningShard<'_> {
         let mut remaining_count = self.base.begin_inbox();
         while remaining_count > 0 && !self.open.replicas.writes.blocks_inbox() {
             let requests = self.base.inbox.oldest();
+            let Replicas { running, writes, .. } = &mut self.open.replicas;
             if !self.base.services.stop.rejects_work()
-                && let enqueued_count @ 1.. = self.open.replicas.enqueue_writes(requests, remaining_count)
+                && let enqueued_count @ 1.. = writes.enqueue_writes(running, requests, remaining_count)
             {
                 remaining_count -= enqueued_count;
-                if self.open.replicas.writes.remaining_capacity() == 0 {
+                if writes.remaining_capacity() == 0 {
                     self.submit_writes(io);
                 }
             } else if let Some(queued) = requests.pop_front() {
@@ -291,7 +289,7 @@ impl RunningShard<'_> {
     fn handle_request(&mut self, io: &mut dyn Io, reply_to: ReplyTo, request: Request) {
         if let Request::Write(write) = &request
             && !self.base.services.stop.rejects_work()
-            && self.open.replicas.can_enqueue(write.partition())
+            && self.open.replicas.writes.can_enqueue(&self.open.replicas.running, write.partition())
         {
             if self.open.replicas.writes.push(reply_to, write.partition(), request) {
                 self.submit_writes(io);
@@ -307,7 +305,7 @@ impl RunningShard<'_> {
     #[inline]
     fn submit_writes(&mut self, io: &mut dyn Io) {
         if self.open.replicas.writes.next_batch().is_some() {
-            self.with_replicas(io, Replicas::submit_writes);
+            self.with_replicas(io, |replicas, cx| replicas.writes.submit_writes(&mut replicas.running, cx));
         }
     }
 
@@ -327,7 +325,7 @@ impl RunningShard<'_> {
     #[inline(never)]
     fn tick_replicas(&mut self, io: &mut dyn Io) {
         let (replicas, _, mut cx) = self.open.split(io, &mut self.base.network, self.base.clock);
-        replicas.tick(&mut cx, self.base.services.node.map.as_deref());
+        replicas.running.tick(&mut cx, self.base.services.node.map.as_deref());
     }
 
     #[inline(never)]
@@ -347,7 +345,7 @@ impl RunningShard<'_> {
         }
         let (replicas, _, mut cx) = self.open.split(io, &mut self.base.network, self.base.clock);
         replicas.write_batch(&mut cx, !self.base.services.stop.rejects_work());
-        if replicas.needs_poll() || self.base.is_housekeeping_due() {
+        if replicas.running.needs_poll() || self.base.is_housekeeping_due() {
             self.poll_touched(io, shard_events);
         }
         let RunningShard { base, open } = self;

@@ -185,7 +185,7 @@ impl Meter {
         metrics.free_bytes =
             wal_free_bytes.or(disk.space.last_report().map(|space| space.free_bytes)).unwrap_or(0);
         metrics.disk_bytes = open.map_or(0, |open| open.wal.disk_bytes());
-        metrics.peer_bytes_waiting = open.map_or(0, |open| open.replicas.backlog_bytes() as u64);
+        metrics.peer_bytes_waiting = open.map_or(0, |open| open.replicas.peer_inbox.backlog_bytes() as u64);
         (metrics.stalls, metrics.stalled_ms) = (disk.health.stalls(), disk.health.stalled_ms());
     }
 

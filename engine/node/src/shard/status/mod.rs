@@ -69,10 +69,10 @@ impl<'a> StatusView<'a> {
         let next_partition = self
             .state
             .as_open()
-            .and_then(|open| Some(open.replicas.partitions.starting_at(first).nth(max_count)?.0));
+            .and_then(|open| Some(open.replicas.running.starting_at(first).nth(max_count)?.0));
         let partitions = self.state.as_open().map_or_else(Vec::new, |open| {
             open.replicas
-                .partitions
+                .running
                 .starting_at(first)
                 .take(max_count)
                 .map(|(id, local)| {
@@ -82,12 +82,12 @@ impl<'a> StatusView<'a> {
                     let status = replica.status();
                     let needing_snapshot = replica.followers().filter(|peer| peer.needs_snapshot);
                     let with_lost_entries = replica.followers().filter(|peer| peer.lost_entries);
-                    let (log, number) = match open.replicas.origins.get(&id) {
+                    let (log, number) = match open.replicas.absent.origin(id) {
                         Some(origin) => (origin.log.to_string(), origin.number),
                         None => (String::new(), 0),
                     };
                     let is_in_map = self.node.map.as_ref().is_some_and(|map| map.entry(id).is_some());
-                    let unmapped_origin = open.replicas.origins.get(&id).filter(|_| !is_in_map);
+                    let unmapped_origin = open.replicas.absent.origin(id).filter(|_| !is_in_map);
                     let bounds = local.bounds();
                     filled!(PartitionStatus {
                         partition: id,
@@ -195,7 +195,10 @@ impl<'a> StatusView<'a> {
             disk_used_percent: self.node.disk.map(|disk| disk.used_percent),
             deprioritized_ms: self.disk.health.deprioritized_ms(),
             stalls: self.disk.health.stalls(),
-            waiting_bytes: self.state.as_open().map_or(0, |open| open.replicas.backlog_bytes() as u64),
+            waiting_bytes: self
+                .state
+                .as_open()
+                .map_or(0, |open| open.replicas.peer_inbox.backlog_bytes() as u64),
             disk_free_bytes: self.disk.space.last_report().map(|space| space.free_bytes),
             disk_needed_bytes: SpaceRequirement::for_shard(self.options).bytes(),
             disk_log_bytes: self.state.wal_bytes(),
@@ -304,7 +307,7 @@ impl<'a> StatusView<'a> {
             })
         }));
         for replica in &status.partitions {
-            let local = self.state.as_open().and_then(|open| open.replicas.partitions.get(replica.partition));
+            let local = self.state.as_open().and_then(|open| open.replicas.running.get(replica.partition));
             waits.extend(
                 local.and_then(|local| crate::replica::waits::wait_status(local, replica, self.clock.now)),
             );
@@ -316,7 +319,7 @@ impl<'a> StatusView<'a> {
     pub(super) fn queues(&self) -> impl Iterator<Item = QueueLevel> + use<'a> {
         self.state.as_open().into_iter().flat_map(|open| {
             let mut max_lengths = [0; 4];
-            for (_, replica) in open.replicas.partitions.iter() {
+            for (_, replica) in open.replicas.running.iter() {
                 max_lengths
                     .iter_mut()
                     .zip(replica.queue_lengths())
@@ -325,7 +328,11 @@ impl<'a> StatusView<'a> {
             let [deferred_responses, unconfirmed_reads, parked_reads, transfer_requests] = max_lengths;
             let [disk_reads, queued_reads] = open.reads.queues();
             [
-                QueueLevel { name: "peer_messages", used: open.replicas.message_count(), limit: None },
+                QueueLevel {
+                    name: "peer_messages",
+                    used: open.replicas.peer_inbox.message_count(),
+                    limit: None,
+                },
                 QueueLevel { name: "deferred_responses", used: deferred_responses, limit: None },
                 disk_reads,
                 queued_reads,
@@ -349,7 +356,11 @@ impl<'a> StatusView<'a> {
         queues.extend(self.siblings.map(Siblings::queue_level));
         if let Some(open) = self.state.as_open() {
             queues.extend([
-                QueueLevel::new("peer_bytes", open.replicas.backlog_bytes(), options.limits.peer_bytes),
+                QueueLevel::new(
+                    "peer_bytes",
+                    open.replicas.peer_inbox.backlog_bytes(),
+                    options.limits.peer_bytes,
+                ),
                 QueueLevel::new("cache_bytes", open.wal.stats().cache_bytes, options.wal.cache),
             ]);
         }
@@ -368,7 +379,7 @@ impl<'a> StatusView<'a> {
             .state
             .as_open()?
             .replicas
-            .partitions
+            .running
             .iter()
             .map(|(_, local)| local.replica())
             .filter(|replica| replica.is_leader());

@@ -369,7 +369,7 @@ impl Monitor {
         // An idle move may merely be queued after other moves. Its leader reports any other reason.
         for wait in inputs.moves.iter().filter(|wait| wait.kind != "move_idle") {
             let mut stuck_for = Duration::from_millis(wait.waited_ms);
-            if let Some(local) = wait.partition.and_then(|id| open.replicas.partitions.get(id)) {
+            if let Some(local) = wait.partition.and_then(|id| open.replicas.running.get(id)) {
                 let (id, replica) = (local.id(), local.replica());
                 let learners =
                     || replica.followers().filter(|peer| !replica.configuration().is_voter(peer.node));
@@ -391,7 +391,7 @@ impl Monitor {
 
     fn check_quota(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
         let (id, quota) = self.scan.last.at_quota?;
-        let origin = inputs.open?.replicas.origins.get(&id)?;
+        let origin = inputs.open?.replicas.absent.origin(id)?;
         let (log, number) = (&origin.log, origin.number);
         Some(format!(
             "partition {number} of log {log} has reached its quota of {}, so appends are rejected",
@@ -403,7 +403,7 @@ impl Monitor {
     fn check_possible_loss(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
         let (id, loss) = self.scan.last.possible_loss?;
         // The consistent core has no origin.
-        let origin = inputs.open?.replicas.origins.get(&id);
+        let origin = inputs.open?.replicas.absent.origin(id);
         let (log, number) = origin.map_or(("", 0), |origin| (origin.log.as_str(), origin.number));
         Some(loss.describe(id, log, number))
     }
@@ -412,7 +412,7 @@ impl Monitor {
     /// the whole cluster.
     fn check_backup_age(&self, report: &ShardReport, inputs: &AlarmInputs<'_>) -> Option<String> {
         let age = report.backup_age_ms.map(Duration::from_millis).filter(|age| *age > self.backup_age_max)?;
-        let is_core_leader = inputs.open?.replicas.partitions.get(PartitionId::CORE)?.replica().is_leader();
+        let is_core_leader = inputs.open?.replicas.running.get(PartitionId::CORE)?.replica().is_leader();
         is_core_leader
             .then(|| format!("the last complete backup began {:.1} h ago", age.as_secs_f64() / 3600.0))
     }
@@ -420,7 +420,7 @@ impl Monitor {
     fn check_cursor_lag(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
         let bytes = self.scan.last.replicas.cursor_bytes;
         let (id, name) = self.scan.last.cursor.filter(|_| bytes >= self.cursor_bytes_max)?;
-        let origin = inputs.open?.replicas.origins.get(&id)?;
+        let origin = inputs.open?.replicas.absent.origin(id)?;
         let (log, number) = (&origin.log, origin.number);
         Some(format!(
             "cursor {name} prevents {} from being trimmed in partition {number} of log {log}",

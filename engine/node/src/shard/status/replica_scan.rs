@@ -71,7 +71,7 @@ impl ReplicaScan {
         let elapsed = clock.now.since(std::mem::replace(&mut self.last_step_at, clock.now));
         let Some((first, mut result)) = self.in_progress.take() else { return };
         if let Some(open) = open {
-            let mut unscanned_replicas = open.replicas.partitions.starting_at(first);
+            let mut unscanned_replicas = open.replicas.running.starting_at(first);
             for (_, local) in unscanned_replicas
                 .by_ref()
                 .take((elapsed.as_micros() / INTERVAL_PER_REPLICA.as_micros()).min(REPLICAS_PER_STEP_MAX)

@@ -134,7 +134,7 @@ fn checkpoint_preserves_vote_of_dormant_replica() {
     let (mut replicas, mut restored, mut checkpoint_bytes) =
         (Replicas::default(), RestoredState::new(), Vec::new());
     restored.hard_state(Generation(4), Some(NodeId(2)));
-    replicas.dormant.insert(P, restored.clone());
+    replicas.absent.insert_dormant(P, restored.clone());
     replicas.save(P, &mut checkpoint_bytes);
     let mut replay = ReplayCollector::new(NodeId(1));
     replay.checkpoint(P, &checkpoint_bytes);
