@@ -69,6 +69,7 @@ mod tests;
 mod wal_state;
 
 use base::ShardBase;
+use catalog::CatalogFollower;
 use network::Network;
 use offline::OfflineShard;
 use open_wal::OpenWal;
@@ -95,6 +96,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::Replica;
 use tidelog_io::{Io, Wait};
+use tidelog_metadata::PartitionMap;
 use tidelog_types::{Clock, Monotonic, PartitionId};
 use tidelog_wal::{RecoveryReport, Wal};
 
@@ -299,41 +301,21 @@ impl Shard {
     /// waits for this before it is handed to the application. A full disk also counts as settled, because nothing can
     /// be committed then. This checks every replica, so a serving node must not call it in every tick.
     pub fn is_settled(&self) -> bool {
-        let is_map_published = |map: &tidelog_metadata::PartitionMap| {
-            map.is_bootstrapped()
-                && self
-                    .base
-                    .services
-                    .node
-                    .map
-                    .as_ref()
-                    .is_some_and(|published_map| published_map.version() == map.version())
+        if self.state.view().space_wait().is_some() {
+            return true;
+        }
+        let Some(open) = self.state.as_open() else { return false };
+        if open.replicas.writes.is_disk_full() {
+            return true;
+        }
+        let published_map = self.base.services.node.map.as_ref();
+        let is_ready = |partition| {
+            leads_with_everything_applied(partition)
+                && is_map_published(partition, published_map)
+                && !awaits_settings_from(partition, &open.catalog)
         };
-        self.state.view().space_wait().is_some()
-            || self.state.as_open().is_some_and(|open| {
-                open.replicas.writes.is_disk_full()
-                    || open.catalog.is_caught_up(self.base.services.node.map.as_ref())
-                        && open.replicas.running.iter().all(|(_, partition)| {
-                            let (replica, watermarks) = (partition.replica(), partition.watermarks());
-                            // Waiting would not help if corruption prevents the only voter from becoming leader, or if
-                            // the state machine needs a snapshot or an operator, so these replicas count as settled
-                            // too.
-                            partition.is_corrupt()
-                                && replica.first_blocking_entry().is_some()
-                                && !partition.machine().is_restoring()
-                                || partition.machine().is_blocked()
-                                || replica.is_leader()
-                                    && watermarks.high_water == replica.watermarks().last
-                                    && watermarks.applied == watermarks.high_water
-                                    && !partition.machine().is_restoring()
-                                    && partition.core().is_none_or(|core| is_map_published(core.map()))
-                                    && !(replica.awaits_settings()
-                                        && open
-                                            .catalog
-                                            .map()
-                                            .is_some_and(|map| map.entry(partition.id()).is_some()))
-                        })
-            })
+        open.catalog.is_caught_up(published_map)
+            && open.replicas.running.iter().all(|(_, partition)| is_stuck(partition) || is_ready(partition))
     }
 
     /// The replica of a partition, for the simulator's checkers and for the status.
@@ -352,7 +334,7 @@ impl Shard {
     }
 
     /// The partition map, if this shard hosts the consistent core's replica. Used by the simulator's checkers.
-    pub fn partition_map(&self) -> Option<&tidelog_metadata::PartitionMap> {
+    pub fn partition_map(&self) -> Option<&PartitionMap> {
         self.state.as_open()?.core()?.core().map(tidelog_metadata::Core::map)
     }
 
@@ -488,4 +470,35 @@ impl Shard {
             WalState::Offline(_) => None,
         }
     }
+}
+
+/// Whether waiting would not make a replica ready, because corruption prevents the only voter from becoming leader, or
+/// because the state machine needs a snapshot or an operator.
+fn is_stuck(partition: &PartitionReplica) -> bool {
+    let is_blocked_by_corruption = partition.is_corrupt()
+        && partition.replica().first_blocking_entry().is_some()
+        && !partition.machine().is_restoring();
+    is_blocked_by_corruption || partition.machine().is_blocked()
+}
+
+/// Whether a replica is a leader that has committed and applied its whole log.
+fn leads_with_everything_applied(partition: &PartitionReplica) -> bool {
+    let watermarks = partition.watermarks();
+    partition.replica().is_leader()
+        && watermarks.high_water == partition.replica().watermarks().last
+        && watermarks.applied == watermarks.high_water
+        && !partition.machine().is_restoring()
+}
+
+/// Whether the node has published the bootstrapped map that a replica of the consistent core holds. This is true for
+/// any other replica.
+fn is_map_published(partition: &PartitionReplica, published_map: Option<&Arc<PartitionMap>>) -> bool {
+    let Some(core) = partition.core() else { return true };
+    core.map().is_bootstrapped() && published_map.is_some_and(|map| map.version() == core.map().version())
+}
+
+/// Whether a replica's log has no settings yet, although the catalog can supply them.
+fn awaits_settings_from(partition: &PartitionReplica, catalog: &CatalogFollower) -> bool {
+    partition.replica().awaits_settings()
+        && catalog.map().is_some_and(|map| map.entry(partition.id()).is_some())
 }
