@@ -91,7 +91,7 @@ impl Shard {
             base.run_monitor(self.state.view());
         }
         let tasks = base.services.tasks(self.state.view(), base.clock.now);
-        base.services.reschedule(base.clock.now, tasks.iter().copied());
+        base.services.reschedule(base.clock.now, tasks.iter());
         close_result.map(|()| should_close)
     }
 
@@ -104,7 +104,7 @@ impl Shard {
                 .state
                 .as_open()
                 .is_some_and(|open| !base.meter.is_current(&base.inbox.metrics.load(), open));
-        let missed_task = base.services.missed_task(now, base.services.tasks(self.state.view(), now));
+        let missed_task = base.services.missed_task(now, base.services.tasks(self.state.view(), now).iter());
         missed_task.or(are_metrics_missed.then_some("the metrics"))
     }
 }

@@ -86,10 +86,11 @@ impl<T> Scheduled<T> {
     /// Derives the schedule from all tasks, at the end of the housekeeping.
     pub(super) fn reschedule(&mut self, now: Monotonic, tasks: impl IntoIterator<Item = Task>) {
         let (mut deadline, mut due_at) = (now.after(IDLE_INTERVAL), now.after(BUSY_INTERVAL));
-        for task in tasks {
+        // Unlike a `for` loop, `for_each` compiles a chain of iterators into one plain loop for each of them.
+        tasks.into_iter().for_each(|task| {
             deadline = task.deadline.map_or(deadline, |at| at.min(deadline));
             due_at = if task.has_work { now } else { due_at };
-        }
+        });
         (self.deadline, self.due_at) = (deadline, due_at.min(deadline));
     }
 

@@ -79,22 +79,25 @@ impl ShardServices {
 
     /// Lists all tasks of the housekeeping. A service that is not listed runs only when the others do, which is at
     /// least once a second.
-    pub(super) fn tasks(&self, wal: WalView<'_>, now: Monotonic) -> [Task; 13] {
-        let mut tasks = [Task::polled("nothing", false); 13];
-        tasks[0] = Task { name: "the stop", deadline: self.stop.deadline(), has_work: self.stop.has_begun() };
-        tasks[1] = Task::timer("the files about peers", self.peer_files.deadline());
-        tasks[2] = Task::timer("the query of the free space", self.disk.space.deadline());
+    pub(super) fn tasks(&self, wal: WalView<'_>, now: Monotonic) -> TaskList {
+        let always = [
+            Task { name: "the stop", deadline: self.stop.deadline(), has_work: self.stop.has_begun() },
+            Task::timer("the files about peers", self.peer_files.deadline()),
+            Task::timer("the query of the free space", self.disk.space.deadline()),
+        ];
         match wal {
-            WalView::Open(open) => {
-                tasks[3..8].copy_from_slice(&open.tasks(now));
-                tasks[8..].copy_from_slice(&self.running_tasks(open, now));
-            }
+            WalView::Open(open) => TaskList {
+                always,
+                open_wal: Some(open.tasks(now)),
+                running_services: Some(self.running_tasks(open, now)),
+                offline_wal: None,
+            },
             WalView::Offline(wal) => {
-                tasks[3] =
+                let opening =
                     Task { name: "the opening of the WAL", deadline: wal.deadline(now), has_work: true };
+                TaskList { always, open_wal: None, running_services: None, offline_wal: Some(opening) }
             }
         }
-        tasks
     }
 
     /// The tasks of these services that need an open WAL.
@@ -125,5 +128,25 @@ impl ShardServices {
             ),
             Task::timer("the scrubbing of files", self.scrubber.deadline()),
         ]
+    }
+}
+
+/// The tasks of a shard's housekeeping, grouped by the state of the WAL in which they exist. Listing them allocates
+/// nothing.
+pub(super) struct TaskList {
+    always: [Task; 3],
+    open_wal: Option<[Task; 5]>,
+    running_services: Option<[Task; 5]>,
+    offline_wal: Option<Task>,
+}
+
+impl TaskList {
+    pub(super) fn iter(&self) -> impl Iterator<Item = Task> {
+        self.always
+            .iter()
+            .chain(self.open_wal.iter().flatten())
+            .chain(self.running_services.iter().flatten())
+            .chain(&self.offline_wal)
+            .copied()
     }
 }
