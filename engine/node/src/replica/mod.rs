@@ -73,7 +73,7 @@ use crate::services::RemoteCommit;
 use apply::{Applier, MachineDriver, MachineView};
 use members::{StateCopies, Transfers, client_reason, has_skipped_entries};
 use publisher::Publisher;
-use read::{ReadHandler, ReadQueue, committed_bounds};
+use read::{ReadHandler, ReadQueue, RoundEffects, committed_bounds};
 use repair::Repairer;
 use replication::Replicator;
 use retention::{IDLE_CHECK_INTERVAL, Retainer, RetentionView, Snapshotter};
@@ -481,27 +481,24 @@ impl PartitionReplica {
         cx: &mut Context<'_>,
         call: impl FnOnce(&mut ReadHandler<'_>) -> T,
     ) -> T {
-        let mut reader = ReadHandler {
-            id: self.id,
-            queue: &mut self.reads,
-            replica: &mut self.replica,
-            applier: &mut self.applier,
-            repairer: &self.repairer,
-            next_heartbeat: cx.network.liveness.next_number(),
-            is_held_back: self.publisher.is_held_back(),
-            log: cx.storage.reader(),
-            clients: cx.network.clients(),
-            outbox: cx.outbox,
-            effects: &mut cx.scratch.effects,
-            clock: cx.clock,
-            cluster_tag: cx.cluster.tag,
-            began_round: false,
-        };
-        let result = call(&mut reader);
-        if reader.began_round {
-            self.process_effects(cx, AppendSource::None);
-        }
-        result
+        let collected = RoundEffects::collect(&mut cx.scratch.effects, |effects| {
+            call(&mut ReadHandler {
+                id: self.id,
+                queue: &mut self.reads,
+                replica: &mut self.replica,
+                applier: &mut self.applier,
+                repairer: &self.repairer,
+                next_heartbeat: cx.network.liveness.next_number(),
+                is_held_back: self.publisher.is_held_back(),
+                log: cx.storage.reader(),
+                clients: cx.network.clients(),
+                outbox: cx.outbox,
+                effects,
+                clock: cx.clock,
+                cluster_tag: cx.cluster.tag,
+            })
+        });
+        collected.finish(|| self.process_effects(cx, AppendSource::None))
     }
 
     /// Drops the readers for which `is_gone` returns `true`. Returns whether other reads still wait.

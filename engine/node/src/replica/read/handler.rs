@@ -21,6 +21,7 @@
 
 use super::bounds::{ReadLocation, Source, committed_bounds, find_source, locate, truncate_entries};
 use super::queue::{Condition, READS_WAITING_MAX, ReadQueue, WaitKey};
+use super::round_effects::RoundEffects;
 use super::round_waiter::RoundWaiter;
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::reply_to::ReplyTo;
@@ -36,7 +37,7 @@ use crate::request::{
 use crate::services::{CALL_STUCK_AFTER, PendingRead, SearchRange};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Effects, Observation, ReadOutcome, Replica, RoundKind, Unavailable};
+use tidelog_consensus::{Observation, ReadOutcome, Replica, RoundKind, Unavailable};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Clock, Index, Offset, OffsetAndEpoch, Offsets, PartitionId, Position, filled, record};
 use tidelog_wal::{ReadError, RecordRange, Seek};
@@ -54,16 +55,13 @@ pub(crate) struct ReadHandler<'a> {
     pub(crate) log: LogReader<'a>,
     pub(crate) clients: Clients<'a>,
     pub(crate) outbox: &'a mut Outbox,
-    pub(crate) effects: &'a mut Effects,
+    pub(crate) effects: RoundEffects<'a>,
     pub(crate) clock: Clock,
     pub(crate) cluster_tag: u32,
     /// The number of the next shard heartbeat. No earlier heartbeat can confirm a round that begins now.
     pub(crate) next_heartbeat: u64,
     /// Whether this replica cannot follow its leader until its disk completes a write.
     pub(crate) is_held_back: bool,
-    /// Set when a call ends by beginning a read round. The caller must then execute the protocol's effects before it
-    /// creates another handler.
-    pub(crate) began_round: bool,
 }
 
 /// Whether a read comes from a network client, which retries it at another node if it is rejected.
@@ -249,7 +247,8 @@ impl ReadHandler<'_> {
         }
         let round = self.queue.next_round();
         self.replica.environment_mut().next_shard_heartbeat = self.next_heartbeat;
-        let mut result = self.replica.request_round(self.clock, RoundKind::LeaderRead, round, self.effects);
+        let mut result =
+            self.effects.begin_read_round(self.replica, self.clock, RoundKind::LeaderRead, round);
         if matches!(result, Err(Unavailable::NotLeader { .. })) {
             let high_water = self.replica.watermarks().high_water;
             if self.repairer.rejection(self.replica).is_some()
@@ -260,14 +259,12 @@ impl ReadHandler<'_> {
                 return self.on_read_index(read, high_water);
             }
             if read.deadline.is_some() {
-                result = self.replica.request_round(self.clock, RoundKind::FollowerRead, round, self.effects);
+                result =
+                    self.effects.begin_read_round(self.replica, self.clock, RoundKind::FollowerRead, round);
             }
         }
         match result {
-            Ok(()) => {
-                self.queue.await_round(round, RoundWaiter::Read(read));
-                self.began_round = true;
-            }
+            Ok(()) => self.queue.await_round(round, RoundWaiter::Read(read)),
             Err(Unavailable::NotLeader { .. }) if matches!(read.consistency, ConsistencyLevel::Stale(_)) => {
                 let reason = "this node is not the leader and cannot tell how stale its state is without waiting. \
                      Allow the read to wait, or read from the leader";
@@ -293,7 +290,7 @@ impl ReadHandler<'_> {
     pub(crate) fn await_confirmation(&mut self, request: RoundWaiter) {
         let round = self.queue.next_round();
         self.replica.environment_mut().next_shard_heartbeat = self.next_heartbeat;
-        match self.replica.request_round(self.clock, RoundKind::LogEnd, round, self.effects) {
+        match self.effects.begin_write_confirmation(self.replica, self.clock, round) {
             Ok(()) => self.queue.await_round(round, request),
             Err(reason) => {
                 let error = request_error(self.replica, self.repairer, &self.clients, reason.into(), None);
@@ -384,7 +381,7 @@ impl ReadHandler<'_> {
         let marks = self.applier.watermarks(self.replica);
         while let Some(read) = self.queue.pop(Condition::TokenCommitted, marks.high_water.0) {
             self.read(read);
-            if self.began_round {
+            if self.effects.has_begun_read_round() {
                 return true;
             }
         }
@@ -777,6 +774,7 @@ mod tests {
     use super::*;
     use crate::replica::testing::{CLIENT, CLOCK, ID, TestClients, TestWal, entry_range, follower, header};
     use crate::request::{ReadToken, WaitPolicy};
+    use tidelog_consensus::Effects;
     use tidelog_types::{
         BatchHead, Carried, CarriedSet, Control, EntryMeta, RecordKind, RecoveryEpoch, ReplicatedMs,
     };
@@ -806,22 +804,24 @@ mod tests {
             call: impl FnOnce(&mut ReadHandler<'_>) -> T,
         ) -> T {
             let last = replica.watermarks().high_water.0;
-            call(&mut ReadHandler {
-                is_held_back: false,
-                id: ID,
-                queue: &mut self.queue,
-                replica: &mut replica,
-                applier: &mut Applier::new(None, Index(last)),
-                repairer: &Repairer::default(),
-                log: self.wal.reader(),
-                clients: self.clients.port(),
-                outbox: &mut Outbox::default(),
-                effects: &mut Effects::default(),
-                clock: CLOCK,
-                cluster_tag: 0,
-                next_heartbeat: 1,
-                began_round: false,
-            })
+            let collected = RoundEffects::collect(&mut Effects::default(), |effects| {
+                call(&mut ReadHandler {
+                    is_held_back: false,
+                    id: ID,
+                    queue: &mut self.queue,
+                    replica: &mut replica,
+                    applier: &mut Applier::new(None, Index(last)),
+                    repairer: &Repairer::default(),
+                    log: self.wal.reader(),
+                    clients: self.clients.port(),
+                    outbox: &mut Outbox::default(),
+                    effects,
+                    clock: CLOCK,
+                    cluster_tag: 0,
+                    next_heartbeat: 1,
+                })
+            });
+            collected.finish(|| {})
         }
 
         fn read(&mut self, consistency: ConsistencyLevel, from: Start, policy: WaitPolicy) {
