@@ -55,83 +55,9 @@ impl BlockerTracker {
                 command,
             })
         };
-        let (add_command, recover_command) =
-            ("tidelog node add NODE --address ADDRESS", "tidelog recover plan");
-        let remedy_command = |node| match map.is_leaving(node) || map.is_auto_drained(node) {
-            true => add_command.to_owned(),
-            false => format!("tidelog node undrain {node}"),
-        };
         let mut waits = Vec::new();
         for (blocker, partitions) in &self.blockers {
-            // Each status says what the change waits for, and suggests a CLI command to the operator.
-            let (kind, waits_for, command) = match *blocker {
-                Blocker::NoTarget(node) => (
-                    "no_target",
-                    format!(
-                        "another node that is up and has room for the replicas of node {node}, on a host that does \
-                         not already hold them{}",
-                        if map.is_auto_drained(node) {
-                            " and in a zone that keeps the replicas spread across zones"
-                        } else {
-                            ""
-                        }
-                    ),
-                    remedy_command(node),
-                ),
-                Blocker::NoStateMachine(node) => (
-                    "no_state_machine",
-                    format!("another node that runs the state machines of the replicas on node {node}"),
-                    remedy_command(node),
-                ),
-                Blocker::TooFewNodes => (
-                    "too_few_nodes",
-                    "a node that is up and has room for a missing replica".into(),
-                    add_command.into(),
-                ),
-                Blocker::Frozen => (
-                    "balancing_off",
-                    "balancing to be turned on, so that missing replicas can be added".into(),
-                    "tidelog cluster set --balancing on".into(),
-                ),
-                Blocker::Offline(node) => {
-                    ("node_offline", format!("node {node} to start"), format!("tidelog node remove {node}"))
-                }
-                Blocker::DiskFull(node) => {
-                    ("node_full", format!("disk space on node {node}"), format!("tidelog node drain {node}"))
-                }
-                Blocker::RereplicationOnHold(node, hold) => {
-                    let event = match hold {
-                        RereplicationHold::Maintenance => "its maintenance window to end",
-                        RereplicationHold::BalancingOff => "balancing to be turned on",
-                        RereplicationHold::Outage => {
-                            "other nodes to return (re-replication is on hold because too many nodes are offline)"
-                        }
-                    };
-                    (
-                        "rereplication_on_hold",
-                        format!("node {node} to start, or for {event}"),
-                        format!("tidelog node drain {node}"),
-                    )
-                }
-                Blocker::SharedHost => (
-                    "shared_host",
-                    "balancing and an additional host, because two voters share a host".into(),
-                    add_command.into(),
-                ),
-                Blocker::DiskPressure(node) => (
-                    "disk_high",
-                    format!(
-                        "balancing and a node with free space, because the disk of node {node} is above the disk-high \
-                         watermark"
-                    ),
-                    add_command.into(),
-                ),
-                Blocker::Unreported => (
-                    "unreported",
-                    "a partition leader to report the current membership".into(),
-                    recover_command.into(),
-                ),
-            };
+            let (kind, waits_for, command) = describe(*blocker, map);
             waits.push(wait_status(kind, *partitions, waits_for, command));
         }
         let idle_steps = || self.steps.iter().filter(|(_, since)| now.since(**since) >= IDLE_AFTER);
@@ -146,5 +72,82 @@ impl BlockerTracker {
             ));
         }
         waits
+    }
+}
+
+/// Returns the kind of a blocker, what the change waits for, and the command that is suggested to the operator.
+fn describe(blocker: Blocker, map: &PartitionMap) -> (&'static str, String, String) {
+    let add_command = "tidelog node add NODE --address ADDRESS";
+    let remedy_command = |node| match map.is_leaving(node) || map.is_auto_drained(node) {
+        true => add_command.to_owned(),
+        false => format!("tidelog node undrain {node}"),
+    };
+    match blocker {
+        Blocker::NoTarget(node) => (
+            "no_target",
+            format!(
+                "another node that is up and has room for the replicas of node {node}, on a host that does \
+                 not already hold them{}",
+                if map.is_auto_drained(node) {
+                    " and in a zone that keeps the replicas spread across zones"
+                } else {
+                    ""
+                }
+            ),
+            remedy_command(node),
+        ),
+        Blocker::NoStateMachine(node) => (
+            "no_state_machine",
+            format!("another node that runs the state machines of the replicas on node {node}"),
+            remedy_command(node),
+        ),
+        Blocker::TooFewNodes => (
+            "too_few_nodes",
+            "a node that is up and has room for a missing replica".into(),
+            add_command.into(),
+        ),
+        Blocker::Frozen => (
+            "balancing_off",
+            "balancing to be turned on, so that missing replicas can be added".into(),
+            "tidelog cluster set --balancing on".into(),
+        ),
+        Blocker::Offline(node) => {
+            ("node_offline", format!("node {node} to start"), format!("tidelog node remove {node}"))
+        }
+        Blocker::DiskFull(node) => {
+            ("node_full", format!("disk space on node {node}"), format!("tidelog node drain {node}"))
+        }
+        Blocker::RereplicationOnHold(node, hold) => {
+            let event = match hold {
+                RereplicationHold::Maintenance => "its maintenance window to end",
+                RereplicationHold::BalancingOff => "balancing to be turned on",
+                RereplicationHold::Outage => {
+                    "other nodes to return (re-replication is on hold because too many nodes are offline)"
+                }
+            };
+            (
+                "rereplication_on_hold",
+                format!("node {node} to start, or for {event}"),
+                format!("tidelog node drain {node}"),
+            )
+        }
+        Blocker::SharedHost => (
+            "shared_host",
+            "balancing and an additional host, because two voters share a host".into(),
+            add_command.into(),
+        ),
+        Blocker::DiskPressure(node) => (
+            "disk_high",
+            format!(
+                "balancing and a node with free space, because the disk of node {node} is above the disk-high \
+                 watermark"
+            ),
+            add_command.into(),
+        ),
+        Blocker::Unreported => (
+            "unreported",
+            "a partition leader to report the current membership".into(),
+            "tidelog recover plan".into(),
+        ),
     }
 }

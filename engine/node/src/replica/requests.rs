@@ -24,6 +24,11 @@ use tidelog_metadata::{DesiredState, InitialCursors};
 use tidelog_protocol::COALESCED_RECORD_BYTES_MAX;
 use tidelog_types::{Authority, NodeId, Offset, record};
 
+/// The error for a request that the shard handles itself.
+fn not_for_partition_error() -> RequestError {
+    RequestError::invalid(InvalidReason::Other, "this type of request cannot be sent to a partition")
+}
+
 impl PartitionReplica {
     /// Whether a request writes to the log of a leader. Only such a request may have to wait for room in the WAL.
     pub(crate) fn is_leader_write(&self, request: &Request) -> bool {
@@ -126,9 +131,16 @@ impl PartitionReplica {
                 let read = PendingRead { wait_condition, query: Some(query.clone()), ..defaults };
                 self.with_reader(cx, |reader| reader.read(read));
             }
-            Request::Admin(Admin::Reconfigure {
-                expected_configuration, ref voters, ref learners, ..
-            }) => {
+            Request::Admin(ref admin) => self.handle_admin(cx, reply_to, admin),
+            _ => cx.respond(reply_to, Err(not_for_partition_error())),
+        }
+        Ok(1)
+    }
+
+    /// Handles an administrative request that changes the members or the leader of this partition.
+    fn handle_admin(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, admin: &Admin) {
+        match *admin {
+            Admin::Reconfigure { expected_configuration, ref voters, ref learners, .. } => {
                 let (voters, learners) = (voters.clone(), learners.clone());
                 let change = requested_change(
                     &self.replica,
@@ -140,36 +152,26 @@ impl PartitionReplica {
                 // If the change is rejected, the error has already been sent as the response.
                 _ = self.change_members(cx, reply_to, &change);
             }
-            Request::Admin(Admin::Transfer { to, .. }) => self.request_transfer(cx, reply_to, to),
-            Request::Admin(Admin::Forget { .. }) => {
+            Admin::Transfer { to, .. } => self.request_transfer(cx, reply_to, to),
+            Admin::Forget { .. } => {
                 let is_last_copy = is_last_copy(self.machine(), cx.cluster.catalog);
                 if self.recover(cx, reply_to, |recovery| recovery.forget(is_last_copy)) {
                     self.process_effects(cx, AppendSource::None);
                 }
             }
-            Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) => {
+            Admin::PrepareRecovery { generation, chosen, .. } => {
                 self.recover(cx, reply_to, |recovery| recovery.prepare(generation, chosen));
                 self.process_effects(cx, AppendSource::None);
             }
-            Request::Admin(Admin::Recover { end, prepared, ref retained, .. }) => {
+            Admin::Recover { end, prepared, ref retained, .. } => {
                 if self
                     .recover(cx, reply_to, |recovery| recovery.recover_as_sole_voter(end, prepared, retained))
                 {
                     self.process_effects(cx, AppendSource::None);
                 }
             }
-            // The shard handles all other requests itself.
-            _ => {
-                cx.respond(
-                    reply_to,
-                    Err(RequestError::invalid(
-                        InvalidReason::Other,
-                        "this type of request cannot be sent to a partition",
-                    )),
-                );
-            }
+            _ => cx.respond(reply_to, Err(not_for_partition_error())),
         }
-        Ok(1)
     }
 
     /// Forwards a write from a handle in this process that arrived while the leadership was moving. A network client

@@ -20,7 +20,7 @@ use crate::model::options::Options;
 use crate::model::space::SpaceRequirement;
 use crate::model::transport::QueueLevel;
 use crate::model::view::NodeView;
-use crate::replica::{PARKED_MAX, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
+use crate::replica::{PARKED_MAX, PartitionReplica, READS_WAITING_MAX, TRANSFERS_WAITING_MAX};
 use crate::request::{
     FollowerStatus, NodeStatus, PartitionStatus, QueueStatus, ReplicaRole, Reply, Response, ScrubStatus,
     SlowBatchStatus, SnapshotProgress, WaitStatus,
@@ -64,93 +64,43 @@ impl<'a> StatusView<'a> {
 
     /// The status of this node, with at most `partitions_max` of its replicas, starting at partition `first`.
     pub(crate) fn page(&self, first: PartitionId, partitions_max: u32) -> NodeStatus {
-        let ms_since = |then| u64::try_from(self.clock.now.since(then).as_millis()).unwrap_or(u64::MAX);
         let max_count = usize::try_from(partitions_max).unwrap_or(usize::MAX);
         let next_partition = self
             .state
             .as_open()
             .and_then(|open| Some(open.replicas.running.starting_at(first).nth(max_count)?.0));
         let partitions = self.state.as_open().map_or_else(Vec::new, |open| {
-            open.replicas
-                .running
-                .starting_at(first)
-                .take(max_count)
-                .map(|(id, local)| {
-                    let (replica, watermarks) = (local.replica(), local.watermarks());
-                    let first_read_index = open.reads.first_client_read_index(id);
-                    let (_, retention_reason) = local.first_needed(self.clock, first_read_index);
-                    let status = replica.status();
-                    let needing_snapshot = replica.followers().filter(|peer| peer.needs_snapshot);
-                    let with_lost_entries = replica.followers().filter(|peer| peer.lost_entries);
-                    let (log, number) = match open.replicas.absent.origin(id) {
-                        Some(origin) => (origin.log.to_string(), origin.number),
-                        None => (String::new(), 0),
-                    };
-                    let is_in_map = self.node.map.as_ref().is_some_and(|map| map.entry(id).is_some());
-                    let unmapped_origin = open.replicas.absent.origin(id).filter(|_| !is_in_map);
-                    let bounds = local.bounds();
-                    filled!(PartitionStatus {
-                        partition: id,
-                        log,
-                        number,
-                        initial: unmapped_origin.map(|origin| origin.tagged_replicas()).unwrap_or_default(),
-                        start: bounds.start,
-                        end: bounds.end,
-                        bytes: local.bytes(),
-                        role: role(replica),
-                        restoring: replica.state().is_restoring(),
-                        possible_loss: replica.state().possible_loss(),
-                        leader: replica.leader(),
-                        generation: replica.generation(),
-                        high_water: watermarks.high_water,
-                        low_water: replica.watermarks().low_water,
-                        first_readable: watermarks.first_readable,
-                        log_start: replica.log_start(),
-                        snapshot: replica.log().snapshot().index,
-                        low_water_held_by: retention_reason.to_string(),
-                        followers: followers(id, replica, &open.liveness),
-                        replicas: replication_factor(id, self.node.map.as_deref()),
-                        receives_snapshot: open.snapshots.fetch_progress(id).map(|progress| filled!(
-                            SnapshotProgress {
-                                from: progress.from,
-                                received_bytes: progress.bytes,
-                                bytes: progress.file_bytes,
-                                running_ms: ms_since(progress.started_at),
-                            }
-                        )),
-                        needs_snapshot: needing_snapshot.map(|peer| peer.node).collect(),
-                        durable: watermarks.durable,
-                        applied: local.machine().applied(),
-                        missing_state: local.machine().cannot_provide_state(),
-                        lag: None,
-                        last: replica.watermarks().last,
-                        last_generation: replica.log().last().generation,
-                        earlier_generations: replica.log().earlier_generation_ends().collect(),
-                        voters: replica.configuration().voters().to_vec(),
-                        outgoing: replica.configuration().outgoing().to_vec(),
-                        learners: replica.configuration().learners().to_vec(),
-                        configuration: replica.log().configured_at().index,
-                        removal_reported_by: replica.removal_reporters().collect(),
-                        corrupt_entries: replica.log().corrupt_entries(),
-                        corruption: local.corruption_status(),
-                        durable_generation: status.durable_generation,
-                        leaderless: replica.status().is_long_leaderless(self.clock.now),
-                        lost: with_lost_entries.map(|peer| peer.node).collect(),
-                        contradicted: status.contradicted,
-                        awaits_recovery: status.awaits_recovery,
-                        excluded: status.excluded,
-                        rejected_messages: status.malformed_messages + status.generation_jumps,
-                    })
-                })
-                .collect()
+            let replicas = open.replicas.running.starting_at(first).take(max_count);
+            replicas.map(|(id, local)| self.partition_status(open, id, local)).collect()
         });
+        let mut status = self.node_status(partitions, next_partition);
+        // Only the first page has the parts that do not belong to any partition.
+        if first == PartitionId(0) {
+            status.queues = self.queue_statuses(
+                self.shard_queues().into_iter().chain(self.uncommitted_entries_level()).chain(self.queues()),
+            );
+            status.alarms.clone_from(&self.monitor.last_report().alarms);
+            status.reports = vec![self.monitor.last_report().clone()];
+            status.settings.clone_from(&self.options.settings);
+        }
+        status.waits = self.waits(&status);
+        status.trim_waits(first);
+        status
+    }
+
+    /// The parts of the node's status that are on every page.
+    fn node_status(
+        &self,
+        partitions: Vec<PartitionStatus>,
+        next_partition: Option<PartitionId>,
+    ) -> NodeStatus {
         let rereplication = self
             .node
             .map
             .as_ref()
             .map(|map| map.nodes().rereplication(self.options.node))
             .unwrap_or_default();
-        let mut status = filled!(NodeStatus {
+        filled!(NodeStatus {
             node: self.options.node,
             address: self
                 .node
@@ -162,7 +112,7 @@ impl<'a> StatusView<'a> {
             host: self.options.host.clone(),
             boot_id: self.options.boot_id.clone(),
             shards: self.node.shards,
-            uptime_ms: ms_since(self.started_at),
+            uptime_ms: self.ms_since(self.started_at),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: self
                 .node
@@ -217,19 +167,77 @@ impl<'a> StatusView<'a> {
                 .into_iter()
                 .map(|open| self.scrub_status(open.wal.scrub_stats()))
                 .collect(),
-        });
-        // Only the first page has the parts that do not belong to any partition.
-        if first == PartitionId(0) {
-            status.queues = self.queue_statuses(
-                self.shard_queues().into_iter().chain(self.uncommitted_entries_level()).chain(self.queues()),
-            );
-            status.alarms.clone_from(&self.monitor.last_report().alarms);
-            status.reports = vec![self.monitor.last_report().clone()];
-            status.settings.clone_from(&self.options.settings);
-        }
-        status.waits = self.waits(&status);
-        status.trim_waits(first);
-        status
+        })
+    }
+
+    fn partition_status(&self, open: &OpenWal, id: PartitionId, local: &PartitionReplica) -> PartitionStatus {
+        let (replica, watermarks) = (local.replica(), local.watermarks());
+        let first_read_index = open.reads.first_client_read_index(id);
+        let (_, retention_reason) = local.first_needed(self.clock, first_read_index);
+        let status = replica.status();
+        let needing_snapshot = replica.followers().filter(|peer| peer.needs_snapshot);
+        let with_lost_entries = replica.followers().filter(|peer| peer.lost_entries);
+        let (log, number) = match open.replicas.absent.origin(id) {
+            Some(origin) => (origin.log.to_string(), origin.number),
+            None => (String::new(), 0),
+        };
+        let is_in_map = self.node.map.as_ref().is_some_and(|map| map.entry(id).is_some());
+        let unmapped_origin = open.replicas.absent.origin(id).filter(|_| !is_in_map);
+        let bounds = local.bounds();
+        filled!(PartitionStatus {
+            partition: id,
+            log,
+            number,
+            initial: unmapped_origin.map(|origin| origin.tagged_replicas()).unwrap_or_default(),
+            start: bounds.start,
+            end: bounds.end,
+            bytes: local.bytes(),
+            role: role(replica),
+            restoring: replica.state().is_restoring(),
+            possible_loss: replica.state().possible_loss(),
+            leader: replica.leader(),
+            generation: replica.generation(),
+            high_water: watermarks.high_water,
+            low_water: replica.watermarks().low_water,
+            first_readable: watermarks.first_readable,
+            log_start: replica.log_start(),
+            snapshot: replica.log().snapshot().index,
+            low_water_held_by: retention_reason.to_string(),
+            followers: followers(id, replica, &open.liveness),
+            replicas: replication_factor(id, self.node.map.as_deref()),
+            receives_snapshot: open.snapshots.fetch_progress(id).map(|progress| filled!(SnapshotProgress {
+                from: progress.from,
+                received_bytes: progress.bytes,
+                bytes: progress.file_bytes,
+                running_ms: self.ms_since(progress.started_at),
+            })),
+            needs_snapshot: needing_snapshot.map(|peer| peer.node).collect(),
+            durable: watermarks.durable,
+            applied: local.machine().applied(),
+            missing_state: local.machine().cannot_provide_state(),
+            lag: None,
+            last: replica.watermarks().last,
+            last_generation: replica.log().last().generation,
+            earlier_generations: replica.log().earlier_generation_ends().collect(),
+            voters: replica.configuration().voters().to_vec(),
+            outgoing: replica.configuration().outgoing().to_vec(),
+            learners: replica.configuration().learners().to_vec(),
+            configuration: replica.log().configured_at().index,
+            removal_reported_by: replica.removal_reporters().collect(),
+            corrupt_entries: replica.log().corrupt_entries(),
+            corruption: local.corruption_status(),
+            durable_generation: status.durable_generation,
+            leaderless: replica.status().is_long_leaderless(self.clock.now),
+            lost: with_lost_entries.map(|peer| peer.node).collect(),
+            contradicted: status.contradicted,
+            awaits_recovery: status.awaits_recovery,
+            excluded: status.excluded,
+            rejected_messages: status.malformed_messages + status.generation_jumps,
+        })
+    }
+
+    fn ms_since(&self, then: Monotonic) -> u64 {
+        u64::try_from(self.clock.now.since(then).as_millis()).unwrap_or(u64::MAX)
     }
 
     fn scrub_status(&self, stats: &ScrubStats) -> ScrubStatus {
