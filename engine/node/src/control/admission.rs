@@ -126,12 +126,11 @@ impl Admission {
             );
             return reject(false, reason);
         }
-        // The admission has yet to be recorded if the map lists another directory for the node, if the node is neither
-        // a member nor joining, or if a node that is being removed is added again.
-        if joined_node != joined_node_in(map, node)
-            || !is_member && !is_joining
-            || map.is_leaving(node) && !replace
-        {
+        // In each of these cases, the admission has yet to be recorded.
+        let map_lists_other_directory = joined_node != joined_node_in(map, node);
+        let is_new_node = !is_member && !is_joining;
+        let is_added_while_leaving = map.is_leaving(node) && !replace;
+        if map_lists_other_directory || is_new_node || is_added_while_leaving {
             let other_nodes =
                 configuration.members().into_iter().chain(map.joining()).filter(|other| *other != node);
             let shard_counts =

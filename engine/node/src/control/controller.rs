@@ -255,10 +255,11 @@ impl Controller {
 
     /// Whether a check of desired states, move requests, state machines or members is due.
     pub(crate) fn is_partition_check_due(&self, now: Monotonic) -> bool {
+        let is_member_report_due = || now >= self.member_report_at && !self.member_reporter.is_idle();
         self.is_reconcile_due(now)
             || self.is_moves_check_due(now)
             || now >= self.state_machine_reporter.deadline()
-            || now >= self.member_report_at && !self.member_reporter.is_idle()
+            || is_member_report_due()
     }
 
     /// Whether [`Self::reconcile`] is due.

@@ -280,9 +280,8 @@ fn validate_transitions(
         < copies_before.min(replication_factor).max(may_lose_last_copy.into());
     // A new voter that is still waiting for its state would not acknowledge any entry.
     let is_blocker = |member: &&MemberTransition| {
-        member.will_be_voter
-            && !member.is_usable()
-            && (has_too_few_copies || !member.was_voter && !member.is_log_only())
+        let is_new_voter_with_state_machine = !member.was_voter && !member.is_log_only();
+        member.will_be_voter && !member.is_usable() && (has_too_few_copies || is_new_voter_with_state_machine)
     };
     // The rejection names one blocker, preferably a new voter that runs the state machine.
     let Some(member) =

@@ -13,7 +13,7 @@ use crate::mailbox::response::ResponseQueue;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::options::Options;
 use crate::model::router;
-use crate::model::transport::{ClientTransport, QueueLevel, Work};
+use crate::model::transport::{ClientRef, ClientTransport, QueueLevel, Work};
 use crate::request::{Read, Request, RequestError, Response, Write};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -218,19 +218,23 @@ impl Siblings {
         } else {
             request.as_coalesced().map_or(1, |coalesced| coalesced.len())
         };
-        // Redirect a client if it appends and should connect to the right shard, if too many long polls are forwarded,
-        // or if the client has used up its share of the forwarding slots.
-        if let (ReplyTo::Client(client), Some(address), Some(partition)) =
-            (&reply_to, address(target_shard), request.partition())
-            && (is_append
+        let mut needs_redirect = |client: ClientRef, partition| {
+            let should_append_directly = is_append
                 && self.redirects.should_redirect(
                     now,
                     transport.throttled_for(client.connection),
                     client.connection,
                     partition,
-                )
-                || is_long_poll && self.long_polls >= LONG_POLLS_MAX
-                || !transport.charge(*client, Work::Forward(slots)))
+                );
+            let has_too_many_long_polls = is_long_poll && self.long_polls >= LONG_POLLS_MAX;
+            // The charge fails if the client has used up its share of the forwarding slots.
+            should_append_directly
+                || has_too_many_long_polls
+                || !transport.charge(client, Work::Forward(slots))
+        };
+        if let (ReplyTo::Client(client), Some(address), Some(partition)) =
+            (&reply_to, address(target_shard), request.partition())
+            && needs_redirect(*client, partition)
         {
             let hint = Some(options.node);
             let error = RequestError::NotLeader { hint, address: Some(address.to_string()) };
