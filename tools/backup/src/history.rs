@@ -9,11 +9,12 @@
 //! late entry is below the last prune, which does not list it as retained, so it is ignored. Its writer finds this out
 //! by reading the history again.
 
+use crate::entry::{Entry, PruneEntry};
 use crate::file::BackupFile;
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, SavedCore};
 use crate::{ATTEMPTS_MAX, Error, Result, Store, version_0_3};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::BTreeSet;
 use tidelog_types::checksum;
 
@@ -26,50 +27,6 @@ const RECEIPTS_DIR: &str = "backups-written";
 const ENTRY_BYTES_MAX: u64 = 512 << 20;
 /// The maximum number of consecutive missing entries that are reported as lost backups.
 const MISSING_ENTRIES_MAX: u64 = 1000;
-
-/// The history entry that a prune writes.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct PruneEntry {
-    pub(crate) number: u64,
-    /// The tag of the cluster that the backups belong to, in hexadecimal.
-    pub(crate) cluster: String,
-    /// The numbers of the earlier backups that the prune retains.
-    pub(crate) kept: BTreeSet<u64>,
-    /// The [ids](BackupFile::id) of all files that were marked for deletion and still existed, including those marked
-    /// by earlier prunes.
-    pub(crate) condemned: BTreeSet<u64>,
-}
-
-/// The content of an entry file.
-pub(crate) enum Entry {
-    Backup(Manifest),
-    Prune(PruneEntry),
-    /// A backup in a format that is too old to be read.
-    TooOld,
-}
-
-impl Entry {
-    /// Decodes the second line of an entry file. Returns `None` if it is neither a manifest nor a prune.
-    fn decode(format: u32, body: &[u8]) -> Option<Entry> {
-        if format == FORMAT {
-            let manifest = serde_json::from_slice(body).map(Entry::Backup);
-            manifest.or_else(|_| serde_json::from_slice(body).map(Entry::Prune)).ok()
-        } else if version_0_3::FORMATS.contains(&format) {
-            version_0_3::decode_entry(body)
-        } else {
-            Some(Entry::TooOld)
-        }
-    }
-
-    /// Whether the entry is consistent in itself, and with the `number` in its path.
-    fn is_valid(&self, number: u64) -> bool {
-        match self {
-            Entry::Backup(manifest) => manifest.number == number && manifest.is_valid(),
-            Entry::Prune(prune) => prune.number == number && prune.kept.last() < Some(&number),
-            Entry::TooOld => true,
-        }
-    }
-}
 
 /// The backups and the last prune of a destination, as of its newest entry.
 pub(crate) struct BackupHistory<'a> {
@@ -193,6 +150,19 @@ impl<'a> BackupHistory<'a> {
         ))
     }
 
+    /// Reads and decodes a backup's file with the metadata keys, accounts and users.
+    pub(crate) async fn saved_core(&self, manifest: &Manifest) -> Result<SavedCore> {
+        let content = self.store.read_content(&manifest.keys).await?;
+        let core = if manifest.is_version_0_3 {
+            version_0_3::decode_core(&content)
+        } else {
+            postcard::from_bytes(&content).ok()
+        };
+        core.ok_or_else(|| {
+            self.store.corruption_error(&manifest.keys.0, "is not a valid list of metadata keys")
+        })
+    }
+
     /// Lists a directory. Returns the files that a backup may use, and the files that have the wrong size or are marked
     /// for deletion.
     pub(crate) async fn list_files(&self, dir: &str) -> Result<(BTreeSet<BackupFile>, Vec<BackupFile>)> {
@@ -272,8 +242,20 @@ async fn read_entry(store: &Store, number: u64) -> Result<(u32, Entry)> {
     let Some(format) = (1..=FORMAT).find(|format| first_line == header_line(*format, body).as_bytes()) else {
         return Err(store.corruption_error(&path, "is corrupt, or was written by a newer version of Tidelog"));
     };
-    match Entry::decode(format, body) {
+    match decode_entry(format, body) {
         Some(entry) if entry.is_valid(number) => Ok((format, entry)),
         _ => Err(store.corruption_error(&path, "has invalid or inconsistent contents")),
+    }
+}
+
+/// Decodes the second line of an entry file. Returns `None` if it is neither a manifest nor a prune.
+fn decode_entry(format: u32, body: &[u8]) -> Option<Entry> {
+    if format == FORMAT {
+        let manifest = serde_json::from_slice(body).map(Entry::Backup);
+        manifest.or_else(|_| serde_json::from_slice(body).map(Entry::Prune)).ok()
+    } else if version_0_3::FORMATS.contains(&format) {
+        version_0_3::decode_entry(body)
+    } else {
+        Some(Entry::TooOld)
     }
 }

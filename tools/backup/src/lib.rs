@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `file`, `codec`, `store` | the names of files; their compression and encryption; the requests to a destination |
 //! | `chain`, `manifest` | the chunks that lead to a partition's end; the description of one backup |
-//! | `history`, `requirements` | the order of a destination's backups and prunes; the files that backups need |
+//! | `entry`, `history`, `requirements` | the record of one backup or prune; the order of a destination's backups and prunes; the files that backups need |
 //! | `remote`, `nodes` | the requests to a partition; the reachable nodes, and the cluster's time |
 //! | `create`, `copy`, `holds` | taking a backup; copying one partition; the cursors that keep records from being trimmed meanwhile |
 //! | `carried`, `uploader` | copying the records that have survived compaction; writing files at a limited rate |
@@ -39,6 +39,7 @@ mod copy;
 mod create;
 #[cfg_attr(not(feature = "encryption"), path = "no_encryption.rs")]
 mod encryption;
+mod entry;
 mod epoch_claim;
 mod error;
 mod file;

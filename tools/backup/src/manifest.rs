@@ -5,7 +5,6 @@
 
 use crate::chain::Tip;
 use crate::file::{BackupFile, Fingerprint, SetFile};
-use crate::{Result, Store, version_0_3};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::{Account, DecoyKey, Properties, Verifier};
@@ -57,7 +56,7 @@ pub(crate) struct Manifest {
     /// The file that contains the [`SavedCore`].
     pub(crate) keys: BackupFile,
     pub(crate) logs: Vec<SavedLog>,
-    /// Whether [`version_0_3`] has converted this manifest, and must also decode the file `keys`.
+    /// Whether this manifest was converted from one of version 0.3, so that the file `keys` has that version's format.
     #[serde(skip)]
     pub(crate) is_version_0_3: bool,
 }
@@ -237,17 +236,6 @@ impl Manifest {
             && self.logs.iter().all(|log| is_valid_log(log) && names.insert(&log.name))
             && self.partitions().all(|it| it.is_valid() && dirs.insert(&it.dir))
             && dirs.len() as u64 <= PARTITIONS_MAX
-    }
-
-    /// Reads and decodes the file with the metadata keys, accounts and users.
-    pub(crate) async fn read_core(&self, store: &Store) -> Result<SavedCore> {
-        let content = store.read_content(&self.keys).await?;
-        let core = if self.is_version_0_3 {
-            version_0_3::decode_core(&content)
-        } else {
-            postcard::from_bytes(&content).ok()
-        };
-        core.ok_or_else(|| store.corruption_error(&self.keys.0, "is not a valid list of metadata keys"))
     }
 }
 

@@ -147,7 +147,7 @@ impl Plan {
         }
         let mut core = None;
         if options.log.is_none() {
-            let core = core.insert(manifest.read_core(store).await?);
+            let core = core.insert(planner.history.saved_core(&manifest).await?);
             if let Some(caller_account) =
                 core.accounts.iter().find(|it| it.revoked && options.caller.as_ref() == Some(&it.name))
             {
@@ -158,7 +158,7 @@ impl Plan {
                 )));
             }
             if let Some(base) = &base {
-                core.keys = base.read_core(store).await?.keys;
+                core.keys = planner.history.saved_core(base).await?.keys;
             }
         }
         let has_newer_backups = options.backup.is_none()

@@ -4,8 +4,9 @@
 //! entry lists the retained backups and the *condemned* files, which are those marked for deletion. Only then are files
 //! deleted. [`crate::history`] explains why this is safe while other backups and prunes are running.
 
+use crate::entry::PruneEntry;
 use crate::file::BackupFile;
-use crate::history::{BackupHistory, PruneEntry};
+use crate::history::BackupHistory;
 use crate::manifest::BackupKind;
 use crate::requirements::{DirectoryListing, Requirements};
 use crate::{ATTEMPTS_MAX, Error, LISTINGS_MAX, Progress, Result, Store, run_concurrently};

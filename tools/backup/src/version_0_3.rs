@@ -8,8 +8,8 @@
 //! This version never adds a backup to a destination of 0.3 and never prunes one, because a cluster of 0.3 may still be
 //! using it, and could not read the new entries.
 
+use crate::entry::{Entry, PruneEntry};
 use crate::file::{BackupFile, Fingerprint};
-use crate::history::{Entry, PruneEntry};
 use crate::manifest::{
     BackupKind, Manifest, SavedCore, SavedLog, SavedPartition, SavedSet, SavedState, SavedUsers,
 };

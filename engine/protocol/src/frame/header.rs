@@ -4,7 +4,6 @@
 //! Frames travel between clients and nodes, and between the shards of peer nodes.
 
 use super::WireError;
-use super::version_0_3::version_error;
 use bytes::BufMut;
 use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX, RESULT_BYTES_MAX};
 use tidelog_types::record::record_bytes;
@@ -17,12 +16,14 @@ pub(super) const WAIT_POLICY_BYTES: usize = 64;
 pub const HEADER_BYTES: usize = 64;
 /// The version of the wire format.
 pub const VERSION: u8 = 3;
+/// The version of the wire format that Tidelog 0.3 uses. Its header has the same layout.
+pub(super) const VERSION_OF_0_3: u8 = 2;
 const MAGIC: [u8; 4] = *b"TIDW";
 
 // Byte offsets within the header. The header's own checksum is in the first four bytes.
 const MAGIC_OFFSET: usize = 4;
 pub(super) const VERSION_OFFSET: usize = 8;
-pub(super) const KIND_OFFSET: usize = 9;
+const KIND_OFFSET: usize = 9;
 const META_LEN_OFFSET: usize = 12;
 const META_CRC_OFFSET: usize = 16;
 const PAYLOAD_LEN_OFFSET: usize = 20;
@@ -286,6 +287,19 @@ impl FrameHeader {
             return Err(WireError::Checksum { part: "metadata", found: self.meta_crc, computed });
         }
         Ok(())
+    }
+}
+
+/// Returns the error for a header whose version is not the current one.
+#[cold]
+fn version_error(header: &[u8; HEADER_BYTES]) -> WireError {
+    let is_intact = u32_at(header, 0) == header_checksum(header);
+    match header[VERSION_OFFSET] {
+        VERSION_OF_0_3 if is_intact && header[KIND_OFFSET] == FrameKind::ClientHello as u8 => {
+            WireError::OldClient
+        }
+        VERSION_OF_0_3 if is_intact => WireError::OldNode,
+        version => WireError::Version(version),
     }
 }
 
