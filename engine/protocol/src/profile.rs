@@ -133,14 +133,16 @@ pub enum AuditPolicy {
     ForAdmins,
 }
 
+/// The `verb`, `permission` and `audited` fields of a [`RequestProfile`].
+type AccessRule = (&'static str, Permission<'static>, AuditPolicy);
+
 impl Request {
     /// Returns the request's required permission, cost and route.
     #[inline]
     pub fn profile(&self) -> RequestProfile<'_> {
-        use AuditPolicy::{Always, Never, Once};
+        use AuditPolicy::{Never, Once};
         use Permission::*;
-        // Each arm yields the request's access rule (its verb, permission and audit policy), its cost and its
-        // partition.
+        // Each arm yields the request's `AccessRule`, its cost and its partition.
         let ((verb, permission, audited), cost, partition) = match self {
             Request::Write(write) => {
                 let (access, cost) = match write {
@@ -168,53 +170,7 @@ impl Request {
                     Write::Import { entries, .. } => {
                         (("restore", Admin, Once), Cost::write(1, entries.len()))
                     }
-                    Write::Operate { operation, .. } => {
-                        let cost = Cost::call(20);
-                        match operation {
-                            Operation::Describe => {
-                                (("describe a log", SeeLog, Never), Cost { bytes: RESULT_BYTES_MAX, ..cost })
-                            }
-                            Operation::SetCursor { name, .. } if name.unpack().is_hold() => {
-                                (("hold records for a backup", Admin, Once), cost.urgent())
-                            }
-                            Operation::DeleteCursor { name, .. } if name.is_hold() => {
-                                (("release the hold of a backup", Admin, Once), cost.urgent())
-                            }
-                            // `Authority::Admin` also overrides the cursors that retain records for backups.
-                            Operation::Trim { by: Authority::Admin, .. }
-                            | Operation::Seal { by: Authority::Admin }
-                            | Operation::SetCursor { by: Authority::Admin, .. }
-                            | Operation::DeleteCursor { by: Authority::Admin, .. } => {
-                                (("override a backup's hold", Admin, Always), cost.urgent())
-                            }
-                            Operation::SetCursor { by: Authority::Force, .. } => {
-                                (("set a cursor", OwnLog, Always), cost.urgent())
-                            }
-                            Operation::SetCursor { .. } => (("set a cursor", OwnLog, Never), cost.urgent()),
-                            Operation::DeleteCursor { .. } => {
-                                (("delete a cursor", OwnLog, Always), cost.urgent())
-                            }
-                            Operation::Trim { by: Authority::Force, .. } => {
-                                (("trim by force", OwnLog, Always), cost.urgent())
-                            }
-                            Operation::Trim { .. } => (("trim", OwnLog, Always), cost.urgent()),
-                            Operation::Seal { by: Authority::Force } => {
-                                (("seal by force", OwnLog, Always), cost)
-                            }
-                            Operation::Seal { .. } => (("seal", OwnLog, Always), cost),
-                            Operation::AcquireWriter { .. } => {
-                                (("acquire the writer", OwnLog, Always), Cost::call(200))
-                            }
-                            Operation::CloseSession { .. } => {
-                                (("close a session", AppendLog, Never), cost.urgent())
-                            }
-                            Operation::Compact(_) => (("compact a log", Admin, Always), cost),
-                            Operation::ClearAlarm { .. } => (("clear an alarm", Admin, Always), cost),
-                            Operation::BeginRecoveryEpoch(_) => {
-                                (("begin a recovery epoch", Admin, Always), cost)
-                            }
-                        }
-                    }
+                    Write::Operate { operation, .. } => operation.access_and_cost(),
                 };
                 (access, cost, Some(write.partition()))
             }
@@ -263,5 +219,49 @@ impl Request {
             Request::Admin(admin) => return admin.profile(),
         };
         RequestProfile { verb, permission, audited, cost, partition }
+    }
+}
+
+impl Operation {
+    /// Returns the access rule and the cost of a request for this operation.
+    #[inline]
+    fn access_and_cost(&self) -> (AccessRule, Cost) {
+        use AuditPolicy::{Always, Never, Once};
+        use Permission::{Admin, AppendLog, OwnLog, SeeLog};
+        let cost = Cost::call(20);
+        match self {
+            Operation::Describe => {
+                (("describe a log", SeeLog, Never), Cost { bytes: RESULT_BYTES_MAX, ..cost })
+            }
+            Operation::SetCursor { name, .. } if name.unpack().is_hold() => {
+                (("hold records for a backup", Admin, Once), cost.urgent())
+            }
+            Operation::DeleteCursor { name, .. } if name.is_hold() => {
+                (("release the hold of a backup", Admin, Once), cost.urgent())
+            }
+            // `Authority::Admin` also overrides the cursors that retain records for backups.
+            Operation::Trim { by: Authority::Admin, .. }
+            | Operation::Seal { by: Authority::Admin }
+            | Operation::SetCursor { by: Authority::Admin, .. }
+            | Operation::DeleteCursor { by: Authority::Admin, .. } => {
+                (("override a backup's hold", Admin, Always), cost.urgent())
+            }
+            Operation::SetCursor { by: Authority::Force, .. } => {
+                (("set a cursor", OwnLog, Always), cost.urgent())
+            }
+            Operation::SetCursor { .. } => (("set a cursor", OwnLog, Never), cost.urgent()),
+            Operation::DeleteCursor { .. } => (("delete a cursor", OwnLog, Always), cost.urgent()),
+            Operation::Trim { by: Authority::Force, .. } => {
+                (("trim by force", OwnLog, Always), cost.urgent())
+            }
+            Operation::Trim { .. } => (("trim", OwnLog, Always), cost.urgent()),
+            Operation::Seal { by: Authority::Force } => (("seal by force", OwnLog, Always), cost),
+            Operation::Seal { .. } => (("seal", OwnLog, Always), cost),
+            Operation::AcquireWriter { .. } => (("acquire the writer", OwnLog, Always), Cost::call(200)),
+            Operation::CloseSession { .. } => (("close a session", AppendLog, Never), cost.urgent()),
+            Operation::Compact(_) => (("compact a log", Admin, Always), cost),
+            Operation::ClearAlarm { .. } => (("clear an alarm", Admin, Always), cost),
+            Operation::BeginRecoveryEpoch(_) => (("begin a recovery epoch", Admin, Always), cost),
+        }
     }
 }

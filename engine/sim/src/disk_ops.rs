@@ -362,35 +362,7 @@ impl WorldState {
                 }
                 Ok(Output::Opened { file, bytes })
             }
-            metadata_request => {
-                match metadata_request {
-                    DiskRequest::Rename { from, to } => {
-                        node.disk.rename(&from, &to)?;
-                        // Later errors on an open file must name its new path.
-                        let (from, to) = (from.display().to_string(), to.display().to_string());
-                        let open_files =
-                            node.process.iter_mut().flat_map(|process| process.files.values_mut());
-                        open_files
-                            .filter(|file| file.path == from)
-                            .for_each(|file| file.path.clone_from(&to));
-                    }
-                    DiskRequest::Remove { path } => node.disk.remove(&path)?,
-                    DiskRequest::CreateDir { path } => node.disk.create_directory(&path)?,
-                    DiskRequest::SyncDir { path, up_to_seq } => {
-                        node.disk.sync_directory(&path, up_to_seq)?;
-                    }
-                    DiskRequest::Space { path } => {
-                        node.disk.lookup(&path)?;
-                        return Ok(Output::Space(node.disk.space()));
-                    }
-                    DiskRequest::List { path } => return Ok(Output::Names(node.disk.list(&path)?)),
-                    _ => {}
-                }
-                if let Some(process) = &node.process {
-                    node.disk.free_unreachable(&process.open_inodes());
-                }
-                Ok(Output::Done)
-            }
+            directory_request => apply_directory_op(node, directory_request),
         }
     }
 
@@ -452,6 +424,35 @@ impl WorldState {
         }
         Ok(Output::Done)
     }
+}
+
+/// Applies an operation that reads or changes directories, and needs no open file.
+fn apply_directory_op(node: &mut Node, request: DiskRequest) -> Result<Output, DiskError> {
+    match request {
+        DiskRequest::Rename { from, to } => {
+            node.disk.rename(&from, &to)?;
+            // Later errors on an open file must name its new path.
+            let from = from.display().to_string();
+            let to = to.display().to_string();
+            let open_files = node.process.iter_mut().flat_map(|process| process.files.values_mut());
+            open_files.filter(|file| file.path == from).for_each(|file| file.path.clone_from(&to));
+        }
+        DiskRequest::Remove { path } => node.disk.remove(&path)?,
+        DiskRequest::CreateDir { path } => node.disk.create_directory(&path)?,
+        DiskRequest::SyncDir { path, up_to_seq } => {
+            node.disk.sync_directory(&path, up_to_seq)?;
+        }
+        DiskRequest::Space { path } => {
+            node.disk.lookup(&path)?;
+            return Ok(Output::Space(node.disk.space()));
+        }
+        DiskRequest::List { path } => return Ok(Output::Names(node.disk.list(&path)?)),
+        _ => {}
+    }
+    if let Some(process) = &node.process {
+        node.disk.free_unreachable(&process.open_inodes());
+    }
+    Ok(Output::Done)
 }
 
 /// Whether the [`FileAccess`] of a file forbids the operation.

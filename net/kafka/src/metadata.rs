@@ -83,42 +83,8 @@ pub(crate) async fn describe_topics(
     }
     let started_at = gateway.node.now();
     let mut topics = Vec::from_iter(names.iter().map(|name| {
-        let response = metadata::TopicMetadata {
-            name: Some(name.clone()),
-            is_internal: name == LogName::GROUPS,
-            ..Default::default()
-        };
-        let code = match client.partition(&catalog, DESCRIBE_TOPIC, name, 0) {
-            Ok((log, _)) => {
-                let operation_bits = client.authorized_operations(
-                    request.include_topic_authorized_operations,
-                    TOPIC_OPERATIONS,
-                    Some(name),
-                );
-                return metadata::TopicMetadata {
-                    id: log.topic_id(),
-                    authorized_operations: operation_bits,
-                    ..response
-                };
-            }
-            _ if name.parse::<LogName>().is_err() => Code::INVALID_TOPIC,
-            // As in Kafka. A producer would otherwise wait for the topic until its records time out.
-            _ if creation_errors.get(name) == Some(&Code::TOPIC_AUTHORIZATION_FAILED) => {
-                Code::TOPIC_AUTHORIZATION_FAILED
-            }
-            // A client would conclude from an unknown topic that the name is free.
-            Err(Code::UNKNOWN_TOPIC_OR_PARTITION) if catalog.deleting_topic(name).is_some() => {
-                Code::LEADER_NOT_AVAILABLE
-            }
-            Err(code)
-                if code == Code::NOT_LEADER
-                    || creation_errors.get(name).is_some_and(|code| code.is_retriable()) =>
-            {
-                Code::LEADER_NOT_AVAILABLE
-            }
-            Err(code) => code,
-        };
-        metadata::TopicMetadata { code, ..response }
+        let creation_error = creation_errors.get(name).copied();
+        describe_topic(client, &catalog, name, creation_error, request.include_topic_authorized_operations)
     }));
     let (brokers, controller) =
         gateway.brokers.with_layout(&gateway.node, client.listener, &catalog.map, |layout| {
@@ -141,6 +107,45 @@ pub(crate) async fn describe_topics(
         authorized_operations: operation_bits,
         throttle_ms: 0,
     }
+}
+
+/// Returns the metadata of a topic without its partitions, or the reason why it cannot be described. `creation_error`
+/// is set if this request has failed to create the topic.
+fn describe_topic(
+    client: &Client<'_>,
+    catalog: &Catalog,
+    name: &str,
+    creation_error: Option<Code>,
+    includes_operations: bool,
+) -> metadata::TopicMetadata {
+    let response = metadata::TopicMetadata {
+        name: Some(name.to_owned()),
+        is_internal: name == LogName::GROUPS,
+        ..Default::default()
+    };
+    let code = match client.partition(catalog, DESCRIBE_TOPIC, name, 0) {
+        Ok((log, _)) => {
+            let operation_bits =
+                client.authorized_operations(includes_operations, TOPIC_OPERATIONS, Some(name));
+            return metadata::TopicMetadata {
+                id: log.topic_id(),
+                authorized_operations: operation_bits,
+                ..response
+            };
+        }
+        _ if name.parse::<LogName>().is_err() => Code::INVALID_TOPIC,
+        // As in Kafka. A producer would otherwise wait for the topic until its records time out.
+        _ if creation_error == Some(Code::TOPIC_AUTHORIZATION_FAILED) => Code::TOPIC_AUTHORIZATION_FAILED,
+        // A client would conclude from an unknown topic that the name is free.
+        Err(Code::UNKNOWN_TOPIC_OR_PARTITION) if catalog.deleting_topic(name).is_some() => {
+            Code::LEADER_NOT_AVAILABLE
+        }
+        Err(code) if code == Code::NOT_LEADER || creation_error.is_some_and(|code| code.is_retriable()) => {
+            Code::LEADER_NOT_AVAILABLE
+        }
+        Err(code) => code,
+    };
+    metadata::TopicMetadata { code, ..response }
 }
 
 /// Returns the names of the topics with these IDs, and a response for each ID that the client cannot see.

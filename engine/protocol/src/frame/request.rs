@@ -375,24 +375,7 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
             }
             Request::Write(Write::Command { command: payload })
         }
-        FrameKind::Read => {
-            // `field2` is the start (an offset or a time) and `field3` the end. `field4` packs `bytes_max` (bits 0 to
-            // 31), the codes of the consistency level and the wait (bits 32 to 47), and the kind of start (from bit
-            // 48).
-            let (consistency, wait_policy, recovery_epoch) =
-                decode_wait_policy(field4 >> 32 & 0xffff, &payload)?;
-            let from = match (field4 >> 48, field2, recovery_epoch.0) {
-                (0, _, 0) => Offset(field2).into(),
-                (1, _, _) => OffsetAndEpoch::new(Offset(field2), recovery_epoch).into(),
-                (2, 0, 0) => Start::First,
-                (3, _, 0) => Start::Time(ReplicatedMs(field2)),
-                (4, 0, 0) => Start::End,
-                _ => return Err(WireError::Field("start of a read")),
-            };
-            // The truncation is intended: `bytes_max` is the low half of the field.
-            let (to, bytes_max) = ((field3 != NO_END).then_some(Offset(field3)), field4 as u32);
-            Request::Read(Read::Records { partition, from, to, bytes_max, consistency, wait_policy })
-        }
+        FrameKind::Read => Request::Read(decode_read(header, &payload)?),
         // `field4` is the checksum of the payload.
         FrameKind::Operate if [field2, field3] == [0; 2] => match decode_operation(&payload) {
             Some(operation) if u64::from(tidelog_types::checksum(&payload)) == field4 => {
@@ -423,19 +406,7 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
         FrameKind::Routes if [field2, field3, field4] == [0; 3] => {
             Request::Read(Read::Routes { around: partition })
         }
-        FrameKind::Query if field3 == 0 => {
-            // `field2` holds the codes of the consistency level and the wait, and `field4` the checksum of the query.
-            let invalid = WireError::Field("query");
-            let encoded_policy = payload.get(..WAIT_POLICY_BYTES).ok_or(invalid)?;
-            let (consistency, wait_policy, recovery_epoch) = decode_wait_policy(field2, encoded_policy)?;
-            // Copy the query, because a query that waits for a long time (a watch) must not keep the entire receive
-            // buffer alive.
-            let query = Bytes::copy_from_slice(&payload.slice(WAIT_POLICY_BYTES..));
-            if u64::from(tidelog_types::checksum(&query)) != field4 || recovery_epoch.0 != 0 {
-                return Err(WireError::Field("query"));
-            }
-            Request::Read(Read::Query { partition, consistency, wait_policy, query })
-        }
+        FrameKind::Query if field3 == 0 => Request::Read(decode_query(header, &payload)?),
         FrameKind::Admin if [partition.0, field2, field3, field4] == [0; 4] => {
             match envelope::decode::<Admin>(ADMIN_VERSION, &payload)? {
                 (admin, []) if admin.is_valid() => Request::Admin(admin),
@@ -456,6 +427,41 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
         other => return Err(WireError::Unexpected(other)),
     };
     Ok(DecodedRequest { request_id, request })
+}
+
+/// Decodes a *Read* frame.
+fn decode_read(header: &FrameHeader, payload: &[u8]) -> Result<Read, WireError> {
+    // `start` is an offset or a time. `packed` holds `bytes_max` (bits 0 to 31), the codes of the consistency level and
+    // the wait (bits 32 to 47), and the kind of start (from bit 48).
+    let [_, partition, start, end, packed] = header.fields;
+    let (consistency, wait_policy, recovery_epoch) = decode_wait_policy(packed >> 32 & 0xffff, payload)?;
+    let from = match (packed >> 48, start, recovery_epoch.0) {
+        (0, _, 0) => Offset(start).into(),
+        (1, _, _) => OffsetAndEpoch::new(Offset(start), recovery_epoch).into(),
+        (2, 0, 0) => Start::First,
+        (3, _, 0) => Start::Time(ReplicatedMs(start)),
+        (4, 0, 0) => Start::End,
+        _ => return Err(WireError::Field("start of a read")),
+    };
+    let to = (end != NO_END).then_some(Offset(end));
+    // The truncation is intended: `bytes_max` is the low half of the field.
+    let bytes_max = packed as u32;
+    Ok(Read::Records { partition: PartitionId(partition), from, to, bytes_max, consistency, wait_policy })
+}
+
+/// Decodes a *Query* frame, whose unused field the caller has checked.
+fn decode_query(header: &FrameHeader, payload: &Bytes) -> Result<Read, WireError> {
+    // `policy_codes` holds the codes of the consistency level and the wait.
+    let [_, partition, policy_codes, _, query_checksum] = header.fields;
+    let encoded_policy = payload.get(..WAIT_POLICY_BYTES).ok_or(WireError::Field("query"))?;
+    let (consistency, wait_policy, recovery_epoch) = decode_wait_policy(policy_codes, encoded_policy)?;
+    // Copy the query, because a query that waits for a long time (a watch) must not keep the entire receive buffer
+    // alive.
+    let query = Bytes::copy_from_slice(&payload.slice(WAIT_POLICY_BYTES..));
+    if u64::from(tidelog_types::checksum(&query)) != query_checksum || recovery_epoch.0 != 0 {
+        return Err(WireError::Field("query"));
+    }
+    Ok(Read::Query { partition: PartitionId(partition), consistency, wait_policy, query })
 }
 
 /// Encodes the complete frame that carries `request`, for applications that send frames themselves.

@@ -82,11 +82,8 @@ pub struct DecodedResponse {
 /// If the response holds records or a status, which have frames of their own, or a result larger than
 /// [`RESULT_BYTES_MAX`].
 pub fn encode_response(out: &mut Vec<u8>, request_id: u64, response: &Response) {
-    use RequestError as E;
     let session_bytes;
     let body;
-    let reason_text = |message| truncate_utf8(message, TEXT_BYTES_MAX as usize).as_bytes();
-    let micros = |duration: &Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
     let (code, a, b, extra): (u8, u64, u64, &[u8]) = match response {
         Ok(Reply::Appended { offsets, position, result }) => {
             return encode_appended(
@@ -130,54 +127,7 @@ pub fn encode_response(out: &mut Vec<u8>, request_id: u64, response: &Response) 
             (codes::ROUTES, cluster_routes.map_version, cluster_routes.first.0, &body)
         }
         Ok(Reply::Records(_) | Reply::Status(_)) => panic!("records and status have frames of their own"),
-        Err(E::NotLeader { hint, address }) => (
-            codes::NOT_LEADER,
-            hint.map_or(0, |node| node.0),
-            0,
-            truncate_utf8(address.as_deref().unwrap_or_default(), TEXT_BYTES_MAX as usize).as_bytes(),
-        ),
-        Err(E::Busy { retry_after, reason }) => (codes::BUSY, micros(retry_after), reason.code(), &[]),
-        Err(E::TokenTooOld { newest }) => (codes::TOKEN_TOO_OLD, *newest, 0, &[]),
-        Err(E::Mismatch { end }) => (codes::MISMATCH, end.0, 0, &[]),
-        Err(E::BeyondEnd { requested, end }) => (codes::BEYOND_END, requested.0, end.0, &[]),
-        Err(E::Diverged { from }) => (codes::DIVERGED, from.0, 0, &[]),
-        Err(E::Sealed { end }) => (codes::SEALED, end.0, 0, &[]),
-        Err(E::LogDeleted) => (codes::LOG_DELETED, 0, 0, &[]),
-        Err(E::QuotaExceeded { bytes, limit }) => (codes::QUOTA_EXCEEDED, *bytes, *limit, &[]),
-        Err(E::FenceRequired) => (codes::FENCE_REQUIRED, 0, 0, &[]),
-        Err(E::HeldByCursor { name, offset }) => {
-            (codes::HELD_BY_CURSOR, offset.0, 0, name.as_str().as_bytes())
-        }
-        Err(E::CursorsFull { limit }) => (codes::CURSORS_FULL, *limit, 0, &[]),
-        Err(E::Denied { reason: message }) => (codes::DENIED, 0, 0, reason_text(message)),
-        Err(E::FencesFull { limit }) => (codes::FENCES_FULL, *limit, 0, &[]),
-        Err(E::Truncated { first }) => (codes::TRUNCATED, first.0, 0, &[]),
-        Err(E::Unknown) => (codes::UNKNOWN, 0, 0, &[]),
-        Err(E::SessionExpired) => (codes::SESSION_EXPIRED, 0, 0, &[]),
-        Err(E::SequenceGap { expected }) => (codes::SEQUENCE_GAP, expected.0, 0, &[]),
-        Err(E::SequenceTooOld) => (codes::SEQUENCE_TOO_OLD, 0, 0, &[]),
-        Err(E::TooLarge { bytes, limit }) => (codes::TOO_LARGE, *bytes, *limit, &[]),
-        Err(E::Checksum) => (codes::CHECKSUM, 0, 0, &[]),
-        Err(E::NoSuchPartition(partition)) => (codes::NO_SUCH_PARTITION, partition.0, 0, &[]),
-        Err(E::Ahead { requested, high_water }) => (codes::AHEAD, requested.0, high_water.0, &[]),
-        Err(E::Unavailable { reason, message }) => {
-            (codes::UNAVAILABLE, reason.code(), 0, reason_text(message))
-        }
-        Err(E::SessionsFull { scope, limit, retry_after }) => {
-            let code = match scope {
-                SessionScope::Partition => codes::PARTITION_SESSIONS_FULL,
-                SessionScope::Connection => codes::CONNECTION_SESSIONS_FULL,
-            };
-            (code, *limit, micros(retry_after), &[])
-        }
-        Err(E::SequenceReused { offset }) => (codes::SEQUENCE_REUSED, offset.0, 0, &[]),
-        Err(E::MembersUnchanged { current, retryable, reason: message }) => {
-            (codes::MEMBERS_UNCHANGED, current.0, u64::from(*retryable), reason_text(message))
-        }
-        Err(E::NotTransferred { reason, message }) => {
-            (codes::NOT_TRANSFERRED, reason.code(), 0, reason_text(message))
-        }
-        Err(E::Invalid { reason, message }) => (codes::INVALID, reason.code(), 0, reason_text(message)),
+        Err(error) => error_fields(error),
     };
     out.extend_from_slice(&request_id.to_le_bytes());
     out.extend_from_slice(&[code, 0, 0, 0]);
@@ -187,6 +137,59 @@ pub fn encode_response(out: &mut Vec<u8>, request_id: u64, response: &Response) 
     out.extend_from_slice(extra);
     // Pad the response to a multiple of 8 bytes.
     out.resize(out.len() + extra.len().next_multiple_of(8) - extra.len(), 0);
+}
+
+/// Returns the code, the words `a` and `b`, and the `extra` bytes that encode an error.
+fn error_fields(error: &RequestError) -> (u8, u64, u64, &[u8]) {
+    use RequestError as E;
+    let reason_text = |message| truncate_utf8(message, TEXT_BYTES_MAX as usize).as_bytes();
+    let micros = |duration: &Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+    match error {
+        E::NotLeader { hint, address } => (
+            codes::NOT_LEADER,
+            hint.map_or(0, |node| node.0),
+            0,
+            truncate_utf8(address.as_deref().unwrap_or_default(), TEXT_BYTES_MAX as usize).as_bytes(),
+        ),
+        E::Busy { retry_after, reason } => (codes::BUSY, micros(retry_after), reason.code(), &[]),
+        E::TokenTooOld { newest } => (codes::TOKEN_TOO_OLD, *newest, 0, &[]),
+        E::Mismatch { end } => (codes::MISMATCH, end.0, 0, &[]),
+        E::BeyondEnd { requested, end } => (codes::BEYOND_END, requested.0, end.0, &[]),
+        E::Diverged { from } => (codes::DIVERGED, from.0, 0, &[]),
+        E::Sealed { end } => (codes::SEALED, end.0, 0, &[]),
+        E::LogDeleted => (codes::LOG_DELETED, 0, 0, &[]),
+        E::QuotaExceeded { bytes, limit } => (codes::QUOTA_EXCEEDED, *bytes, *limit, &[]),
+        E::FenceRequired => (codes::FENCE_REQUIRED, 0, 0, &[]),
+        E::HeldByCursor { name, offset } => (codes::HELD_BY_CURSOR, offset.0, 0, name.as_str().as_bytes()),
+        E::CursorsFull { limit } => (codes::CURSORS_FULL, *limit, 0, &[]),
+        E::Denied { reason: message } => (codes::DENIED, 0, 0, reason_text(message)),
+        E::FencesFull { limit } => (codes::FENCES_FULL, *limit, 0, &[]),
+        E::Truncated { first } => (codes::TRUNCATED, first.0, 0, &[]),
+        E::Unknown => (codes::UNKNOWN, 0, 0, &[]),
+        E::SessionExpired => (codes::SESSION_EXPIRED, 0, 0, &[]),
+        E::SequenceGap { expected } => (codes::SEQUENCE_GAP, expected.0, 0, &[]),
+        E::SequenceTooOld => (codes::SEQUENCE_TOO_OLD, 0, 0, &[]),
+        E::TooLarge { bytes, limit } => (codes::TOO_LARGE, *bytes, *limit, &[]),
+        E::Checksum => (codes::CHECKSUM, 0, 0, &[]),
+        E::NoSuchPartition(partition) => (codes::NO_SUCH_PARTITION, partition.0, 0, &[]),
+        E::Ahead { requested, high_water } => (codes::AHEAD, requested.0, high_water.0, &[]),
+        E::Unavailable { reason, message } => (codes::UNAVAILABLE, reason.code(), 0, reason_text(message)),
+        E::SessionsFull { scope, limit, retry_after } => {
+            let code = match scope {
+                SessionScope::Partition => codes::PARTITION_SESSIONS_FULL,
+                SessionScope::Connection => codes::CONNECTION_SESSIONS_FULL,
+            };
+            (code, *limit, micros(retry_after), &[])
+        }
+        E::SequenceReused { offset } => (codes::SEQUENCE_REUSED, offset.0, 0, &[]),
+        E::MembersUnchanged { current, retryable, reason: message } => {
+            (codes::MEMBERS_UNCHANGED, current.0, u64::from(*retryable), reason_text(message))
+        }
+        E::NotTransferred { reason, message } => {
+            (codes::NOT_TRANSFERRED, reason.code(), 0, reason_text(message))
+        }
+        E::Invalid { reason, message } => (codes::INVALID, reason.code(), 0, reason_text(message)),
+    }
 }
 
 /// [`encode_response`] for an append. The record count is stored in the three bytes after the code.
@@ -245,7 +248,6 @@ const _: () =
 const _: () = assert!(RESULT_BYTES_MAX.is_multiple_of(8), "the longest response needs no padding");
 
 fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError> {
-    use RequestError as E;
     let request_id = reader.u64()?;
     let [code, count_low, count_middle, count_high] = reader.chunk()?;
     let count = u32::from_le_bytes([count_low, count_middle, count_high, 0]);
@@ -253,8 +255,43 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
     let (a, b) = (reader.u64()?, reader.u64()?);
     let extra = reader.bytes(extra_len)?;
     reader.zeros(extra_len.next_multiple_of(8) - extra_len, "response padding")?;
-    // For each code: how many of the words `a` and `b` it uses, and the maximum length of `extra`.
-    let (words_used, extra_max) = match code {
+    let (words_used, extra_max) = field_limits(code);
+    let has_stray_a = words_used < 1 && a != 0;
+    let has_stray_b = words_used < 2 && b != 0;
+    let has_stray_count = count != 0 && !matches!(code, codes::APPENDED | codes::APPENDED_WITH_RESULT);
+    if has_stray_a || has_stray_b || extra_len > extra_max || has_stray_count {
+        return Err(WireError::Field("unused fields of a response"));
+    }
+    let position = Position::new(Index(a), Generation(b));
+    let response = match code {
+        codes::APPENDED | codes::APPENDED_WITH_RESULT => {
+            let (first_offset, result) = extra.split_first_chunk().ok_or(WireError::Truncated)?;
+            let offsets = Offsets::new(Offset(u64::from_le_bytes(*first_offset)), count);
+            let result = match result {
+                _ if code == codes::APPENDED_WITH_RESULT => Ok(Bytes::copy_from_slice(result)),
+                [] => Err(NoResult::NoStateMachine),
+                [reason @ 1..=4] => Err(NoResult::ALL[usize::from(*reason)]),
+                _ => return Err(WireError::Field("reason for a missing result")),
+            };
+            Ok(Reply::Appended { offsets, position, result })
+        }
+        codes::BOUNDS => Ok(Reply::Bounds(from_bytes(extra)?)),
+        codes::WRITER_ACQUIRED => Ok(Reply::WriterAcquired(from_bytes(extra)?)),
+        codes::DESCRIBED => Ok(Reply::Described(from_bytes(extra)?)),
+        codes::ADMIN => Ok(Reply::Admin(from_bytes(extra)?)),
+        codes::SESSION_OPENED => {
+            Ok(Reply::SessionOpened { session: SessionId(Reader::new(extra).u64()?), position })
+        }
+        codes::QUERY_RESULT => Ok(Reply::QueryResult { result: Bytes::copy_from_slice(extra) }),
+        codes::ROUTES => Ok(Reply::Routes(routes::decode(a, PartitionId(b), extra)?.into())),
+        _ => Err(decode_error(code, a, b, extra)?),
+    };
+    Ok(DecodedResponse { request_id, response })
+}
+
+/// Returns how many of the words `a` and `b` a response with this code uses, and the maximum length of its `extra`.
+fn field_limits(code: u8) -> (u8, usize) {
+    match code {
         codes::APPENDED => (2, OFFSET_BYTES + 1),
         codes::APPENDED_WITH_RESULT => (2, OFFSET_BYTES + RESULT_BYTES_MAX),
         codes::BUSY
@@ -287,77 +324,54 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
         | codes::SEALED
         | codes::CURSORS_FULL => (1, 0),
         _ => (0, 0),
-    };
-    if (words_used < 1 && a != 0)
-        || (words_used < 2 && b != 0)
-        || extra_len > extra_max
-        || (count != 0 && !matches!(code, codes::APPENDED | codes::APPENDED_WITH_RESULT))
-    {
-        return Err(WireError::Field("unused fields of a response"));
     }
-    let position = Position::new(Index(a), Generation(b));
-    let response = match code {
-        codes::APPENDED | codes::APPENDED_WITH_RESULT => {
-            let (first_offset, result) = extra.split_first_chunk().ok_or(WireError::Truncated)?;
-            let offsets = Offsets::new(Offset(u64::from_le_bytes(*first_offset)), count);
-            let result = match result {
-                _ if code == codes::APPENDED_WITH_RESULT => Ok(Bytes::copy_from_slice(result)),
-                [] => Err(NoResult::NoStateMachine),
-                [reason @ 1..=4] => Err(NoResult::ALL[usize::from(*reason)]),
-                _ => return Err(WireError::Field("reason for a missing result")),
-            };
-            Ok(Reply::Appended { offsets, position, result })
-        }
-        codes::BOUNDS => Ok(Reply::Bounds(from_bytes(extra)?)),
-        codes::WRITER_ACQUIRED => Ok(Reply::WriterAcquired(from_bytes(extra)?)),
-        codes::DESCRIBED => Ok(Reply::Described(from_bytes(extra)?)),
-        codes::ADMIN => Ok(Reply::Admin(from_bytes(extra)?)),
-        codes::SESSION_OPENED => {
-            Ok(Reply::SessionOpened { session: SessionId(Reader::new(extra).u64()?), position })
-        }
-        codes::QUERY_RESULT => Ok(Reply::QueryResult { result: Bytes::copy_from_slice(extra) }),
-        codes::ROUTES => Ok(Reply::Routes(routes::decode(a, PartitionId(b), extra)?.into())),
-        codes::NOT_LEADER => Err(E::NotLeader {
+}
+
+/// Decodes the error that [`error_fields`] has encoded.
+fn decode_error(code: u8, a: u64, b: u64, extra: &[u8]) -> Result<RequestError, WireError> {
+    use RequestError as E;
+    Ok(match code {
+        codes::NOT_LEADER => E::NotLeader {
             hint: (a != 0).then_some(NodeId(a)),
             address: if extra.is_empty() { None } else { Some(text(extra, "leader's address")?) },
-        }),
-        codes::BUSY => Err(E::Busy {
+        },
+        codes::BUSY => E::Busy {
             retry_after: Duration::from_micros(a),
             reason: WireReason::from_code(b).unwrap_or_default(),
-        }),
-        codes::TOKEN_TOO_OLD => Err(E::TokenTooOld { newest: a }),
-        codes::MISMATCH => Err(E::Mismatch { end: Offset(a) }),
-        codes::BEYOND_END => Err(E::BeyondEnd { requested: Offset(a), end: Offset(b) }),
-        codes::DIVERGED => Err(E::Diverged { from: Offset(a) }),
-        codes::SEALED => Err(E::Sealed { end: Offset(a) }),
-        codes::LOG_DELETED => Err(E::LogDeleted),
-        codes::QUOTA_EXCEEDED => Err(E::QuotaExceeded { bytes: a, limit: b }),
-        codes::FENCE_REQUIRED => Err(E::FenceRequired),
+        },
+        codes::TOKEN_TOO_OLD => E::TokenTooOld { newest: a },
+        codes::MISMATCH => E::Mismatch { end: Offset(a) },
+        codes::BEYOND_END => E::BeyondEnd { requested: Offset(a), end: Offset(b) },
+        codes::DIVERGED => E::Diverged { from: Offset(a) },
+        codes::SEALED => E::Sealed { end: Offset(a) },
+        codes::LOG_DELETED => E::LogDeleted,
+        codes::QUOTA_EXCEEDED => E::QuotaExceeded { bytes: a, limit: b },
+        codes::FENCE_REQUIRED => E::FenceRequired,
         codes::HELD_BY_CURSOR => {
             let name = text(extra, "cursor")?.parse().map_err(|_| WireError::Field("name of a cursor"))?;
-            Err(E::HeldByCursor { name, offset: Offset(a) })
+            E::HeldByCursor { name, offset: Offset(a) }
         }
-        codes::CURSORS_FULL => Err(E::CursorsFull { limit: a }),
-        codes::DENIED => Err(E::Denied { reason: text(extra, "reason")? }),
-        codes::FENCES_FULL => Err(E::FencesFull { limit: a }),
-        codes::TRUNCATED => Err(E::Truncated { first: Offset(a) }),
-        codes::UNKNOWN => Err(E::Unknown),
-        codes::SESSION_EXPIRED => Err(E::SessionExpired),
-        codes::SEQUENCE_GAP => Err(E::SequenceGap { expected: Sequence(a) }),
-        codes::SEQUENCE_TOO_OLD => Err(E::SequenceTooOld),
-        codes::TOO_LARGE => Err(E::TooLarge { bytes: a, limit: b }),
-        codes::CHECKSUM => Err(E::Checksum),
-        codes::NO_SUCH_PARTITION => Err(E::NoSuchPartition(PartitionId(a))),
-        codes::AHEAD => Err(E::Ahead { requested: Index(a), high_water: Index(b) }),
-        codes::UNAVAILABLE => Err(E::Unavailable {
+        codes::CURSORS_FULL => E::CursorsFull { limit: a },
+        codes::DENIED => E::Denied { reason: text(extra, "reason")? },
+        codes::FENCES_FULL => E::FencesFull { limit: a },
+        codes::TRUNCATED => E::Truncated { first: Offset(a) },
+        codes::UNKNOWN => E::Unknown,
+        codes::SESSION_EXPIRED => E::SessionExpired,
+        codes::SEQUENCE_GAP => E::SequenceGap { expected: Sequence(a) },
+        codes::SEQUENCE_TOO_OLD => E::SequenceTooOld,
+        codes::TOO_LARGE => E::TooLarge { bytes: a, limit: b },
+        codes::CHECKSUM => E::Checksum,
+        codes::NO_SUCH_PARTITION => E::NoSuchPartition(PartitionId(a)),
+        codes::AHEAD => E::Ahead { requested: Index(a), high_water: Index(b) },
+        codes::UNAVAILABLE => E::Unavailable {
             reason: WireReason::from_code(a).unwrap_or_default(),
             message: text(extra, "reason")?,
-        }),
-        codes::INVALID => Err(E::Invalid {
+        },
+        codes::INVALID => E::Invalid {
             reason: WireReason::from_code(a).unwrap_or_default(),
             message: text(extra, "reason")?,
-        }),
-        codes::PARTITION_SESSIONS_FULL | codes::CONNECTION_SESSIONS_FULL => Err(E::SessionsFull {
+        },
+        codes::PARTITION_SESSIONS_FULL | codes::CONNECTION_SESSIONS_FULL => E::SessionsFull {
             scope: if code == codes::PARTITION_SESSIONS_FULL {
                 SessionScope::Partition
             } else {
@@ -365,18 +379,17 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
             },
             limit: a,
             retry_after: Duration::from_micros(b),
-        }),
-        codes::SEQUENCE_REUSED => Err(E::SequenceReused { offset: Offset(a) }),
+        },
+        codes::SEQUENCE_REUSED => E::SequenceReused { offset: Offset(a) },
         codes::MEMBERS_UNCHANGED if b <= 1 => {
-            Err(E::MembersUnchanged { current: Index(a), retryable: b == 1, reason: text(extra, "reason")? })
+            E::MembersUnchanged { current: Index(a), retryable: b == 1, reason: text(extra, "reason")? }
         }
-        codes::NOT_TRANSFERRED => Err(E::NotTransferred {
+        codes::NOT_TRANSFERRED => E::NotTransferred {
             reason: WireReason::from_code(a).unwrap_or_default(),
             message: text(extra, "reason")?,
-        }),
+        },
         _ => return Err(WireError::Field("response code")),
-    };
-    Ok(DecodedResponse { request_id, response })
+    })
 }
 
 /// Iterates over the responses in the metadata of a *Responses* frame. The iterator ends after the first invalid

@@ -618,9 +618,10 @@ impl PeerNetwork {
     }
 
     fn on_hello(&mut self, cx: &mut NetContext<'_>, key: SlabKey, received: PeerHello) {
-        let Some(local) = &self.hello else { return };
-        let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
-        let Some(channel) = self.channels.get_mut(key) else { return };
+        if self.hello.is_none() || cx.connections.get(key).is_none() {
+            return;
+        }
+        let Some(channel) = self.channels.get(key) else { return };
         let node = received.hello.node;
         if let Some(identity) = cx.connections.identity(key).filter(|identity| identity.node() != Some(node))
         {
@@ -637,6 +638,20 @@ impl PeerNetwork {
         if received.is_introduction {
             return self.respond_to_probe(cx, key);
         }
+        if self.check_endpoints(cx, key, &received)
+            && let Some(outcome) = self.check_identity(cx, key, &received)
+        {
+            self.update_channel(cx, key, received, outcome);
+        }
+    }
+
+    /// Returns whether a hello comes from the expected node and shard, and is meant for this shard. Otherwise rejects
+    /// the connection.
+    fn check_endpoints(&mut self, cx: &mut NetContext<'_>, key: SlabKey, received: &PeerHello) -> bool {
+        let Some(local) = &self.hello else { return false };
+        let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return false };
+        let Some(channel) = self.channels.get(key) else { return false };
+        let node = received.hello.node;
         let expected_node =
             channel.node().or(channel.dialled_node).filter(|expected_node| *expected_node != node);
         if let Some(expected_node) = expected_node {
@@ -655,12 +670,14 @@ impl PeerNetwork {
                 let hint = channel.address.clone().map(|address| (node, address));
                 self.report_address_hints(cx, hint.into_iter().collect());
             }
-            return self.reject(cx, key, expected_node, RejectionCode::Identity, &reason);
+            self.reject(cx, key, expected_node, RejectionCode::Identity, &reason);
+            return false;
         }
         if received.to_shard != local.shard {
             let reason =
                 format!("this is shard {} of node {}, not {}", local.shard, local.node, received.to_shard);
-            return self.reject(cx, key, node, RejectionCode::WrongShard, &reason);
+            self.reject(cx, key, node, RejectionCode::WrongShard, &reason);
+            return false;
         }
         let shard = ShardId(received.hello.shard);
         if channel.dialled_node.is_some() && channel.dialled_shard != shard {
@@ -668,34 +685,65 @@ impl PeerNetwork {
                 "{remote} identifies as shard {shard}, but shard {} was expected",
                 channel.dialled_shard
             );
-            return self.reject(cx, key, node, RejectionCode::WrongShard, &reason);
+            self.reject(cx, key, node, RejectionCode::WrongShard, &reason);
+            return false;
         }
-        let endpoint = (node, shard);
-        let outcome = match check_hello(
+        true
+    }
+
+    /// Returns the outcome of [`check_hello`] if this node accepts the peer. Otherwise rejects the connection.
+    fn check_identity(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
+        received: &PeerHello,
+    ) -> Option<HelloOutcome> {
+        let local = self.hello.as_ref()?;
+        let remote = cx.connections.get(key)?.remote();
+        let channel = self.channels.get(key)?;
+        let node = received.hello.node;
+        match check_hello(
             local,
             &self.addresses,
             &self.peer_epochs,
             &received.hello,
             (&self.trust, cx.connections.identity(key)),
         ) {
-            Ok(outcome) => outcome,
+            Ok(outcome) => Some(outcome),
             // The connection may have waited in the listener's backlog while its process exited and a new one started,
             // so the hello may simply be stale.
             Err(rejection @ HelloRejected::Outdated { .. }) if channel.dialled_node.is_none() => {
                 tracing::debug!(%remote, %rejection, "hello rejected");
-                return self.close_with_reason(cx, key, RejectionCode::RolledBack, &rejection.to_string());
+                self.close_with_reason(cx, key, RejectionCode::RolledBack, &rejection.to_string());
+                None
             }
             Err(rejection) => {
-                return self.reject(cx, key, node, rejection_code(&rejection), &rejection.to_string());
+                self.reject(cx, key, node, rejection_code(&rejection), &rejection.to_string());
+                None
             }
-        };
+        }
+    }
+
+    /// Records a valid hello in its channel, and responds if the peer still needs this node's hello. Rejects a hello
+    /// that belongs to the handshake of another process.
+    fn update_channel(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
+        received: PeerHello,
+        outcome: HelloOutcome,
+    ) {
+        let Some(local) = &self.hello else { return };
+        let Some(channel) = self.channels.get_mut(key) else { return };
+        let node = received.hello.node;
+        let endpoint = (node, ShardId(received.hello.shard));
         let now = cx.io.clock().now;
-        let is_other_process = channel
+        let is_from_other_process = channel
             .hello
             .as_ref()
-            .is_some_and(|previous_hello| previous_hello.process_nonce != received.hello.process_nonce)
-            || received.to_process != 0 && received.to_process != channel.local_nonce;
-        if is_other_process {
+            .is_some_and(|previous_hello| previous_hello.process_nonce != received.hello.process_nonce);
+        let is_for_other_process = received.to_process != 0 && received.to_process != channel.local_nonce;
+        if is_from_other_process || is_for_other_process {
             let reason = format!(
                 "stale handshake: it was sent to an earlier process of node {}, or by an earlier process of node \
                  {node}",
@@ -733,23 +781,36 @@ impl PeerNetwork {
         }
         // A hello that does not echo this process's nonce may be a replay, so it must not change durable state.
         if is_live {
-            let is_trusted =
-                cx.connections.identity(key).is_some() && (dialled || outcome == HelloOutcome::Established);
-            if is_trusted && received.allowlist.replaces(self.addresses.allowlist()) {
-                cx.events
-                    .push(TransportEvent::AddressUpdate(AddressUpdate::PeerAllowlist(received.allowlist)));
-            }
-            self.record_host(cx, &received.hello);
-            cx.events.push(TransportEvent::Hello {
-                hello: Box::new(received.hello),
-                dialled,
-                admitted: received.admitted,
-            });
-            self.apply_hello_outcome(cx, key, node, &outcome);
-            if outcome == HelloOutcome::Established {
-                self.report_address_hints(cx, received.known_nodes);
-                self.check_registration(cx, node);
-            }
+            self.on_live_hello(cx, key, received, outcome, dialled);
+        }
+    }
+
+    /// Reports the contents of a hello that cannot be a replay to the node, and applies its outcome. `dialled` is
+    /// whether this node opened the connection.
+    fn on_live_hello(
+        &mut self,
+        cx: &mut NetContext<'_>,
+        key: SlabKey,
+        received: PeerHello,
+        outcome: HelloOutcome,
+        dialled: bool,
+    ) {
+        let node = received.hello.node;
+        let is_trusted =
+            cx.connections.identity(key).is_some() && (dialled || outcome == HelloOutcome::Established);
+        if is_trusted && received.allowlist.replaces(self.addresses.allowlist()) {
+            cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::PeerAllowlist(received.allowlist)));
+        }
+        self.record_host(cx, &received.hello);
+        cx.events.push(TransportEvent::Hello {
+            hello: Box::new(received.hello),
+            dialled,
+            admitted: received.admitted,
+        });
+        self.apply_hello_outcome(cx, key, node, &outcome);
+        if outcome == HelloOutcome::Established {
+            self.report_address_hints(cx, received.known_nodes);
+            self.check_registration(cx, node);
         }
     }
 
