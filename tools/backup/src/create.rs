@@ -33,6 +33,7 @@ use std::pin::{Pin, pin};
 use tidelog_client::Client;
 use tidelog_client::logs::{LogInfo, LogState};
 use tidelog_metadata::{Command, Core};
+use tidelog_protocol::Bounds;
 use tidelog_types::{CursorName, Offset, OffsetAndEpoch, PartitionId};
 
 /// The maximum number of rounds of the first three steps. Each round adds the partitions that were created during the
@@ -258,33 +259,58 @@ impl BackupAttempt<'_> {
             self.warnings
                 .push(format!("the backup is complete, but could not be recorded in the cluster: {error}"));
         }
-        // The backup exists now. The remaining code only finds gaps and warnings to report.
+        self.warnings.extend(manifest.lost_partition_warnings());
+        let gaps = self.find_gaps(&manifest, earliest_starts);
+        if !self.options.stale {
+            self.warn_about_rollbacks(&manifest);
+        }
+        Ok(Some(BackupOutcome {
+            summary: manifest.summary(),
+            new_bytes: self.uploader.new_bytes.get(),
+            skipped_logs,
+            gaps,
+            warnings: self.warnings,
+        }))
+    }
+
+    /// Returns the ranges of records that were removed before the new backup, `manifest`, could copy them.
+    fn find_gaps(&self, manifest: &Manifest, earliest_starts: &BTreeMap<String, Offset>) -> Vec<Gap> {
         let mut coverage = Coverage::default();
         self.earlier_manifests.iter().for_each(|earlier_manifest| _ = coverage.add(earlier_manifest));
-        self.warnings.extend(manifest.lost_partition_warnings());
-        let (summary, mut gaps, new_bytes) =
-            (manifest.summary(), coverage.add(&manifest), self.uploader.new_bytes.get());
-        let previous_bounds = BTreeMap::from_iter(
-            self.earlier_manifests
-                .iter()
-                .flat_map(|it| it.partitions().map(|saved| (&saved.dir, (it.number, saved.bounds)))),
-        );
-        let has_no_earlier_complete = self.earlier_manifests.iter().all(|it| it.kind != BackupKind::Complete);
-        for (log, partition, saved @ SavedPartition { dir, bounds, .. }) in
-            manifest.named_partitions().filter(|_| !self.options.stale)
-        {
-            // The first arm is for a partition's first backup, where `coverage` has nothing to compare with: it reports
-            // the records that were trimmed since the earliest attempt. The second arm finds partitions that may have
-            // lost records since an earlier backup: their end has moved back, or they have a new recovery epoch.
-            match (previous_bounds.get(dir), earliest_starts.get(dir)) {
-  (None, Some(&start)) if has_no_earlier_complete && start < saved.log_start() => gaps.push(Gap { log: log.into(), partition, start, end: saved.log_start() }),
-  (Some((backup, old_bounds)), _) if old_bounds.end > Offset::ZERO && old_bounds.recovery_epoch != bounds.recovery_epoch || old_bounds.end > bounds.end => self.warnings.push(format!(
-   "partition {partition} of the log {log} was recovered or rolled back: backup {backup} may have the only copy of its \
-    lost records")),
-  _ => {}
- }
+        let mut gaps = coverage.add(manifest);
+        let has_earlier_complete = self.earlier_manifests.iter().any(|it| it.kind == BackupKind::Complete);
+        if self.options.stale || has_earlier_complete {
+            return gaps;
         }
-        Ok(Some(BackupOutcome { summary, new_bytes, skipped_logs, gaps, warnings: self.warnings }))
+        // In a partition's first backup, `coverage` has nothing to compare with, so report the records that were
+        // trimmed since the earliest attempt.
+        let previous_bounds = previous_bounds(&self.earlier_manifests);
+        for (log, partition, saved) in manifest.named_partitions() {
+            if !previous_bounds.contains_key(&saved.dir)
+                && let Some(&start) = earliest_starts.get(&saved.dir)
+                && start < saved.log_start()
+            {
+                gaps.push(Gap { log: log.into(), partition, start, end: saved.log_start() });
+            }
+        }
+        gaps
+    }
+
+    /// Adds a warning for each partition in `manifest` that may have lost records since an earlier backup.
+    fn warn_about_rollbacks(&mut self, manifest: &Manifest) {
+        let previous_bounds = previous_bounds(&self.earlier_manifests);
+        for (log, partition, SavedPartition { dir, bounds, .. }) in manifest.named_partitions() {
+            let Some((backup, old_bounds)) = previous_bounds.get(dir) else { continue };
+            let was_recovered =
+                old_bounds.end > Offset::ZERO && old_bounds.recovery_epoch != bounds.recovery_epoch;
+            let has_moved_back = old_bounds.end > bounds.end;
+            if was_recovered || has_moved_back {
+                self.warnings.push(format!(
+                    "partition {partition} of the log {log} was recovered or rolled back: backup {backup} may have the \
+                     only copy of its lost records"
+                ));
+            }
+        }
     }
 
     /// Checks that the destination can accept this backup, and reads the earlier manifests.
@@ -487,6 +513,15 @@ impl BackupAttempt<'_> {
 /// Returns the directory paths for a log's partitions, in partition order. The iterator does not end.
 fn partition_dirs(cluster: &str, log: &LogInfo) -> impl Iterator<Item = String> {
     (0u32..).map(move |number| format!("{cluster}/{}/{number}", log.id))
+}
+
+/// Maps each partition's directory to the number of the last of `manifests` that has the partition, and to its bounds
+/// in that backup.
+fn previous_bounds(manifests: &[Manifest]) -> BTreeMap<&String, (u64, Bounds)> {
+    manifests
+        .iter()
+        .flat_map(|it| it.partitions().map(|saved| (&saved.dir, (it.number, saved.bounds))))
+        .collect()
 }
 
 /// Assigns the next backup number to the manifest and writes it. Returns false if the backup must be taken again,

@@ -9,12 +9,13 @@ use crate::chain::Chains;
 use crate::file::{BackupFile, Chunk, Fingerprint};
 use crate::history::BackupHistory;
 use crate::manifest::{
-    BackupKind, Manifest, RECOVERY_EPOCHS_SKIPPED, SavedCore, SavedLog, SavedPartition, SavedState,
+    BackupKind, Manifest, RECOVERY_EPOCHS_SKIPPED, SavedCore, SavedLog, SavedPartition, SavedSet, SavedState,
 };
 use crate::{COPIES_MAX, Error, Result, Store, requirements, run_concurrently};
 use bytes::Bytes;
 use std::time::Duration;
 use tidelog_metadata::{Command, LogInfo, LogSpec, Properties};
+use tidelog_protocol::Cursor;
 use tidelog_types::record::records_in_buffers;
 use tidelog_types::{
     Compaction, Control, Import, Index, LogId, LogName, LogSettings, Offset, Offsets, PrincipalId,
@@ -424,41 +425,21 @@ impl Planner<'_> {
         // The source of the start offset, the cursors and the seal. A partition that the base does not have was created
         // later, so it starts out empty. Without a base, the later backup has to serve.
         let at_base = base_partition.or(self.base.map(|_| &empty)).unwrap_or(saved);
-        // A carried set replaces the records below the saved start, if none of them is newer than the target time.
-        let usable_set =
-            |partition: &SavedPartition| partition.carried.clone().filter(|set| set.is_complete_at(until));
         // The later backup's set is not used if it begins after the base's start, because the restore must undo a trim
         // that happened after the base backup.
-        let has_later_set = usable_set(saved).is_some_and(|set| set.start <= at_base.log_start());
+        let has_later_set = usable_set(saved, until).is_some_and(|set| set.start <= at_base.log_start());
         let start =
             if has_later_set { saved.bounds.start } else { at_base.bounds.start.min(saved.bounds.start) };
         let mut plan = self.plan_as_saved(saved, start).await?;
-        let keys_rotated = self.base.is_some_and(|base| base.recipients != self.manifest.recipients);
-        if let Some(base_partition) = base_partition.filter(|it| {
-            keys_rotated
-                && it.bounds.recovery_epoch == plan.recovery_epoch()
-                && it.bounds.end >= plan.first_offset()
-        }) {
-            // Chunks that are encrypted for different keys are not linked to each other, so join the two chains here.
-            let (boundary, mut older_chunks) =
-                (plan.first_offset(), self.plan_as_saved(base_partition, start).await?.chunks);
-            older_chunks.retain(|chunk| chunk.offsets.start < boundary);
-            if let Some(last) = older_chunks.last_mut().filter(|last| last.offsets.end >= boundary) {
-                // Cut the last old chunk at the boundary. Its timestamp no longer applies, and 0 keeps the search for
-                // the target time from stopping at this chunk.
-                (last.offsets.end, last.time_ms) = (boundary, 0);
-                plan.chunks.splice(..0, older_chunks);
-            }
+        if let Some(base_partition) = base_partition {
+            self.join_chains(&mut plan, base_partition, start).await?;
         }
-        let (first_offset, mut end) = (plan.first_offset(), plan.saved.bounds.end);
-        // End before the first record that is newer than the target time.
-        if let Some(chunk) = plan.chunks.iter().find(|chunk| chunk.time_ms > until.0) {
-            let headers = self.history.store.read_headers(&chunk.file).await?;
-            end = headers
-                .iter()
-                .find(|it| it.timestamp > until)
-                .map_or(end, |newer_header| newer_header.offset);
-        }
+        let first_offset = plan.first_offset();
+        let end = self.end_at(until, &plan).await?;
+        // Without a base or a carried set, nothing shows whether the records below the start existed at the target
+        // time.
+        let has_unknown_prefix = start > Offset::ZERO && self.base.is_none() && !has_later_set;
+        let ends_before_backups = end < start || end == start && has_unknown_prefix;
         let gap = match base_partition {
             _ if plan.gap_reason.is_some() => plan.gap_reason.take(),
             _ if first_offset > start => {
@@ -466,13 +447,9 @@ impl Planner<'_> {
                     base_partition.map(|it| it.bounds.end).filter(|end| *end < first_offset).unwrap_or(start);
                 Some(format!("has no backup of the records from offset {covered_end} to {first_offset}"))
             }
-            _ if end < start
-                || end == start && start > Offset::ZERO && self.base.is_none() && !has_later_set =>
-            {
-                Some(format!(
-                    "has no backup of its records as of the --until time, which are below offset {start}"
-                ))
-            }
+            _ if ends_before_backups => Some(format!(
+                "has no backup of its records as of the --until time, which are below offset {start}"
+            )),
             Some(base_partition) if !self.continues_base(base_partition, &plan).await? => {
                 Some("lost records between the backups before and after the --until time".into())
             }
@@ -493,9 +470,9 @@ impl Planner<'_> {
         let is_state_missing = saved.state.is_some() && state.is_none() && first_offset > Offset::ZERO;
         // After a gap, fall back to the base backup if the later backup adds no records to it, or leaves no usable
         // state.
-        if let Some(base_partition) = base_partition
-            .filter(|it| gap.is_some() && (is_state_missing || end <= first_offset.max(it.bounds.end)))
-        {
+        let is_base_better =
+            |base: &SavedPartition| is_state_missing || end <= first_offset.max(base.bounds.end);
+        if let Some(base_partition) = base_partition.filter(|it| gap.is_some() && is_base_better(it)) {
             plan = self.plan_as_saved(base_partition, base_partition.bounds.start).await?;
             plan.saved.tokens.clone_from(&saved.tokens);
         } else if is_state_missing {
@@ -510,13 +487,8 @@ impl Planner<'_> {
             *carried = [at_base, saved]
                 .into_iter()
                 .filter(|it| it.bounds.start == bounds.start)
-                .find_map(usable_set);
-            // A cursor that was created after the base backup could have been at any offset, so it is restored at the
-            // start.
-            cursors.retain(|later_cursor| at_base.cursors.iter().all(|it| it.name != later_cursor.name));
-            cursors.iter_mut().for_each(|later_cursor| later_cursor.offset = start.min(at_base.log_start()));
-            cursors.splice(..0, at_base.cursors.iter().copied());
-            cursors.truncate(tidelog_types::limits::CURSORS_MAX);
+                .find_map(|it| usable_set(it, until));
+            rewind_cursors(cursors, &at_base.cursors, start.min(at_base.log_start()));
             plan.saved.state = state;
         }
         plan.needs_state_machine = saved.state.is_some() || plan.saved.state.is_some();
@@ -530,6 +502,41 @@ impl Planner<'_> {
         let recovery_warning = "went through a disaster recovery between the backups before and after the --until time, and may have lost \
              records";
         Ok(PartitionPlan { gap_reason: gap.or(was_recovered.then(|| recovery_warning.into())), ..plan })
+    }
+
+    /// Puts the base backup's chunks from `start` on before those in `plan`, if the encryption keys were rotated
+    /// between the two backups. Chunks that are encrypted for different keys are not linked to each other.
+    async fn join_chains(
+        &self,
+        plan: &mut PartitionPlan,
+        base_partition: &SavedPartition,
+        start: Offset,
+    ) -> Result<()> {
+        let boundary = plan.first_offset();
+        let keys_rotated = self.base.is_some_and(|base| base.recipients != self.manifest.recipients);
+        let is_contiguous = base_partition.bounds.recovery_epoch == plan.recovery_epoch()
+            && base_partition.bounds.end >= boundary;
+        if !keys_rotated || !is_contiguous {
+            return Ok(());
+        }
+        let mut older_chunks = self.plan_as_saved(base_partition, start).await?.chunks;
+        older_chunks.retain(|chunk| chunk.offsets.start < boundary);
+        if let Some(last) = older_chunks.last_mut().filter(|last| last.offsets.end >= boundary) {
+            // Cut the last old chunk at the boundary. Its timestamp no longer applies, and 0 keeps the search for the
+            // target time from stopping at this chunk.
+            last.offsets.end = boundary;
+            last.time_ms = 0;
+            plan.chunks.splice(..0, older_chunks);
+        }
+        Ok(())
+    }
+
+    /// Returns the offset of the first record in `plan` that is newer than `until`, or the plan's end if there is none.
+    async fn end_at(&self, until: ReplicatedMs, plan: &PartitionPlan) -> Result<Offset> {
+        let end = plan.saved.bounds.end;
+        let Some(chunk) = plan.chunks.iter().find(|chunk| chunk.time_ms > until.0) else { return Ok(end) };
+        let headers = self.history.store.read_headers(&chunk.file).await?;
+        Ok(headers.iter().find(|it| it.timestamp > until).map_or(end, |newer_header| newer_header.offset))
     }
 
     /// Whether the chunks in `plan` continue the history that the base backup saved for this partition.
@@ -553,6 +560,21 @@ impl Planner<'_> {
             None => false,
         })
     }
+}
+
+/// Returns the partition's carried set, if it can replace the records below the saved start because none of them is
+/// newer than `until`.
+fn usable_set(partition: &SavedPartition, until: ReplicatedMs) -> Option<SavedSet> {
+    partition.carried.clone().filter(|set| set.is_complete_at(until))
+}
+
+/// Moves the later backup's `cursors` back to where the base backup has them. A cursor that was created after the base
+/// backup could have been at any offset, so it is restored at `log_start`.
+fn rewind_cursors(cursors: &mut Vec<Cursor>, base_cursors: &[Cursor], log_start: Offset) {
+    cursors.retain(|later_cursor| base_cursors.iter().all(|it| it.name != later_cursor.name));
+    cursors.iter_mut().for_each(|later_cursor| later_cursor.offset = log_start);
+    cursors.splice(..0, base_cursors.iter().copied());
+    cursors.truncate(tidelog_types::limits::CURSORS_MAX);
 }
 
 impl LogPlan {
