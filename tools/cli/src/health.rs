@@ -188,44 +188,8 @@ impl Health {
         let is_blocked_by_corruption = !corruption_findings.is_empty();
         findings.extend(corruption_findings);
         if served.len() < partitions {
-            let waits = view.reachable.values().flat_map(|node| &node.waits);
-            let max_waited_ms = waits
-                .filter(|wait| matches!(&*wait.kind, "leader" | "commit"))
-                .map(|wait| wait.waited_ms)
-                .max();
-            let nodes = non_working_voters(&unserved);
-            let (unable, missing): (BTreeSet<_>, BTreeSet<_>) =
-                nodes.iter().partition(|node| view.reachable.contains_key(node));
-            let text = format_partitions(
-                partitions - served.len(),
-                &unserved,
-                "without a leader or without a quorum",
-            ) + &format_affected_nodes("missing", &missing)
-                + &format_affected_nodes("unable to accept appends", &unable);
-            let finding =
-                Finding::new(Severity::Error, "unavailable", nodes, text, max_waited_ms.unwrap_or(0));
-            let unreachable = Vec::from_iter(reports.iter().filter(|report| !report.reachable));
-            // The voters of a partition that no node has reported are unknown, so any unreachable node may be one.
-            let is_node_missing =
-                !missing.is_empty() || view.unreported_partitions() > 0 && !unreachable.is_empty();
-            let has_disk_problem = unable.iter().any(|node| !can_write(view.reachable[node]));
-            let advice = match () {
-                () if view.awaits_bootstrap() => bootstrap_advice(unreachable.iter().map(|report| report.status.node)),
-                () if is_node_missing && has_disk_problem => {
-                    "Bring the missing nodes back, or repair the reachable nodes as the other findings describe.".into()
-                }
-                () if is_node_missing => finding.advice.clone(),
-                () if is_blocked_by_corruption => "See the findings above for the cause.".into(),
-                () if view.replicas().any(|(_, replica)| replica.awaits_recovery) => {
-                    "A recovery was begun but not completed. Run `tidelog recover plan`.".into()
-                }
-                () if !unable.is_empty() => {
-                    "These nodes are reachable, so do not run `tidelog recover`. See the other findings for the cause.".into()
-                }
-                () => "No node is missing, and leaders are being elected. Run `tidelog health --wait 30s`, and \
-                       `tidelog status` if that fails.".into(),
-            };
-            findings.push(Finding { advice, ..finding });
+            let unserved_count = partitions - served.len();
+            findings.push(view.unavailable(unserved_count, &unserved, &reports, is_blocked_by_corruption));
         }
         let restoring = Vec::from_iter(served.iter().copied().filter(|partition| partition.status.restoring));
         if !restoring.is_empty() {
@@ -254,21 +218,7 @@ impl Health {
         findings.extend(view.blocked_re_replication());
         findings.extend(view.missing_states());
         findings.extend(view.differing_settings());
-        let without_gateway = BTreeSet::from_iter(
-            view.reachable
-                .values()
-                .filter(|node| !node.settings.contains_key("kafka.listen"))
-                .map(|node| node.node),
-        );
-        // This is a problem only if some nodes have a Kafka gateway and others do not.
-        if (1..view.reachable.len()).contains(&without_gateway.len()) {
-            let text = format!(
-                "Kafka clients cannot reach the partitions that are led by {}",
-                format_nodes(&without_gateway)
-            );
-
-            findings.push(Finding::new(Severity::Warning, "no_kafka_gateway", without_gateway, text, 0));
-        }
+        findings.extend(view.missing_gateways());
         findings.extend(view.missing_listeners());
         findings.extend(view.groups_at_risk());
         findings.extend(view.undeclared_shared_hosts());
@@ -587,6 +537,49 @@ impl<'a> ClusterView<'a> {
         self.reachable.values().flat_map(|&node| node.alarms.iter().map(move |alarm| (node.node, alarm)))
     }
 
+    /// Reports that `total` partitions are not served, with advice that fits the cause. `unserved` are those of them
+    /// that a reachable node has reported, and `reports` are the reports of the members.
+    fn unavailable(
+        &self,
+        total: usize,
+        unserved: &[&PartitionHealth<'_>],
+        reports: &[&NodeReport],
+        is_blocked_by_corruption: bool,
+    ) -> Finding {
+        let waits = self.reachable.values().flat_map(|node| &node.waits);
+        let max_waited_ms =
+            waits.filter(|wait| matches!(&*wait.kind, "leader" | "commit")).map(|wait| wait.waited_ms).max();
+        let nodes = non_working_voters(unserved);
+        let (unable, missing): (BTreeSet<_>, BTreeSet<_>) =
+            nodes.iter().partition(|node| self.reachable.contains_key(node));
+        let text = format_partitions(total, unserved, "without a leader or without a quorum")
+            + &format_affected_nodes("missing", &missing)
+            + &format_affected_nodes("unable to accept appends", &unable);
+        let finding = Finding::new(Severity::Error, "unavailable", nodes, text, max_waited_ms.unwrap_or(0));
+        let unreachable = Vec::from_iter(reports.iter().filter(|report| !report.reachable));
+        // The voters of a partition that no node has reported are unknown, so any unreachable node may be one.
+        let may_miss_unknown_voter = self.unreported_partitions() > 0 && !unreachable.is_empty();
+        let is_node_missing = !missing.is_empty() || may_miss_unknown_voter;
+        let has_disk_problem = unable.iter().any(|node| !can_write(self.reachable[node]));
+        let advice = match () {
+            () if self.awaits_bootstrap() => bootstrap_advice(unreachable.iter().map(|report| report.status.node)),
+            () if is_node_missing && has_disk_problem => {
+                "Bring the missing nodes back, or repair the reachable nodes as the other findings describe.".into()
+            }
+            () if is_node_missing => finding.advice.clone(),
+            () if is_blocked_by_corruption => "See the findings above for the cause.".into(),
+            () if self.replicas().any(|(_, replica)| replica.awaits_recovery) => {
+                "A recovery was begun but not completed. Run `tidelog recover plan`.".into()
+            }
+            () if !unable.is_empty() => {
+                "These nodes are reachable, so do not run `tidelog recover`. See the other findings for the cause.".into()
+            }
+            () => "No node is missing, and leaders are being elected. Run `tidelog health --wait 30s`, and \
+                   `tidelog status` if that fails.".into(),
+        };
+        Finding { advice, ..finding }
+    }
+
     /// Detects split brain: a partition with one leader from before a forced recovery and another from after it. A
     /// forced recovery shows as a large jump of the generation. Two leaders without such a jump between them are
     /// harmless, because they share one log, and the older leader is about to step down.
@@ -829,6 +822,18 @@ impl<'a> ClusterView<'a> {
             );
             Finding::new(Severity::Note, "same_host", nodes, text, 0)
         })
+    }
+
+    /// Reports the nodes without a Kafka gateway, which are a problem only if other nodes have one.
+    fn missing_gateways(&self) -> Option<Finding> {
+        let nodes = self.reachable.values().filter(|node| !node.settings.contains_key("kafka.listen"));
+        let nodes = BTreeSet::from_iter(nodes.map(|node| node.node));
+        if !(1..self.reachable.len()).contains(&nodes.len()) {
+            return None;
+        }
+        let text =
+            format!("Kafka clients cannot reach the partitions that are led by {}", format_nodes(&nodes));
+        Some(Finding::new(Severity::Warning, "no_kafka_gateway", nodes, text, 0))
     }
 
     /// Finds the items of `kafka.listeners` that only some of the reachable nodes have.

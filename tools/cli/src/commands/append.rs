@@ -28,12 +28,12 @@ use std::task::Poll;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog::writes::{Completed, RequestQueue};
-use tidelog::{Batch, ConsistencyLevel, Error, NoResult, RequestError};
+use tidelog::{Batch, ConsistencyLevel, Error, NoResult, Partition, RequestError};
 use tidelog_net::ClientRequest;
 use tidelog_types::limits::{PAYLOAD_BYTES_MAX, RECORDS_MAX};
 use tidelog_types::{
-    AppendOptions, LogName, Monotonic, Offset, OffsetAndEpoch, PartitionId, Sequence, SessionKey, SessionRef,
-    framed_bytes,
+    AppendOptions, LogName, Monotonic, Offset, OffsetAndEpoch, PartitionId, Sequence, SessionId, SessionKey,
+    SessionRef, framed_bytes,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -221,134 +221,48 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     };
     // With `--expect`, each append's expected offset comes from the previous response.
     let in_flight_max = if args.expect.is_some() { 1 } else { args.in_flight as usize };
-    let mut window = AppendWindow::new(in_flight_max, args.timeout);
+    let window = AppendWindow::new(in_flight_max, args.timeout);
     // One extra request may be in flight for the probe of `OutageDetector`.
     let options = args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1);
     let client = args.cluster.connect_with(options)?;
     let target = args.records.partition.find(&client.cluster(), args.timeout)?;
-    let (partition_handle, partition) = (target.partition.within(args.timeout), target.partition.id());
+    let partition = target.partition.within(args.timeout);
     let open_session = |name: &String| {
-        let opened = partition_handle.open_session(session_key(name)).wait();
+        let opened = partition.open_session(session_key(name)).wait();
         opened.map_err(|error| Failure::failed(format!("cannot open the session {name:?}: {error}")))
     };
     let session = args.session.as_ref().map(open_session).transpose()?;
     let first_sequence = args.first_sequence.unwrap_or(1);
     let uses_cached_catalog = target.uses_cached_catalog;
-    let mut printer = OutcomePrinter::new(args.output.output, target, first_sequence);
+    let printer = OutcomePrinter::new(args.output.output, target, first_sequence);
     let counters = printer.counters.clone();
     signals::on_interrupt(move || {
         logging::eprint_line(&format!("error: interrupted: {}", counters.summary()));
         Exit::Failed
     })?;
-    let mut queue = client.raw_queue();
-    let mut next_sequence = first_sequence;
-    let mut failure = None;
-    let mut outage_detector = OutageDetector::new(partition, args.timeout);
-    let mut results = Vec::new();
+    let queue = client.raw_queue();
     let mut options = AppendOptions::new();
     options.expected = args.expect;
     options.fence = args.fence.as_ref().map(|fence| fence.resolve(&client)).transpose()?;
-    // The sequence number of a failed batch that all later batches had to follow. Once it is set, the rest of the input
-    // is rejected without being sent.
-    let mut blocking_failure = None;
+    let mut appender = Appender {
+        partition: &partition,
+        uses_cached_catalog,
+        session,
+        options,
+        next_sequence: first_sequence,
+        blocking_failure: None,
+        queue,
+        window,
+        outage_detector: OutageDetector::new(partition.id(), args.timeout),
+        printer,
+    };
     // A separate thread reads the input, so that slow input delays neither earlier records nor their outcomes.
-    let mut batches = Some(read_ahead(input, args.records.framing, args.batch));
-    while batches.is_some() || queue.in_flight() > 0 {
-        outage_detector.maybe_probe(&mut queue, batches.is_some() && blocking_failure.is_none());
-        let wants_input = blocking_failure.is_some() || !outage_detector.is_holding() && window.has_room();
-        match next_event(batches.as_ref().filter(|_| wants_input), &mut queue, &mut results) {
-            Event::Input(Ok((record_count, batch))) => {
-                printer.add_pending(record_count);
-                match (batch, blocking_failure) {
-                    (Ok(_), _) if outage_detector.detected_by.is_some() => printer
-                        .complete(next_sequence, AppendLine::rejected(outage_detector.rejection_message()))?,
-                    (Ok(_), Some(predecessor)) => {
-                        printer.complete(next_sequence, AppendLine::blocked_by(predecessor))?
-                    }
-                    (Ok(batch), None) => {
-                        outage_detector.on_send();
-                        window.on_send(next_sequence, batch.payload().len(), clock::now());
-                        options.session =
-                            session.map(|session| SessionRef { session, sequence: Sequence(next_sequence) });
-                        if queue
-                            .request(next_sequence, ClientRequest::append_with(partition, options, batch))
-                            .is_err()
-                        {
-                            return Err(Failure::failed(
-                                "internal error: the client rejected a request although fewer than --in-flight are \
-                                 pending. Please report this bug",
-                            ));
-                        }
-                    }
-                    // Only this batch is rejected. Later batches are still sent, unless `--expect` is given.
-                    (Err(too_large), _) => {
-                        blocking_failure = blocking_failure.or(args.expect.map(|_| next_sequence));
-                        printer.complete(next_sequence, AppendLine::rejected(too_large))?;
-                    }
-                }
-                next_sequence += 1;
-            }
-            Event::Input(Err(error)) => failure = Some(Failure::failed(error)),
-            Event::InputEnded => batches = None,
-            Event::Results => {
-                for mut completed in results.drain(..) {
-                    // The partition may have been looked up in a cached copy of the catalog, which can be outdated. The
-                    // partition's handle translates errors for that case, but the queue bypasses the handle, so
-                    // translate them here.
-                    if uses_cached_catalog {
-                        completed.outcome = completed.outcome.map_err(Error::for_cached_catalog);
-                    }
-                    outage_detector.on_result(
-                        completed.tag,
-                        &completed.outcome,
-                        outage_detector.appends_in_flight(&queue) > 0,
-                    );
-                    if completed.tag == PROBE_TAG {
-                        continue;
-                    }
-                    window.on_result(&completed);
-                    if args.expect.is_some() {
-                        match &completed.outcome {
-                            Ok(Reply::Appended { offsets, position, .. }) => {
-                                // The next batch must directly follow this one, in the same recovery epoch. That epoch
-                                // changes when a forced recovery may have lost the end of the log, so that offsets are
-                                // reused.
-                                options.expected = Some(OffsetAndEpoch::new(
-                                    offsets.end,
-                                    position.generation.recovery_epoch(),
-                                ));
-                            }
-                            _ => blocking_failure = Some(completed.tag),
-                        }
-                    }
-                    let mut line = AppendLine::from_result(&completed.outcome);
-                    match (&completed.outcome, blocking_failure) {
-                        // A failed batch leaves a gap in the session's sequence numbers. Report that failure as the
-                        // cause, instead of the gap.
-                        (Err(Error::Rejected(RequestError::SequenceGap { .. })), Some(predecessor))
-                            if predecessor < completed.tag =>
-                        {
-                            line = AppendLine::blocked_by(predecessor);
-                        }
-                        // The writer has been fenced, so the session cannot continue past this batch.
-                        (_, None) if session.is_some() && line.newest_token.is_some() => {
-                            blocking_failure = Some(completed.tag)
-                        }
-                        _ => {}
-                    }
-                    if let Ok(Reply::Appended { position, .. }) = &completed.outcome {
-                        line.token = partition_handle.read_token(*position).map(|token| token.to_string());
-                    }
-                    printer.complete(completed.tag, line)?;
-                }
-            }
-        }
-        printer.show_progress();
-    }
-    let exit = printer.finish()?;
+    let failure =
+        appender.append_all(read_ahead(input, args.records.framing, args.batch))?.map(Failure::failed);
+    let exit = appender.printer.finish()?;
     if let (Some(name), Some(session), Exit::Success, None) = (&args.session, session, &exit, &failure)
         && args.close_session
-        && let Err(error) = partition_handle.close_session(session_key(name), session).wait()
+        && let Err(error) = partition.close_session(session_key(name), session).wait()
     {
         // Only warn, because a failure would make the caller repeat the command, perhaps in a new session.
         logging::eprint_line(&format!(
@@ -358,6 +272,137 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     match failure {
         Some(failure) => Err(failure),
         None => Ok(exit),
+    }
+}
+
+/// Sends the batches of the input to a partition, and passes the outcome of each to the printer.
+struct Appender<'a> {
+    partition: &'a Partition,
+    /// See [`NamedPartition::uses_cached_catalog`].
+    uses_cached_catalog: bool,
+    session: Option<SessionId>,
+    /// The options of the next append. `expected` is set if and only if `--expect` was given.
+    options: AppendOptions,
+    /// The sequence number of the next batch of the input.
+    next_sequence: u64,
+    /// The sequence number of a failed batch that all later batches had to follow. Once it is set, the rest of the
+    /// input is rejected without being sent.
+    blocking_failure: Option<u64>,
+    queue: RequestQueue<Reply>,
+    window: AppendWindow,
+    outage_detector: OutageDetector,
+    printer: OutcomePrinter,
+}
+
+impl Appender<'_> {
+    /// Runs until the input has ended and every batch has an outcome. Returns the error that ended the input, if any.
+    fn append_all(&mut self, batches: Receiver<Input>) -> Result<Option<InputError>, Failure> {
+        let mut batches = Some(batches);
+        let mut input_error = None;
+        let mut results = Vec::new();
+        while batches.is_some() || self.queue.in_flight() > 0 {
+            let is_blocked = self.blocking_failure.is_some();
+            self.outage_detector.maybe_probe(&mut self.queue, batches.is_some() && !is_blocked);
+            let wants_input = is_blocked || self.may_send();
+            match next_event(batches.as_ref().filter(|_| wants_input), &mut self.queue, &mut results) {
+                Event::Input(Ok((record_count, batch))) => self.on_batch(record_count, batch)?,
+                Event::Input(Err(error)) => input_error = Some(error),
+                Event::InputEnded => batches = None,
+                Event::Results => results.drain(..).try_for_each(|completed| self.on_result(completed))?,
+            }
+            self.printer.show_progress();
+        }
+        Ok(input_error)
+    }
+
+    fn may_send(&self) -> bool {
+        !self.outage_detector.is_holding() && self.window.has_room()
+    }
+
+    /// Sends the next batch of the input, or rejects it. An error in `batch` says that it is too large.
+    fn on_batch(&mut self, record_count: u32, batch: Result<Batch, String>) -> Result<(), Failure> {
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        self.printer.add_pending(record_count);
+        let rejection = match (batch, self.blocking_failure) {
+            (Ok(_), _) if self.outage_detector.detected_by.is_some() => {
+                AppendLine::rejected(self.outage_detector.rejection_message())
+            }
+            (Ok(_), Some(predecessor)) => AppendLine::blocked_by(predecessor),
+            (Ok(batch), None) => return self.send(sequence, batch),
+            // Only this batch is rejected. Later batches are still sent, unless `--expect` is given.
+            (Err(too_large), _) => {
+                if self.options.expected.is_some() {
+                    self.blocking_failure.get_or_insert(sequence);
+                }
+                AppendLine::rejected(too_large)
+            }
+        };
+        Ok(self.printer.complete(sequence, rejection)?)
+    }
+
+    fn send(&mut self, sequence: u64, batch: Batch) -> Result<(), Failure> {
+        self.outage_detector.on_send();
+        self.window.on_send(sequence, batch.payload().len(), clock::now());
+        self.options.session =
+            self.session.map(|session| SessionRef { session, sequence: Sequence(sequence) });
+        let request = ClientRequest::append_with(self.partition.id(), self.options, batch);
+        self.queue.request(sequence, request).map_err(|_| {
+            Failure::failed(
+                "internal error: the client rejected a request although fewer than --in-flight are pending. Please \
+                 report this bug",
+            )
+        })
+    }
+
+    /// Handles the result of an append or of a probe.
+    fn on_result(&mut self, mut completed: Completed<Reply>) -> std::io::Result<()> {
+        // The partition may have been looked up in a cached copy of the catalog, which can be outdated. The partition's
+        // handle translates errors for that case, but the queue bypasses the handle, so translate them here.
+        if self.uses_cached_catalog {
+            completed.outcome = completed.outcome.map_err(Error::for_cached_catalog);
+        }
+        let has_in_flight = self.outage_detector.appends_in_flight(&self.queue) > 0;
+        self.outage_detector.on_result(completed.tag, &completed.outcome, has_in_flight);
+        if completed.tag == PROBE_TAG {
+            return Ok(());
+        }
+        self.window.on_result(&completed);
+        if self.options.expected.is_some() {
+            self.advance_expected_offset(&completed);
+        }
+        let mut line = AppendLine::from_result(&completed.outcome);
+        match (&completed.outcome, self.blocking_failure) {
+            // A failed batch leaves a gap in the session's sequence numbers. Report that failure as the cause, instead
+            // of the gap.
+            (Err(Error::Rejected(RequestError::SequenceGap { .. })), Some(predecessor))
+                if predecessor < completed.tag =>
+            {
+                line = AppendLine::blocked_by(predecessor);
+            }
+            // The writer has been fenced, so the session cannot continue past this batch.
+            (_, None) if self.session.is_some() && line.newest_token.is_some() => {
+                self.blocking_failure = Some(completed.tag)
+            }
+            _ => {}
+        }
+        if let Ok(Reply::Appended { position, .. }) = &completed.outcome {
+            line.token = self.partition.read_token(*position).map(|token| token.to_string());
+        }
+        self.printer.complete(completed.tag, line)
+    }
+
+    /// Implements `--expect`: the next batch must directly follow the completed one, so a failure blocks the rest.
+    fn advance_expected_offset(&mut self, completed: &Completed<Reply>) {
+        match &completed.outcome {
+            Ok(Reply::Appended { offsets, position, .. }) => {
+                // The recovery epoch must stay the same too, because a forced recovery may lose the end of the log, so
+                // that offsets are reused.
+                let recovery_epoch = position.generation.recovery_epoch();
+                self.options.expected = Some(OffsetAndEpoch::new(offsets.end, recovery_epoch));
+            }
+            _ => self.blocking_failure = Some(completed.tag),
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use tidelog::errors::TransferReason;
 use tidelog::internal::request::{AdminReply, Reply};
 use tidelog_net::writes::{Completed, RequestQueue};
 use tidelog_net::{ClientRequest, Error};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog partition transfer-leader default/0 --to 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -86,7 +86,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
     let client = args.cluster.connect()?;
     // Each partition is paired with a flag that is false if it is known to have no leader.
-    let (mut partitions, labels) = match args.scope.partition() {
+    let (partitions, labels) = match args.scope.partition() {
         Some(_) if !args.dry_run => {
             let id = args.scope.id(&client)?;
             (vec![(id, true)], BTreeMap::from([(id, args.scope.label(id))]))
@@ -106,86 +106,155 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             (leaders.into_iter().map(|(partition, leader)| (partition, leader.is_some())).collect(), labels)
         }
     };
-    // Partitions are popped from the end, so reversing the list starts the transfers in ascending order.
-    partitions.reverse();
-    let mut queue = client.raw_queue();
-    // `started_at` has an entry for each unfinished transfer, whether it is in flight or waits for a retry. Each
-    // request is tagged with its partition's id.
-    let (mut started_at, mut completed) = (BTreeMap::new(), Vec::new());
-    let mut out = Printer::new();
-    let (total, mut transferred, mut failures) = (partitions.len(), 0, FailureCollapser::default());
-    // Cleared after the first timeout, so that thousands of partitions do not each wait for a dead target or a missing
-    // leader.
-    let mut keep_waiting = true;
-    let (mut partitions_to_retry, mut retry_at) = (Vec::new(), clock::now());
+    let total = partitions.len();
+    let mut transfers = Transfers::new(&args, client.raw_queue(), partitions);
+    let mut printer = TransferPrinter::new(args.output.output, labels);
+    let mut completed = Vec::new();
     loop {
-        if clock::now() >= retry_at {
-            partitions_to_retry.drain(..).try_for_each(|partition| {
-                let elapsed =
-                    started_at.get(&partition).map_or(Duration::ZERO, |start| clock::now().since(*start));
-                submit(
-                    &mut queue,
-                    partition,
-                    args.to,
-                    args.timeout.saturating_sub(elapsed).max(RETRY_TIMEOUT_MIN),
-                )
-            })?;
-            retry_at = clock::now().after(RETRY_DELAY);
-        }
-        while started_at.len() < CONCURRENT_TRANSFERS_MAX
-            && let Some((partition, has_leader)) = partitions.pop()
-        {
-            submit(
-                &mut queue,
-                partition,
-                args.to,
-                if keep_waiting || has_leader { args.timeout } else { RETRY_DELAY },
-            )?;
-            started_at.insert(partition, clock::now());
-        }
-        if started_at.is_empty() {
+        transfers.submit_retries()?;
+        transfers.submit_new()?;
+        if transfers.is_done() {
             break;
         }
-        if partitions_to_retry.len() == started_at.len() {
-            // No request is in flight, so there is no response to wait for.
-            std::thread::park_timeout(RETRY_DELAY);
-        } else {
-            queue.wait((!partitions_to_retry.is_empty()).then_some(RETRY_DELAY), &mut completed);
-        }
+        transfers.wait(&mut completed);
         for Completed { tag: partition, outcome, .. } in completed.drain(..) {
-            let Some(elapsed) = started_at.get(&partition).map(|start| clock::now().since(*start)) else {
-                continue;
-            };
-            keep_waiting &= elapsed < args.timeout;
-            if keep_waiting && is_retryable(&outcome, &args) {
-                partitions_to_retry.push(partition);
-                continue;
+            if let Some(line) = transfers.on_outcome(partition, outcome) {
+                printer.print(&line)?;
             }
-            started_at.remove(&partition);
-            let line =
-                TransferLine::new(partition, outcome, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX));
-            transferred += usize::from(line.transferred == Some(true));
-            match args.output.output {
-                Output::Json => out.object(&line)?,
-                Output::Text => {
-                    let failure = line.error.clone().map(|reason| (labels[&partition].clone(), reason));
-                    failures
-                        .record(failure)
-                        .into_iter()
-                        .chain(line.success_text(&labels[&partition]))
-                        .try_for_each(|line| out.line(line))?;
-                }
-            }
-            out.flush()?;
         }
     }
-    // Print the failures that the collapser still holds back.
-    failures.record(None).iter().try_for_each(|line| out.line(line))?;
-    out.flush()?;
+    let transferred = printer.finish()?;
     if args.all {
         args.output.print_summary(format!("leaderships transferred: {transferred} of {total}"))?;
     }
     Ok(if transferred == total { Exit::Success } else { Exit::Failed })
+}
+
+/// Runs up to [`CONCURRENT_TRANSFERS_MAX`] transfers at a time, and retries those that are not possible yet.
+struct Transfers<'a> {
+    args: &'a Args,
+    /// Each request is tagged with its partition's id.
+    queue: RequestQueue<Reply>,
+    /// The partitions whose transfer has not begun, each with a flag that is false if it is known to have no leader.
+    remaining: std::vec::IntoIter<(u64, bool)>,
+    /// The start of each unfinished transfer, whether it is in flight or waits for a retry.
+    started_at: BTreeMap<u64, Monotonic>,
+    partitions_to_retry: Vec<u64>,
+    retry_at: Monotonic,
+    /// Cleared after the first timeout, so that thousands of partitions do not each wait for a dead target or a missing
+    /// leader.
+    keep_waiting: bool,
+}
+
+impl<'a> Transfers<'a> {
+    fn new(args: &'a Args, queue: RequestQueue<Reply>, partitions: Vec<(u64, bool)>) -> Transfers<'a> {
+        Transfers {
+            args,
+            queue,
+            remaining: partitions.into_iter(),
+            started_at: BTreeMap::new(),
+            partitions_to_retry: Vec::new(),
+            retry_at: clock::now(),
+            keep_waiting: true,
+        }
+    }
+
+    /// Repeats the rejected transfers, at most once in each [`RETRY_DELAY`].
+    fn submit_retries(&mut self) -> Result<(), Failure> {
+        if clock::now() < self.retry_at {
+            return Ok(());
+        }
+        for partition in self.partitions_to_retry.drain(..) {
+            let elapsed =
+                self.started_at.get(&partition).map_or(Duration::ZERO, |start| clock::now().since(*start));
+            let timeout = self.args.timeout.saturating_sub(elapsed).max(RETRY_TIMEOUT_MIN);
+            submit(&mut self.queue, partition, self.args.to, timeout)?;
+        }
+        self.retry_at = clock::now().after(RETRY_DELAY);
+        Ok(())
+    }
+
+    /// Begins as many of the remaining transfers as the limit allows.
+    fn submit_new(&mut self) -> Result<(), Failure> {
+        while self.started_at.len() < CONCURRENT_TRANSFERS_MAX
+            && let Some((partition, has_leader)) = self.remaining.next()
+        {
+            let timeout = if self.keep_waiting || has_leader { self.args.timeout } else { RETRY_DELAY };
+            submit(&mut self.queue, partition, self.args.to, timeout)?;
+            self.started_at.insert(partition, clock::now());
+        }
+        Ok(())
+    }
+
+    fn is_done(&self) -> bool {
+        self.started_at.is_empty() && self.remaining.as_slice().is_empty()
+    }
+
+    /// Waits for responses, which are added to `completed`, or until retries are due.
+    fn wait(&mut self, completed: &mut Vec<Completed<Reply>>) {
+        if self.partitions_to_retry.len() == self.started_at.len() {
+            // No request is in flight, so there is no response to wait for.
+            std::thread::park_timeout(RETRY_DELAY);
+        } else {
+            self.queue.wait((!self.partitions_to_retry.is_empty()).then_some(RETRY_DELAY), completed);
+        }
+    }
+
+    /// Returns the result of the partition's transfer, or `None` if the transfer will be retried.
+    fn on_outcome(&mut self, partition: u64, outcome: Result<Reply, Error>) -> Option<TransferLine> {
+        let elapsed = clock::now().since(*self.started_at.get(&partition)?);
+        self.keep_waiting &= elapsed < self.args.timeout;
+        if self.keep_waiting && is_retryable(&outcome, self.args) {
+            self.partitions_to_retry.push(partition);
+            return None;
+        }
+        self.started_at.remove(&partition);
+        Some(TransferLine::new(partition, outcome, u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)))
+    }
+}
+
+/// Prints the result of each transfer, and counts the successful ones.
+struct TransferPrinter {
+    out: Printer,
+    output: Output,
+    /// The name of each partition in the text output, by its id.
+    labels: BTreeMap<u64, String>,
+    failures: FailureCollapser,
+    transferred: usize,
+}
+
+impl TransferPrinter {
+    fn new(output: Output, labels: BTreeMap<u64, String>) -> TransferPrinter {
+        TransferPrinter {
+            out: Printer::new(),
+            output,
+            labels,
+            failures: FailureCollapser::default(),
+            transferred: 0,
+        }
+    }
+
+    fn print(&mut self, line: &TransferLine) -> std::io::Result<()> {
+        self.transferred += usize::from(line.transferred == Some(true));
+        match self.output {
+            Output::Json => self.out.object(line)?,
+            Output::Text => {
+                let label = &self.labels[&line.partition];
+                let failure = line.error.clone().map(|reason| (label.clone(), reason));
+                for text in self.failures.record(failure).into_iter().chain(line.success_text(label)) {
+                    self.out.line(text)?;
+                }
+            }
+        }
+        self.out.flush()
+    }
+
+    /// Prints the failures that the collapser still holds back, and returns the number of successful transfers.
+    fn finish(mut self) -> std::io::Result<usize> {
+        self.failures.record(None).iter().try_for_each(|text| self.out.line(text))?;
+        self.out.flush()?;
+        Ok(self.transferred)
+    }
 }
 
 /// Whether a retry may succeed. A transfer that timed out is not retried, because each attempt blocks writers.

@@ -489,6 +489,112 @@ fn describe_trim(target: &NamedPartition, before: Offset) -> String {
     format!("permanently remove {records} below offset {before} from {target}")
 }
 
+pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
+    allow_closed_stdout(match command {
+        Command::Create(args) => create(&args),
+        Command::Alter(args) => alter(&args),
+        Command::List(args) => list(&args),
+        Command::Describe(args) => describe(&args),
+        Command::Trim(args) => trim(&args),
+        Command::Seal(args) => seal(&args),
+        Command::Delete(args) => delete(&args),
+    })
+}
+
+fn create(args: &SettingsArgs) -> Result<Exit, Failure> {
+    let NameArgs { name, common } = &args.log;
+    let cluster = common.connect()?;
+    // Creating a log is idempotent, so only a lookup can tell whether the log is new.
+    let lookup = cluster.open_log(name.as_str()).wait();
+    if let Err(error) = &lookup
+        && error.is_transient()
+    {
+        return Err(args.log.failure_to("create")(error.clone()));
+    }
+    let log = cluster.create_log(name.as_str(), args.options()).wait();
+    let log = log.map_err(args.log.failure_to("create"))?;
+    args.apply_wait_for_backup(&log)?;
+    let line = LogLine::of(log.info());
+    let outcome = if lookup.is_ok() { "already exists with these settings:" } else { "created" };
+    common.print(&line, || format!("{outcome} {}{}", line.describe(), args.backup_note()))?;
+    Ok(Exit::Success)
+}
+
+fn alter(AlterArgs { settings: args, resume_retention }: &AlterArgs) -> Result<Exit, Failure> {
+    let change = if *resume_retention { args.change().resume_retention() } else { args.change() };
+    let NameArgs { name, common } = &args.log;
+    if change == LogChange::new() && args.wait_for_backup.is_none() {
+        return Err(Failure::usage("nothing to change: pass a setting, such as --retention-age 24h"));
+    }
+    let log = common.connect()?.alter_log(name.as_str(), change).wait();
+    let log = log.map_err(args.log.failure_to("alter"))?;
+    args.apply_wait_for_backup(&log)?;
+    let line = LogLine::of(log.info());
+    common.print(&line, || format!("altered {}{}", line.describe(), args.backup_note()))?;
+    Ok(Exit::Success)
+}
+
+fn list(args: &CommonArgs) -> Result<Exit, Failure> {
+    let logs = args.connect()?.list_logs().wait();
+    for info in logs.map_err(|error| Failure::failed(format!("cannot list the logs: {error}")))? {
+        let line = LogLine::of(&info);
+        args.print(&line, || line.describe())?;
+    }
+    Ok(Exit::Success)
+}
+
+fn describe(args: &NameArgs) -> Result<Exit, Failure> {
+    let log = args.open()?;
+    let partitions = describe_partitions(&log).map_err(args.failure_to("describe"))?;
+    let line = LogLine { partitions, ..LogLine::of(log.info()) };
+    args.common.print(&line, || {
+        let header = [line.describe(), format!("id {}", line.id)];
+        header
+            .into_iter()
+            .chain(line.partitions.iter().map(PartitionLine::describe))
+            .collect::<Vec<_>>()
+            .join("\n")
+    })?;
+    if line.partitions.iter().any(|partition| partition.error.is_some()) {
+        return Ok(Exit::Failed);
+    }
+    Ok(Exit::Success)
+}
+
+fn trim(args: &TrimArgs) -> Result<Exit, Failure> {
+    let confirmation = args.removal.begin(&args.log)?;
+    let (log, name) = (args.log.open()?, &args.log.name);
+    if args.partition.is_none() && log.partition_count() > 1 {
+        let reason =
+            format!("the log {name} has {} partitions, each with its own offsets", log.partition_count());
+        return Err(Failure::usage(reason).advise("select one with --partition"));
+    }
+    let common = &args.log.common;
+    let target =
+        look_up_partition(&common.connect()?, &log, name, args.partition.unwrap_or(0), common.timeout)?;
+    let authority = args.authority.resolve(common)?;
+    if !confirmation.should_proceed(&describe_trim(&target, args.before.offset), common.output)? {
+        return Ok(Exit::Success);
+    }
+    let trim_by =
+        |authority| target.partition.trim_with(authority, args.before).wait().map(|bounds| bounds.start);
+    // A forced trim still stops at a backup's cursor. Only an admin may pass that cursor, so retry as an admin.
+    let start = match trim_by(authority) {
+        Err(error) if authority == Authority::Force && is_held_for_backup(&error) => {
+            trim_by(Authority::Admin).inspect(|_| {
+                crate::logging::eprint_line(
+                    "warning: the trim removed records that were being retained for a backup",
+                )
+            })
+        }
+        result => result,
+    };
+    let start = start.map_err(|error| failure_with_hint(format!("cannot trim {target}"), &error))?;
+    let json = serde_json::json!({ "log": name, "partition": target.number, "start": start });
+    args.log.common.print(&json, || format!("{target} begins at offset {start}"))?;
+    Ok(Exit::Success)
+}
+
 /// Seals a log, and reports each partition.
 fn seal(SealArgs { log: args, authority }: &SealArgs) -> Result<Exit, Failure> {
     let (name, mut sealed_count, mut failures) = (&args.name, 0, Vec::new());
@@ -521,124 +627,23 @@ fn seal(SealArgs { log: args, authority }: &SealArgs) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
-pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    allow_closed_stdout(execute(command))
-}
-
-fn execute(command: Command) -> Result<Exit, Failure> {
-    match command {
-        Command::Create(args) => {
-            let NameArgs { name, common } = &args.log;
-            let cluster = common.connect()?;
-            // Creating a log is idempotent, so only a lookup can tell whether the log is new.
-            let lookup = cluster.open_log(name.as_str()).wait();
-            if let Err(error) = &lookup
-                && error.is_transient()
-            {
-                return Err(args.log.failure_to("create")(error.clone()));
-            }
-            let log = cluster.create_log(name.as_str(), args.options()).wait();
-            let log = log.map_err(args.log.failure_to("create"))?;
-            args.apply_wait_for_backup(&log)?;
-            let line = LogLine::of(log.info());
-            let outcome = if lookup.is_ok() { "already exists with these settings:" } else { "created" };
-            common.print(&line, || format!("{outcome} {}{}", line.describe(), args.backup_note()))?;
+fn delete(DeleteArgs { log: args, force, removal }: &DeleteArgs) -> Result<Exit, Failure> {
+    let confirmation = removal.begin(args)?;
+    let cluster = args.common.connect()?;
+    let action = describe_deletion(&cluster, &args.name).map_err(|error| match error {
+        // The error's own hint, to create the log, does not fit here.
+        Error::NoSuchLog { name } => {
+            Failure::failed(format!("cannot delete the log {name}: it does not exist"))
+                .advise("`tidelog log list` shows the existing logs")
         }
-        Command::Alter(AlterArgs { settings: args, resume_retention }) => {
-            let change = if resume_retention { args.change().resume_retention() } else { args.change() };
-            let NameArgs { name, common } = &args.log;
-            if change == LogChange::new() && args.wait_for_backup.is_none() {
-                return Err(Failure::usage("nothing to change: pass a setting, such as --retention-age 24h"));
-            }
-            let log = common.connect()?.alter_log(name.as_str(), change).wait();
-            let log = log.map_err(args.log.failure_to("alter"))?;
-            args.apply_wait_for_backup(&log)?;
-            let line = LogLine::of(log.info());
-            common.print(&line, || format!("altered {}{}", line.describe(), args.backup_note()))?;
-        }
-        Command::List(args) => {
-            let logs = args.connect()?.list_logs().wait();
-            for info in logs.map_err(|error| Failure::failed(format!("cannot list the logs: {error}")))? {
-                let line = LogLine::of(&info);
-                args.print(&line, || line.describe())?;
-            }
-        }
-        Command::Describe(args) => {
-            let log = args.open()?;
-            let partitions = describe_partitions(&log).map_err(args.failure_to("describe"))?;
-            let line = LogLine { partitions, ..LogLine::of(log.info()) };
-            args.common.print(&line, || {
-                let header = [line.describe(), format!("id {}", line.id)];
-                header
-                    .into_iter()
-                    .chain(line.partitions.iter().map(PartitionLine::describe))
-                    .collect::<Vec<_>>()
-                    .join("\n")
-            })?;
-            if line.partitions.iter().any(|partition| partition.error.is_some()) {
-                return Ok(Exit::Failed);
-            }
-        }
-        Command::Trim(args) => {
-            let confirmation = args.removal.begin(&args.log)?;
-            let (log, name) = (args.log.open()?, &args.log.name);
-            if args.partition.is_none() && log.partition_count() > 1 {
-                let reason = format!(
-                    "the log {name} has {} partitions, each with its own offsets",
-                    log.partition_count()
-                );
-                return Err(Failure::usage(reason).advise("select one with --partition"));
-            }
-            let common = &args.log.common;
-            let target = look_up_partition(
-                &common.connect()?,
-                &log,
-                name,
-                args.partition.unwrap_or(0),
-                common.timeout,
-            )?;
-            let authority = args.authority.resolve(common)?;
-            if !confirmation.should_proceed(&describe_trim(&target, args.before.offset), common.output)? {
-                return Ok(Exit::Success);
-            }
-            let trim = |authority| {
-                target.partition.trim_with(authority, args.before).wait().map(|bounds| bounds.start)
-            };
-            // A forced trim still stops at a backup's cursor. Only an admin may pass that cursor, so retry as an admin.
-            let start = match trim(authority) {
-                Err(error) if authority == Authority::Force && is_held_for_backup(&error) => {
-                    trim(Authority::Admin).inspect(|_| {
-                        crate::logging::eprint_line(
-                            "warning: the trim removed records that were being retained for a backup",
-                        )
-                    })
-                }
-                result => result,
-            };
-            let start = start.map_err(|error| failure_with_hint(format!("cannot trim {target}"), &error))?;
-            let json = serde_json::json!({ "log": name, "partition": target.number, "start": start });
-            args.log.common.print(&json, || format!("{target} begins at offset {start}"))?;
-        }
-        Command::Seal(args) => return seal(&args),
-        Command::Delete(DeleteArgs { log: args, force, removal }) => {
-            let confirmation = removal.begin(&args)?;
-            let cluster = args.common.connect()?;
-            let action = describe_deletion(&cluster, &args.name).map_err(|error| match error {
-                // The error's own hint, to create the log, does not fit here.
-                Error::NoSuchLog { name } => {
-                    Failure::failed(format!("cannot delete the log {name}: it does not exist"))
-                        .advise("`tidelog log list` shows the existing logs")
-                }
-                error => args.failure_to("delete")(error),
-            })?;
-            if !confirmation.should_proceed(&action, args.common.output)? {
-                return Ok(Exit::Success);
-            }
-            let delete = if force { Cluster::delete_log_by_force } else { Cluster::delete_log };
-            delete(&cluster, args.name.as_str()).wait().map_err(args.failure_to("delete"))?;
-            let json = serde_json::json!({ "name": args.name, "state": "deleted" });
-            args.common.print(&json, || format!("deleted {}", args.name))?;
-        }
+        error => args.failure_to("delete")(error),
+    })?;
+    if !confirmation.should_proceed(&action, args.common.output)? {
+        return Ok(Exit::Success);
     }
+    let delete_log = if *force { Cluster::delete_log_by_force } else { Cluster::delete_log };
+    delete_log(&cluster, args.name.as_str()).wait().map_err(args.failure_to("delete"))?;
+    let json = serde_json::json!({ "name": args.name, "state": "deleted" });
+    args.common.print(&json, || format!("deleted {}", args.name))?;
     Ok(Exit::Success)
 }

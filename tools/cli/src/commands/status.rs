@@ -140,6 +140,16 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
             "  drained: leads only partitions that no other node can lead, until `tidelog node undrain`",
         )?;
     }
+    print_disk(out, status)?;
+    print_replicas(out, &status.partitions)?;
+    if let Some(error) = &report.error {
+        out.line(format!("  further partitions are not shown: {error}"))?;
+    }
+    Ok(())
+}
+
+/// Prints the stalls, the space and the scrubbing of a node's disk.
+fn print_disk(out: &mut Printer, status: &NodeStatus) -> std::io::Result<()> {
     if status.stalled_ms > 0 {
         out.line(format!(
             "  disk: STALLED: the oldest record has waited for {:.1} s, and no error is reported",
@@ -189,23 +199,28 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
             scrub.last
         ))?;
     }
+    Ok(())
+}
+
+/// Prints the table of a node's replicas.
+fn print_replicas(out: &mut Printer, replicas: &[PartitionStatus]) -> std::io::Result<()> {
     let log = |replica: &PartitionStatus| {
         if replica.log.is_empty() { "-".to_owned() } else { format!("{}/{}", replica.log, replica.number) }
     };
     let offsets = |replica: &PartitionStatus| format!("{}..{}", replica.start, replica.end);
     let width = |min: usize, cell: &dyn Fn(&PartitionStatus) -> String| {
-        status.partitions.iter().map(|replica| cell(replica).len()).fold(min, usize::max)
+        replicas.iter().map(|replica| cell(replica).len()).fold(min, usize::max)
     };
     // The minimum widths are the lengths of the column titles.
     let (id_width, log_width, offsets_width) =
         (width(9, &|replica| replica.partition.to_string()), width(10, &log), width(7, &offsets));
-    if !status.partitions.is_empty() {
+    if !replicas.is_empty() {
         out.line(format!(
             "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  role       leader  generation  readable   low-water  held by                       snapshot   applied    durable    high-water  lag        last",
             "partition", "log/number", "offsets"
         ))?;
     }
-    for replica in &status.partitions {
+    for replica in replicas {
         let leader = replica.leader.map_or("-".to_owned(), |node| node.to_string());
         out.line(format!(
             "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  {:<9}  {:<6}  {:<10}  {:<9}  {:<9}  {:<28}  {:<9}  {:<9}  {:<9}  {:<10}  {:<9}  {}",
@@ -228,9 +243,6 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
         for note in notes(replica) {
             out.line(format!("    {note}"))?;
         }
-    }
-    if let Some(error) = &report.error {
-        out.line(format!("  further partitions are not shown: {error}"))?;
     }
     Ok(())
 }

@@ -72,7 +72,6 @@ pub(super) fn run(
 
     let duration = Duration::from_secs(args.seconds);
     let mut load = Load::begin(args.rate, Writers::open(&demo_log.log)?, args.payload as usize, duration);
-    let started_at = load.started_at;
     let mut hang = None;
     if args.hang_disk {
         load.run_until(duration / 4, progress);
@@ -83,40 +82,8 @@ pub(super) fn run(
     // With fewer than three nodes, no quorum would survive the kill.
     if !args.no_kill && args.nodes >= 3 {
         load.run_until(duration / 2, progress);
-        let (node, led_partitions) = first_leader(demo_log, cluster)?;
-        let killed_at = clock::now().since(started_at);
-        cluster.take(node).kill();
-        load.current_second.note = Some(format!("node {node}, the leader of partition 0, killed"));
-        load.run_until((killed_at + DOWNTIME).min(duration), progress);
-        let restarted_at = clock::now();
-        cluster.spawn(node).map_err(Failure::failed)?;
-        load.current_second.note = Some(format!("node {node} restarted"));
-        load.mark(format!("node {node} restarted"));
-        let mut restart_ms = None;
-        // Continue the load in short steps, to notice when the restarted node becomes ready. If the load ends first,
-        // keep waiting for the node, for up to two minutes after its restart.
-        while clock::now().since(started_at) < duration || restart_ms.is_none() {
-            if restart_ms.is_none() && cluster.is_ready(node, Duration::ZERO).map_err(Failure::failed)? {
-                restart_ms = Some(millis(clock::now().since(restarted_at)));
-            }
-            let step_end = clock::now().since(started_at) + Duration::from_millis(20);
-            if step_end < duration {
-                load.run_until(step_end, progress);
-            } else {
-                load.run_until(duration, progress);
-                super::pause(Duration::from_millis(5));
-            }
-            if clock::now().since(restarted_at) > Duration::from_secs(120) {
-                break;
-            }
-        }
-        kill = Some(Kill {
-            node,
-            partitions: led_partitions,
-            at_ms: millis(killed_at),
-            failover_ms: None,
-            restart_ms,
-        });
+        let (node, partitions) = first_leader(demo_log, cluster)?;
+        kill = Some(load.run_with_kill(cluster, node, partitions, duration, progress)?);
     }
     load.run_until(duration, progress);
     load.end(progress);
@@ -242,6 +209,45 @@ impl Load {
         let hung_at = set_hung(self, true, "(leader) hangs, simulated")?;
         self.run_for(duration, progress);
         Ok(hung_at..set_hung(self, false, "works again")?)
+    }
+
+    /// Kills `node`, which leads `partitions`, restarts it after [`DOWNTIME`], and runs the load until `duration` after
+    /// its start. The failover time of the result is not set yet.
+    fn run_with_kill(
+        &mut self,
+        cluster: &mut LocalCluster,
+        node: u64,
+        partitions: Vec<u64>,
+        duration: Duration,
+        progress: &ProgressPrinter,
+    ) -> Result<Kill, Failure> {
+        let killed_at = self.elapsed();
+        cluster.take(node).kill();
+        self.current_second.note = Some(format!("node {node}, the leader of partition 0, killed"));
+        self.run_until((killed_at + DOWNTIME).min(duration), progress);
+        let restarted_at = clock::now();
+        cluster.spawn(node).map_err(Failure::failed)?;
+        self.current_second.note = Some(format!("node {node} restarted"));
+        self.mark(format!("node {node} restarted"));
+        let mut restart_ms = None;
+        // Continue the load in short steps, to notice when the restarted node becomes ready. If the load ends first,
+        // keep waiting for the node, for up to two minutes after its restart.
+        while self.elapsed() < duration || restart_ms.is_none() {
+            if restart_ms.is_none() && cluster.is_ready(node, Duration::ZERO).map_err(Failure::failed)? {
+                restart_ms = Some(millis(clock::now().since(restarted_at)));
+            }
+            let step_end = self.elapsed() + Duration::from_millis(20);
+            if step_end < duration {
+                self.run_until(step_end, progress);
+            } else {
+                self.run_until(duration, progress);
+                super::pause(Duration::from_millis(5));
+            }
+            if clock::now().since(restarted_at) > Duration::from_secs(120) {
+                break;
+            }
+        }
+        Ok(Kill { node, partitions, at_ms: millis(killed_at), failover_ms: None, restart_ms })
     }
 
     /// Returns the time since the load started.

@@ -533,49 +533,10 @@ fn partition_text(partition_plan: &PartitionPlan) -> String {
 }
 
 fn outcome_text(partition_plan: &PartitionPlan) -> String {
-    let PartitionPlan { kept_to, committed_to, .. } = partition_plan;
-    let (voters, missing) = (format_nodes(&partition_plan.voters), format_nodes(&partition_plan.missing));
-    let node = partition_plan.node.unwrap_or(0);
-    let corruption_text = partition_plan.corrupt_entry.as_ref().map_or(
-        String::new(),
-        |CorruptEntry { node, index, generation, .. }| {
-            format!(": entry {index} of generation {generation} is corrupt on node {node}")
-        },
-    );
+    let voters = format_nodes(&partition_plan.voters);
+    let corruption_text = corruption_text(partition_plan);
     match partition_plan.outcome {
-        RecoveryOutlook::Works => {
-            let mut text = format!("available, led by node {node}");
-            let left_behind_nodes = format_nodes(&partition_plan.left_behind);
-            if let Some(other_leader) = partition_plan
-                .also_led_by
-                .filter(|other_leader| !partition_plan.left_behind.contains(other_leader))
-            {
-                text += &format!(
-                    "\n  split brain: node {other_leader} also leads it. One leader continued without the other, so \
-                     two diverged logs serve clients. Stop the nodes that were declared lost in the last recovery, and \
-                     remove their data directories"
-                );
-            } else if let Some(other_leader) = partition_plan.also_led_by {
-                text += &format!(
-                    "\n  split brain: node {other_leader} also leads it, for voters {left_behind_nodes}, which a \
-                     recovery left out, so two diverged logs serve clients. Stop the nodes that were declared lost, \
-                     and run `tidelog recover apply` again for the others. Records that only these voters have are not \
-                     part of the partition"
-                );
-            } else if !partition_plan.left_behind.is_empty() {
-                text += &format!(
-                    "\n  nodes {left_behind_nodes} still have replicas from before the recovery: stop the nodes that \
-                     were declared lost, and run `tidelog recover apply` again for the others"
-                );
-            } else if !partition_plan.unpromoted.is_empty() {
-                let learners = format_nodes(&partition_plan.unpromoted);
-                text += &format!(
-                    "\n  the leader is the only voter: run `tidelog recover apply` again to promote nodes {learners} \
-                     to voters"
-                );
-            }
-            text
-        }
+        RecoveryOutlook::Works => available_text(partition_plan),
         RecoveryOutlook::Waits => format!(
             "no leader, but a majority of voters {voters} is reachable and can elect one. If there is still no leader \
              after ten election timeouts, check `tidelog status`, and run `tidelog recover plan` again"
@@ -585,83 +546,139 @@ fn outcome_text(partition_plan: &PartitionPlan) -> String {
              whole log, find its name with `tidelog partition list`, and run `tidelog log delete --force`; both need \
              the consistent core",
         ),
-        RecoveryOutlook::Corrupt if partition_plan.skips_corrupt_entries => {
-            let mut text = format!(
-                "committed entries are corrupt on every reachable replica{corruption_text}. Node {node} can continue \
-                 by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt \
-                 entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have \
-                 used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you \
-                 delete it. Backups of this log fail until it is trimmed past the corrupt entries"
-            );
-            if !partition_plan.missing.is_empty() {
-                text += &format!(
-                    "\n  nodes {missing} may have intact copies and later records: start them instead, if you can"
-                );
-            }
-            if !partition_plan.unreachable.is_empty() {
-                text += &format!(
-                    "\n  before the recovery, nodes {} must be reachable or listed in --lost",
-                    format_nodes(&partition_plan.unreachable)
-                );
-            }
-            text
-        }
+        RecoveryOutlook::Corrupt if partition_plan.skips_corrupt_entries => skip_text(partition_plan),
         RecoveryOutlook::Corrupt => format!(
             "every surviving replica has lost committed entries{corruption_text}. They cannot be skipped, because a \
              state machine needs them or the logs differ. Start a node that has them, or restore a backup \
              (`tidelog restore`)"
         ),
-        RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => {
-            // The chosen log may have other entries at the indexes of the discarded ones.
-            let last_undiscarded = partition_plan.given_up.map_or(*kept_to, |entries| entries.first - 1);
-            let surely_kept_to = last_undiscarded.min(*committed_to);
-            let reason = match partition_plan.outcome {
-                RecoveryOutlook::Recoverable => {
-                    format!("no quorum: voters {missing} of {voters} are missing{corruption_text}")
-                }
-                _ => {
-                    format!(
-                        "no leader can be elected{corruption_text}, and no reachable node has an intact copy"
-                    )
-                }
-            };
-            let mut text = format!(
-                "{reason}. Node {node} can continue\n  certainly kept: entries up to {surely_kept_to}"
-            );
-            if !partition_plan.missing.is_empty() {
-                text += &format!(
-                    "\n  possibly lost: later records that only nodes {missing} had, even if they were acknowledged, \
-                     and likewise trims, seals, cursors, settings and deletions"
-                );
-            }
-            if let Some(entries) = partition_plan.given_up {
-                text += &format!("\n  {}. They may have been acknowledged", discarded_text(entries));
-            }
-            if partition_plan.partition == PartitionId::CORE.get() {
-                text += "\n  warning: a revocation of a client or a removal of a node may be lost, as may a change to a user. Check `tidelog acl list`, `tidelog user list` and `tidelog node list` afterwards";
-            }
-            if partition_plan.loses_committed_entries() {
-                let first = (kept_to + 1).min(*committed_to);
-                text += &format!(
-                    "\n  certainly lost: entries {first} to {committed_to}, unless a missing node comes back, or a \
-                     corrupt replica that has them is repaired"
-                );
-            }
-            if *kept_to > surely_kept_to {
-                text += &format!(
-                    "\n  also kept: entries {} to {kept_to} of its log, which may never have been acknowledged",
-                    surely_kept_to + 1
-                );
-            }
-            if !partition_plan.unreachable.is_empty() {
-                let unreachable = format_nodes(&partition_plan.unreachable);
-                text += &format!(
-                    "\n  before the recovery, nodes {unreachable} must be reachable or listed in --lost"
-                );
-            }
-            text
-        }
+        RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => recovery_text(partition_plan),
     }
+}
+
+/// Returns the clause that names the partition's corrupt entry, or an empty string if it has none.
+fn corruption_text(partition_plan: &PartitionPlan) -> String {
+    partition_plan.corrupt_entry.as_ref().map_or(
+        String::new(),
+        |CorruptEntry { node, index, generation, .. }| {
+            format!(": entry {index} of generation {generation} is corrupt on node {node}")
+        },
+    )
+}
+
+/// Describes a partition that has a leader, and any work that an earlier recovery has left.
+fn available_text(partition_plan: &PartitionPlan) -> String {
+    let node = partition_plan.node.unwrap_or(0);
+    let mut text = format!("available, led by node {node}");
+    let left_behind_nodes = format_nodes(&partition_plan.left_behind);
+    if let Some(other_leader) =
+        partition_plan.also_led_by.filter(|other_leader| !partition_plan.left_behind.contains(other_leader))
+    {
+        text += &format!(
+            "\n  split brain: node {other_leader} also leads it. One leader continued without the other, so \
+             two diverged logs serve clients. Stop the nodes that were declared lost in the last recovery, and \
+             remove their data directories"
+        );
+    } else if let Some(other_leader) = partition_plan.also_led_by {
+        text += &format!(
+            "\n  split brain: node {other_leader} also leads it, for voters {left_behind_nodes}, which a \
+             recovery left out, so two diverged logs serve clients. Stop the nodes that were declared lost, \
+             and run `tidelog recover apply` again for the others. Records that only these voters have are not \
+             part of the partition"
+        );
+    } else if !partition_plan.left_behind.is_empty() {
+        text += &format!(
+            "\n  nodes {left_behind_nodes} still have replicas from before the recovery: stop the nodes that \
+             were declared lost, and run `tidelog recover apply` again for the others"
+        );
+    } else if !partition_plan.unpromoted.is_empty() {
+        let learners = format_nodes(&partition_plan.unpromoted);
+        text += &format!(
+            "\n  the leader is the only voter: run `tidelog recover apply` again to promote nodes {learners} \
+             to voters"
+        );
+    }
+    text
+}
+
+/// Describes a recovery that skips corrupt entries.
+fn skip_text(partition_plan: &PartitionPlan) -> String {
+    let kept_to = partition_plan.kept_to;
+    let node = partition_plan.node.unwrap_or(0);
+    let missing = format_nodes(&partition_plan.missing);
+    let corruption_text = corruption_text(partition_plan);
+    let mut text = format!(
+        "committed entries are corrupt on every reachable replica{corruption_text}. Node {node} can continue \
+         by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt \
+         entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have \
+         used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you \
+         delete it. Backups of this log fail until it is trimmed past the corrupt entries"
+    );
+    if !partition_plan.missing.is_empty() {
+        text += &format!(
+            "\n  nodes {missing} may have intact copies and later records: start them instead, if you can"
+        );
+    }
+    if !partition_plan.unreachable.is_empty() {
+        text += &format!(
+            "\n  before the recovery, nodes {} must be reachable or listed in --lost",
+            format_nodes(&partition_plan.unreachable)
+        );
+    }
+    text
+}
+
+/// Describes a recovery in which one node continues with its log, and the entries that are kept and lost.
+fn recovery_text(partition_plan: &PartitionPlan) -> String {
+    let PartitionPlan { kept_to, committed_to, .. } = partition_plan;
+    let node = partition_plan.node.unwrap_or(0);
+    let voters = format_nodes(&partition_plan.voters);
+    let missing = format_nodes(&partition_plan.missing);
+    let corruption_text = corruption_text(partition_plan);
+    // The chosen log may have other entries at the indexes of the discarded ones.
+    let last_undiscarded = partition_plan.given_up.map_or(*kept_to, |entries| entries.first - 1);
+    let surely_kept_to = last_undiscarded.min(*committed_to);
+    let reason = match partition_plan.outcome {
+        RecoveryOutlook::Recoverable => {
+            format!("no quorum: voters {missing} of {voters} are missing{corruption_text}")
+        }
+        _ => {
+            format!("no leader can be elected{corruption_text}, and no reachable node has an intact copy")
+        }
+    };
+    let mut text =
+        format!("{reason}. Node {node} can continue\n  certainly kept: entries up to {surely_kept_to}");
+    if !partition_plan.missing.is_empty() {
+        text += &format!(
+            "\n  possibly lost: later records that only nodes {missing} had, even if they were acknowledged, \
+             and likewise trims, seals, cursors, settings and deletions"
+        );
+    }
+    if let Some(entries) = partition_plan.given_up {
+        text += &format!("\n  {}. They may have been acknowledged", discarded_text(entries));
+    }
+    if partition_plan.partition == PartitionId::CORE.get() {
+        text += "\n  warning: a revocation of a client or a removal of a node may be lost, as may a change to a user. Check `tidelog acl list`, `tidelog user list` and `tidelog node list` afterwards";
+    }
+    if partition_plan.loses_committed_entries() {
+        let first = (kept_to + 1).min(*committed_to);
+        text += &format!(
+            "\n  certainly lost: entries {first} to {committed_to}, unless a missing node comes back, or a \
+             corrupt replica that has them is repaired"
+        );
+    }
+    if *kept_to > surely_kept_to {
+        text += &format!(
+            "\n  also kept: entries {} to {kept_to} of its log, which may never have been acknowledged",
+            surely_kept_to + 1
+        );
+    }
+    if !partition_plan.unreachable.is_empty() {
+        let unreachable = format_nodes(&partition_plan.unreachable);
+        text +=
+            &format!("\n  before the recovery, nodes {unreachable} must be reachable or listed in --lost");
+    }
+    text
 }
 
 #[cfg(test)]
