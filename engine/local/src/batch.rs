@@ -130,8 +130,9 @@ impl Batch {
         let frees_space = |(_, change): &(u64, GroupChange)| {
             matches!(change, GroupChange::PurgeTo { .. } | GroupChange::DropGroup)
         };
-        !is_reserve_exhausted && self.entries.is_empty() && self.bytes <= FULL_DISK_BYTES_MAX
-            || self.changes.iter().all(frees_space)
+        let fits_reserve =
+            !is_reserve_exhausted && self.entries.is_empty() && self.bytes <= FULL_DISK_BYTES_MAX;
+        fits_reserve || self.changes.iter().all(frees_space)
     }
 
     /// Moves the changes of `later_batch`, which must already be validated and split by chunk count, to the end of this

@@ -145,7 +145,8 @@ impl Shaping {
     pub(crate) fn path(&self, from: u64, to: u64) -> Option<Path> {
         let link = self.links.get(&(from.min(to), from.max(to))).copied();
         let (card_out, card_in) = (self.cards.get(&from).copied(), self.cards.get(&to).copied());
-        if from == to || link.is_none() && card_out.is_none() && card_in.is_none() {
+        let is_shaped = link.is_some() || card_out.is_some() || card_in.is_some();
+        if from == to || !is_shaped {
             return None;
         }
         let LinkShape { round_trip, bandwidth, loss } = link.unwrap_or_default();

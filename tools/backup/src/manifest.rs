@@ -270,11 +270,20 @@ impl SavedPartition {
             && self.state.iter().all(is_valid_state)
             && self.carried.iter().all(|set| set.is_valid(start))
             && self.listed_files().all(|file| file.dir() == self.dir)
-            && self.cursors.len() <= CURSORS_MAX
-            // A manifest never contains holds, or the tokens of leases (named resources).
-            && self.cursors.iter().all(|cursor| !cursor.name.is_hold())
-            && self.tokens.iter().filter(|it| it.resource != ResourceId::WRITER).count()
-                <= NUMBERED_FENCES_MAX
+            && self.has_valid_cursors()
+            && self.has_valid_tokens()
+    }
+
+    /// Whether the cursors are within their limit. A manifest never contains the holds of running backups.
+    fn has_valid_cursors(&self) -> bool {
+        self.cursors.len() <= CURSORS_MAX && self.cursors.iter().all(|cursor| !cursor.name.is_hold())
+    }
+
+    /// Whether the fencing tokens are within their limit. A manifest never contains the tokens of leases, whose
+    /// resources are named.
+    fn has_valid_tokens(&self) -> bool {
+        let numbered_count = self.tokens.iter().filter(|it| it.resource != ResourceId::WRITER).count();
+        numbered_count <= NUMBERED_FENCES_MAX
             && self.tokens.iter().all(|it| it.token > 0 && !it.resource.is_named())
     }
 }

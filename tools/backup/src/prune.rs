@@ -125,11 +125,9 @@ async fn plan_prune(
                 let has_last_copy =
                     !is_past_window && manifest.partitions().any(|it| !requirements.0.contains_key(&it.dir));
                 is_past_window |= manifest.ended_ms() <= window_start;
-                if manifest.began_ms > window_start
-                    || is_complete && !has_base_backup
-                    || has_last_copy
-                    || retained.is_empty()
-                {
+                let is_in_window = manifest.began_ms > window_start;
+                let may_be_base = is_complete && !has_base_backup;
+                if is_in_window || may_be_base || has_last_copy || retained.is_empty() {
                     has_base_backup |= is_complete && manifest.ended_ms() <= window_start;
                     retained.insert(number);
                     requirements.add(&manifest);
@@ -171,10 +169,10 @@ async fn plan_prune(
         // salvaged. Also keep the files of any backup that began after the newest finished one, because it may still be
         // in progress. A file's name has the number that its backup expected to get.
         let is_deletable = |file: &&BackupFile| {
-            history.last_prune.condemned.contains(&file.id())
-                || missing.is_empty()
-                    && !required.contains(file)
-                    && file.tentative_number().is_some_and(|number| number <= newest_backup)
+            let is_condemned = history.last_prune.condemned.contains(&file.id());
+            let is_unused = missing.is_empty() && !required.contains(file);
+            let is_backup_over = file.tentative_number().is_some_and(|number| number <= newest_backup);
+            is_condemned || (is_unused && is_backup_over)
         };
         // A listing includes subdirectories, which have their own requirements.
         Ok(Vec::from_iter(

@@ -387,10 +387,8 @@ impl Group {
             .protocols
             .iter()
             .any(|(name, _)| other_members().all(|(_, member)| member.info.metadata(name).is_some()));
-        if !has_common_protocol
-            || protocol_type.is_empty()
-            || !self.is_empty() && protocol_type != self.current.protocol_type
-        {
+        let has_other_type = !self.is_empty() && protocol_type != self.current.protocol_type;
+        if !has_common_protocol || protocol_type.is_empty() || has_other_type {
             return Err(Code::INCONSISTENT_GROUP_PROTOCOL);
         }
         if is_new && requires_member_id && info.instance.is_none() {
@@ -508,7 +506,9 @@ impl Group {
         let Phase::PreparingRebalance { not_before, deadline } = self.phase else { return };
         let all_joined = self.pending_members.is_empty()
             && self.members.values().all(|member| member.join_waiter.is_some());
-        if !(all_joined && cx.now >= not_before || cx.now >= deadline || self.is_empty()) {
+        let may_complete_early = all_joined && cx.now >= not_before;
+        let is_due = may_complete_early || cx.now >= deadline || self.is_empty();
+        if !is_due {
             return;
         }
         self.members.retain(|_, member| member.join_waiter.is_some() || member.info.instance.is_some());
@@ -607,9 +607,9 @@ impl Group {
         self.heartbeat(cx, &request.member, request.instance.as_deref(), request.generation)?;
         let (protocol_type, protocol) =
             (Some(self.current.protocol_type.clone()), Some(self.current.protocol.clone()));
-        if request.protocol_type.is_some() && request.protocol_type != protocol_type
-            || request.protocol.is_some() && request.protocol != protocol
-        {
+        let has_other_type = request.protocol_type.is_some() && request.protocol_type != protocol_type;
+        let has_other_protocol = request.protocol.is_some() && request.protocol != protocol;
+        if has_other_type || has_other_protocol {
             return Err(Code::INCONSISTENT_GROUP_PROTOCOL);
         }
         if self.phase != Phase::Stable && request.member == self.current.leader {
@@ -665,10 +665,9 @@ impl Group {
         );
         self.pending_members.retain(|_, expires_at| cx.now < *expires_at);
         self.members.retain(|_, member| {
-            member.join_waiter.is_some()
-                || member.sync_waiter.is_some()
-                || !sync_timed_out
-                    && cx.now.since(member.last_heartbeat) < millis(member.info.session_timeout_ms)
+            let is_waiting = member.join_waiter.is_some() || member.sync_waiter.is_some();
+            let is_alive = || cx.now.since(member.last_heartbeat) < millis(member.info.session_timeout_ms);
+            is_waiting || (!sync_timed_out && is_alive())
         });
         if self.members.len() < member_count_before {
             self.start_rebalance(cx);

@@ -300,9 +300,9 @@ impl Ledger {
         for ((purpose, account), (needed_bytes, is_budget_full)) in demands {
             // A client that has exceeded its share must not displace a client that holds less than it does.
             let may_close = |id: &ConnectionId| {
-                is_budget_full
-                    || account_bytes.get(&id.account) >= account_bytes.get(&account)
-                    || purpose == Purpose::LargeUpload && self.overdraft == Some(*id)
+                let holds_as_much = || account_bytes.get(&id.account) >= account_bytes.get(&account);
+                let holds_needed_overdraft = purpose == Purpose::LargeUpload && self.overdraft == Some(*id);
+                is_budget_full || holds_as_much() || holds_needed_overdraft
             };
             let candidates = self.connections.iter_mut().filter(|(id, _)| may_close(id)).map(|(_, it)| it);
             close_late(candidates, (!is_budget_full).then_some(purpose.pool()), needed_bytes, now);

@@ -566,11 +566,14 @@ impl ClientServer {
                 (buffer_bytes.saturating_sub(client.charged_usage[Pool::Uploads]), Some(&(account, key)));
             // Uploads hold memory while they wait for more, so they could deadlock. The oldest upload of all therefore
             // always proceeds, and the oldest upload of each account may exceed the account's share.
-            let may_proceed = extra_bytes == 0
-                || self.accounts.check_pool(account, Pool::Uploads, extra_bytes).is_ok()
-                || self.uploads.values().next() == this_upload
-                || self.accounts.fits(account, extra_bytes)
-                    && self.uploads.values().find(|(owner, _)| *owner == account) == this_upload;
+            let is_within_share =
+                || extra_bytes == 0 || self.accounts.check_pool(account, Pool::Uploads, extra_bytes).is_ok();
+            let is_oldest = || self.uploads.values().next() == this_upload;
+            let may_exceed_share = || {
+                self.accounts.fits(account, extra_bytes)
+                    && self.uploads.values().find(|(owner, _)| *owner == account) == this_upload
+            };
+            let may_proceed = is_within_share() || is_oldest() || may_exceed_share();
             if !may_proceed {
                 client.pause_reason = PauseReason::UploadMemory;
                 if !was_paused {
@@ -939,11 +942,10 @@ impl ClientServer {
         }
         // A client that is waiting for memory gets a keepalive too. The write also detects whether it is still
         // connected. So does a client with a steady upload, which would otherwise conclude that the node has failed.
-        if since_sent >= limits.client_keepalive
-            && (requests.pending.len() > 0 || *pause_reason != PauseReason::NotPaused || is_upload_steady)
-            && !requests.has_responses()
-            && !pipe.is_sending()
-        {
+        let is_client_waiting =
+            || requests.pending.len() > 0 || *pause_reason != PauseReason::NotPaused || is_upload_steady;
+        let has_output = || requests.has_responses() || pipe.is_sending();
+        if since_sent >= limits.client_keepalive && is_client_waiting() && !has_output() {
             cx.connections.send_keepalive(cx.io, key);
         }
         None

@@ -59,9 +59,9 @@ impl SendBudget {
     /// Whether to measure before a send, for which `queued_bytes` of bulk data are waiting.
     #[inline]
     pub(crate) fn is_measurement_due(&self, queued_bytes: usize, now: Monotonic) -> bool {
-        queued_bytes > self.bytes.min(UNMEASURED_BYTES)
-            && (queued_bytes > self.bytes && !self.is_fast()
-                || self.measured_at.is_none_or(|at| now.since(at) >= MEASUREMENT_INTERVAL))
+        let is_limited_by_budget = || queued_bytes > self.bytes && !self.is_fast();
+        let is_outdated = || self.measured_at.is_none_or(|at| now.since(at) >= MEASUREMENT_INTERVAL);
+        queued_bytes > self.bytes.min(UNMEASURED_BYTES) && (is_limited_by_budget() || is_outdated())
     }
 
     /// Derives the budget from the connection's congestion window. Without a window, the link counts as fast.

@@ -62,11 +62,13 @@ pub(super) fn prepare_to_write(path: &Path, prefix: &str) -> Result<(), Failure>
 
 /// Fails if `path` is a non-empty file that does not begin with `prefix`.
 fn check_replaceable(path: &Path, prefix: &str) -> Result<(), Failure> {
-    let mut file_start = vec![0; prefix.len()];
-    if path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0)
-        && (std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut file_start)).is_err()
-            || file_start != prefix.as_bytes())
-    {
+    let has_content = path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0);
+    let has_prefix = || {
+        let mut file_start = vec![0; prefix.len()];
+        let result = std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut file_start));
+        result.is_ok() && file_start == prefix.as_bytes()
+    };
+    if has_content && !has_prefix() {
         let message = format!(
             "{} already exists and was not written by this command, so it will not be overwritten",
             path.display()

@@ -391,10 +391,9 @@ fn print_plan<'a>(
         let counts_as_routine =
             may_omit && is_routine(partition_plan) && partition_plan.partition != PartitionId::CORE.get();
         routine_count += u64::from(counts_as_routine);
-        // Omit healthy partitions, and routine cases after the first few.
-        if !(may_omit && partition_plan.is_healthy()
-            || counts_as_routine && routine_count > ROUTINE_SHOWN_MAX)
-        {
+        let is_omitted_as_healthy = may_omit && partition_plan.is_healthy();
+        let is_omitted_as_routine = counts_as_routine && routine_count > ROUTINE_SHOWN_MAX;
+        if !is_omitted_as_healthy && !is_omitted_as_routine {
             print_partition(out, args, (plan, names), partition_plan)?;
         }
     }

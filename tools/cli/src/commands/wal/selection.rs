@@ -140,11 +140,10 @@ impl Selection {
 
     /// Whether a record passes the filters. Padding never does.
     pub(super) fn matches(&self, record: &RecordHeader) -> bool {
-        record.kind != RecordKind::Pad
-            && (self.partitions.is_empty()
-                || self.partitions.iter().any(|partition| PartitionId(*partition) == record.partition))
-            && (self.kinds.is_empty() || self.kinds.iter().any(|kind| kind.matches(record.kind)))
-            && self.matches_range(record)
+        let matches_partition = self.partitions.is_empty()
+            || self.partitions.iter().any(|partition| PartitionId(*partition) == record.partition);
+        let matches_kind = self.kinds.is_empty() || self.kinds.iter().any(|kind| kind.matches(record.kind));
+        record.kind != RecordKind::Pad && matches_partition && matches_kind && self.matches_range(record)
     }
 
     /// Whether a record is relevant to the index range: an entry, a watermark or a snapshot mark within the range, or a
