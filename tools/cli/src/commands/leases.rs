@@ -495,3 +495,19 @@ fn join(args: &JoinArgs) -> Result<Exit, Failure> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A parser that stores numbers as `f64` would round this id to 2^53, which may be the id of another lease.
+    #[test]
+    fn lease_id_above_2_to_the_53_is_an_exact_string_in_json() {
+        let lease = JsonId((1 << 53) + 1);
+        let listed = LeaseLine { lease, resource: None, group: None, holder: "a", ttl_ms: 1000, keys: 0 };
+        for json in [serde_json::to_string(&listed), serde_json::to_string(&RevocationLine { lease })] {
+            let json = json.unwrap();
+            assert!(json.contains(r#""lease":"9007199254740993""#), "{json}");
+        }
+    }
+}

@@ -30,15 +30,19 @@ pub(crate) struct Args {
     /// The kind of file to generate
     #[arg(value_enum)]
     kind: Kind,
-    /// Directory to write the man pages to. It is created if it does not exist
-    #[arg(long, value_name = "DIR", default_value = "man1")]
-    dir: PathBuf,
+    /// Directory to write the man pages to. It is created if it does not exist. Default: `man1`
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 pub(crate) fn run(args: &Args, command: clap::Command) -> Result<Exit, Failure> {
     match args.kind {
+        Kind::Bash | Kind::Zsh | Kind::Fish if args.dir.is_some() => Err(Failure::usage(
+            "--dir applies only to man pages, because a completion script is printed to stdout",
+        )
+        .advise("redirect the output, as in `tidelog generate bash >tidelog.bash`")),
         Kind::Bash => completions(Shell::Bash, command),
         Kind::Zsh => completions(Shell::Zsh, command),
         Kind::Fish => completions(Shell::Fish, command),
@@ -55,9 +59,11 @@ fn completions(shell: Shell, mut command: clap::Command) -> Result<Exit, Failure
 }
 
 fn man(args: &Args, command: clap::Command) -> Result<Exit, Failure> {
-    let (mut command, dir) = (command.disable_help_subcommand(true), args.dir.display());
+    let path = args.dir.as_deref().unwrap_or(Path::new("man1"));
+    let dir = path.display();
+    let mut command = command.disable_help_subcommand(true);
     command.build();
-    let page_count = std::fs::create_dir_all(&args.dir).and_then(|()| write_pages(&command, &args.dir));
+    let page_count = std::fs::create_dir_all(path).and_then(|()| write_pages(&command, path));
     let page_count =
         page_count.map_err(|error| Failure::failed(format!("cannot write to {dir}: {error}")))?;
     args.output.print(

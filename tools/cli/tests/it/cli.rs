@@ -246,3 +246,17 @@ fn version_is_printed() {
     let (code, stdout, _) = tidelog(&["--version"]);
     assert_eq!((code, stdout), (0, format!("tidelog {}\n", env!("CARGO_PKG_VERSION"))));
 }
+
+#[test]
+fn generate_accepts_a_directory_only_for_man_pages() {
+    let temp_dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = temp_dir.path().to_str().expect("UTF-8");
+    for shell in ["bash", "zsh", "fish"] {
+        let (code, stdout, stderr) = tidelog(&["generate", shell, "--dir", dir]);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{shell}");
+        assert!(stderr.contains("--dir applies only to man pages"), "{stderr}");
+    }
+    assert_eq!(exit_code(&["generate", "bash"]), 0);
+    assert_eq!(exit_code(&["generate", "man", "--dir", dir]), 0);
+    assert!(temp_dir.path().join("tidelog-append.1").exists());
+}

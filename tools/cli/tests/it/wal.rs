@@ -448,6 +448,18 @@ fn two_equal_wals() -> [(tempfile::TempDir, WalWriter); 2] {
 }
 
 #[test]
+fn comparing_a_directory_with_itself_is_rejected() {
+    let dir = crashed_wal();
+    let wal = dir.path().join("shard-0000");
+    for same_wal in [wal.clone(), wal.join("../shard-0000")] {
+        let (code, stdout, stderr) =
+            tidelog(&["wal", "verify", "--compare", path_str(&wal), path_str(&same_wal)]);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{stderr}");
+        assert!(stderr.contains("at least two nodes"), "{stderr}");
+    }
+}
+
+#[test]
 fn diff_treats_prefix_as_same_log() {
     let [(a_dir, mut a_writer), (b_dir, b_writer)] = two_equal_wals();
     a_writer.append_entry(0, b"three");

@@ -112,6 +112,9 @@ fn cursor_and_partition_commands_take_the_log_as_an_argument() {
     ] {
         assert_eq!(field(line, "partition"), id, "{line}");
     }
+    run_text(&cluster, "partition list 999").assert_failure(1, &["the cluster has no partition 999"]);
+    // A partition that exists but is not moving is no error.
+    assert_eq!(field(&format!("partition list {id} --moving"), "partition"), "");
     run_text(&cluster, "partition move orders --cancel")
         .assert_failure(2, &["needs one partition", "orders/0"]);
 }

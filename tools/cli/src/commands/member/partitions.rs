@@ -370,6 +370,11 @@ fn fetch_leaders(cluster: &MembersClient<'_>) -> BTreeMap<u64, u64> {
     views.iter().map(|view| (view.partition, view.leader)).collect()
 }
 
+fn no_such_partition(partition: PartitionId) -> Failure {
+    Failure::failed(format!("the cluster has no partition {partition}"))
+        .advise("`tidelog partition list` shows the partitions")
+}
+
 type LogNames = BTreeMap<LogId, String>;
 
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
@@ -391,6 +396,13 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     };
     views.retain(|view| selected_log.is_none_or(|selected_log| view.log == selected_log));
     views.retain(|view| selected_id.is_none_or(|selected_id| view.partition.get() == selected_id));
+    // The consistent core always exists, although it is not in the partition map.
+    if let Some(partition) = selected_id.map(PartitionId)
+        && partition != PartitionId::CORE
+        && views.is_empty()
+    {
+        return Err(no_such_partition(partition));
+    }
     let any_moving = views.iter().any(|view| view.move_request.is_some());
     let full_nodes = if any_moving { fetch_full_nodes(&cluster)? } else { Nodes::new() };
     let copy_work = if any_moving && args.moving { remaining_copy_work(&cluster) } else { BTreeMap::new() };
@@ -732,10 +744,8 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
         }
         None => PartitionId(args.scope.id(&cluster.client)?),
     };
-    let Some(view) = views.iter().find(|view| view.partition == partition) else {
-        return Err(Failure::failed(format!("the cluster has no partition {partition}"))
-            .advise("`tidelog partition list` shows the partitions"));
-    };
+    let view =
+        views.iter().find(|view| view.partition == partition).ok_or_else(|| no_such_partition(partition))?;
     let node_views = core.nodes().wait().map_err(Failure::failed)?;
     let full_nodes = fetch_full_nodes(&cluster)?;
     let nodes = candidates(partition, &views, &node_views, &cluster.members()?, &full_nodes);
