@@ -18,7 +18,8 @@
 //! | [`observe`](raft::Raft::observe) | an [`Observation`], which has neither effects nor a result |
 //!
 //! A request with a result type of its own, such as [`transfer`](raft::Raft::transfer), has its own method.
-//! [`status`](raft::Raft::status) reports the state.
+//! [`status`](raft::Raft::status) reports the state. [`durability`](raft::Raft::durability) says which entries are
+//! durable, visible and repairable, and [`leading`](raft::Raft::leading) gives a leader's messages for its peers.
 //!
 //! The crate has two layers:
 //!
@@ -35,16 +36,16 @@
 //!    (`partition/log/sessions/`), and `partition/rules.rs` checks it against the partition's state there
 //!    (`partition/log/state.rs`). The proposal is either rejected or assigned the next index and the next offsets.
 //! 2. `raft/proposals.rs` timestamps the entry (`raft/replicated_time.rs`). The shard writes the entry, and asks
-//!    which appends it may send to each peer (`raft/progress.rs`).
-//! 3. The local disk's ticket (`raft/tickets.rs`) and the peers' replies arrive. `raft/membership/configuration.rs`
-//!    computes the highest index that a majority has.
+//!    which appends it may send to each peer (`raft/leading/sending.rs`, `raft/progress.rs`).
+//! 3. The local disk's ticket (`raft/durability/`) and the peers' replies (`raft/leading/replies.rs`) arrive.
+//!    `raft/membership/configuration.rs` computes the highest index that a majority has.
 //! 4. `raft/leader.rs` raises the high-water mark, and the shard responds to the client.
 //!
 //! **An append at a follower**
 //! 1. `raft/follower.rs` compares the preceding entry with the local log (`raft/log/mod.rs`). On a mismatch it rejects
 //!    the append, with a hint about where to continue.
 //! 2. It truncates conflicting entries, and emits the log operation that appends the new ones.
-//! 3. The reply waits for the ticket of that operation (`raft/tickets.rs`). [`release`](raft::Raft::release) checks
+//! 3. The reply waits for the ticket of that operation (`raft/durability/`). [`release`](raft::Raft::release) checks
 //!    that the reply is still valid.
 //!
 //! **An election**
@@ -61,13 +62,14 @@
 //! 3. When a joint configuration is committed, the leader appends the entry that leaves it.
 //!
 //! **A replica that is too far behind**
-//! 1. `raft/progress.rs` notices that a peer needs entries which the leader has removed, and `raft/catch_up.rs`
-//!    builds a snapshot point for the peer (`raft/log/snapshot_point.rs`).
-//! 2. The peer restarts its log after the snapshot point. It replies once that is durable, and appends resume.
+//! 1. `raft/progress.rs` notices that a peer needs entries which the leader has removed, and `raft/leading/sending.rs`
+//!    offers it a snapshot point (`raft/log/snapshot_point.rs`), which `raft/durability/marks.rs` builds.
+//! 2. The peer restarts its log after the snapshot point (`raft/catch_up.rs`). It replies once that is durable, and
+//!    appends resume.
 //!
 //! **A candidate with corrupt entries**
 //! 1. An elected candidate has corrupt entries, so its shard requests them from the other voters
-//!    ([`next_range_to_repair`](raft::Raft::next_range_to_repair)).
+//!    ([`next_range_to_repair`](LogDurability::next_range_to_repair)).
 //! 2. A voter either returns the bytes, which are then rewritten (`raft/repair.rs`), or denies having the entry
 //!    ([`raft::RaftLog::denies`]).
 //! 3. `raft/repair.rs` collects the denials. Once no majority can have the entry, the entry is truncated and the
@@ -107,7 +109,8 @@
 //! - *Missing*: a peer's response that it cannot supply an entry. If the entry is not in its log, the response is a
 //!   *denial*.
 //! - *Lost*: said of a peer that is missing entries that it had acknowledged, so it counts for no quorum
-//!   (`raft/leader.rs`). Its node is then *excluded*: it neither votes nor acknowledges anything until it is replaced.
+//!   (`raft/leading/replies.rs`). Its node is then *excluded*: it neither votes nor acknowledges anything until it is
+//!   replaced.
 //!
 //! # Example
 //! A single voter, from its election to its first commit. The loop that reports tickets stands in for the shard's WAL.
@@ -166,10 +169,11 @@ pub use partition::{
 };
 pub use raft::{
     AckedHeartbeat, Anomaly, Append, AssertingMessage, ChangeRejected, Configuration, CorruptRange,
-    DiskHealth, DiskState, Effects, Environment, ImmediateMessage, JoinedNode, LEASE_PROMISE_MAX, Lease,
-    LogOp, LogOpKind, Member, MembershipChange, Message, MissingReason, MissingReport, Observation, Outgoing,
-    Peer, READS_MAX, RECOVERY_GENERATION_GAP, ReadOutcome, Reconfiguration, RecoveryRejected, RepairMessage,
-    Role, RoundKind, SharedValues, Status, TransferError, Unavailable, Watermarks,
+    DiskHealth, DiskState, Effects, Environment, ImmediateMessage, JoinedNode, LEASE_PROMISE_MAX, Leading,
+    LeadingView, Lease, LogDurability, LogOp, LogOpKind, Member, MembershipChange, Message, MissingReason,
+    MissingReport, Observation, Outgoing, Peer, READS_MAX, RECOVERY_GENERATION_GAP, ReadOutcome,
+    Reconfiguration, RecoveryRejected, RepairMessage, Role, RoundKind, SharedValues, Status, TransferError,
+    Unavailable, Watermarks,
 };
 pub use repair_planner::{FetchBudget, RepairPlanner, RepairStep};
 pub use state_transfer::{Installation, MachineProgress, StateTransfer};

@@ -56,7 +56,7 @@ impl FetchBudget {
     }
 }
 
-/// What the planner needs in order to change the log. The caller executes the effects afterwards.
+/// The replica and the context in which the planner changes the log. The caller executes the effects afterwards.
 #[derive(Debug)]
 pub struct RepairStep<'a> {
     /// The replica that is being repaired.
@@ -71,7 +71,7 @@ pub struct RepairStep<'a> {
     pub budget: &'a mut FetchBudget,
 }
 
-/// The peers' responses about the [most urgent](crate::raft::Raft::most_urgent_repair) corrupt range.
+/// The peers' responses about the [most urgent](crate::LogDurability::most_urgent_repair) corrupt range.
 #[derive(Clone, Debug, Default)]
 struct RangeResponses {
     /// The first index of the range.
@@ -195,7 +195,7 @@ impl RepairPlanner {
         let first_source = self.next_peer % sources.len().max(1);
         sources.rotate_left(first_source);
         self.ends_round = self.attempts + 1 >= sources.len()
-            && replica.next_range_to_repair(range.last.next()).is_none()
+            && replica.durability().next_range_to_repair(range.last.next()).is_none()
             && likely_needs_operator(replica, now);
         if !is_resolving {
             sources.truncate(1);
@@ -215,13 +215,13 @@ impl RepairPlanner {
     /// requests than sources, every round for a range could go to the same sources.
     fn next_range(&mut self, replica: &Replica, is_resolving: bool) -> Option<CorruptRange> {
         if is_resolving {
-            return replica.most_urgent_repair();
+            return replica.durability().most_urgent_repair(replica.environment());
         }
-        let first_range = replica.next_range_to_repair(Index(1))?;
+        let first_range = replica.durability().next_range_to_repair(Index(1))?;
         // The most urgent entry gets requests of its own, because a response is about the first requested entry.
-        let most_urgent = replica.most_urgent_repair()?.first;
+        let most_urgent = replica.durability().most_urgent_repair(replica.environment())?.first;
         let range_from = |index| {
-            let range = replica.next_range_to_repair(index).unwrap_or(first_range);
+            let range = replica.durability().next_range_to_repair(index).unwrap_or(first_range);
             let last =
                 if range.first < most_urgent { range.last.min(most_urgent.prev()) } else { range.last };
             CorruptRange { last, ..range }
@@ -321,7 +321,8 @@ impl RepairPlanner {
     /// Records that a peer cannot supply the entry at `first`, if that is the most urgent one. Other corrupt ranges are
     /// requested again when they become the most urgent.
     pub fn record_missing_on(&mut self, replica: &Replica, peer: NodeId, first: Index) {
-        if replica.most_urgent_repair().is_none_or(|lost_range| lost_range.first != first) {
+        let most_urgent = replica.durability().most_urgent_repair(replica.environment());
+        if most_urgent.is_none_or(|lost_range| lost_range.first != first) {
             return;
         }
         if self.responses.first != first {
@@ -339,7 +340,7 @@ impl RepairPlanner {
     /// unrecoverable, unless a response with it is still in flight.
     pub fn unrepairable(&self, replica: &Replica) -> Option<CorruptRange> {
         let RangeResponses { first, missing_on, .. } = &self.responses;
-        let lost_range = replica.most_urgent_repair()?;
+        let lost_range = replica.durability().most_urgent_repair(replica.environment())?;
         (lost_range.first == *first && replica.peers().iter().all(|peer| missing_on.contains(peer)))
             .then_some(lost_range)
     }
@@ -350,7 +351,8 @@ impl RepairPlanner {
         let has_asked_all = |range: &CorruptRange| {
             range.first == self.responses.first && self.responses.requests > replica.repair_sources().len()
         };
-        self.unrepairable(replica).or_else(|| replica.most_urgent_repair().filter(has_asked_all))
+        self.unrepairable(replica)
+            .or_else(|| replica.durability().most_urgent_repair(replica.environment()).filter(has_asked_all))
     }
 
     /// Whether only a snapshot point can repair this replica, because it no longer knows the effect of removed entries,

@@ -84,7 +84,7 @@ impl StateTransfer<'_> {
     pub fn awaits_entries(replica: &Replica, covered: Position) -> bool {
         replica.expects_settings()
             && covered.index > replica.watermarks().high_water
-            && !replica.accepts_snapshot(covered)
+            && !replica.durability().accepts_snapshot(covered)
     }
 
     /// Installs a snapshot that was fetched from the peer `from` and is complete on disk. Only the consistent core
@@ -104,7 +104,7 @@ impl StateTransfer<'_> {
         let snapshot_mark = replica.log().snapshot();
         if covered.index <= snapshot_mark.index {
             let is_useful = covered == snapshot_mark || replica.environment().missing_state;
-            let is_usable = is_useful && replica.accepts_snapshot(covered);
+            let is_usable = is_useful && replica.durability().accepts_snapshot(covered);
             return if is_usable { Installation::StateOnly } else { Installation::Obsolete };
         }
         if !replica.handle(clock, Input::Snapshot(from, meta), effects) {

@@ -69,8 +69,8 @@ impl ProposalBatch<'_> {
     pub fn payload_capacity(&self) -> usize {
         let (raft, log) = (&self.replica.raft, self.replica.log());
         let state = log.newest_state();
-        let mut capacity_bytes =
-            raft.settings().uncommitted_bytes_max.saturating_sub(raft.uncommitted().bytes);
+        let uncommitted = self.replica.as_leader().uncommitted();
+        let mut capacity_bytes = raft.settings().uncommitted_bytes_max.saturating_sub(uncommitted.bytes);
         if let Some(quota) = state.settings().quota_bytes {
             capacity_bytes = capacity_bytes.min(quota.get().saturating_sub(log.record_bytes_at_least()));
         }
@@ -153,7 +153,9 @@ impl ProposalBatch<'_> {
         if matches!(entry.control, Control::LogStart { .. } | Control::Delete) {
             // A follower with a full disk may have dropped the earlier entries, and needs them before this entry can
             // free its space.
-            self.replica.raft.resend_uncommitted();
+            if let Some(mut leading) = self.replica.raft.leading() {
+                leading.resend_uncommitted();
+            }
         }
         Ok(Admitted::New(entry))
     }
@@ -163,7 +165,7 @@ impl ProposalBatch<'_> {
     fn check_capacity(&self, entry: &EntryMeta) -> Result<(), Unavailable> {
         let raft = &self.replica.raft;
         let has_too_many_appends = self.pending_appends >= raft.settings().uncommitted_entries_max.max(1);
-        match raft.check_capacity(entry.record_bytes) {
+        match self.replica.as_leader().check_capacity(entry.record_bytes) {
             Ok(()) if !has_too_many_appends => Ok(()),
             Ok(()) | Err(Unavailable::Busy) if self.fits_in_reserve(&entry.control) => Ok(()),
             result => result.and(Err(Unavailable::Busy)),
@@ -179,14 +181,15 @@ impl ProposalBatch<'_> {
             Control::Cursor { offset: None, .. } => RESERVED_ENTRIES / 2,
             _ => return false,
         };
-        let raft = &self.replica.raft;
-        raft.uncommitted().entries < raft.settings().uncommitted_entries_max.saturating_add(reserved_entries)
+        let entries_max = self.replica.settings().uncommitted_entries_max;
+        self.replica.as_leader().uncommitted().entries < entries_max.saturating_add(reserved_entries)
     }
 
     /// Issues a ticket for all entries that were admitted so far. It may be reported only when all of them are durable.
     #[inline]
     pub fn ticket(&mut self) -> Ticket {
-        self.replica.raft.issue_ticket()
+        let generation = self.replica.generation();
+        self.replica.durability_mut().issue_ticket(generation)
     }
 }
 
@@ -209,7 +212,7 @@ impl Replica {
                 RecordKind::Data | RecordKind::SessionOpen => LogOpKind::Append { first: index, last: index },
                 _ => LogOpKind::AppendControl(Box::new(*entry)),
             };
-            self.raft.emit_log_op(op, effects);
+            self.raft.durability_mut().emit_log_op(op, entry.position.generation, effects);
         }
         Ok(admitted)
     }
@@ -397,7 +400,7 @@ impl Replica {
     /// Returns the timestamp for an entry created now.
     #[inline]
     fn next_timestamp(&mut self, clock: Clock) -> ReplicatedMs {
-        self.raft.replicated_time(clock).expect("only a leader assigns timestamps to entries")
+        self.raft.leading().expect("only a leader assigns timestamps to entries").replicated_time(clock)
     }
 
     /// Rejects a request whose session has expired by `now`. The log must contain an entry whose timestamp proves the
@@ -413,7 +416,7 @@ impl Replica {
         tidelog_types::Branch::SessionExpired.mark();
         if self.raft.log().sessions().has_unproven_expiry(session, now) {
             let proof = control_entry(Control::None);
-            if let Err(reason) = self.raft.check_capacity(proof.record_bytes) {
+            if let Err(reason) = self.as_leader().check_capacity(proof.record_bytes) {
                 return reason.into();
             }
             self.raft.append_control_entry(clock, proof, effects);
@@ -640,11 +643,11 @@ pub(super) mod tests {
                 let Position { index, generation } = replica.log().last();
                 let next = crate::partition::fixtures::entry(index.0 + 1, generation.0 + 1, generation.0);
                 let offset = replica.log().next_offset().unwrap();
-                replica.log_mut().append(&EntryMeta { offset, ..next }).unwrap();
+                replica.durability_mut().log_mut().append(&EntryMeta { offset, ..next }).unwrap();
             }
             let last = replica.log().last().index;
-            replica.log_mut().commit(last);
-            replica.log_mut().drop_below(last.next());
+            replica.durability_mut().log_mut().commit(last);
+            replica.durability_mut().log_mut().drop_below(last.next());
             propose(replica, data)
         };
         let position = Position::new(Index(3), replica.generation());

@@ -57,10 +57,11 @@ impl Replica {
             payload_crc,
             ..blank_entry(kind, payload_len, control != Control::None)
         };
-        self.raft.check_capacity(entry.record_bytes)?;
+        self.as_leader().check_capacity(entry.record_bytes)?;
         let entry = self.raft.append_entry(clock, entry, (kind == RecordKind::Data).then_some(timestamp));
         let index = entry.position.index;
-        self.raft.emit_log_op(LogOpKind::Append { first: index, last: index }, effects);
+        let op = LogOpKind::Append { first: index, last: index };
+        self.raft.durability_mut().emit_log_op(op, entry.position.generation, effects);
         Ok(Some(entry))
     }
 

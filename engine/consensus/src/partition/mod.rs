@@ -39,7 +39,7 @@ pub use restored::{RestoreFault, RestoredState};
 pub use retention::RECLAIM_RATIO_MIN;
 pub use session_ids::SessionIds;
 
-use crate::raft::{self, DurableState, Raft};
+use crate::raft::{self, DurableState, LeadingView, Raft};
 use checkpoint::Checkpoint;
 use core::ops::{Deref, DerefMut};
 use core::time::Duration;
@@ -95,7 +95,13 @@ impl Replica {
     }
 
     fn options_mut(&mut self) -> &mut LogOptions {
-        &mut self.raft.log_mut().derived_mut().options
+        &mut self.raft.durability_mut().log_mut().derived_mut().options
+    }
+
+    /// Returns Raft's queries of a leader. The caller has already checked that this replica leads.
+    #[inline]
+    fn as_leader(&self) -> LeadingView<'_, PartitionLog> {
+        self.raft.leading_view().expect("only a leader creates and sends entries")
     }
 
     fn session_expiry(&self) -> Duration {
@@ -173,7 +179,7 @@ impl Replica {
     /// Returns the offset after the entry at the high-water mark, or a lower bound while that is unknown.
     #[inline]
     pub fn end_offset(&self) -> Offset {
-        self.raft.log().end_at_least(self.raft.visible_high_water())
+        self.raft.log().end_at_least(self.raft.durability().visible_high_water())
     }
 
     /// Appends the replica's persistent state for a checkpoint: generation, vote, the log's snapshot point, end and
@@ -182,7 +188,7 @@ impl Replica {
     /// is the last entry before the retained log, together with the log's state at that entry.
     pub fn save(&self, out: &mut Vec<u8>) {
         let (log, generation, status) = (self.raft.log(), self.raft.generation(), self.raft.status());
-        let (snapshot, snapshot_point) = self.raft.marks_when_durable();
+        let (snapshot, snapshot_point) = self.raft.durability().marks_when_durable();
         let added = self.raft.member().added_at;
         Checkpoint {
             generation,

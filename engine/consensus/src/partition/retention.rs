@@ -39,8 +39,8 @@ impl Replica {
 
     /// Returns the log start that [`Self::apply_retention`] would propose.
     pub fn next_log_start(&mut self, clock: Clock, last_snapshotted: Index) -> Option<Control> {
-        let now = self.raft.replicated_time(clock)?;
-        if self.raft.log().log_starts().is_pending() || self.raft.check_capacity(0).is_err() {
+        let now = self.raft.leading()?.replicated_time(clock);
+        if self.raft.log().log_starts().is_pending() || self.as_leader().check_capacity(0).is_err() {
             return None;
         }
         self.log_start_at(now, last_snapshotted)
@@ -48,7 +48,8 @@ impl Replica {
 
     /// Whether this leader has nothing to remove within `time`, unless an entry is appended.
     pub fn retains_all_for(&mut self, clock: Clock, time: Duration) -> bool {
-        let Some(now) = self.raft.replicated_time(clock) else { return false };
+        let Some(mut leading) = self.raft.leading() else { return false };
+        let now = leading.replicated_time(clock);
         let later = ReplicatedMs(now.0.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
         let log = self.raft.log();
         log.high_water() == log.last().index
@@ -75,7 +76,7 @@ impl Replica {
             first_by_size.max(first_by_age).max(first_by_snapshot)?.min(first_uncommitted)
         };
         let (mut index, mut offset) = self.raft.log().derived().boundary_up_to(target_index);
-        let current_start = self.raft.log_start().max(self.raft.watermarks().low_water);
+        let current_start = self.raft.durability().log_start().max(self.raft.watermarks().low_water);
         if let Some(set) = state.carried() {
             let (log, rules) = (self.raft.log(), AdmissionRules(self.raft.log()));
             if index <= current_start || offset < set.end {
@@ -92,7 +93,7 @@ impl Replica {
         }
         if let Some(cursor) = state.lowest_cursor(now).filter(|cursor| cursor.offset < offset) {
             offset = cursor.offset;
-            index = self.raft.log().index_at_or_before(offset).max(self.raft.log_start());
+            index = self.raft.log().index_at_or_before(offset).max(self.raft.durability().log_start());
             if offset <= state.start() && index <= current_start {
                 return None;
             }
@@ -116,11 +117,11 @@ impl Replica {
             && state.settings().suspended == Suspended::Nothing
             && !state.is_deleted()
             && (self.raft.log().size().has_client_entries_from(
-                self.raft.log_start().max(self.raft.log().snapshot_point().index.next()),
+                self.raft.durability().log_start().max(self.raft.log().snapshot_point().index.next()),
             ) || state.carried().is_some())
     }
 
-    /// Returns Raft's [next append](crate::raft::Raft::next_append) for `peer`, and marks it if the peer should accept
+    /// Returns Raft's [next append](crate::Leading::next_append) for `peer`, and marks it if the peer should accept
     /// it even on a full disk. Without that, a full follower could never receive the log start that frees its space.
     /// `fit` limits the entries to those that the caller can send now, as described for Raft's method.
     #[inline]
@@ -130,7 +131,7 @@ impl Replica {
         peer: NodeId,
         fit: &mut impl FnMut(Index, Index, u64) -> Option<(Index, u64)>,
     ) -> Option<Append> {
-        let append = self.raft.next_append(clock, peer, fit)?;
+        let append = self.raft.leading()?.next_append(clock, peer, fit)?;
         let frees_space = append.count > 0 && self.leads_to_log_start(append.prev.index.next());
         Some(Append { frees_space, ..append })
     }
@@ -144,11 +145,11 @@ impl Replica {
         let mut bytes_to_accept = bytes_between(first, entry_index.next());
         // The size samples of a long log are far apart, but the leader knows the exact size of its own uncommitted
         // entries.
-        if self.raft.is_own_uncommitted(first) {
-            bytes_to_accept = bytes_to_accept.min(self.raft.uncommitted().bytes);
+        if self.as_leader().is_own_uncommitted(first) {
+            bytes_to_accept = bytes_to_accept.min(self.as_leader().uncommitted().bytes);
         }
         first <= entry_index
-            && bytes_between(self.raft.log_start(), new_start)
+            && bytes_between(self.raft.durability().log_start(), new_start)
                 >= bytes_to_accept.saturating_mul(RECLAIM_RATIO_MIN)
     }
 }

@@ -72,7 +72,7 @@ fn snapshot_point_exists_when_log_start_commit_is_lost() {
     restored.entry(&with_control(fixtures::log_start(3), entry(3, 1, 1)));
     restored.low_water(Index(3));
     let replica = Replica::new(config(1), restored, Clock::default());
-    assert_eq!(replica.log_start(), Index(1));
+    assert_eq!(replica.durability().log_start(), Index(1));
     assert_eq!(replica.snapshot_point(Index::ZERO).map(|point| point.start().index), Some(Index(2)));
 }
 

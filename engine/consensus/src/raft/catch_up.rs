@@ -9,7 +9,8 @@
 //! peer restarts its log after that entry in one durable log operation, and replies as it would to an append. So the
 //! reply is sent only once the operation is durable, a late or duplicate snapshot point is acknowledged but changes
 //! nothing, and ordinary appends follow. The leader resends an unacknowledged snapshot point with increasing backoff
-//! ([`super::progress`]).
+//! ([`super::progress`]). [`Leading::take_snapshot_point`](crate::raft::Leading::take_snapshot_point) is the leader's
+//! side, and [`Raft::on_snapshot_point`] the peer's.
 //!
 //! **From any peer.** A replica that has lost entries which no peer retains also requests a snapshot point. It accepts
 //! one from a non-leader only if its own log contains the snapshot point's entry, in which case only the start of its
@@ -27,112 +28,19 @@
 //! Everything up to a snapshot point is committed. An entry at or below the local high-water mark is never replaced, so
 //! a snapshot point that contradicts such an entry is rejected.
 
-use super::pending_marks::ReplacedLog;
-use super::{DerivedState, Raft, RoleState, Watermarks};
-use crate::raft::effects::{Effects, LogOpKind};
+use super::{DerivedState, Raft, RoleState};
+use crate::raft::effects::Effects;
 use crate::raft::log::snapshot_meta::SnapshotMeta;
 use crate::raft::log::snapshot_point::SnapshotPoint;
 use crate::raft::membership::Member;
-use crate::raft::message::{Append, Entries, ImmediateMessage};
+use crate::raft::message::{Append, Entries};
 use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 
 impl<S: DerivedState> Raft<S> {
-    /// Whether this replica can supply a snapshot point in place of the entries that it has removed.
-    pub(super) fn can_supply_snapshot_point(&self) -> bool {
-        let point_index = self.snapshot_point_index();
-        !self.restarts_at_snapshot()
-            && point_index > Index::ZERO
-            && point_index >= self.log.snapshot_point().index
-    }
-
-    /// Returns the index of the entry before the log start. A restart may have lost the knowledge that the log start
-    /// was committed, and committing it again may need the very peer that is catching up. But removed entries prove
-    /// that the log start is after them, unless a snapshot may have released them (invariant 10).
-    fn snapshot_point_index(&self) -> Index {
-        let (before_log_start, last_removed) =
-            (self.log.log_starts().committed().prev(), self.log.snapshot_point().index);
-        if self.log.derived().retains_entries() || last_removed > self.log.snapshot().index {
-            before_log_start.max(last_removed)
-        } else {
-            before_log_start
-        }
-    }
-
-    /// Whether a log catches up from a snapshot alone, without the entries that the snapshot covers.
-    fn restarts_at_snapshot(&self) -> bool {
-        self.environment.has_state_machine && !self.log.derived().retains_entries()
-    }
-
     /// Returns this log's snapshot point, or `None` if none is available now. The snapshot point is at the entry before
     /// the log start, or at `requester_last_removed` (the last entry that the requester has removed) if that is higher.
     pub fn snapshot_point(&self, requester_last_removed: Index) -> Option<SnapshotPoint<S::Snapshot>> {
-        let (mut start, snapshot_index) = (self.snapshot_point_index(), self.log.snapshot().index);
-        if self.environment.has_state_machine && snapshot_index >= self.log.snapshot_point().index {
-            // Go no further than the existing snapshot, so that the peer can use it.
-            start = start.min(snapshot_index);
-        } else if self.environment.is_log_only {
-            // The peer may have a state machine, which needs every entry that this log still retains.
-            start = start.min(self.log.snapshot_point().index);
-        }
-        let start = start.max(requester_last_removed);
-        // The requester knows that its removed entries were committed. This replica may not know that yet.
-        let state_index = self.log.high_water().max(requester_last_removed).min(self.counted_index());
-        if self.restarts_at_snapshot()
-            || start == Index::ZERO
-            || start > state_index
-            || self.pending_marks.has_snapshot_point()
-        {
-            return None;
-        }
-        let start = Position::new(start, self.log.generation_at(start)?);
-        let configuration = self.configuration_at(start.index);
-        let snapshot_meta = self.log.snapshot_meta_at(state_index, self.membership.initial())?;
-        let log_start = self.log.log_starts().committed().min(start.index.next());
-        // Only entries from a faulty leader can make the encoding exceed the size limit.
-        Some(SnapshotPoint::new(start, log_start, configuration, snapshot_meta))
-            .filter(|point| point.encode().len() <= SnapshotPoint::<S::Snapshot>::BYTES_MAX)
-    }
-
-    /// Returns the message for a `peer` that needs removed entries, unless one was sent recently. Call this before
-    /// [`Self::next_append`]. If no snapshot point is returned with the message, the peer needs a snapshot. `has_room`
-    /// says whether the channel can accept a message now.
-    #[inline]
-    pub fn take_snapshot_point(
-        &mut self,
-        clock: Clock,
-        peer: NodeId,
-        has_room: impl FnOnce() -> bool,
-    ) -> Option<(ImmediateMessage, Option<SnapshotPoint<S::Snapshot>>)> {
-        let RoleState::Leader(leader) = &self.state else { return None };
-        let progress = leader.progress.get(peer)?;
-        let needs_removed_entries =
-            progress.next() <= self.log.snapshot_point().index || progress.needs_snapshot_point();
-        if needs_removed_entries && has_room() { self.offer_snapshot_point(clock, peer) } else { None }
-    }
-
-    fn offer_snapshot_point(
-        &mut self,
-        clock: Clock,
-        peer: NodeId,
-    ) -> Option<(ImmediateMessage, Option<SnapshotPoint<S::Snapshot>>)> {
-        let last_removed = self.log.snapshot_point().index;
-        let RoleState::Leader(leader) = &mut self.state else { return None };
-        let round = leader.round;
-        let progress = leader.progress.get_mut(peer)?;
-        progress.clamp_next_above(last_removed, clock.now);
-        if !progress.needs_snapshot_point() {
-            return None;
-        }
-        let point = self.snapshot_point(Index::ZERO);
-        // A message without a snapshot point tells the peer to restart its log after a snapshot. Wait instead if a
-        // snapshot point is only delayed. That wait does not depend on the peer: it ends once the local disk has caught
-        // up, because a leader has committed the entry whose state its own snapshot point carried.
-        if point.is_none() && self.can_supply_snapshot_point() {
-            return None;
-        }
-        let RoleState::Leader(leader) = &mut self.state else { return None };
-        leader.progress.get_mut(peer)?.on_snapshot_point_sent(clock.now);
-        Some((ImmediateMessage::SnapshotPoint { generation: self.generation, round }, point))
+        self.durability.build_snapshot_point(requester_last_removed, &self.environment, &self.membership)
     }
 
     /// Handles a snapshot point from a leader.
@@ -152,12 +60,12 @@ impl<S: DerivedState> Raft<S> {
                 .record_malformed("a snapshot point with a later generation than its sender's");
         }
         let start = point.start;
-        let has_entry = start.index <= self.log.snapshot_point().index || self.log.contains(start);
+        let has_entry = start.index <= self.log().snapshot_point().index || self.log().contains(start);
         if !has_entry && generation >= self.generation && !self.excluded {
-            if self.restarts_at_snapshot() {
+            if self.durability.restarts_at_snapshot(&self.environment) {
                 return self.on_snapshot_needed(clock, from, generation, effects);
             }
-            if let Some(index) = self.log.contradicted_by_snapshot_point(point) {
+            if let Some(index) = self.log().contradicted_by_snapshot_point(point) {
                 return self.report_contradiction(from.node, generation, index, effects);
             }
             if !self.accept_leader(clock, from.node, generation, effects) {
@@ -181,7 +89,7 @@ impl<S: DerivedState> Raft<S> {
         generation: Generation,
         effects: &mut Effects,
     ) {
-        if self.log.derived().retains_entries() {
+        if self.log().derived().retains_entries() {
             return self.incidents.record_malformed("a request to drop retained entries");
         }
         if !self.excluded
@@ -201,9 +109,9 @@ impl<S: DerivedState> Raft<S> {
     /// commits only by counting acknowledgements (requirement R15 in `docs/internals/requirements.md`).
     pub(super) fn learn_commit(&mut self, from: Member, entry: Position, effects: &mut Effects) {
         // Commit nothing in a log with unusable entries, because a candidate may be about to truncate them.
-        let is_intact = self.log.first_unusable().is_none();
+        let is_intact = self.log().first_unusable().is_none();
         let last_common = self
-            .log
+            .log()
             .generations()
             .last_within(entry)
             .filter(|local_entry| local_entry.generation == entry.generation);
@@ -227,12 +135,12 @@ impl<S: DerivedState> Raft<S> {
         // A recovering replica is about to lead with the log that the operator chose, so that log must not change.
         let is_leading = self.is_leader() || matches!(self.state, RoleState::Recovering(..));
         let is_busy = is_leading || self.excluded || status.low_water_pending || status.snapshot_mark_pending;
-        if is_busy || meta.position().index <= self.log.snapshot().index {
+        if is_busy || meta.position().index <= self.log().snapshot().index {
             return;
         }
-        if self.log.derived().retains_entries() {
+        if self.log().derived().retains_entries() {
             self.mark_fetched_snapshot(clock, meta, effects);
-        } else if meta.position().index > self.log.snapshot_point().index {
+        } else if meta.position().index > self.log().snapshot_point().index {
             self.restart_after_snapshot(clock, meta, from, effects);
         }
     }
@@ -245,13 +153,13 @@ impl<S: DerivedState> Raft<S> {
         meta: &SnapshotMeta<S::Snapshot>,
         effects: &mut Effects,
     ) {
-        if !self.accepts_snapshot(meta.position()) {
+        if !self.durability.accepts_snapshot(meta.position()) {
             return;
         }
         self.commit(meta.position().index, effects);
-        if self.log.resolve_from_snapshot(meta) {
+        if self.durability.log_mut().resolve_from_snapshot(meta) {
             self.refresh_configuration(clock.now);
-            self.on_snapshot_taken(meta.position(), effects);
+            self.durability.on_snapshot_taken(meta.position(), self.generation, effects);
         }
     }
 
@@ -265,14 +173,14 @@ impl<S: DerivedState> Raft<S> {
     ) {
         let last_covered = meta.position();
         let point = SnapshotPoint::from_snapshot(meta);
-        if self.log.contradicted_by_snapshot_point(&point).is_some() {
+        if self.log().contradicted_by_snapshot_point(&point).is_some() {
             return;
         }
-        if self.log.contains(last_covered) {
+        if self.log().contains(last_covered) {
             let has_snapshot = true;
             return self.compact_to_snapshot_point(clock, &point, has_snapshot, effects);
         }
-        if last_covered.index <= self.log.high_water() {
+        if last_covered.index <= self.log().high_water() {
             return;
         }
         // A log never holds an entry of a generation above its hard state.
@@ -297,42 +205,19 @@ impl<S: DerivedState> Raft<S> {
         has_snapshot: bool,
         effects: &mut Effects,
     ) {
-        let start = point.start;
-        // Invariant 8: the caller has already compared the snapshot point with the committed entries.
-        assert!(
-            start.index > self.log.high_water(),
-            "a snapshot point must not replace committed entries: {start:?}"
-        );
-        let watermarks_before = self.watermarks();
-        let watermarks = Watermarks {
-            durable: watermarks_before.durable.min(watermarks_before.high_water),
-            ..watermarks_before
-        };
-        let log_start = self.log_start();
-        self.log.reset_to(point);
-        self.verified = start.index;
-        self.tickets.truncate(Index::ZERO);
-
+        self.durability.restart_after(point, has_snapshot, self.generation, effects);
+        self.verified = point.start.index;
         self.refresh_configuration(clock.now);
         self.clear_needs_snapshot();
-        let ticket = self.emit_log_op(
-            LogOpKind::SnapshotPoint { start, retains_suffix: false, has_snapshot, encoded: point.encode() },
-            effects,
-        );
-        self.pending_marks.set_snapshot_point(
-            ticket,
-            has_snapshot.then_some(start),
-            ReplacedLog { watermarks, log_start },
-        );
     }
 
     /// Returns the last removed index if a snapshot point would restore lost state or allow corrupt entries to be
     /// dropped, and `None` otherwise.
     #[inline]
     pub fn needed_snapshot_point(&self) -> Option<Index> {
-        let last_removed = self.log.snapshot_point().index;
-        let is_needed =
-            (self.log.has_removed_unknown_entries() || self.log.is_corrupt()) && !self.restarts_at_snapshot();
+        let last_removed = self.log().snapshot_point().index;
+        let is_needed = (self.log().has_removed_unknown_entries() || self.log().is_corrupt())
+            && !self.durability.restarts_at_snapshot(&self.environment);
         (is_needed && !self.excluded).then_some(last_removed)
     }
 
@@ -344,19 +229,25 @@ impl<S: DerivedState> Raft<S> {
         point: &SnapshotPoint<S::Snapshot>,
         effects: &mut Effects,
     ) {
-        let (start, last_removed) = (point.start, self.log.snapshot_point().index);
-        let has_entry = self.log.contains(start);
+        let (start, last_removed) = (point.start, self.log().snapshot_point().index);
+        let has_entry = self.log().contains(start);
         // Never drop an entry that is visible to readers. A peer that retains its entries has removed them only for a
         // committed log start, even if both replicas have forgotten that commit in a restart.
-        let own_log_start =
-            if self.log.derived().retains_entries() { self.log.log_starts().highest() } else { Index::ZERO };
+        let own_log_start = if self.log().derived().retains_entries() {
+            self.log().log_starts().highest()
+        } else {
+            Index::ZERO
+        };
         let is_allowed =
             start.index <= last_removed || start.index < point.snapshot_meta.log_start.max(own_log_start);
-        let is_useful = self.log.has_removed_unknown_entries()
-            || self.log.corrupt_from(Index(1)).is_some_and(|first_corrupt| first_corrupt <= start.index);
+        let is_useful = self.log().has_removed_unknown_entries()
+            || self.log().corrupt_from(Index(1)).is_some_and(|first_corrupt| first_corrupt <= start.index);
         let is_needed =
             self.needed_snapshot_point().is_some() && is_useful && !self.status().low_water_pending;
-        if !has_entry || !is_allowed || !is_needed || self.log.contradicted_by_snapshot_point(point).is_some()
+        if !has_entry
+            || !is_allowed
+            || !is_needed
+            || self.log().contradicted_by_snapshot_point(point).is_some()
         {
             return;
         }
@@ -373,22 +264,13 @@ impl<S: DerivedState> Raft<S> {
         has_snapshot: bool,
         effects: &mut Effects,
     ) {
-        let start = point.start;
-        if !self.log.resolve_from_snapshot_point(point) {
+        if !self.durability.log_mut().resolve_from_snapshot_point(point) {
             return;
         }
-        self.commit(self.log.committed_by(point), effects);
+        self.commit(self.log().committed_by(point), effects);
         self.refresh_configuration(clock.now);
-        let first_retained = start.index.next();
         self.clear_needs_snapshot();
-        let ticket = self.emit_log_op(
-            LogOpKind::SnapshotPoint { start, retains_suffix: true, has_snapshot, encoded: point.encode() },
-            effects,
-        );
-        if has_snapshot {
-            self.pending_marks.set_snapshot(ticket, start);
-        }
-        self.pending_marks.set_low_water(ticket, first_retained);
+        self.durability.remove_up_to(point, has_snapshot, self.generation, effects);
         tidelog_types::Branch::LogRetainedAfterSnapshotPoint.mark();
     }
 

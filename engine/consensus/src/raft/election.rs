@@ -125,7 +125,7 @@ impl<S: DerivedState> Raft<S> {
         let is_deprioritized = match self.environment.disk.health {
             DiskHealth::Deprioritized => true,
             DiskHealth::Stalled => !self.is_sole_member(),
-            DiskHealth::Steady => (self.log.is_corrupt() || self.has_gap()) && !self.is_sole_member(),
+            DiskHealth::Steady => (self.log().is_corrupt() || self.has_gap()) && !self.is_sole_member(),
         };
         if is_deprioritized && self.timer.defer_campaign(clock.now, timeout) {
             return;
@@ -139,7 +139,7 @@ impl<S: DerivedState> Raft<S> {
         match &self.state {
             // The previous hard state is not durable yet, and another one would only queue up after it.
             RoleState::Candidate { ticket, .. } | RoleState::Recovering(ticket, _)
-                if !self.tickets.is_durable(*ticket) =>
+                if !self.durability.is_durable(*ticket) =>
             {
                 return;
             }
@@ -169,7 +169,8 @@ impl<S: DerivedState> Raft<S> {
     /// Requests pre-votes from the voters, and after a failed attempt from the learners too. A partition that lost its
     /// quorum may have been recovered on a learner, which is then the only node that can report this replica's removal.
     pub(super) fn request_pre_votes(&self, effects: &mut Effects) {
-        let message = ImmediateMessage::PreVote { generation: self.generation.next(), last: self.log.last() };
+        let message =
+            ImmediateMessage::PreVote { generation: self.generation.next(), last: self.log().last() };
         let is_retry = match &self.state {
             RoleState::PreCandidate(_) => true,
             RoleState::Candidate { votes, .. } => votes.is_pre_voting(),
@@ -196,7 +197,7 @@ impl<S: DerivedState> Raft<S> {
             self.reset_election_timer(clock);
         }
         let message =
-            AssertingMessage::Vote { generation: self.generation, last: self.log.last(), by_transfer };
+            AssertingMessage::Vote { generation: self.generation, last: self.log().last(), by_transfer };
         for to in self.membership.voting_peers().collect::<Vec<_>>() {
             self.send_after_ticket(to, ticket, message.clone(), effects);
         }
@@ -212,7 +213,7 @@ impl<S: DerivedState> Raft<S> {
 
     /// Whether this replica has cast a vote, for itself or for another candidate, that is not durable yet.
     fn is_writing_vote(&self) -> bool {
-        self.vote.is_some() && !self.tickets.is_durable(self.hard_state_ticket)
+        self.vote.is_some() && !self.durability.is_durable(self.hard_state_ticket)
     }
 
     pub(super) fn on_pre_vote(
@@ -230,11 +231,11 @@ impl<S: DerivedState> Raft<S> {
         }
         self.on_peer_campaigning(clock, from.node, generation);
         let granted = generation > self.generation
-            && candidate_last >= self.log.last()
+            && candidate_last >= self.log().last()
             && !self.abstains(clock)
             && !self.is_writing_vote();
         // A rejection carries only the durable generation, so that it may be sent immediately.
-        let generation = if granted { generation } else { self.tickets.durable_generation() };
+        let generation = if granted { generation } else { self.durability.durable_generation() };
         let message = ImmediateMessage::PreVoteReply { generation, granted };
         effects.send_now.push(Outgoing { to: from, message });
     }
@@ -292,7 +293,7 @@ impl<S: DerivedState> Raft<S> {
         } else {
             let can_vote =
                 generation > self.generation || self.vote.is_none() || self.vote == Some(from.node);
-            let granted = can_vote && candidate_last >= self.log.last();
+            let granted = can_vote && candidate_last >= self.log().last();
             if generation > self.generation || (granted && self.vote.is_none()) {
                 self.save_hard_state(clock, generation, granted.then_some(from.node), effects);
             }
@@ -344,7 +345,7 @@ impl<S: DerivedState> Raft<S> {
         let RoleState::Candidate { votes, ticket, .. } = &mut self.state else { return };
         votes.grant(node, clock_report);
         // The local hard state must be durable too, because a leader asserts its generation immediately.
-        if self.tickets.is_durable(*ticket)
+        if self.durability.is_durable(*ticket)
             && self.membership.configuration().has_majority(|node| votes.contains(node))
         {
             self.on_elected(clock, effects);
@@ -373,11 +374,11 @@ impl<S: DerivedState> Raft<S> {
     /// Whether an election could make this replica leader: it knows the members, and all corrupt entries that block it
     /// are above its high-water mark. A replica whose newest configuration may be lost can vote but not campaign.
     pub(crate) fn is_electable(&self) -> bool {
-        if self.log.configurations().is_newest_unknown() || self.environment.missing_state {
+        if self.log().configurations().is_newest_unknown() || self.environment.missing_state {
             return false;
         }
         self.first_blocking_entry()
-            .is_none_or(|first| !self.is_sole_member() && first > self.log.high_water())
+            .is_none_or(|first| !self.is_sole_member() && first > self.log().high_water())
     }
 
     /// Returns the highest generation that this replica accepts now.

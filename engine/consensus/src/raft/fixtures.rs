@@ -133,9 +133,9 @@ impl DerivedState for EntryList {
 /// The election timeout of the replicas that [`start`] creates.
 pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Starts the replica on `node` at time 0, with `entries` in its log and none of them known to be committed.
-pub(super) fn start(node: u64, members: Configuration, entries: &[EntryMeta]) -> Raft<EntryList> {
-    let settings = Settings {
+/// Returns the settings of the replica on `node`.
+pub(super) fn settings(node: u64) -> Settings {
+    Settings {
         node: NodeId(node),
         election_timeout: ELECTION_TIMEOUT,
         stall_timeout: 2 * ELECTION_TIMEOUT,
@@ -144,12 +144,16 @@ pub(super) fn start(node: u64, members: Configuration, entries: &[EntryMeta]) ->
         in_flight_bytes_max: 1 << 20,
         uncommitted_entries_max: 8,
         uncommitted_bytes_max: 1 << 20,
-    };
+    }
+}
+
+/// Starts the replica on `node` at time 0, with `entries` in its log and none of them known to be committed.
+pub(super) fn start(node: u64, members: Configuration, entries: &[EntryMeta]) -> Raft<EntryList> {
     let mut durable = DurableState::<EntryList>::default();
     entries.iter().for_each(|entry| durable.log.append(entry).unwrap());
     durable.generation = durable.log.last().generation;
     let seed = 0;
-    Raft::new(settings, PartitionId(0), members, seed, durable, Clock::default())
+    Raft::new(settings(node), PartitionId(0), members, seed, durable, Clock::default())
 }
 
 /// Returns a data entry whose predecessor has the generation `prev_generation`. Its timestamp is ten times its index.

@@ -55,10 +55,10 @@ impl<S: DerivedState> Raft<S> {
             };
             return self.send_after_ticket(from, Ticket(0), message, effects);
         }
-        let snapshot_point = self.log.snapshot_point();
+        let snapshot_point = self.log().snapshot_point();
         let suffix = after_snapshot_point(prev, entries, snapshot_point);
         let conflict_index = match &suffix {
-            Some((prev, entries)) => self.log.contradicted_by_append(*prev, entries),
+            Some((prev, entries)) => self.log().contradicted_by_append(*prev, entries),
             // The append contradicts the snapshot point, which is committed here.
             None => Some(snapshot_point.index),
         };
@@ -69,8 +69,8 @@ impl<S: DerivedState> Raft<S> {
         if !self.accept_leader(clock, from.node, generation, effects) {
             return;
         }
-        if !self.log.contains(prev) {
-            let hint = self.log.generations().last_within(prev).unwrap_or(snapshot_point);
+        if !self.log().contains(prev) {
+            let hint = self.log().generations().last_within(prev).unwrap_or(snapshot_point);
             let message = AssertingMessage::AppendRejected {
                 generation,
                 prev: prev.index,
@@ -80,7 +80,7 @@ impl<S: DerivedState> Raft<S> {
             };
             return self.send_after_ticket(from, Ticket(0), message, effects);
         }
-        let awaited_entry = self.log.derived().awaited_entry();
+        let awaited_entry = self.log().derived().awaited_entry();
         if !self.append_entries(clock, Entries { metas: entries, ..received }, effects) {
             self.incidents.record_malformed("an append that contradicts this leader's earlier appends");
             return;
@@ -89,15 +89,15 @@ impl<S: DerivedState> Raft<S> {
         self.clear_needs_snapshot();
         self.verified = self.verified.max(end);
         self.has_caught_up |= append.high_water <= self.verified;
-        self.commit(append.high_water.min(self.verified).max(self.log.arrived(awaited_entry)), effects);
+        self.commit(append.high_water.min(self.verified).max(self.log().arrived(awaited_entry)), effects);
         self.notify_former_members(effects);
         // Acknowledge only up to the end of this append, so that the reply does not wait for later writes.
-        let (matched, ticket) = self.confirmable(end);
+        let (matched, ticket) = self.durability.confirmable(end);
         let message = if matched < prev.index {
             // An earlier entry is corrupt, and uncommitted entries after it cannot be acknowledged. The leader must
             // resend from there, which also repairs the corruption.
             let hint = self
-                .log
+                .log()
                 .generations()
                 .last_within(Position::new(matched, generation))
                 .unwrap_or(snapshot_point);
@@ -132,7 +132,7 @@ impl<S: DerivedState> Raft<S> {
             self.has_caught_up |= high_water <= self.verified;
             self.commit(high_water.min(self.verified), effects);
             self.notify_former_members(effects);
-            let matched = self.verified.min(self.counted_index());
+            let matched = self.verified.min(self.durability.counted_index());
             AssertingMessage::HeartbeatReply { generation, round, matched, wall, disk }
         };
         self.send_after_ticket(from, Ticket(0), message, effects);
@@ -180,25 +180,31 @@ impl<S: DerivedState> Raft<S> {
         effects: &mut Effects,
     ) -> bool {
         let entries = received.metas;
-        let is_in_log = |entry: &&EntryMeta| self.log.contains(entry.position);
+        let is_in_log = |entry: &&EntryMeta| self.log().contains(entry.position);
         let (existing_entries, new_entries) = entries.split_at(entries.iter().take_while(is_in_log).count());
-        if self.log.is_corrupt() {
+        if self.log().is_corrupt() {
             self.repair(clock, Entries { metas: existing_entries, ..received }, effects);
         }
         let Some(first) = new_entries.first().map(|entry| entry.position.index) else { return true };
         if first <= self.verified {
             return false; // within one generation a leader only appends (invariant 3)
         }
-        if new_entries.first().map(|entry| entry.timestamp) < self.log.derived().timestamp_at(first.prev()) {
+        if new_entries.first().map(|entry| entry.timestamp) < self.log().derived().timestamp_at(first.prev())
+        {
             return false; // replicated time must not go back between messages either
         }
-        if first <= self.log.last().index {
+        if first <= self.log().last().index {
             self.truncate(clock, first.prev(), effects);
         }
-        if !self.log.append_all(new_entries, |index| received.change_at(index), self.membership.initial()) {
+        if !self.durability.log_mut().append_all(
+            new_entries,
+            |index| received.change_at(index),
+            self.membership.initial(),
+        ) {
             return false;
         }
-        self.emit_log_op(LogOpKind::Append { first, last: self.log.last().index }, effects);
+        let last = self.log().last().index;
+        self.durability.emit_log_op(LogOpKind::Append { first, last }, self.generation, effects);
         self.refresh_configuration(clock.now);
         true
     }
@@ -214,7 +220,7 @@ impl<S: DerivedState> Raft<S> {
     ) {
         if self.incidents.contradicted != Some(generation) {
             self.incidents.contradicted = Some(generation);
-            let high_water = self.log.high_water();
+            let high_water = self.log().high_water();
             effects.anomalies.push(Anomaly::Contradicted { leader, generation, index, high_water });
         }
     }
@@ -222,20 +228,17 @@ impl<S: DerivedState> Raft<S> {
     pub(super) fn truncate(&mut self, clock: Clock, keep: Index, effects: &mut Effects) {
         // Invariant 8. The caller has already compared the append with the committed entries.
         assert!(
-            keep >= self.log.high_water(),
+            keep >= self.log().high_water(),
             "partition {}: in generation {}, cannot truncate the log from index {}, which is at or below the high-water mark {}",
             self.partition,
             self.generation,
             keep.next(),
-            self.log.high_water(),
+            self.log().high_water(),
         );
         tidelog_types::Branch::LogTruncated.mark();
-        tidelog_types::Branch::ConfigurationTruncated.mark_if(self.log.configured_at().index > keep);
-        let generation = self.log.generation_at(keep).expect("a truncation keeps an entry of the log");
-        self.log.truncate(keep);
-        self.tickets.truncate(keep);
+        tidelog_types::Branch::ConfigurationTruncated.mark_if(self.log().configured_at().index > keep);
+        self.durability.truncate(keep, self.generation, effects);
         self.refresh_configuration(clock.now);
-        self.emit_log_op(LogOpKind::Truncate { keep: Position::new(keep, generation) }, effects);
     }
 
     /// Handles the leader's report that this replica has lost an entry that it had acknowledged.
@@ -251,7 +254,7 @@ impl<S: DerivedState> Raft<S> {
         if !is_from_leader
             || self.excluded
             || confirmed.generation > generation
-            || !self.log.denies(confirmed)
+            || !self.log().denies(confirmed)
         {
             return;
         }
@@ -326,10 +329,10 @@ impl<S: DerivedState> Raft<S> {
     #[inline]
     pub(super) fn serve_follower_reads(&mut self, effects: &mut Effects) {
         if let Some(reads) = self.follower_reads.allocated_mut()
-            && !self.pending_marks.has_snapshot_point()
+            && !self.durability.is_snapshot_point_pending()
             && !reads.is_empty()
         {
-            reads.complete_up_to(self.log.high_water(), effects);
+            reads.complete_up_to(self.durability.log().high_water(), effects);
         }
     }
 
@@ -337,10 +340,9 @@ impl<S: DerivedState> Raft<S> {
     /// such time is known. A follower relies only on responses to its own requests, because an unsolicited message may
     /// come from a deposed leader.
     pub fn fresh_since(&self, clock: Clock) -> Option<Monotonic> {
-        match &self.state {
-            RoleState::Leader(leader) if self.log.high_water() < leader.generation_start => None,
-            RoleState::Leader(leader) => Some(leader.last_quorum_contact(clock.now, &self.membership)),
-            _ => self.follower_reads.fresh_since(),
+        match self.leading_view() {
+            Some(leading) => leading.fresh_since(clock),
+            None => self.follower_reads.fresh_since(),
         }
     }
 }

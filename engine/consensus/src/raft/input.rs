@@ -48,7 +48,8 @@ pub enum Input<'a, D> {
     /// operation is durable.
     Snapshot(NodeId, &'a SnapshotMeta<D>),
     /// A snapshot up to this committed entry is durable and has been read back. It must cover more than the previous
-    /// snapshot, and must [fit the log](Raft::accepts_snapshot). No other snapshot mark may be pending.
+    /// snapshot, and must [fit the log](crate::LogDurability::accepts_snapshot). No other snapshot mark may be
+    /// pending.
     SnapshotTaken(Position),
     /// The entries below this index are no longer needed here. The mark must rise, and the durable snapshot or the
     /// committed log start must cover them. No other low-water mark may be pending.
@@ -89,7 +90,10 @@ impl<S: DerivedState> Raft<S> {
         match kind {
             RoundKind::LeaderRead => self.read_index(clock, request_id, effects),
             RoundKind::FollowerRead => self.start_follower_read(request_id),
-            RoundKind::LogEnd => self.confirm_log_end(clock, request_id, effects),
+            RoundKind::LogEnd => match self.leading() {
+                Some(mut leading) => leading.confirm_log_end(clock, request_id, effects),
+                None => Err(self.redirect()),
+            },
         }
     }
 
@@ -109,15 +113,21 @@ impl<S: DerivedState> Raft<S> {
                 self.on_leader_high_water(leader, generation, high_water, effects)
             }
             Input::RoleEnded(node, generation) => self.on_role_ended(clock, node, generation, effects),
-            Input::HeartbeatsAcked => self.serve_reads(clock, effects),
+            Input::HeartbeatsAcked => {
+                if let Some(mut leading) = self.leading() {
+                    leading.serve_reads(clock, effects);
+                }
+            }
             Input::Corrupt(range) => self.on_corruption(clock, range, effects),
             Input::Missing(from, report) => self.on_missing(clock, from, report, effects),
             Input::Repair(entries) => self.repair(clock, entries, effects),
             Input::SnapshotPoint(point) => self.on_fetched_snapshot_point(clock, point, effects),
             Input::GiveUpTornTail(applied) => self.give_up_torn_tail(clock, applied, effects),
             Input::Snapshot(from, meta) => self.install_snapshot(clock, meta, from, effects),
-            Input::SnapshotTaken(covered) => self.on_snapshot_taken(covered, effects),
-            Input::RaiseLowWater(first) => self.raise_low_water(first, effects),
+            Input::SnapshotTaken(covered) => {
+                self.durability.on_snapshot_taken(covered, self.generation, effects)
+            }
+            Input::RaiseLowWater(first) => self.durability.raise_low_water(first, self.generation, effects),
         }
         effects.log_ops.len() > op_count_before
     }

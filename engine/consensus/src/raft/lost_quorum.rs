@@ -132,19 +132,19 @@ impl<S: DerivedState> Raft<S> {
         {
             self.vote = None;
             self.save_hard_state(clock, next_generation, vote, effects);
-            if vote.is_none() && self.log.first_unusable().is_some() {
+            if vote.is_none() && self.log().first_unusable().is_some() {
                 // A replica with a torn log tail keeps winning elections, and each election would raise its generation
                 // above the prepared one. So it postpones its next campaign.
                 self.timer.expire_at(clock.now.after(self.settings.election_timeout * PREPARED_TIMEOUTS));
             }
         }
-        Ok(self.generation >= generation && self.tickets.is_durable(self.hard_state_ticket))
+        Ok(self.generation >= generation && self.durability.is_durable(self.hard_state_ticket))
     }
 
     /// Whether this replica is prepared for another replica's recovery, and has no entry from after that recovery yet.
     #[inline]
     pub(super) fn awaits_recovery(&self) -> bool {
-        self.vote == Some(NodeId::NOBODY) && is_before_recovery(self.log.last().generation, self.generation)
+        self.vote == Some(NodeId::NOBODY) && is_before_recovery(self.log().last().generation, self.generation)
     }
 
     /// Whether a recovery is in progress here and `message` predates it. A response would reveal the new generation to
@@ -155,10 +155,10 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Makes this replica the only voter, because an operator knows that the majority is lost. `end` is the [end of the
-    /// log](Self::recoverable_end) for which the operator chose this replica, and `prepared` is the generation that all
-    /// survivors have persisted. If a corrupt committed entry blocks the replica, `end` is its last entry, and the
-    /// corrupt entries are skipped. The members in `survivors` stay as learners; they must not have committed an entry
-    /// that this log is missing.
+    /// log](crate::LogDurability::recoverable_end) for which the operator chose this replica, and `prepared` is the
+    /// generation that all survivors have persisted. If a corrupt committed entry blocks the replica, `end` is its last
+    /// entry, and the corrupt entries are skipped. The members in `survivors` stay as learners; they must not have
+    /// committed an entry that this log is missing.
     ///
     /// Returns the position of the new configuration entry. The partition is available again when that entry is
     /// committed. A repeated call returns the same position.
@@ -175,12 +175,12 @@ impl<S: DerivedState> Raft<S> {
     ) -> Result<Position, RecoveryRejected> {
         let generation = Generation(prepared.0.saturating_add(RECOVERY_GENERATION_GAP));
         self.check_recovery_allowed(clock, generation)?;
-        let skips_entries = self.recoverable_end().is_none();
+        let skips_entries = self.durability.recoverable_end(&self.environment).is_none();
         if skips_entries {
-            self.check_skip()?;
+            self.durability.check_skip(&self.environment)?;
         }
-        let retained_end = self.recoverable_end().unwrap_or(self.log.last());
-        if retained_end != end || self.pending_marks.has_snapshot_point() {
+        let retained_end = self.durability.recoverable_end(&self.environment).unwrap_or(self.log().last());
+        if retained_end != end || self.durability.is_snapshot_point_pending() {
             return Err(RecoveryRejected::LogChanged(retained_end));
         }
         let entry = Position::new(end.index.next(), generation);
@@ -189,11 +189,11 @@ impl<S: DerivedState> Raft<S> {
             return Err(RecoveryRejected::TooManyLearners);
         }
         if !matches!(self.state, RoleState::Recovering(..)) || self.generation != generation {
-            if self.generation != prepared || !is_before_recovery(self.log.last().generation, prepared) {
+            if self.generation != prepared || !is_before_recovery(self.log().last().generation, prepared) {
                 return Err(RecoveryRejected::Unprepared(self.generation));
             }
             self.save_hard_state(clock, generation, Some(self.settings.node), effects);
-            if end != self.log.last() {
+            if end != self.log().last() {
                 self.truncate(clock, end.index, effects);
             }
             if skips_entries {
@@ -205,32 +205,17 @@ impl<S: DerivedState> Raft<S> {
         Ok(entry)
     }
 
-    /// Checks that this replica could lead if its corrupt entries had no effect, and that the layer above agrees.
-    fn check_skip(&self) -> Result<(), RecoveryRejected> {
-        let (derived, last) = (self.log.derived(), self.log.last().index);
-        let could_lead = !self.environment.has_state_machine
-            && self.log.configurations().unknown_from(Index(1)).is_none()
-            && (derived.covered_to()..=self.tickets.durable_index()).contains(&last);
-        if !could_lead {
-            return Err(RecoveryRejected::Corrupt);
-        }
-        derived
-            .entries_after_skip(self.log.newest_timestamp())
-            .map(drop)
-            .map_err(RecoveryRejected::UnsafeSkip)
-    }
-
     /// Becomes the only voter and the leader, once the recovery's hard state is durable.
     pub(super) fn lead_as_sole_voter(&mut self, clock: Clock, survivors: &[NodeId], effects: &mut Effects) {
         tidelog_types::Branch::MajorityRecovered.mark();
         let mut entries_after_skip = Vec::new();
-        if self.log.first_unusable().is_some() {
+        if self.log().first_unusable().is_some() {
             entries_after_skip =
-                self.log.derived().entries_after_skip(self.log.newest_timestamp()).unwrap_or_default();
-            self.log.skip_unknown();
+                self.log().derived().entries_after_skip(self.log().newest_timestamp()).unwrap_or_default();
+            self.durability.log_mut().skip_unknown();
         }
         let node = self.settings.node;
-        let position = Position::new(self.log.last().index.next(), self.generation);
+        let position = Position::new(self.log().last().index.next(), self.generation);
         let configuration = self.configuration().after_recovery(position, node, survivors);
         // Only this node counts towards a quorum from here on.
         self.membership = self
@@ -241,7 +226,7 @@ impl<S: DerivedState> Raft<S> {
             notices.clear_reports();
         }
         self.enter_leader_state(clock, &Votes::default(), effects);
-        let replaces = self.log.configured_at();
+        let replaces = self.log().configured_at();
         let reconfiguration = Reconfiguration { replaces, configuration, is_forced_recovery: true };
         self.append_reconfiguration(clock, reconfiguration, effects);
         for entry in entries_after_skip {
@@ -253,7 +238,7 @@ impl<S: DerivedState> Raft<S> {
     /// replica has become a new member, so after corruption of that entry the replica learns it from a repair or a
     /// snapshot. No other entry that adds a member is the first of its generation.
     pub(super) fn member_under(&self, configuration: &Configuration) -> Member {
-        let generation_at = |index| self.log.generations().remembered_generation(index);
+        let generation_at = |index| self.log().generations().remembered_generation(index);
         let is_recovered = |listed: &Member| {
             let Position { index, generation } = listed.added_at;
             listed.added_at > self.member().added_at
@@ -276,7 +261,7 @@ impl<S: DerivedState> Raft<S> {
     /// Whether a message comes from a replica that a recovery has dropped. That replica must not learn the current
     /// generation, because the lost majority could then elect a leader with a higher one.
     pub(super) fn is_from_dropped_replica(&self, from: Member, generation: Generation) -> bool {
-        is_before_recovery(generation, self.log.last().generation) && !self.configuration().contains(from)
+        is_before_recovery(generation, self.log().last().generation) && !self.configuration().contains(from)
     }
 
     /// Handles a message from `from` that is addressed to an earlier replica on this node. If the sender was removed

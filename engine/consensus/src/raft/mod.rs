@@ -21,8 +21,8 @@
 //! heartbeats that two shards exchange for all their partitions together, and a leader is *quiet* while it has nothing
 //! to send.
 //!
-//! This file holds the state, and the rules that all roles share: the hard state, log operations and the high-water
-//! mark. The other rules have one file for each part of the protocol:
+//! This file holds the state, and the rules that all roles share: the hard state and the high-water mark.
+//! The other rules have one file for each part of the protocol:
 //!
 //! | File | Rules |
 //! |---|---|
@@ -35,12 +35,19 @@
 //! | `repair`, `torn_tail` | corrupt entries; a write that a power loss has torn on a majority |
 //! | `lost_quorum` | recovery after the majority is lost |
 //!
+//! Two larger parts are types of their own. [`LogDurability`] owns the log and its pending writes, and knows which
+//! entries are durable, visible and repairable. [`Leading`] does the work of a leader that changes only the leader's
+//! own state: sending entries, counting replies, heartbeat rounds, admission limits and transfers. Elections, following
+//! and reconfiguration change the generation, the vote, the role and the timers together, so they are methods of
+//! [`Raft`].
+//!
 //! `log/` holds the log, and `membership/` computes majorities with the arithmetic in `quorum.rs`. Each remaining file
 //! holds one self-contained part of the state, such as the `ElectionTimer` or a peer's `Progress`.
 
 mod catch_up;
 mod compaction;
 mod disk;
+mod durability;
 pub(crate) mod effects;
 mod election;
 mod election_timer;
@@ -54,13 +61,13 @@ mod incidents;
 mod input;
 mod leader;
 mod leader_contact;
+mod leading;
 pub(crate) mod log;
 mod lost_quorum;
 pub(crate) mod membership;
 pub(crate) mod message;
 mod missing_reports;
 mod observation;
-mod pending_marks;
 mod progress;
 mod proposals;
 mod quorum;
@@ -75,7 +82,6 @@ mod shared_values;
 mod status;
 #[cfg(test)]
 mod tests;
-mod tickets;
 mod torn_tail;
 mod transfer;
 mod transfer_error;
@@ -83,10 +89,12 @@ mod unavailable;
 mod watermarks;
 
 pub use disk::{DiskHealth, DiskState};
+pub use durability::LogDurability;
 pub use effects::{Anomaly, Effects, LogOp, LogOpKind, Outgoing, ReadOutcome};
 pub use environment::Environment;
 pub use input::{Input, RoundKind};
 pub use leader_contact::LEASE_PROMISE_MAX;
+pub use leading::{Leading, LeadingView, Lease};
 pub use log::RaftLog;
 pub use log::corruption::CorruptRange;
 pub use log::derived::{DerivedState, SnapshotData};
@@ -100,7 +108,7 @@ pub use message::{
 pub use observation::Observation;
 pub use read_index::READS_MAX;
 pub(crate) use settings::Settings;
-pub use shard_heartbeats::{AckedHeartbeat, Lease};
+pub use shard_heartbeats::AckedHeartbeat;
 pub use shared_values::SharedValues;
 pub use status::{Peer, Status};
 pub use transfer_error::TransferError;
@@ -114,16 +122,15 @@ use election_timer::ElectionTimer;
 use follower_reads::FollowerReads;
 use generation_limit::GenerationLimit;
 use incidents::Incidents;
-use leader::Leader;
 use leader_contact::LeaderContact;
+use leading::Leader;
 use membership::{Membership, PerNode};
 use missing_reports::MissingReports;
-use pending_marks::PendingMarks;
+use progress::Progress;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use removal_notices::RemovalNotices;
 use std::sync::Arc;
-use tickets::Tickets;
 use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, PartitionId, Position, Ticket};
 
@@ -173,6 +180,27 @@ enum RoleState {
     Leader(Box<Leader>),
 }
 
+impl RoleState {
+    #[inline]
+    fn leader(&self) -> Option<&Leader> {
+        if let RoleState::Leader(leader) = self { Some(leader) } else { None }
+    }
+
+    /// Returns the progress of the peer `node`, which only a leader tracks.
+    #[inline]
+    fn progress_mut(&mut self, node: NodeId) -> Option<&mut Progress> {
+        if let RoleState::Leader(leader) = self { leader.progress_mut(node) } else { None }
+    }
+
+    /// See [`Leader::mark_round_sent`].
+    #[inline]
+    fn mark_round_sent(&mut self) {
+        if let RoleState::Leader(leader) = self {
+            leader.mark_round_sent();
+        }
+    }
+}
+
 /// The state from which a replica starts: everything that its log operations had made durable.
 #[derive(Debug, Default)]
 pub(crate) struct DurableState<S> {
@@ -195,8 +223,8 @@ pub struct Raft<S> {
     environment: Environment,
     state: RoleState,
 
-    /// The current generation (Raft's term). It never decreases, and is above [`Tickets::durable_generation`] until its
-    /// hard state is durable.
+    /// The current generation. It never decreases, and is above [`LogDurability::durable_generation`] until its hard
+    /// state is durable.
     generation: Generation,
     /// The vote in `generation`. Once cast, it does not change.
     vote: Option<NodeId>,
@@ -204,9 +232,8 @@ pub struct Raft<S> {
     hard_state_ticket: Ticket,
     generation_limit: GenerationLimit,
 
-    log: RaftLog<S>,
-    tickets: Tickets,
-    pending_marks: LazyBox<PendingMarks>,
+    /// The log, and its pending writes.
+    durability: LogDurability<S>,
     /// The last index known to match the leader of `generation`. It is 0 until an append of that leader matches.
     verified: Index,
     /// Whether the log has reached a leader's high-water mark at some point since startup.
@@ -222,7 +249,7 @@ pub struct Raft<S> {
     /// Whether this replica was removed from the partition.
     removed: bool,
     /// Whether this node has lost entries that it had acknowledged, so that it must neither vote nor acknowledge: see
-    /// [`leader`].
+    /// `leading/replies.rs`.
     excluded: bool,
     /// The last committed entry that each peer acknowledged while this process was leader in earlier generations.
     previously_acked: Option<Box<PerNode<Index>>>,
@@ -274,9 +301,7 @@ impl<S: DerivedState> Raft<S> {
             vote,
             hard_state_ticket: ticket,
             generation_limit: GenerationLimit::new(generation, clock.now),
-            tickets: Tickets::new(log.last().index, generation, ticket),
-            log,
-            pending_marks: LazyBox::NONE,
+            durability: LogDurability::new(log, generation, ticket),
             verified: Index::ZERO,
             has_caught_up: false,
             contact: LeaderContact::new(clock.now, vote_delay),
@@ -291,10 +316,11 @@ impl<S: DerivedState> Raft<S> {
             incidents: LazyBox::NONE,
         };
         replica.refresh_configuration(clock.now);
-        if replica.is_sole_member() && replica.log.is_corrupt() {
-            replica.log.commit(replica.sole_member_high_water());
+        if replica.is_sole_member() && replica.log().is_corrupt() {
+            let high_water = replica.durability.sole_member_high_water();
+            replica.durability.log_mut().commit(high_water);
         }
-        if !replica.is_sole_member() || replica.log.first_unusable().is_some() {
+        if !replica.is_sole_member() || replica.log().first_unusable().is_some() {
             replica.reset_election_timer(clock); // a sole member need not wait for a leader
         }
         replica
@@ -316,7 +342,7 @@ impl<S: DerivedState> Raft<S> {
         if from.node == self.settings.node {
             return self.incidents.record_malformed("a message from this node's own id");
         }
-        if self.log.configurations().is_newest_unknown() {
+        if self.log().configurations().is_newest_unknown() {
             self.incidents.possible_repair_source = Some(from);
         }
         if self.removed || message.counts_towards_quorum() && !self.membership.configuration().contains(from)
@@ -328,7 +354,7 @@ impl<S: DerivedState> Raft<S> {
         {
             return;
         }
-        self.mark_round_sent();
+        self.state.mark_round_sent();
         match message {
             Message::Immediate(ImmediateMessage::PreVote { generation, last }) => {
                 self.on_pre_vote(clock, from, generation, last, effects);
@@ -355,7 +381,9 @@ impl<S: DerivedState> Raft<S> {
                 self.on_transfer_leadership(clock, from, generation, transfer, effects);
             }
             Message::Immediate(ImmediateMessage::TransferRejected { generation, transfer }) => {
-                self.on_transfer_rejected(from.node, generation, transfer, effects);
+                if let Some(mut leading) = self.leading() {
+                    leading.on_transfer_rejected(from.node, generation, transfer, effects);
+                }
             }
             Message::Immediate(ImmediateMessage::Elected { generation }) => {
                 self.on_peer_elected(clock, generation, effects)
@@ -395,8 +423,9 @@ impl<S: DerivedState> Raft<S> {
             self.incidents.record_malformed("a message whose generation is out of range");
             return false;
         }
-        self.mark_round_sent();
-        if self.raises_generation(message) && self.tickets.pending_hard_states() >= PENDING_HARD_STATES_MAX {
+        self.state.mark_round_sent();
+        if self.raises_generation(message) && self.durability.pending_hard_states() >= PENDING_HARD_STATES_MAX
+        {
             return false; // the disk is far behind, and dropping a message is always safe
         }
         if message.generation() > self.generation_max(clock) {
@@ -408,24 +437,22 @@ impl<S: DerivedState> Raft<S> {
 
     /// Handles the WAL's report that `ticket` and all earlier tickets are durable.
     pub fn on_durable(&mut self, clock: Clock, ticket: Ticket, effects: &mut Effects) {
-        self.tickets.mark_durable(ticket);
-        if let Some(pending) = self.pending_marks.allocated_mut()
-            && pending.apply_durable(&mut self.log, |ticket| self.tickets.is_durable(ticket))
-        {
+        if self.durability.on_durable(ticket) {
             self.announce_commit(effects); // the log after a snapshot point is now visible
         }
-        self.log.finish_repairs(ticket);
-        self.mark_round_sent();
+        self.state.mark_round_sent();
         match &self.state {
-            RoleState::Candidate { ticket, .. } if self.tickets.is_durable(*ticket) => {
+            RoleState::Candidate { ticket, .. } if self.durability.is_durable(*ticket) => {
                 self.count_vote(clock, self.settings.node, None, effects);
             }
-            RoleState::Recovering(ticket, survivors) if self.tickets.is_durable(*ticket) => {
+            RoleState::Recovering(ticket, survivors) if self.durability.is_durable(*ticket) => {
                 self.lead_as_sole_voter(clock, &survivors.clone(), effects)
             }
             RoleState::Leader(_) => {
                 self.advance_high_water(clock, effects);
-                self.advance_transfer(clock, effects);
+                if let Some(mut leading) = self.leading() {
+                    leading.advance_transfer(clock, effects);
+                }
             }
             _ => {}
         }
@@ -441,7 +468,6 @@ impl<S: DerivedState> Raft<S> {
             self.reset_election_timer(clock);
         }
         if matches!(self.state, RoleState::Leader(_)) {
-            self.advance_transfer(clock, effects);
             self.tick_leader(clock, effects);
         } else if !self.removed && !self.contact.is_quiesced() && self.timer.is_due(clock.now) {
             self.campaign(clock, effects);
@@ -452,19 +478,19 @@ impl<S: DerivedState> Raft<S> {
     /// leader from checking whether it is idle.
     #[inline]
     pub fn deadline_before(&self, bound: Monotonic) -> Monotonic {
-        let deadline = match &self.state {
-            RoleState::Leader(_) if self.excluded => Monotonic(0),
+        let deadline = match self.leading_view() {
+            Some(_) if self.excluded => Monotonic(0),
             // A sole member sends no heartbeats, and learns of corruption without a tick.
-            RoleState::Leader(_) if self.membership.peers().is_empty() => Monotonic(u64::MAX),
-            RoleState::Leader(leader) if leader.heartbeat_deadline < bound && self.is_quiet() => {
-                self.quiet_until(leader)
+            Some(_) if self.membership.peers().is_empty() => Monotonic(u64::MAX),
+            Some(leading) if leading.leader.heartbeat_deadline() < bound && self.is_quiet() => {
+                leading.quiet_until()
             }
-            RoleState::Leader(leader) => leader.heartbeat_deadline.min(self.transfer_deadline()),
-            _ if self.removed => Monotonic(u64::MAX),
-            _ if self.contact.is_quiesced() => {
+            Some(leading) => leading.leader.heartbeat_deadline().min(leading.transfer_deadline()),
+            None if self.removed => Monotonic(u64::MAX),
+            None if self.contact.is_quiesced() => {
                 self.contact.quiesced_until(self.settings.election_timeout).min(self.read_index_deadline())
             }
-            _ => self.timer.deadline().min(self.read_index_deadline()),
+            None => self.timer.deadline().min(self.read_index_deadline()),
         };
         deadline.min(bound)
     }
@@ -535,54 +561,61 @@ impl<S: DerivedState> Raft<S> {
     /// because that entry may list other members.
     #[inline]
     pub fn is_sole_member(&self) -> bool {
-        self.membership.is_sole_member() && !self.log.configurations().is_newest_unknown()
+        self.membership.is_sole_member() && !self.log().configurations().is_newest_unknown()
     }
 
     /// The log, without the entries' bytes. It includes entries that are not durable yet.
-    pub fn log(&self) -> &RaftLog<S> {
-        &self.log
-    }
-
-    /// Returns the log, for changing the settings of its derived state. Entries must change only through Raft.
-    pub(crate) fn log_mut(&mut self) -> &mut RaftLog<S> {
-        &mut self.log
-    }
-
-    /// Returns the high-water mark as readers see it. While a snapshot point is not durable, that is the mark of the
-    /// log that it replaces.
     #[inline]
-    pub(crate) fn visible_high_water(&self) -> Index {
-        self.replaced_log().map_or(self.log.high_water(), |replaced| replaced.watermarks.high_water)
-    }
-
-    /// Returns the last entry that a snapshot covers and the index of the log's snapshot point, as they will be once
-    /// every log operation emitted so far is durable.
-    pub(crate) fn marks_when_durable(&self) -> (Position, Index) {
-        let snapshot = self.pending_marks.snapshot().unwrap_or(self.log.snapshot());
-        (snapshot, self.pending_marks.low_water().map_or(self.log.snapshot_point().index, Index::prev))
+    pub fn log(&self) -> &RaftLog<S> {
+        self.durability.log()
     }
 
     /// Returns the replica's watermarks.
     #[inline]
     pub fn watermarks(&self) -> Watermarks {
-        let last = self.log.last().index;
-        if let Some(replaced) = self.replaced_log() {
-            return Watermarks { last, intact: replaced.watermarks.intact.min(last), ..replaced.watermarks };
-        }
-        Watermarks {
-            low_water: self.low_water(),
-            durable: self.counted_index(),
-            last,
-            high_water: self.log.high_water(),
-            intact: self.log.corrupt_from(Index(1)).map_or(last, Index::prev),
-        }
+        self.durability.watermarks()
     }
 
-    /// See [`Watermarks::low_water`].
+    /// Returns the part of the replica that knows which entries are durable, visible and repairable.
     #[inline]
-    fn low_water(&self) -> Index {
-        self.replaced_log()
-            .map_or(self.log.snapshot_point().index.next(), |replaced| replaced.watermarks.low_water)
+    pub fn durability(&self) -> &LogDurability<S> {
+        &self.durability
+    }
+
+    /// Like [`Self::durability`], but mutable.
+    #[inline]
+    pub fn durability_mut(&mut self) -> &mut LogDurability<S> {
+        &mut self.durability
+    }
+
+    /// Returns the operations of a leader, or `None` if this replica does not lead.
+    #[inline]
+    pub fn leading(&mut self) -> Option<Leading<'_, S>> {
+        let RoleState::Leader(leader) = &mut self.state else { return None };
+        Some(Leading {
+            leader,
+            log: self.durability.log(),
+            durability: &self.durability,
+            membership: &self.membership,
+            settings: &self.settings,
+            environment: &self.environment,
+            generation: self.generation,
+            partition: self.partition,
+        })
+    }
+
+    /// Returns the queries of a leader, or `None` if this replica does not lead.
+    #[inline]
+    pub fn leading_view(&self) -> Option<LeadingView<'_, S>> {
+        let RoleState::Leader(leader) = &self.state else { return None };
+        Some(LeadingView {
+            leader,
+            log: self.durability.log(),
+            membership: &self.membership,
+            settings: &self.settings,
+            environment: &self.environment,
+            partition: self.partition,
+        })
     }
 
     /// Whether a message whose ticket is now durable may still be sent, which requires that its assertions are still
@@ -594,8 +627,8 @@ impl<S: DerivedState> Raft<S> {
         let still_follows = |round: u64| round == 0 || self.contact.leader().is_some();
         // The acknowledged entries may have become corrupt while the message was waiting.
         let is_intact = |matched: Index| {
-            self.log
-                .corrupt_from(self.log.high_water().next())
+            self.log()
+                .corrupt_from(self.log().high_water().next())
                 .is_none_or(|first_corrupt| matched < first_corrupt)
         };
         message.generation() == self.generation
@@ -620,21 +653,11 @@ impl<S: DerivedState> Raft<S> {
 
     /// Frees the unused memory of queues. Meant for a replica that has been idle for a while.
     pub fn shrink(&mut self) {
-        self.tickets.shrink();
-        self.log.shrink();
+        self.durability.shrink();
         self.removal_notices.shrink_if(RemovalNotices::is_empty);
-        self.pending_marks.shrink_if(PendingMarks::is_empty);
         if let RoleState::Leader(leader) = &mut self.state {
-            leader.uncommitted_sizes.shrink_to_fit();
-            leader.round_samples.shrink_to_fit();
-            leader.progress.iter_mut().for_each(|(_, peer)| peer.shrink());
+            leader.shrink();
         }
-    }
-
-    /// See [`PendingMarks::replaced_log`].
-    #[inline]
-    fn replaced_log(&self) -> Option<&pending_marks::ReplacedLog> {
-        self.pending_marks.allocated()?.replaced_log()
     }
 
     /// Restarts the election timer with a new random timeout.
@@ -649,10 +672,10 @@ impl<S: DerivedState> Raft<S> {
 
     /// Raises the high-water mark.
     fn commit(&mut self, mark: Index, effects: &mut Effects) {
-        if mark > self.log.high_water() {
-            assert!(mark <= self.log.last().index, "cannot commit past the end of the local log");
-            self.log.commit(mark);
-            if self.replaced_log().is_none() {
+        if mark > self.log().high_water() {
+            assert!(mark <= self.log().last().index, "cannot commit past the end of the local log");
+            self.durability.log_mut().commit(mark);
+            if !self.durability.is_snapshot_point_pending() {
                 self.announce_commit(effects);
             }
         }
@@ -661,16 +684,8 @@ impl<S: DerivedState> Raft<S> {
     /// Reports the high-water mark to the shard, and completes the follower reads that were waiting for it.
     #[inline]
     fn announce_commit(&mut self, effects: &mut Effects) {
-        effects.committed = Some(self.log.high_water());
+        effects.committed = Some(self.log().high_water());
         self.serve_follower_reads(effects);
-    }
-
-    /// Emits a log operation, and returns its ticket.
-    #[inline]
-    pub(crate) fn emit_log_op(&mut self, kind: LogOpKind, effects: &mut Effects) -> Ticket {
-        let ticket = self.issue_ticket();
-        effects.log_ops.push(LogOp { ticket, kind });
-        ticket
     }
 
     /// Adopts `generation` and `vote` as the hard state, which becomes durable before any message asserts it
@@ -696,7 +711,8 @@ impl<S: DerivedState> Raft<S> {
         }
         self.generation = generation;
         self.vote = vote;
-        self.hard_state_ticket = self.emit_log_op(LogOpKind::HardState { generation, vote }, effects);
+        self.hard_state_ticket =
+            self.durability.emit_log_op(LogOpKind::HardState { generation, vote }, generation, effects);
     }
 
     /// Becomes a follower without a leader, in the same generation. Requests that were waiting on the leadership are
@@ -709,8 +725,7 @@ impl<S: DerivedState> Raft<S> {
         match core::mem::replace(&mut self.state, RoleState::Follower) {
             RoleState::Follower => return,
             RoleState::Leader(mut leader) => {
-                leader.reads.reject_all(effects);
-                leader.rejections.reject_all(effects);
+                leader.reject_waiting(effects);
                 self.remember_confirmed(&leader);
                 effects.deposed = Some(self.generation);
                 self.contact.forget_leader();
@@ -732,7 +747,7 @@ impl<S: DerivedState> Raft<S> {
         effects: &mut Effects,
     ) {
         let ticket = ticket.max(self.hard_state_ticket);
-        let ticket = if self.tickets.is_durable(ticket) { Ticket(0) } else { ticket };
+        let ticket = if self.durability.is_durable(ticket) { Ticket(0) } else { ticket };
         effects.send_when_durable.push((ticket, Outgoing { to, message }));
     }
 }

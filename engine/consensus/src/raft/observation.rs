@@ -67,17 +67,17 @@ impl<S: DerivedState> Raft<S> {
             Observation::ChannelUp(node) => self.peer_up(node),
             Observation::ChannelDown(node) => self.peer_down(node),
             Observation::NoChannel(node) => {
-                if self.progress_mut(node).is_some_and(|peer| !peer.is_down()) {
+                if self.state.progress_mut(node).is_some_and(|peer| !peer.is_down()) {
                     self.peer_down(node);
                 }
             }
             Observation::EntriesQueued(node) => {
-                if let Some(progress) = self.progress_mut(node) {
+                if let Some(progress) = self.state.progress_mut(node) {
                     progress.queued_at = now;
                 }
             }
             Observation::ResponsesDelayed(node, received_at) => {
-                if let Some(progress) = self.progress_mut(node) {
+                if let Some(progress) = self.state.progress_mut(node) {
                     progress.link_alive_at = received_at;
                 }
             }
@@ -98,13 +98,13 @@ impl<S: DerivedState> Raft<S> {
                 }
             }
             Observation::HeartbeatAcked(node, heartbeat) => {
-                let (last, timeout) = (self.log.last().index, self.settings.election_timeout);
-                if let Some(progress) = self.progress_mut(node) {
+                let (last, timeout) = (self.log().last().index, self.settings.election_timeout);
+                if let Some(progress) = self.state.progress_mut(node) {
                     progress.on_shard_heartbeat_acked(heartbeat, last, timeout);
                 }
             }
             Observation::HeartbeatAcksStopped(node) => {
-                if let Some(progress) = self.progress_mut(node) {
+                if let Some(progress) = self.state.progress_mut(node) {
                     progress.forget_shard_heartbeats();
                 }
             }
@@ -120,14 +120,14 @@ impl<S: DerivedState> Raft<S> {
             }
             Observation::EarlierLeasePromises => {
                 let was_always_sole_member =
-                    self.is_sole_member() && self.log.configured_at().index == Index::ZERO;
+                    self.is_sole_member() && self.log().configured_at().index == Index::ZERO;
                 if self.generation > Generation::ZERO && !was_always_sole_member {
                     self.contact.assume_lease_promise(now);
                 }
             }
             Observation::Paused => {
                 if let RoleState::Leader(leader) = &mut self.state {
-                    leader.pending_pause = Some(now);
+                    leader.record_pause(now);
                 } else if !self.is_sole_member() && !self.contact.is_quiesced() {
                     self.timer.restart_after_pause(
                         now,
@@ -140,7 +140,7 @@ impl<S: DerivedState> Raft<S> {
             Observation::Excluded => self.excluded = true,
             Observation::DeferHeartbeat(delay) => {
                 if let RoleState::Leader(leader) = &mut self.state {
-                    leader.heartbeat_deadline = now.after(delay);
+                    leader.defer_heartbeat(now.after(delay));
                 }
             }
             Observation::DeferCampaign(delay) => {

@@ -16,7 +16,6 @@
 //! therefore send it *removal notices* ([`ImmediateMessage::Removed`]).
 
 use super::log::derived::blank_entry;
-use super::progress::Progress;
 use super::{DerivedState, Raft, RoleState};
 use crate::raft::effects::{Anomaly, Effects, LogOpKind, Outgoing};
 use crate::raft::log::configurations::ConfigurationEntry;
@@ -36,7 +35,7 @@ impl<S: DerivedState> Raft<S> {
 
     /// Returns the configuration in force at `index`, or `None` if it is unknown or no longer retained.
     pub(super) fn configuration_at(&self, index: Index) -> Option<ConfigurationEntry> {
-        self.log.configurations().at(index, self.membership.initial())
+        self.log().configurations().at(index, self.membership.initial())
     }
 
     /// Returns this replica's identity as a member.
@@ -49,19 +48,19 @@ impl<S: DerivedState> Raft<S> {
     /// is known to be committed, because it may be the only replica with that entry, and then no other replica can be
     /// elected. Its own vote does not count, and it steps down when the entry is committed.
     pub(super) fn may_campaign(&self) -> bool {
-        if self.log.last().index < self.log.derived().covered_to() {
+        if self.log().last().index < self.log().derived().covered_to() {
             return false; // a snapshot covers committed entries that are not in this log yet
         }
         if self.awaits_recovery() {
             return false;
         }
-        let configured_at = self.log.configured_at();
+        let configured_at = self.log().configured_at();
         let previous_configuration = || self.configuration_at(configured_at.index.prev());
         let was_voter = |previous: &Configuration| {
             previous.is_voter(self.settings.node) && previous.contains(self.member())
         };
         self.membership.is_voting()
-            || configured_at.index > self.log.high_water()
+            || configured_at.index > self.log().high_water()
                 && previous_configuration().is_some_and(|(_, previous)| was_voter(&previous))
     }
 
@@ -69,7 +68,7 @@ impl<S: DerivedState> Raft<S> {
     #[inline]
     pub(super) fn refresh_configuration(&mut self, now: Monotonic) {
         let newest = self
-            .log
+            .log()
             .configurations()
             .newest()
             .map_or(self.membership.initial(), |(_, configuration)| configuration);
@@ -83,11 +82,9 @@ impl<S: DerivedState> Raft<S> {
         if let Some(acked_indexes) = &mut self.previously_acked {
             acked_indexes.set_members(self.membership.peer_members(), |_| Index::ZERO);
         }
-        let last_index = self.log.last().index;
+        let last_index = self.log().last().index;
         if let RoleState::Leader(leader) = &mut self.state {
-            leader
-                .progress
-                .set_members(self.membership.peer_members(), |_| Progress::new(last_index, now, None));
+            leader.set_peers(&self.membership, last_index, now);
         }
     }
 
@@ -108,18 +105,18 @@ impl<S: DerivedState> Raft<S> {
     ) -> Result<Position, ChangeRejected> {
         let MembershipChange { expected_index, ref voters, ref learners, ref joined_nodes, always_append } =
             *change;
-        let RoleState::Leader(leader) = &self.state else {
+        let Some(leading) = self.leading_view() else {
             return Err(ChangeRejected::NotLeader { hint: self.contact.leader() });
         };
-        if self.log.high_water() < leader.generation_start {
+        if !leading.leader.has_committed_own_entry(self.log().high_water()) {
             return Err(ChangeRejected::LeaderNotReady);
         }
-        let configured_at = self.log.configured_at();
+        let configured_at = self.log().configured_at();
         let current = self.membership.configuration();
-        if configured_at.index > self.log.high_water() || current.is_joint() {
+        if configured_at.index > self.log().high_water() || current.is_joint() {
             return Err(ChangeRejected::InProgress { index: configured_at.index });
         }
-        let next_position = Position::new(self.log.last().index.next(), self.generation);
+        let next_position = Position::new(self.log().last().index.next(), self.generation);
         let proposed = current.with_joined_members(next_position, voters, learners, joined_nodes);
         if joined_nodes.iter().any(|joined| {
             proposed.member(joined.node).is_some() && proposed.joined_node(joined.node) != Some(*joined)
@@ -129,13 +126,14 @@ impl<S: DerivedState> Raft<S> {
         if proposed == *current && !always_append {
             return Ok(configured_at);
         }
-        if leader.transfers.is_active() {
+        if leading.leader.transfer_target().is_some() {
             return Err(ChangeRejected::Transferring); // the target could not be elected without the new entry
         }
         // A promotion is safe despite corruption, because it neither removes an intact copy of a corrupt entry nor adds
         // a replica that needs that entry.
-        let only_promotes = || proposed.members() == current.members() && self.log.first_unusable().is_none();
-        if self.log.is_corrupt() && !only_promotes() {
+        let only_promotes =
+            || proposed.members() == current.members() && self.log().first_unusable().is_none();
+        if self.log().is_corrupt() && !only_promotes() {
             return Err(ChangeRejected::Corrupt);
         }
         if expected_index != configured_at.index {
@@ -148,7 +146,7 @@ impl<S: DerivedState> Raft<S> {
         if !proposed.round_trips() {
             return Err(ChangeRejected::Invalid("a member has an invalid node id or data directory id"));
         }
-        let is_caught_up = |node: NodeId| self.has_caught_up(node, clock);
+        let is_caught_up = |node: NodeId| leading.has_caught_up(node, clock);
         for &node in voters.iter().filter(|node| !current.is_voter(**node)) {
             let is_learner = current.learners().contains(&node);
             if !is_learner || !is_caught_up(node) {
@@ -161,14 +159,6 @@ impl<S: DerivedState> Raft<S> {
         precondition.map(|()| self.append_configuration(clock, proposed, effects))
     }
 
-    /// Whether a member has nearly all of this leader's log, and was heard from recently.
-    pub fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool {
-        let RoleState::Leader(leader) = &self.state else { return false };
-        let timeout = self.settings.election_timeout;
-        node == self.settings.node
-            || leader.progress.get(node).is_some_and(|peer| peer.is_nearly_caught_up(clock.now, timeout))
-    }
-
     /// Appends the entry for `configuration`, which takes effect at once.
     fn append_configuration(
         &mut self,
@@ -176,7 +166,7 @@ impl<S: DerivedState> Raft<S> {
         configuration: Configuration,
         effects: &mut Effects,
     ) -> Position {
-        let replaces = self.log.configured_at();
+        let replaces = self.log().configured_at();
         self.append_reconfiguration(
             clock,
             Reconfiguration { replaces, configuration, is_forced_recovery: false },
@@ -196,15 +186,16 @@ impl<S: DerivedState> Raft<S> {
             "a configuration that cannot be decoded must be rejected earlier"
         );
         let payload = reconfiguration.encode();
-        let starts_generation = self.log.last().generation < self.generation;
+        let starts_generation = self.log().last().generation < self.generation;
         let entry = EntryMeta {
             payload_crc: tidelog_types::checksum(&payload),
             ..blank_entry(RecordKind::Configuration, payload.len(), starts_generation)
         };
         let entry = self.append_entry(clock, entry, None);
-        self.log.configure(entry.position, reconfiguration.configuration);
+        self.durability.log_mut().configure(entry.position, reconfiguration.configuration);
         self.refresh_configuration(clock.now);
-        self.emit_log_op(LogOpKind::AppendConfiguration { entry: Box::new(entry), payload }, effects);
+        let kind = LogOpKind::AppendConfiguration { entry: Box::new(entry), payload };
+        self.durability.emit_log_op(kind, self.generation, effects);
         effects.role_changed = true;
         entry.position
     }
@@ -212,16 +203,13 @@ impl<S: DerivedState> Raft<S> {
     /// Does the leader's follow-up work once its configuration is committed: leaves a joint configuration, notifies
     /// removed members, and steps down if it is no longer a voter.
     pub(super) fn finalize_configuration(&mut self, clock: Clock, effects: &mut Effects) {
-        let configured_at = self.log.configured_at();
+        let configured_at = self.log().configured_at();
+        let high_water = self.log().high_water();
         let RoleState::Leader(leader) = &mut self.state else { return };
-        if configured_at.index > self.log.high_water()
-            || self.log.high_water() < leader.generation_start
-            || leader.finalized_configuration == Some(configured_at.index)
-        {
-            return;
+        let is_committed = configured_at.index <= high_water && leader.has_committed_own_entry(high_water);
+        if is_committed && leader.begin_finalizing(configured_at.index) {
+            self.finish_change(clock, configured_at, effects);
         }
-        leader.finalized_configuration = Some(configured_at.index);
-        self.finish_change(clock, configured_at, effects);
     }
 
     /// Takes the steps of [`Self::finalize_configuration`], which calls this once for each committed configuration.
@@ -246,7 +234,7 @@ impl<S: DerivedState> Raft<S> {
     fn former_members(&self) -> Vec<Member> {
         let current = self.membership.configuration();
         let known_configurations =
-            core::iter::once(&**self.membership.initial()).chain(self.log.configurations().known());
+            core::iter::once(&**self.membership.initial()).chain(self.log().configurations().known());
         let members = known_configurations.flat_map(|configuration| {
             configuration.members().into_iter().filter_map(|node| configuration.member(node))
         });
@@ -261,7 +249,7 @@ impl<S: DerivedState> Raft<S> {
     /// Queues a removal notice if `node`, which has just connected, is a former member, because it may have missed the
     /// earlier notices.
     pub(super) fn queue_removal_notice(&mut self, node: NodeId) {
-        if self.log.configured_at() == Position::ZERO {
+        if self.log().configured_at() == Position::ZERO {
             return; // the initial members have never changed
         }
         let former_members = self.former_members().into_iter().filter(|member| member.node == node);
@@ -272,9 +260,9 @@ impl<S: DerivedState> Raft<S> {
     /// Called when a heartbeat is due at the leader or arrives at a follower.
     #[inline]
     pub(super) fn notify_former_members(&mut self, effects: &mut Effects) {
-        let configured_at = self.log.configured_at();
+        let configured_at = self.log().configured_at();
         if configured_at != Position::ZERO
-            && configured_at.index <= self.log.high_water()
+            && configured_at.index <= self.log().high_water()
             && !self.membership.configuration().is_joint()
         {
             self.send_removal_notices(configured_at, effects);
@@ -303,8 +291,8 @@ impl<S: DerivedState> Raft<S> {
     fn step_down_as_non_voter(&mut self, clock: Clock, configured_at: Position, effects: &mut Effects) {
         tidelog_types::Branch::LeaderRetires.mark();
         let RoleState::Leader(leader) = &self.state else { return };
-        let voters = leader.progress.iter().filter(|(peer, _)| self.configuration().is_voter(peer.node));
-        if let Some((to, _)) =
+        let voters = leader.progress().iter().filter(|(peer, _)| self.configuration().is_voter(peer.node));
+        if let Some(&(to, _)) =
             voters.max_by_key(|(peer, progress)| (progress.counted_index(), Reverse(*peer)))
         {
             let message = ImmediateMessage::TransferLeadership { generation: self.generation, transfer: 0 };
@@ -319,9 +307,9 @@ impl<S: DerivedState> Raft<S> {
     /// Returns the position of the last committed entry if its configuration does not include `member`. A member that
     /// was added after that entry does not count as removed, but a member whose adding entry was truncated does.
     pub(super) fn removal_of(&self, member: Member) -> Option<Position> {
-        let (_, configuration) = self.configuration_at(self.log.high_water())?;
+        let (_, configuration) = self.configuration_at(self.log().high_water())?;
         let last_committed =
-            Position::new(self.log.high_water(), self.log.generation_at(self.log.high_water())?);
+            Position::new(self.log().high_water(), self.log().generation_at(self.log().high_water())?);
         (last_committed > member.added_at && !configuration.contains(member)).then_some(last_committed)
     }
 
@@ -340,9 +328,9 @@ impl<S: DerivedState> Raft<S> {
     ) {
         // The notice is invalid if this replica was added after `removed_by`, or if its committed log contradicts the
         // notice.
-        let contradicts_log = removed_by.index <= self.log.high_water()
+        let contradicts_log = removed_by.index <= self.log().high_water()
             && (self
-                .log
+                .log()
                 .generation_at(removed_by.index)
                 .is_some_and(|generation| generation != removed_by.generation)
                 || self
@@ -383,7 +371,8 @@ impl<S: DerivedState> Raft<S> {
         if self.excluded || self.generation.0 >= crate::codec::NUMBER_MAX {
             return;
         }
-        let message = ImmediateMessage::PreVote { generation: self.generation.next(), last: self.log.last() };
+        let message =
+            ImmediateMessage::PreVote { generation: self.generation.next(), last: self.log().last() };
         for node in
             nodes.filter(|node| *node != self.settings.node && self.configuration().member(*node).is_none())
         {

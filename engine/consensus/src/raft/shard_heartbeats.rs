@@ -38,10 +38,9 @@
 //!
 //! A replica only compares times from its own clock. The shard accounts for clock drift between nodes.
 
-use super::leader::Leader;
-use super::leader_contact::QUIET_TIMEOUTS;
+use super::leading::Leader;
 use super::{DerivedState, Raft, RoleState};
-use crate::raft::disk::{DiskHealth, DiskState};
+use crate::raft::disk::DiskState;
 use crate::raft::effects::Effects;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, WallMs};
 
@@ -63,57 +62,7 @@ pub struct AckedHeartbeat {
     pub lease_promised_until: Monotonic,
 }
 
-/// A leader lease, under which reads are served without a heartbeat round.
-#[derive(Clone, Copy, Debug)]
-pub struct Lease {
-    /// The end of the lease, which may have passed.
-    pub until: Monotonic,
-    high_water: Index,
-}
-
-impl Lease {
-    /// Returns the read index for a read that arrived before `now`, if the lease was still valid at `now`. Take `now`
-    /// from the clock after the read arrived, because the start time of the event-loop tick is too early for a read
-    /// that arrived during the tick.
-    pub fn read_index(self, now: Monotonic) -> Option<Index> {
-        (now < self.until).then_some(self.high_water)
-    }
-}
-
 impl<S: DerivedState> Raft<S> {
-    /// Returns the high-water mark to attach to the next shard heartbeat for a peer, if it was not sent yet.
-    pub fn take_high_water(&mut self, node: NodeId) -> Option<(Generation, Index)> {
-        let (last, high_water, generation) = (self.log.last().index, self.log.high_water(), self.generation);
-        let peer = self.progress_mut(node).filter(|peer| last == high_water && peer.is_idle(last))?;
-        peer.record_heartbeat_high_water(high_water).then_some((generation, high_water))
-    }
-
-    /// Returns a *commit notice* for a peer that must learn of commits at once: the last committed entry that has been
-    /// sent to the peer, unless an append or an earlier notice has announced its commit. The peer need not have
-    /// acknowledged that entry, because it commits only entries that it has verified. On a congested channel the notice
-    /// could overtake the entry and be wasted, so with `is_congested` it covers only acknowledged entries.
-    pub fn take_commit_notice(&mut self, node: NodeId, is_congested: bool) -> Option<Index> {
-        let high_water = self.log.high_water();
-        let peer = self.progress_mut(node).filter(|peer| peer.is_following)?;
-        let committed = high_water.min(if is_congested { peer.matched() } else { peer.next().prev() });
-        let is_new = committed > peer.announced_commit;
-        is_new.then(|| {
-            peer.announced_commit = committed;
-            committed
-        })
-    }
-
-    /// Returns the last entry below the log start (the first entry that readers may still need) that all replicas have
-    /// acknowledged, if the peer `node` was not notified of that entry yet. The peer then need not retain the entries
-    /// up to that index for other replicas.
-    #[inline]
-    pub fn take_replicated(&mut self, node: NodeId) -> Option<Index> {
-        let last_trimmed = Some(self.log_start().prev()).filter(|last| *last > Index::ZERO)?;
-        let replicated =
-            self.progress().iter().map(|(_, peer)| peer.counted_index()).fold(last_trimmed, Index::min);
-        self.progress_mut(node)?.record_replicated_sent(replicated).then_some(replicated)
-    }
-
     /// Handles a high-water mark that the leader attached to a shard heartbeat.
     pub(super) fn on_leader_high_water(
         &mut self,
@@ -139,7 +88,7 @@ impl<S: DerivedState> Raft<S> {
         effects: &mut Effects,
     ) {
         let is_current_leadership = self.is_leader() && generation == Some(self.generation);
-        let follower = self.progress_mut(node).filter(|_| is_current_leadership);
+        let follower = self.state.progress_mut(node).filter(|_| is_current_leadership);
         // If the peer followed this leader, the report only means that it has stopped following. Otherwise the report
         // is about the peer's own leadership.
         if !follower.is_some_and(|progress| core::mem::replace(&mut progress.is_following, false)) {
@@ -165,7 +114,7 @@ impl<S: DerivedState> Raft<S> {
 
     /// Records that a peer requested pre-votes or votes, and so is neither a follower nor a leader.
     pub(super) fn on_peer_campaigning(&mut self, clock: Clock, node: NodeId, generation: Generation) {
-        if let Some(progress) = self.progress_mut(node) {
+        if let Some(progress) = self.state.progress_mut(node) {
             progress.is_following = false;
         }
         if generation > self.generation && self.contact.leader() == Some(node) && self.contact.is_quiesced() {
@@ -178,53 +127,17 @@ impl<S: DerivedState> Raft<S> {
     /// message is sent at once and serves as a heartbeat.
     #[inline]
     pub(super) fn record_activity(&mut self, clock: Clock) {
-        let is_heartbeat_overdue = |leader: &Leader| clock.now >= leader.heartbeat_deadline;
-        let was_quiet = matches!(&self.state, RoleState::Leader(leader) if is_heartbeat_overdue(leader))
-            && self.is_quiet();
+        let is_heartbeat_overdue = |leader: &Leader| clock.now >= leader.heartbeat_deadline();
+        let was_quiet = self.state.leader().is_some_and(is_heartbeat_overdue) && self.is_quiet();
         if let RoleState::Leader(leader) = &mut self.state
             && was_quiet
         {
-            leader.heartbeat_deadline = clock.now.after(self.settings.heartbeat);
+            leader.defer_heartbeat(clock.now.after(self.settings.heartbeat));
         }
-    }
-
-    /// Returns the time of a quiet leader's next heartbeat. The partition id selects one of 64 slots in the second half
-    /// of the longest interval, so that the quiet leaders of a shard do not all send at once.
-    pub(super) fn quiet_until(&self, leader: &Leader) -> Monotonic {
-        let interval_max = self.settings.election_timeout * QUIET_TIMEOUTS;
-        let stagger = interval_max / 2 / 64 * u32::try_from(self.partition.0 % 64).unwrap_or(0);
-        leader.heartbeat_deadline.after(interval_max / 2 + stagger)
     }
 
     /// Whether this replica is a leader with nothing to send.
     pub fn is_quiet(&self) -> bool {
-        let RoleState::Leader(leader) = &self.state else { return false };
-        let last = self.log.last().index;
-        if last != self.log.high_water() {
-            return false;
-        }
-        let configuration = self.membership.configuration();
-        let is_connected = |node| leader.progress.get(node).is_none_or(|peer| !peer.is_down());
-        leader.reads.is_empty()
-            && leader.rejections.is_empty()
-            && leader.pending_pause.is_none()
-            && !leader.transfers.is_active()
-            && self.environment.disk.health != DiskHealth::Stalled
-            && !self.log.is_corrupt()
-            && !self.removal_notices.has_queued()
-            && !configuration.is_joint()
-            && leader.progress.iter().all(|(_, peer)| peer.is_down() || peer.is_idle(last))
-            && configuration.has_majority(is_connected)
-    }
-
-    /// Returns this leader's lease, or `None` if it may not serve lease reads.
-    pub fn lease(&self) -> Option<Lease> {
-        let RoleState::Leader(leader) = &self.state else { return None };
-        // Until its first own entry is committed, a leader does not know what its predecessors committed.
-        let is_allowed = self.log.high_water() >= leader.generation_start && !leader.transfer_started;
-        is_allowed.then(|| Lease {
-            until: leader.lease_expiry(&self.membership),
-            high_water: self.log.high_water(),
-        })
+        self.leading_view().is_some_and(|leading| leading.is_quiet()) && !self.removal_notices.has_queued()
     }
 }

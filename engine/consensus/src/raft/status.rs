@@ -4,6 +4,7 @@
 //! *snapshot point* is the last entry before the retained log, with the metadata that a replica needs to continue after
 //! that entry. It does not contain the state machine's data.
 
+use super::leading::Leader;
 use super::{DerivedState, Raft, Role, RoleState};
 use core::time::Duration;
 use tidelog_types::{Generation, Index, Monotonic, NodeId};
@@ -32,7 +33,7 @@ pub struct Status {
     pub durable_generation: Generation,
     /// Whether the replica is elected, but cannot lead until its corrupt entries are repaired, or until enough voters
     /// report that they do not have these entries. The shard must request the entries from all other voters at once
-    /// ([`Raft::next_range_to_repair`]).
+    /// ([`crate::LogDurability::next_range_to_repair`]).
     pub resolving_corruption: bool,
     /// Whether reads, or rejections that depend on the contents of the log, are waiting for a quorum to confirm this
     /// replica's leadership.
@@ -107,7 +108,7 @@ impl<S: DerivedState> Raft<S> {
     // Most callers read one field. Only inlining spares them the others, whose memory is often not in the CPU's caches.
     #[inline(always)]
     pub fn status(&self) -> Status {
-        let leader = if let RoleState::Leader(leader) = &self.state { Some(leader) } else { None };
+        let leader = self.state.leader();
         Status {
             role: match self.state {
                 RoleState::Follower => Role::Follower,
@@ -118,17 +119,15 @@ impl<S: DerivedState> Raft<S> {
             },
             campaign_at: (leader.is_none() && !self.removed && !self.contact.is_quiesced())
                 .then_some(self.timer.deadline()),
-            snapshot_mark_pending: self.pending_marks.snapshot().is_some()
-                || self.pending_marks.has_snapshot_point(),
-            low_water_pending: self.pending_marks.low_water().is_some()
-                || self.pending_marks.has_snapshot_point(),
+            snapshot_mark_pending: self.durability.is_snapshot_mark_pending(),
+            low_water_pending: self.durability.is_low_water_pending(),
             needs_snapshot: self.incidents.needs_snapshot.is_some(),
             election_timeout: self.settings.election_timeout,
-            durable_generation: self.tickets.durable_generation(),
+            durable_generation: self.durability.durable_generation(),
             resolving_corruption: matches!(self.state, RoleState::Candidate { reports: Some(_), .. }),
-            awaits_leadership_confirmation: self.awaits_leadership_confirmation(),
-            transferring_to: leader.and_then(|leader| leader.transfers.target()),
-            stall_transfer_target: leader.and_then(|leader| leader.stall_transfer.target()),
+            awaits_leadership_confirmation: leader.is_some_and(Leader::awaits_confirmation),
+            transferring_to: leader.and_then(Leader::transfer_target),
+            stall_transfer_target: leader.and_then(Leader::stall_transfer_target),
             vote: self.vote,
             quiesced: self.contact.is_quiesced(),
             has_been_up_to_date: self.has_caught_up || leader.is_some(),
@@ -145,13 +144,14 @@ impl<S: DerivedState> Raft<S> {
 
     /// Returns the peers as this leader sees them, or nothing if this replica is not the leader.
     pub fn followers(&self) -> impl Iterator<Item = Peer> {
-        self.progress().iter().map(|(peer, progress)| Peer {
+        self.state.leader().map(Leader::progress).unwrap_or_default().iter().map(|(peer, progress)| Peer {
             node: peer.node,
             matched: progress.matched(),
             next: progress.next(),
             last_progress_at: progress.last_progress_at(),
             stuck: progress.is_stuck(),
-            needs_snapshot: progress.needs_removed_entries() && !self.can_supply_snapshot_point(),
+            needs_snapshot: progress.needs_removed_entries()
+                && !self.durability.can_supply_snapshot_point(&self.environment),
             lost_entries: progress.lost_entry.is_some(),
         })
     }

@@ -71,10 +71,14 @@ impl Cluster {
             }
         }
         for to in raft.membership.peer_members().collect::<Vec<_>>() {
-            if let Some((message, point)) = raft.take_snapshot_point(clock, to.node, || true) {
+            if let Some((message, point)) =
+                raft.leading().and_then(|mut leading| leading.take_snapshot_point(clock, to.node, || true))
+            {
                 send(to, Message::Immediate(message), Vec::new(), point);
             }
-            while let Some(append) = raft.next_append(clock, to.node, &mut |_, last, _| Some((last, 1))) {
+            while let Some(append) = raft.leading().and_then(|mut leading| {
+                leading.next_append(clock, to.node, &mut |_, last, _| Some((last, 1)))
+            }) {
                 let entries =
                     raft.log().derived().read(append.prev.index.next(), append.prev.index.plus(append.count));
                 send(to, Message::Immediate(ImmediateMessage::Append(append)), entries, None);
@@ -105,7 +109,7 @@ impl Cluster {
         self.input(slot, |raft, clock, effects| {
             let entry = EntryMeta { payload_crc: value, ..blank_entry(RecordKind::Data, 1, false) };
             raft.begin_proposals(clock, effects)?;
-            raft.check_capacity(entry.record_bytes)?;
+            raft.leading_view().unwrap().check_capacity(entry.record_bytes)?;
             Ok(raft.append_control_entry(clock, entry, effects).position)
         })
     }
@@ -185,7 +189,7 @@ fn commit_learned_from_peer_covers_only_matching_entries() {
             fixtures::start(1, Configuration::new(vec![NodeId(3)]), &[entry(1, 1, 0), entry(2, 1, 1)]);
         let from = Member { node: NodeId(node), added_at: Position::ZERO };
         raft.learn_commit(from, committed, &mut Effects::default());
-        raft.log.high_water().0
+        raft.log().high_water().0
     };
     assert_eq!([1, 2, 9].map(|index| high_water_after(3, position(index, 1))), [1, 2, 2]);
     assert_eq!(

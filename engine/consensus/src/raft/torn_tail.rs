@@ -23,22 +23,11 @@ use crate::raft::membership::Member;
 use tidelog_types::{Clock, Index, Position};
 
 impl<S: DerivedState> Raft<S> {
-    /// Whether this log has `entry`, and its copy meets the conditions 2 to 4, apart from the knowledge of commits.
-    pub(super) fn has_torn_copy(&self, entry: Position) -> bool {
-        let corruption = self.log.corruption();
-        let is_followed_by_configuration = self.log.configured_at().index >= entry.index
-            || self.log.configurations().unknown_from(entry.index).is_some();
-        self.log.contains(entry)
-            && corruption.is_torn(entry.index)
-            && corruption.needs_repair(entry.index)
-            && !is_followed_by_configuration
-    }
-
     /// Returns the other replicas that may have the newest entries, if everything up to `committed` is committed: the
     /// members, and the voters that an uncommitted change has removed, because one of them may have been the leader.
     pub(super) fn possible_holders(&self, committed: Index) -> Vec<Member> {
         let mut holders: Vec<Member> = self.membership.peer_members().collect();
-        let configured_at = self.log.configured_at().index;
+        let configured_at = self.log().configured_at().index;
         if configured_at > committed
             && let Some((_, previous)) = self.configuration_at(configured_at.prev())
         {
@@ -55,7 +44,8 @@ impl<S: DerivedState> Raft<S> {
     /// local state machine may have applied.
     pub(super) fn give_up_torn_tail(&mut self, clock: Clock, applied: Index, effects: &mut Effects) {
         let Some(entry) = self.abandoned_entry(applied) else { return };
-        let is_in_new_epoch = self.generation.recovery_epoch() > self.log.last().generation.recovery_epoch();
+        let is_in_new_epoch =
+            self.generation.recovery_epoch() > self.log().last().generation.recovery_epoch();
         if !is_in_new_epoch {
             self.save_hard_state(clock, self.generation.plus_recovery_epochs(1), None, effects);
         }
@@ -75,9 +65,9 @@ impl<S: DerivedState> Raft<S> {
 
     /// Returns the first blocking entry if it meets all conditions.
     fn abandoned_entry(&self, applied: Index) -> Option<Position> {
-        let index = self.first_blocking_entry().filter(|index| *index > self.known_committed())?;
-        let entry = Position::new(index, self.log.generation_at(index)?);
-        if !self.has_torn_copy(entry) {
+        let index = self.first_blocking_entry().filter(|index| *index > self.durability.known_committed())?;
+        let entry = Position::new(index, self.log().generation_at(index)?);
+        if !self.durability.has_torn_copy(entry) {
             return None;
         }
         // The only member cannot serve until it has decided, so it does not wait for its state machine to open. A state
@@ -90,7 +80,7 @@ impl<S: DerivedState> Raft<S> {
     /// and knows of no commit of it.
     fn is_lost_on_all_peers(&self, entry: Position) -> bool {
         let RoleState::Candidate { reports: Some(reports), .. } = &self.state else { return false };
-        let committed = self.known_committed().max(reports.committed());
+        let committed = self.durability.known_committed().max(reports.committed());
         committed < entry.index
             && self
                 .possible_holders(committed)

@@ -408,7 +408,7 @@ fn generated_events_reach_every_role() {
         with_entries += u32::from(replica.watermarks().last > Index(0));
         malformed += u32::from(replica.status().malformed_messages > 0);
         with_snapshot_point += u32::from(replica.watermarks().low_water > Index(1));
-        with_log_start += u32::from(replica.log_start() > Index(0));
+        with_log_start += u32::from(replica.durability().log_start() > Index(0));
     }
     assert!(leaders > 50 && with_entries > 50 && malformed > 50, "{leaders} {with_entries} {malformed}");
     assert!(

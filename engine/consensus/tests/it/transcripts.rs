@@ -500,7 +500,10 @@ impl Interpreter {
         let replica = self.world.replica(id);
         Some(match word {
             "quiet" => replica.is_quiet(),
-            "leased" => replica.lease().and_then(|lease| lease.read_index(self.world.now)).is_some(),
+            "leased" => replica
+                .leading_view()
+                .and_then(|leading| leading.lease()?.read_index(self.world.now))
+                .is_some(),
             "fresh" => replica.fresh_since(self.world.clock(id)).is_some(),
             "quiesced" => replica.status().quiesced,
             "excluded" => replica.status().excluded,
@@ -557,7 +560,9 @@ impl Interpreter {
                 range,
                 format!("{}..{}", node.replica().state().start(), node.replica().end_offset()),
             ),
-            ["log-start", expected] => expect_eq("log-start", expected, node.replica().log_start()),
+            ["log-start", expected] => {
+                expect_eq("log-start", expected, node.replica().durability().log_start())
+            }
             ["snapshot", expected] => expect_eq("snapshot", expected, node.replica().log().snapshot().index),
             [property @ ("needs-snapshot" | "lost"), peers @ ..] => {
                 let followers = node.replica().followers();

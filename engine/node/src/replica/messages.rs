@@ -344,6 +344,6 @@ impl PartitionReplica {
     pub(crate) fn on_shard_heartbeats_acked(&mut self, cx: &mut Context<'_>) -> bool {
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
         self.handle(cx, Input::HeartbeatsAcked);
-        self.replica.awaits_leadership_confirmation()
+        self.replica.status().awaits_leadership_confirmation
     }
 }

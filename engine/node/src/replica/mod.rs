@@ -554,7 +554,7 @@ impl PartitionReplica {
     /// Marks a range of entries as corrupt. `location` describes where the corruption was found.
     pub(crate) fn on_corruption_found(&mut self, cx: &mut Context<'_>, range: CorruptRange, location: &str) {
         self.repairer.record_location(location);
-        self.replica.record_applied(self.applier.applied_or_floor());
+        self.replica.durability_mut().record_applied(self.applier.applied_or_floor());
         self.repair_handler(cx).mark_corrupt(range);
         if self.is_corrupt() {
             cx.outbox.report_corrupt(self.id);

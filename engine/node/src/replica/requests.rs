@@ -71,7 +71,8 @@ impl PartitionReplica {
         queue: &mut [QueuedRequest],
     ) -> Result<usize, Blocked> {
         let first = &mut queue[0];
-        if (!self.replica.is_leader() || self.replica.is_in_final_transfer_stage()) && self.forward(cx, first)
+        if self.replica.leading_view().is_none_or(|leading| leading.is_in_final_transfer_stage())
+            && self.forward(cx, first)
         {
             return Ok(1);
         }

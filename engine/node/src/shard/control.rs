@@ -478,7 +478,7 @@ impl ReplicaView for PartitionReplica {
     }
 
     fn successor(&self, clock: Clock, is_eligible: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
-        self.replica().steady_transfer_target(clock, is_eligible)
+        self.replica().leading_view()?.steady_transfer_target(clock, is_eligible)
     }
 
     fn configuration(&self) -> &Configuration {
@@ -496,7 +496,7 @@ impl ReplicaView for PartitionReplica {
     }
 
     fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool {
-        self.replica().has_caught_up(node, clock)
+        self.replica().leading_view().is_some_and(|leading| leading.has_caught_up(node, clock))
     }
 
     fn has_stopped_state_machine(&self, node: NodeId, clock: Clock) -> bool {

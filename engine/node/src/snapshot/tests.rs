@@ -187,7 +187,7 @@ impl Process {
     /// Checks invariant 10: the low-water mark passes only entries that a snapshot or the log start covers.
     fn check_low_water(&self) {
         let Some(replica) = self.node.shard().replica(P) else { return };
-        let first_uncovered = replica.log().snapshot().index.next().max(replica.log_start());
+        let first_uncovered = replica.log().snapshot().index.next().max(replica.durability().log_start());
         assert!(
             replica.watermarks().low_water <= first_uncovered,
             "invariant 10: {:?}, {first_uncovered}",
@@ -589,7 +589,7 @@ fn state_machine_retains_entries_not_covered_by_snapshot() {
     let mut acked_indexes = Vec::new();
     append_records(&mut process, &mut acked_indexes, 20).unwrap();
     process.run_for(Duration::from_secs(3)).unwrap();
-    assert!(process.node.shard().replica(P).unwrap().log_start().0 > 10);
+    assert!(process.node.shard().replica(P).unwrap().durability().log_start().0 > 10);
     assert_eq!(process.low_water(), 1, "without a snapshot a restart needs the entire log");
     let error = process.read(1).unwrap().unwrap_err();
     assert!(matches!(error, RequestError::Truncated { .. }), "readers still see the log start: {error}");

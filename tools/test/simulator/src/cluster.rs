@@ -374,11 +374,14 @@ impl Cluster {
         let Some(replica) = self.replica(id, partition) else { return false };
         // A state machine needs its unapplied entries even below the log start. Only its snapshot covers them.
         let first_needed_index =
-            if self.profile.has_state_machines(id) { Index(1) } else { replica.log_start() };
+            if self.profile.has_state_machines(id) { Index(1) } else { replica.durability().log_start() };
         let after_snapshot = replica.log().snapshot().index.next();
         // A log that has settings retains its records from its log start on, even if a snapshot covers them.
-        let retained_from =
-            if replica.state().settings_version().is_some() { replica.log_start() } else { after_snapshot };
+        let retained_from = if replica.state().settings_version().is_some() {
+            replica.durability().log_start()
+        } else {
+            after_snapshot
+        };
         if after_snapshot.min(retained_from).max(first_needed_index) <= index
             || !replica.log().is_known(index)
         {

@@ -43,7 +43,8 @@ fn first_entry_in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Po
     let mut from = candidate.watermarks().high_water.next();
     while let Some(index) = candidate.log().corrupt_from(from) {
         let entry = Position::new(index, candidate.log().generation_at(index)?);
-        let has_intact = |replica: &&&Replica| replica.intact_range(index, index, entry.generation).is_some();
+        let has_intact =
+            |replica: &&&Replica| replica.durability().intact_range(index, index, entry.generation).is_some();
         let denials = replicas.iter().filter(|replica| replica.log().denies(entry));
         let denials: Vec<Member> = denials.map(|replica| member(replica)).collect();
         let knows_committed =

@@ -52,7 +52,11 @@ impl Partition {
 
     /// The first retained entry, the start offset and the set.
     fn layout(&self) -> (u64, u64, Option<CarriedSet>) {
-        (self.replica.log_start().0, self.replica.state().start().0, self.replica.state().carried())
+        (
+            self.replica.durability().log_start().0,
+            self.replica.state().start().0,
+            self.replica.state().carried(),
+        )
     }
 
     #[track_caller]
@@ -193,7 +197,11 @@ fn cycle_that_read_records_which_a_recovery_has_lost_has_no_effect() {
         ..carried_entry(1, 1, 0..31)
     };
     for entry in [first_of_epoch, carried] {
-        log.replica.log_mut().append(&EntryMeta { timestamp: ReplicatedMs(1000), ..entry }).unwrap();
+        log.replica
+            .durability_mut()
+            .log_mut()
+            .append(&EntryMeta { timestamp: ReplicatedMs(1000), ..entry })
+            .unwrap();
     }
     let end = OffsetAndEpoch::new(Offset(31), RecoveryEpoch(0));
     let request = Compaction { cycle: 1, end, settings_version: 1, ..Compaction::default() };

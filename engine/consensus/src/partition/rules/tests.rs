@@ -126,7 +126,7 @@ fn retry_returns_original_offsets_after_trim_fencing_and_seal() {
         Ok(Offset(5))
     );
     let deletion = log.request_receipt(Proposal::Delete).unwrap().position.index;
-    assert_eq!(log.replica.log_start(), deletion, "a deletion releases every entry");
+    assert_eq!(log.replica.durability().log_start(), deletion, "a deletion releases every entry");
     assert_eq!(
         [request, trim(5), acquire_writer(3, None)].map(|late_proposal| log.expect_rejection(late_proposal)),
         [Rejection::Deleted; 3]
@@ -190,7 +190,7 @@ fn trim_is_exact_and_blocked_by_earlier_cursor() {
     assert_eq!(log.expect_rejection(cursor("b", Some(14), 0)), Rejection::BelowStart { start: Offset(15) });
     log.clock = clock(100);
     let trim_index = log.request_receipt(trim(30)).unwrap().position.index;
-    assert_eq!((log.replica.log_start(), log.replica.state().start()), (trim_index, Offset(30)));
+    assert_eq!((log.replica.durability().log_start(), log.replica.state().start()), (trim_index, Offset(30)));
     assert_eq!(log.request_receipt(simple_append(1)).unwrap().offset, Offset(30));
 }
 
@@ -242,7 +242,7 @@ fn position_lost_in_recovery_is_rejected() {
     log.request_receipt(simple_append(9)).unwrap();
     let (last, recovery_epoch) = (log.replica.log().last(), Generation::PER_RECOVERY_EPOCH);
     let first = crate::partition::fixtures::entry(last.index.0 + 1, recovery_epoch, last.generation.0);
-    log.replica.log_mut().append(&EntryMeta { offset: Offset(9), ..first }).unwrap();
+    log.replica.durability_mut().log_mut().append(&EntryMeta { offset: Offset(9), ..first }).unwrap();
     let (rules, now) = (super::AdmissionRules(log.replica.log()), log.replica.log().newest_timestamp());
     let (lost_position, diverged) =
         (OffsetAndEpoch::new(Offset(10), RecoveryEpoch(0)), Some(Rejection::Diverged { end: Offset(9) }));
@@ -427,7 +427,9 @@ fn log_without_records_releases_control_entries() {
     for n in 0..4 * RELEASE_THRESHOLD {
         log.request_receipt(cursor("a", (n % 2 == 0).then_some(9), 0)).unwrap();
         log_start_count += u32::from(log.apply_retention().is_some());
-        assert!(log.replica.log().last().index.0 - log.replica.log_start().0 <= RELEASE_THRESHOLD);
+        assert!(
+            log.replica.log().last().index.0 - log.replica.durability().log_start().0 <= RELEASE_THRESHOLD
+        );
     }
     assert_eq!((log_start_count, log.replica.state().start()), (4, Offset(9)));
 }

@@ -78,7 +78,7 @@ impl Machine {
             self.applied = self.applied.max(snapshot_mark);
         }
         if self.applied >= self.log_floor {
-            self.applied = self.applied.max(replica.applicable_after(self.applied));
+            self.applied = self.applied.max(replica.durability().applicable_after(self.applied));
         }
         if !replica.status().snapshot_mark_pending {
             self.installing = Index::ZERO;
@@ -87,7 +87,7 @@ impl Machine {
         environment.has_state_machine = true;
         environment.missing_state = self.applied.max(self.installing) < self.log_floor;
         if replica.log().is_corrupt() {
-            replica.record_applied(self.progress().applied);
+            replica.durability_mut().record_applied(self.progress().applied);
         }
     }
 
@@ -137,7 +137,7 @@ impl World {
         // An entry whose effect is unknown stays, because the effect could otherwise never be learned.
         let first_unknown = replica.log().unknown_from(marks.low_water).unwrap_or(Index(u64::MAX));
         let first = replica
-            .removable_below(replica.log_start(), self.usable_snapshot(id))
+            .removable_below(replica.durability().log_start(), self.usable_snapshot(id))
             .min(applied.min(marks.high_water).next())
             .min(first_unknown);
         let is_higher = first > marks.low_water && !replica.status().low_water_pending;

@@ -578,7 +578,9 @@ impl World {
                 }
                 Some((last_fitting, bytes))
             };
-            if let Some((message, snapshot_point)) = replica.take_snapshot_point(clock, peer, || true) {
+            if let Some((message, snapshot_point)) =
+                replica.leading().and_then(|mut leading| leading.take_snapshot_point(clock, peer, || true))
+            {
                 let to = replica.configuration().member(peer).expect("a peer is a member");
                 let mut packet =
                     packet(id, sender_added_at, to, Message::Immediate(message).into(), Vec::new());

@@ -46,7 +46,8 @@ impl World {
         retained_nodes: &[u64],
     ) -> Option<Result<Position, RecoveryRejected>> {
         let replica = self.node(id).replica.as_ref()?;
-        let last_retained = replica.recoverable_end().unwrap_or(replica.log().last());
+        let last_retained =
+            replica.durability().recoverable_end(replica.environment()).unwrap_or(replica.log().last());
         let prepared_generation = tidelog_types::Generation(prepared_generation);
         let retained_nodes: Vec<NodeId> = retained_nodes.iter().copied().map(NodeId).collect();
         self.input(id, &[], |replica, clock, effects| {
@@ -197,7 +198,7 @@ impl World {
     pub fn snapshot(&mut self, id: u64, covered_index: Index) -> bool {
         let replica = self.replica(id);
         let Some(meta) = replica.snapshot_meta_at(covered_index) else { return false };
-        if !replica.accepts_snapshot(meta.position()) {
+        if !replica.durability().accepts_snapshot(meta.position()) {
             return false;
         }
         self.node_mut(id).disk.store_snapshot(&meta);

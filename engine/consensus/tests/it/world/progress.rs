@@ -105,7 +105,7 @@ impl World {
             let generation = entry.meta.position.generation;
             let mut replicas = nodes.iter().filter_map(|id| self.node(*id).replica.as_ref());
             let is_corrupt = |disk: &Disk| disk.is_corrupt(index);
-            if !replicas.any(|replica| replica.intact_range(index, index, generation).is_some())
+            if !replicas.any(|replica| replica.durability().intact_range(index, index, generation).is_some())
                 && !self.disks(nodes).any(is_corrupt)
             {
                 return Err(format!("no replica has the retained entry {index}"));
@@ -277,7 +277,7 @@ impl World {
                 super::disk::show_configuration(replica.configuration()),
                 marks.low_water,
                 marks.high_water,
-                replica.log_start(),
+                replica.durability().log_start(),
                 replica.log().snapshot().index,
                 node.machine.as_ref().map(|machine| machine.applied.0),
                 replica.first_blocking_entry().map(|index| index.0),

@@ -59,7 +59,11 @@ impl World {
         let known_committed = survivors.iter().map(|id| self.known_committed(*id)).max()?;
         let committed = self.checker.committed_entry(known_committed);
         let candidate = |id: &u64| {
-            let end = self.replica(*id).recoverable_end().filter(|end| end.index >= known_committed)?;
+            let end = self
+                .replica(*id)
+                .durability()
+                .recoverable_end(self.replica(*id).environment())
+                .filter(|end| end.index >= known_committed)?;
             let has_state = !self.kind.has_state_machine() || self.has_state(*id);
             let is_member = self.replica(*id).configuration().contains(self.replica(*id).member());
             (has_state && is_member && self.node(*id).disk.entry(known_committed) == committed)

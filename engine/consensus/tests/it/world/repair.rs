@@ -91,7 +91,7 @@ impl World {
                 });
             }
             RepairMessage::Fetch { generation, first, last } => {
-                let Some((first, last)) = replica.intact_range(first, last, generation) else {
+                let Some((first, last)) = replica.durability().intact_range(first, last, generation) else {
                     let applied =
                         MachineProgress::applied_at_most(node.machine.as_ref().map(Machine::progress));
                     let response = RepairMessage::Missing(
@@ -147,7 +147,7 @@ impl World {
         let replica = self.node(id).replica.as_ref();
         let source = replica
             .and_then(|replica| replica.repair_sources().into_iter().find(|source| source.node.0 == peer));
-        let range = replica.and_then(|replica| replica.next_range_to_repair(from));
+        let range = replica.and_then(|replica| replica.durability().next_range_to_repair(from));
         let Some(CorruptRange { first, last, generation }) = range else { return false };
         let source = source.unwrap_or(Member { node: NodeId(peer), added_at: Position::ZERO });
         self.send_repair(id, source, RepairMessage::Fetch { generation, first, last }, Vec::new());

@@ -44,7 +44,10 @@ impl World {
         let leadership = |node: &Node| {
             let replica = node.replica.as_ref().filter(|replica| replica.is_leader());
             replica.map(|replica| {
-                (replica.generation(), replica.lease().and_then(|lease| lease.read_index(self.now)))
+                (
+                    replica.generation(),
+                    replica.leading_view().and_then(|leading| leading.lease()?.read_index(self.now)),
+                )
             })
         };
         let Some((newest_generation, _)) =
@@ -64,7 +67,10 @@ impl World {
     pub fn shard_heartbeat_with_mark(&mut self, id: u64, peer: u64) {
         self.shard_heartbeat(id, peer);
         let mut pending_high_water = None;
-        self.input(id, &[], |replica, _, _| pending_high_water = replica.take_high_water(NodeId(peer)));
+        self.input(id, &[], |replica, _, _| {
+            pending_high_water =
+                replica.leading().and_then(|mut leading| leading.take_high_water(NodeId(peer)))
+        });
         if let Some((generation, high_water)) = pending_high_water {
             self.input(peer, &[], |replica, clock, effects| {
                 replica.handle(clock, Input::HighWater(NodeId(id), generation, high_water), effects);

@@ -180,7 +180,7 @@ impl Applier {
     pub(crate) fn watermarks(&self, replica: &Replica) -> Watermarks {
         let (log_marks, applied) = (replica.watermarks(), self.applied(replica));
         // A committed log start takes effect for readers even if entries below it are still retained.
-        let first_readable = replica.log_start().max(log_marks.low_water);
+        let first_readable = replica.durability().log_start().max(log_marks.low_water);
         let (low_water, flushed) = (log_marks.low_water, self.flushed(replica));
         Watermarks {
             low_water,

@@ -32,8 +32,12 @@ impl MachineDriver<'_> {
     pub(crate) fn apply_committed(&mut self, ports: &mut ApplyPorts<'_>, may_read: bool) {
         self.advance(ports);
         let applied = self.applier.processed_to();
-        let limit = self.replica.applicable_after(applied);
-        let limit = if self.may_apply_ahead(ports) { self.replica.committed_after(applied) } else { limit };
+        let limit = self.replica.durability().applicable_after(applied);
+        let limit = if self.may_apply_ahead(ports) {
+            self.replica.durability().committed_after(applied)
+        } else {
+            limit
+        };
         match self.applier.machine() {
             Some(_) => self.apply_up_to(ports, limit, may_read),
             None if self.replica.log().is_corrupt() => self.skip_corrupt_entries(),
@@ -94,7 +98,7 @@ impl MachineDriver<'_> {
         let last_usable_index =
             self.replica.log().first_unusable().map_or(self.replica.watermarks().high_water, Index::prev);
         let applied = self.applier.processed_to().max(last_usable_index);
-        self.applier.record_applicable(self.replica.applicable_after(applied));
+        self.applier.record_applicable(self.replica.durability().applicable_after(applied));
     }
 
     /// Collects the outcome of the state machine's last call, and propagates its consequences.
@@ -124,7 +128,7 @@ impl MachineDriver<'_> {
         }
         self.replica.environment_mut().has_state_machine = self.applier.machine().is_some();
         if self.replica.log().is_corrupt() {
-            self.replica.record_applied(self.applier.applied_or_floor());
+            self.replica.durability_mut().record_applied(self.applier.applied_or_floor());
         }
     }
 }

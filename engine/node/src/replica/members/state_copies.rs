@@ -86,7 +86,8 @@ impl StateCopies {
     /// Whether a log-only replica needs a response to a probe, either to transfer its leadership or to remove entries.
     pub(crate) fn needs_probe(&self, replica: &Replica) -> bool {
         let first_retained = || self.first_needed().max(replica.watermarks().low_water);
-        replica.environment().is_log_only && (replica.is_leader() || first_retained() < replica.log_start())
+        replica.environment().is_log_only
+            && (replica.is_leader() || first_retained() < replica.durability().log_start())
     }
 
     /// Probes the other members, unless the last probe was very recent.
@@ -132,7 +133,10 @@ impl StateCopies {
         replica.environment().is_log_only
             && matches!(copy, StateCopy::Usable(_))
             && clock.now >= self.next_transfer_at
-            && replica.steady_transfer_target(clock, &|candidate| candidate == node).is_some()
+            && replica
+                .leading_view()
+                .and_then(|leading| leading.steady_transfer_target(clock, &|candidate| candidate == node))
+                .is_some()
     }
 
     /// Records that the transfer which [`Self::should_transfer_to`] advised has begun.

@@ -37,7 +37,7 @@ pub(super) enum ReadLocation {
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     let (state, low_water) = (replica.state(), replica.watermarks().low_water);
     let is_trimmed = || !replica.log().may_await_compaction() && !replica.has_gap();
-    let first_retained = if low_water > replica.log_start() && is_trimmed() {
+    let first_retained = if low_water > replica.durability().log_start() && is_trimmed() {
         replica.log().end_at_least(low_water.prev())
     } else {
         Offset::ZERO
@@ -104,7 +104,7 @@ pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> 
     // A restart can forget that a log start was committed, although the entries below it are gone. If that log start
     // ended a compaction cycle, their records are not trimmed: they are in a carried set that the committed state
     // does not name yet.
-    if marks.low_water > replica.log_start() && log.may_await_compaction() {
+    if marks.low_water > replica.durability().log_start() && log.may_await_compaction() {
         return log
             .unknown_from(Index(1))
             .map_or(Source::Uncommitted(marks.high_water.next()), Source::Corrupt);

@@ -124,7 +124,7 @@ impl ReadHandler<'_> {
             }
             ConsistencyLevel::Lease => {
                 let now = self.log.precise_now();
-                match self.replica.lease().and_then(|lease| lease.read_index(now)) {
+                match self.replica.leading_view().and_then(|leading| leading.lease()?.read_index(now)) {
                     Some(index) => self.on_read_index(read, index),
                     None => self.start_round(read),
                 }

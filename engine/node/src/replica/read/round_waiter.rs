@@ -54,7 +54,10 @@ pub(crate) enum AwaitedReply {
 impl AwaitedReply {
     /// Returns the response to an operation whose entry is committed.
     pub(super) fn response(self, replica: &mut Replica, clock: Clock, reply_to: &ReplyTo) -> Response {
-        let now = replica.replicated_time(clock).unwrap_or(replica.log().newest_timestamp());
+        let now = match replica.leading() {
+            Some(mut leading) => leading.replicated_time(clock),
+            None => replica.log().newest_timestamp(),
+        };
         let (log, state) = (replica.log(), replica.state());
         match self {
             AwaitedReply::Bounds => Ok(Reply::Bounds(committed_bounds(replica))),

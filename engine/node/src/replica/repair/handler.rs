@@ -184,7 +184,7 @@ impl RepairHandler<'_> {
 
     /// Sends a peer the entries that it has lost, as far as they are intact here.
     fn serve_entries(&mut self, to: Member, CorruptRange { first, last, generation }: CorruptRange) {
-        let intact_range = self.replica.intact_range(first, last, generation);
+        let intact_range = self.replica.durability().intact_range(first, last, generation);
         // Retain the entries, because the peer may not accept all of them at once, or may need more.
         self.repairer.peer_requests.record_fetch(
             to.node,

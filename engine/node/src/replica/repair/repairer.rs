@@ -59,7 +59,7 @@ impl Repairer {
         let is_lost = replica.is_sole_member()
             || self.planner.unrepairable(replica).is_some_and(|lost_range| lost_range.first == index);
         let advice = if is_lost && replica.first_blocking_entry().is_none() {
-            let last = replica.next_range_to_repair(index).map_or(index, |range| range.last);
+            let last = replica.durability().next_range_to_repair(index).map_or(index, |range| range.last);
             let resume_position = replica
                 .log()
                 .end_after(last)
@@ -95,7 +95,10 @@ impl Repairer {
         Some(filled!(CorruptionStatus {
             index: first,
             generation: replica.log().generation_at(first).unwrap_or_default(),
-            generation_before: replica.recoverable_end().map(|end| end.generation),
+            generation_before: replica
+                .durability()
+                .recoverable_end(replica.environment())
+                .map(|end| end.generation),
             missing_on: self.planner.missing_on(first).collect(),
         }))
     }

@@ -130,12 +130,14 @@ impl Heartbeats<'_> {
     }
 
     /// Calls `emit` for each peer that has yet to learn the high-water mark, or the index that all replicas have
-    /// confirmed. See [`Replica::take_high_water`] and [`Replica::take_replicated`].
+    /// confirmed. See [`tidelog_consensus::Leading::take_high_water`] and
+    /// [`tidelog_consensus::Leading::take_replicated`].
     pub(crate) fn take_watermarks(&mut self, mut emit: impl FnMut(NodeId, LeaderWatermarks)) {
         for i in 0..self.replica.peers().len() {
             let Some(&node) = self.replica.peers().get(i) else { break };
-            let high_water = self.replica.take_high_water(node).map_or(Index::ZERO, |(_, mark)| mark);
-            let replicated = self.replica.take_replicated(node).unwrap_or(Index::ZERO);
+            let Some(mut leading) = self.replica.leading() else { break };
+            let high_water = leading.take_high_water(node).map_or(Index::ZERO, |(_, mark)| mark);
+            let replicated = leading.take_replicated(node).unwrap_or(Index::ZERO);
             if high_water.max(replicated) > Index::ZERO {
                 let (partition, generation) = (self.id, self.replica.generation());
                 emit(node, LeaderWatermarks { partition, generation, high_water, replicated });
@@ -160,7 +162,8 @@ impl Heartbeats<'_> {
             let Some(&node) = self.replica.peers().get(i) else { break };
             if liveness.is_subscribed(node, partition, now)
                 && let is_congested = transport.congestion(node, partition).is_some()
-                && let Some(high_water) = self.replica.take_commit_notice(node, is_congested)
+                && let Some(mut leading) = self.replica.leading()
+                && let Some(high_water) = leading.take_commit_notice(node, is_congested)
             {
                 let marks = LeaderWatermarks { partition, generation, high_water, replicated: Index::ZERO };
                 liveness.send_leader_marks(node, marks);

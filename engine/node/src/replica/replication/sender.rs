@@ -62,7 +62,8 @@ impl EntrySender<'_> {
         self.replicator.observe_commits(self.clock.now, watermarks.high_water, watermarks.last);
         let last_sendable =
             if leader_first { last_readable.min(self.replica.watermarks().durable) } else { last_readable };
-        if self.replica.next_recipient(0, last_sendable).is_some() {
+        if self.replica.leading_view().and_then(|leading| leading.next_recipient(0, last_sendable)).is_some()
+        {
             self.send_to_peers(last_sendable);
         }
         self.replicator.drop_unsent();
@@ -75,11 +76,14 @@ impl EntrySender<'_> {
         // A slot is a peer's position in `Replica::peers`.
         let (id, mut next_slot) = (self.id, 0);
         let mut shared_range = SharedRange::default();
-        while let Some((slot, to, next_index)) = self.replica.next_recipient(next_slot, last_sendable) {
+        while let Some((slot, to, next_index)) =
+            self.replica.leading_view().and_then(|leading| leading.next_recipient(next_slot, last_sendable))
+        {
             let peer = to.node;
             next_slot = slot + 1;
-            if let Some(offer) =
-                self.replica.take_snapshot_point(self.clock, peer, || self.peers.send_capacity(peer, id) > 0)
+            if let Some(mut leading) = self.replica.leading()
+                && let Some(offer) =
+                    leading.take_snapshot_point(self.clock, peer, || self.peers.send_capacity(peer, id) > 0)
             {
                 self.send_snapshot_point(peer, offer);
             }

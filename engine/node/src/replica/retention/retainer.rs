@@ -141,15 +141,15 @@ impl Retainer {
             (view.applier.applied_or_floor(), view.replica.watermarks().low_water);
         // A leader whose write is overdue also applies entries that are not durable here, and may have to retry those.
         let last_applicable = match machine.retry_at() {
-            Some(_) if view.replica.is_leader() => view.replica.committed_after(applied_index),
-            _ => view.replica.applicable_after(applied_index),
+            Some(_) if view.replica.is_leader() => view.replica.durability().committed_after(applied_index),
+            _ => view.replica.durability().applicable_after(applied_index),
         };
         if applied_index < last_applicable || view.applier.is_unavailable() {
             return Some(machine.retry_at().map_or(next_maintenance, |at| at.min(next_maintenance)));
         }
         // An on-disk state must be flushed before entries below a new log start are removed, and a periodic snapshot is
         // due after its interval.
-        let may_remove_entries = view.may_expire() || view.replica.log_start() > low_water;
+        let may_remove_entries = view.may_expire() || view.replica.durability().log_start() > low_water;
         let interval = self
             .options
             .snapshot_interval
@@ -184,7 +184,7 @@ impl Retainer {
             .snapshot_interval
             .is_some_and(|interval| now.since(self.last_snapshot_at) >= interval);
         let blocks_removal = machine.is_on_disk()
-            && view.replica.log_start() > snapshot_mark.next()
+            && view.replica.durability().log_start() > snapshot_mark.next()
             && now.since(self.last_snapshot_at) >= LOW_WATER_ADVANCE_INTERVAL;
         has_new_entries
             && (machine.bytes_since_snapshot() >= self.options.snapshot_every
@@ -375,10 +375,10 @@ impl Retainer {
         for peer in view.replica.followers().filter(|peer| !peer.needs_snapshot) {
             let next = peer.matched.next();
             let bytes_max = self.lag_bytes_max(now.since(peer.last_progress_at) < PEER_ACTIVE_PERIOD);
-            if peer.stuck && next < view.replica.log_start() {
+            if peer.stuck && next < view.replica.durability().log_start() {
                 // A peer with a full disk cannot accept the entries up to the log start. Once they are removed here,
                 // the peer is sent a snapshot point (the log's state at its new start), which frees its space instead.
-                hold(view.replica.log_start(), RetentionBlocker::Follower(peer.node));
+                hold(view.replica.durability().log_start(), RetentionBlocker::Follower(peer.node));
             } else if peer.matched == Index::ZERO {
                 // The peer has not acknowledged anything yet.
                 if !shortage.is_short || now.since(peer.last_progress_at) < FULL_DISK_LAG_TIMEOUT {

@@ -70,9 +70,9 @@ impl Snapshotter<'_> {
         self.applier.machine().filter(|machine| machine.pending_import(self.replica).is_none())?;
         let state_index = self.applier.machine()?.next_snapshot_index(purpose);
         // A leader may have applied committed entries that are not durable here yet.
-        let last_applicable = match self.replica.applicable_after(state_index) {
+        let last_applicable = match self.replica.durability().applicable_after(state_index) {
             last if self.replica.is_leader() => {
-                last.max(state_index.min(self.replica.committed_after(state_index)))
+                last.max(state_index.min(self.replica.durability().committed_after(state_index)))
             }
             last => last,
         };
@@ -154,7 +154,7 @@ impl RetentionView<'_> {
     pub(crate) fn may_write_snapshot_mark(&self, covered: Position) -> bool {
         let is_superseded =
             covered <= self.replica.log().snapshot() || self.replica.status().snapshot_mark_pending;
-        !is_superseded && self.replica.accepts_snapshot(covered)
+        !is_superseded && self.replica.durability().accepts_snapshot(covered)
     }
 }
 

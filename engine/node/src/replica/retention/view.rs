@@ -36,7 +36,7 @@ impl RetentionView<'_> {
     /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
     #[inline]
     pub(super) fn removable_below(&self) -> Index {
-        self.removable_below_with(self.replica.log_start())
+        self.removable_below_with(self.replica.durability().log_start())
     }
 
     /// Returns the index below which entries could be removed if the log start were `log_start`.

@@ -165,7 +165,7 @@ impl OperationHandler<'_> {
         // A key without an account belongs to a node or an admin.
         let limit = access.limit(owner, Quota::Sessions).filter(|_| access.has_account(owner))?;
         let reason = Quota::Sessions.exceeded_message(limit);
-        let now = self.replica.replicated_time(self.clock)?;
+        let now = self.replica.leading()?.replicated_time(self.clock);
         self.replica.log().exceeds_sessions(key, now, limit).then_some(RequestError::Denied { reason })
     }
 

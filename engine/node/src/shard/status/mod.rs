@@ -200,7 +200,7 @@ impl<'a> StatusView<'a> {
             high_water: watermarks.high_water,
             low_water: replica.watermarks().low_water,
             first_readable: watermarks.first_readable,
-            log_start: replica.log_start(),
+            log_start: replica.durability().log_start(),
             snapshot: replica.log().snapshot().index,
             low_water_held_by: retention_reason.to_string(),
             followers: followers(id, replica, &open.liveness),

@@ -29,7 +29,7 @@ impl LeaderLeaseChecker {
     ) -> CheckResult {
         let leader = replica.filter(|replica| replica.is_leader() && !replica.peers().is_empty());
         let generation = leader.map_or(0, |replica| replica.generation().0);
-        match leader.and_then(|replica| replica.lease()).map(|lease| lease.until) {
+        match leader.and_then(|replica| replica.leading_view()?.lease()).map(|lease| lease.until) {
             Some(until) => {
                 _ = self.leases.insert((partition, node), (world.boot_count(node), generation, until))
             }

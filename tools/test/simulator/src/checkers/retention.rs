@@ -66,7 +66,7 @@ impl RetentionChecker {
         ensure(10, snapshot >= previous.snapshot, || {
             format!("{}: its snapshot went from {:?} to {snapshot:?}", context(), previous.snapshot)
         })?;
-        let log_start = replica.log_start();
+        let log_start = replica.durability().log_start();
         let (local_start, newest_start) =
             (commits.log_start(partition, watermarks.high_water.0), commits.log_start(partition, u64::MAX));
         let committed_start_max = log_start_max(

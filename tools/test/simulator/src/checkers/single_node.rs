@@ -94,7 +94,7 @@ impl SingleNodeChecker {
                 violated(10, format!("{}: its snapshot of {snapshot:?}: {reason}", context()))
             })?;
         }
-        observed.log_start = observed.log_start.max(replica.log_start());
+        observed.log_start = observed.log_start.max(replica.durability().log_start());
         let first_uncovered_index = snapshot.index.next().max(observed.log_start);
         ensure(10, watermarks.low_water <= first_uncovered_index, || {
             format!(

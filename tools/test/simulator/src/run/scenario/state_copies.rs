@@ -233,6 +233,9 @@ fn log_only_snapshot_point_precedes_all_retained_entries() {
         append_and_trim(s, id);
         let leader = s.replica(s.leader(id), id).unwrap();
         let snapshot_index = leader.snapshot_point(Default::default()).unwrap().start().index;
-        assert!(snapshot_index < leader.watermarks().low_water && snapshot_index.next() < leader.log_start());
+        assert!(
+            snapshot_index < leader.watermarks().low_water
+                && snapshot_index.next() < leader.durability().log_start()
+        );
     });
 }

@@ -70,7 +70,7 @@ fn read_of_dropped_entries_is_not_retried_every_tick() {
     // mark is durable. The test hangs the leader's disk between those two steps.
     let log_start_is_past_follower = |script: &ScriptedRun| {
         script.replica(leader).status().low_water_pending
-            && script.replica(leader).log_start() > follower_next_index(script)
+            && script.replica(leader).durability().log_start() > follower_next_index(script)
     };
     assert!(script.run_until(3_000, log_start_is_past_follower), "{:?}", script.run.cluster.describe());
     script.run.world.hang_disk(leader, Duration::from_secs(60));

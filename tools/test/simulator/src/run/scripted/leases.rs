@@ -28,7 +28,10 @@ fn read_from_isolated_leader(seed: u64, drift_ppm: i64, declared_ppm: u32) -> Ve
     while let Some(step) = script.run.world.step_until(warmup_end) {
         violations.extend(script.run.handle_event(step).err().map(|violation| violation.invariant));
     }
-    assert!(script.leader() == old_leader && script.replica(old_leader).lease().is_some());
+    assert!(
+        script.leader() == old_leader
+            && script.replica(old_leader).leading_view().and_then(|leading| leading.lease()).is_some()
+    );
     script.partition_links(&[(old_leader, follower_a), (old_leader, follower_b)]);
     let end = script.run.world.now() + 1000 * MILLI;
     script.run.workload.target_stale_leader(old_leader, end);

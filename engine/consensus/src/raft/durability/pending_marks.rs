@@ -3,9 +3,11 @@
 //!
 //! The snapshot mark is the last entry that the node's snapshot covers, the low-water mark is the first retained index,
 //! and a snapshot point restarts the log after a given entry. A crash would undo a pending mark, so nothing may rely on
-//! it yet. [`super::compaction`] and [`super::catch_up`] decide when a mark may be set.
+//! it yet. `raft/compaction.rs` and `raft/catch_up.rs` decide when a mark may be set.
 
-use super::{DerivedState, RaftLog, Watermarks};
+use crate::raft::log::RaftLog;
+use crate::raft::log::derived::DerivedState;
+use crate::raft::watermarks::Watermarks;
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Index, Position, Ticket};
 
