@@ -87,6 +87,9 @@ pub mod wire {
 }
 
 use connection::Lanes;
+// The tests of `dispatcher::disposition` compile a file of the protocol crate, which imports these from the crate root.
+#[cfg(test)]
+use tidelog_protocol::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 use wire::{ClientRequest, Dispatcher, FinishedRequest, Reply};
 
 pub use admin::Admin;

@@ -4,12 +4,9 @@
 //! response splits its append off into a separate request. The remainder is never sent again, because the node has
 //! received it and the appends are not idempotent.
 
-use super::{Dispatcher, FinishedRequest, PendingRequest, RequestLocation};
-use crate::Error;
 use bytes::Bytes;
 use tidelog_connection::SlabKey;
-use tidelog_protocol::{Batch, COALESCED_APPENDS_MAX, NoResult, Reply, Request};
-use tidelog_types::{AppendOptions, Offsets, framed_bytes};
+use tidelog_protocol::{Batch, COALESCED_APPENDS_MAX, Request};
 
 /// The appends of a coalesced request to which the node responds one by one.
 #[derive(Debug)]
@@ -21,9 +18,26 @@ pub(super) struct SplitAppends {
 }
 
 impl SplitAppends {
-    fn new(batch: &Batch) -> SplitAppends {
+    pub(super) fn new(batch: &Batch) -> SplitAppends {
         let records = batch.records().map(|record| Some(batch.payload().slice_ref(record))).collect();
         SplitAppends { records, pending_count: batch.len() }
+    }
+
+    /// Removes the record at `index`. Returns `None` if that append does not exist or already has its response.
+    pub(super) fn take(&mut self, index: usize) -> Option<Bytes> {
+        let record = self.records.get_mut(index)?.take()?;
+        self.pending_count -= 1;
+        Some(record)
+    }
+
+    /// Whether every append has got its response.
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending_count == 0
+    }
+
+    /// Returns the records in submission order, with `None` for each append that has got its response.
+    pub(super) fn into_records(self) -> impl Iterator<Item = Option<Bytes>> {
+        self.records.into_iter()
     }
 }
 
@@ -49,7 +63,7 @@ impl WireRequestId {
     }
 
     /// Returns the position of an append within its coalesced request, if the response is only for that append.
-    fn append_index(self) -> Option<usize> {
+    pub(super) fn append_index(self) -> Option<usize> {
         usize::from(self.0 as u8).checked_sub(1)
     }
 
@@ -62,98 +76,4 @@ impl WireRequestId {
 /// Returns the number of caller requests that a request represents.
 pub(super) fn request_count(request: &Request) -> usize {
     request.as_coalesced().map_or(1, Batch::len)
-}
-
-impl FinishedRequest {
-    /// Returns the result of a request that is not coalesced.
-    pub(crate) fn new(tag: u64, result: Result<Reply, Error>) -> FinishedRequest {
-        FinishedRequest { tag, count: 1, result }
-    }
-
-    /// Returns a separate result for each of the [`count`](Self::count) requests.
-    pub fn split(self) -> impl Iterator<Item = FinishedRequest> {
-        let FinishedRequest { tag, count, result } = self;
-        std::iter::repeat_n(result, count).zip(0..).map(move |(mut result, index)| {
-            if let (Ok(Reply::Appended { offsets, .. }), 2..) = (&mut result, count) {
-                *offsets = Offsets::new(offsets.start.plus(index), 1);
-            }
-            FinishedRequest::new(tag + index, result)
-        })
-    }
-}
-
-impl Dispatcher {
-    /// The most appends that a coalesced request should have. It is 1 until a node has reported its limits.
-    pub fn coalesced_appends_max(&self) -> usize {
-        self.coalesced_appends_max
-    }
-
-    /// Returns the key of the request that a response from `connection` belongs to. An append that gets its own
-    /// response is split off from its coalesced request here.
-    pub(super) fn resolve_request(
-        &mut self,
-        request_id: WireRequestId,
-        connection: SlabKey,
-    ) -> Option<SlabKey> {
-        let key = request_id.key();
-        let pending = self.requests.get_mut(key)?;
-        let Some(index) = request_id.append_index() else {
-            let is_whole =
-                pending.split.is_none() && request_count(&pending.request) == request_id.request_count();
-            return is_whole.then_some(key);
-        };
-        let batch = pending
-            .request
-            .as_coalesced()
-            .filter(|_| pending.location == RequestLocation::Sent(connection))?;
-        let split = pending.split.get_or_insert_with(|| Box::new(SplitAppends::new(batch)));
-        let record = split.records.get_mut(index)?.take()?;
-        split.pending_count -= 1;
-        let is_last = split.pending_count == 0;
-        self.request_bytes -= framed_bytes(record.len()) - record.len();
-        let single_append = PendingRequest {
-            tag: pending.tag + index as u64,
-            submit_order: pending.submit_order + index as u64,
-            request: Request::append_in_process(
-                pending.request.partition()?,
-                AppendOptions::new(),
-                record.into(),
-            ),
-            split: None,
-            earlier_connections: Vec::new(),
-            ..*pending
-        };
-        if is_last {
-            // Reuse the key, because `Route::newest_append` may refer to it.
-            *pending = single_append;
-            return Some(key);
-        }
-        Some(self.requests.insert(single_append))
-    }
-
-    /// Reports the result of a caller's request, which may be coalesced.
-    pub(super) fn report(&mut self, pending: PendingRequest, mut result: Result<Reply, Error>) {
-        let count = request_count(&pending.request);
-        if pending.request.as_coalesced().is_some() {
-            result = result.and_then(|reply| match reply {
-                Reply::Appended { offsets, position, .. } if offsets.len() == count as u64 => {
-                    Ok(Reply::Appended { offsets, position, result: Err(NoResult::NoStateMachine) })
-                }
-                _ => Err(Error::Unknown { reason: "the node's response does not match the appends".into() }),
-            });
-        }
-        let Some(split) = pending.split else {
-            self.in_flight -= count;
-            self.request_bytes -= pending.request.written_bytes();
-            return self.finished.push(FinishedRequest { tag: pending.tag, count, result });
-        };
-        let results = FinishedRequest { tag: pending.tag, count, result }.split();
-        for (record, finished) in split.records.into_iter().zip(results) {
-            if let Some(record) = record {
-                self.in_flight -= 1;
-                self.request_bytes -= framed_bytes(record.len());
-                self.finished.push(finished);
-            }
-        }
-    }
 }

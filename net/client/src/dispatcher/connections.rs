@@ -1,428 +1,456 @@
-//! The client's connections: I/O completions, received frames, the hello exchange, and timeouts.
+//! [`Connections`] holds the client's connections, from the first connect to the last completion, with their timers.
 //!
-//! A connection's `Pipe` does its socket I/O. Each connection begins with a *hello* from both sides, in which the node
-//! reports its ID, its cluster and the addresses of the other nodes. A *seed* is an address that the client was
-//! configured with. A node is *suspected* when it has been silent for too long, and requests then try other nodes.
+//! There is at most one open connection for each address and lane, and the number of connects in flight is bounded.
+//! `Connections` reports that a connection is silent or has timed out, but does not know what that means for the
+//! requests on it.
 
-use super::{CONNECTION_CHECK_INTERVAL, DEADLINE_SCAN_INTERVAL, Dispatcher};
+use super::directory::Directory;
+use crate::ClientOptions;
 use crate::connect_error::{ConnectStatus, ConnectionFailure};
-use crate::connection::ConnectionState;
-use crate::route::{AddressId, RouteKey};
+use crate::connection::{Connection, ConnectionState};
+use crate::route::AddressId;
 use bytes::Bytes;
 use core::time::Duration;
-use std::num::NonZeroU64;
-use tidelog_connection::{Inbound, NetOp, Pipe, SlabKey, close_stray, parse_io_tag};
-use tidelog_io::{Completion, Io, IoError, Output};
-use tidelog_protocol::COALESCED_APPENDS_MAX;
-use tidelog_protocol::frame::{
-    self, DecodedResponse, FrameHeader, FrameKind, Rejection, RejectionCode, ServerHello, WireError,
-};
-use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Monotonic, NodeId};
+use std::collections::{BTreeMap, VecDeque};
+use tidelog_connection::{NetOp, Pipe, Slab, SlabKey, io_tag};
+use tidelog_io::{Io, Op};
+use tidelog_protocol::frame::{self, FrameKind};
+use tidelog_types::Monotonic;
 
-/// The minimum and maximum size of a receive buffer, in bytes.
-const RECV_BUFFER_BOUNDS: (usize, usize) = (PAGE_BYTES, 256 << 10);
+/// The maximum number of connects in flight.
+const CONNECTS_MAX: usize = 64;
+/// The interval between checks of the connections.
+pub(super) const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Dispatcher {
-    /// Handles a completion of class `Net` from the client's I/O backend.
-    pub fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
-        let Some((op, key)) = parse_io_tag(completion.tag) else { return };
-        match op {
-            NetOp::Recv => self.on_receive_complete(io, key, completion),
-            NetOp::Send => self.on_send_complete(io, key, completion),
-            NetOp::Connect => self.on_connect_complete(io, key.0, completion.result),
-            NetOp::Close => {
-                if let Some(pipe) =
-                    self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut())
-                {
-                    pipe.complete_close();
-                }
-            }
-            NetOp::Accept | NetOp::Detached => {}
+#[derive(Debug, Default)]
+pub(super) struct Connections {
+    connections: Slab<Connection>,
+    /// The connections that are not closed, by address and lane.
+    by_lane: BTreeMap<(AddressId, u32), SlabKey>,
+    /// The connections that wait to connect, because `CONNECTS_MAX` connects are in flight.
+    connect_queue: VecDeque<SlabKey>,
+    /// The connects in flight, by attempt number.
+    pending_connects: BTreeMap<u64, SlabKey>,
+    /// Connects that the client has given up on but that have not completed yet, by attempt number.
+    abandoned_connects: BTreeMap<u64, AddressId>,
+    connect_attempts: u64,
+    /// The connections that may have something to send at the next flush.
+    dirty: VecDeque<SlabKey>,
+    last_timeout_check: Monotonic,
+    /// The time of the next check for silent connections.
+    suspicion_check_at: Option<Monotonic>,
+}
+
+impl Connections {
+    #[inline]
+    pub(super) fn get(&self, key: SlabKey) -> Option<&Connection> {
+        self.connections.get(key)
+    }
+
+    #[inline]
+    pub(super) fn get_mut(&mut self, key: SlabKey) -> Option<&mut Connection> {
+        self.connections.get_mut(key)
+    }
+
+    /// Returns the socket of a connection, if its connect has succeeded.
+    #[inline]
+    pub(super) fn pipe_mut(&mut self, key: SlabKey) -> Option<&mut Pipe> {
+        self.get_mut(key)?.pipe.as_mut()
+    }
+
+    pub(super) fn keys(&self) -> Vec<SlabKey> {
+        self.connections.keys()
+    }
+
+    /// Returns the connections to an address that are not closed, in the order of their lanes.
+    pub(super) fn to_address(&self, address: AddressId) -> impl Iterator<Item = &Connection> {
+        self.by_lane.range((address, 0)..=(address, u32::MAX)).filter_map(|(_, key)| self.get(*key))
+    }
+
+    pub(super) fn contains(&self, address: AddressId, lane: u32) -> bool {
+        self.by_lane.contains_key(&(address, lane))
+    }
+
+    pub(super) fn is_any_up(&self) -> bool {
+        self.connections.iter().any(|(_, connection)| connection.state == ConnectionState::Up)
+    }
+
+    // --- opening and closing -----------------------------------------------------------------------------
+
+    /// Returns the connection to an address for a lane, and opens it if there is none.
+    #[inline]
+    pub(super) fn get_or_open(
+        &mut self,
+        io: &mut dyn Io,
+        directory: &Directory,
+        address: AddressId,
+        lane: u32,
+        now: Monotonic,
+    ) -> SlabKey {
+        if let Some(key) = self.by_lane.get(&(address, lane)) {
+            return *key;
         }
-        if self
-            .connections
-            .get(key)
-            .and_then(|connection| connection.pipe.as_ref())
-            .is_some_and(Pipe::is_finished)
-        {
+        let key = self.connections.insert(Connection::new(address, lane, now));
+        self.by_lane.insert((address, lane), key);
+        self.connect_queue.push_back(key);
+        self.start_connects(io, directory);
+        key
+    }
+
+    /// Starts the queued connects, up to `CONNECTS_MAX` at a time.
+    pub(super) fn start_connects(&mut self, io: &mut dyn Io, directory: &Directory) {
+        while self.pending_connects.len() < CONNECTS_MAX {
+            let Some(key) = self.connect_queue.pop_front() else { return };
+            let Some(connection) =
+                self.connections.get_mut(key).filter(|connection| connection.state == ConnectionState::Idle)
+            else {
+                continue;
+            };
+            self.connect_attempts += 1;
+            connection.state = ConnectionState::Connecting;
+            connection.state_since = io.clock().now;
+            self.pending_connects.insert(self.connect_attempts, key);
+            io.submit(
+                io_tag(NetOp::Connect, SlabKey(self.connect_attempts)),
+                Op::Connect { address: directory[connection.address].clone() },
+            );
+        }
+    }
+
+    /// Handles the completion of the connect with number `attempt`. Returns its connection, unless the connect was
+    /// abandoned.
+    pub(super) fn finish_connect(
+        &mut self,
+        directory: &mut Directory,
+        attempt: u64,
+        connected: bool,
+    ) -> Option<SlabKey> {
+        if let Some(address) = self.abandoned_connects.remove(&attempt) {
+            directory.on_abandoned_connect_done(address, connected);
+        }
+        self.pending_connects.remove(&attempt)
+    }
+
+    /// Closes a connection, and records the failure in the directory. Returns the connection's address and the status
+    /// that was recorded, or `None` if the connection was closed already.
+    pub(super) fn close(
+        &mut self,
+        io: &mut dyn Io,
+        directory: &mut Directory,
+        key: SlabKey,
+        failure: &ConnectionFailure,
+    ) -> Option<(AddressId, ConnectStatus)> {
+        let connection =
+            self.connections.get_mut(key).filter(|connection| connection.state != ConnectionState::Closed)?;
+        let address = connection.address;
+        let was_connecting = connection.state == ConnectionState::Connecting;
+        let status = match connection.state {
+            ConnectionState::Up => ConnectStatus::Pending,
+            _ if connection.pipe.as_ref().is_some_and(Pipe::has_layer_failed) => ConnectStatus::Denied,
+            _ => failure.status,
+        };
+        self.by_lane.remove(&(address, connection.lane));
+        connection.state = ConnectionState::Closed;
+        connection.queue.clear();
+        match &mut connection.pipe {
+            Some(pipe) => pipe.close(io),
+            None => {
+                self.connections.remove(key);
+            }
+        }
+        if was_connecting {
+            self.abandon_connect(directory, key, address);
+        }
+        directory.record_failure(address, status, &failure.reason, io.clock().now, io.random());
+        Some((address, status))
+    }
+
+    /// Abandons a connect that is still in progress in the kernel.
+    fn abandon_connect(&mut self, directory: &mut Directory, connection: SlabKey, address: AddressId) {
+        let attempt =
+            self.pending_connects.iter().find(|(_, key)| **key == connection).map(|(attempt, _)| *attempt);
+        if let Some(attempt) = attempt {
+            self.pending_connects.remove(&attempt);
+            self.abandoned_connects.insert(attempt, address);
+            directory.record_abandoned_connect(address);
+        }
+    }
+
+    /// Removes a connection if it is closed and its last completion has arrived.
+    #[inline]
+    pub(super) fn remove_if_finished(&mut self, key: SlabKey) {
+        if self.get(key).and_then(|connection| connection.pipe.as_ref()).is_some_and(Pipe::is_finished) {
             self.connections.remove(key);
         }
     }
 
-    /// Handles the result of the connect with number `attempt`, and sends the client's hello if it succeeded.
-    fn on_connect_complete(&mut self, io: &mut dyn Io, attempt: u64, result: Result<Output, IoError>) {
-        let key = self.pending_connects.remove(&attempt);
-        self.on_abandoned_connect_done(attempt, result.is_ok());
-        let connection = key
-            .and_then(|key| self.connections.get_mut(key))
-            .filter(|connection| connection.state == ConnectionState::Connecting);
-        match (result, connection, key) {
-            (Ok(Output::Connected { conn, .. }), Some(connection), Some(key)) => {
-                let (size_min, size_max) = RECV_BUFFER_BOUNDS;
-                let inbound = Inbound::new(io.buffers(), size_min, size_max);
-                let mut pipe = Pipe::new(conn, key, inbound, io.clock().now);
-                self.options.tls.iter().for_each(|tls| pipe.set_layer(io, tls.client_layer()));
-                let mut hello = Vec::new();
-                frame::put_client_hello(&mut hello, &self.options.cluster);
-                pipe.send(io, [Bytes::from(hello)].into());
-                pipe.receive(io);
-                connection.pipe = Some(pipe);
-                connection.state = ConnectionState::AwaitingHello;
-                connection.state_since = io.clock().now;
-            }
-            // The connection was given up while the connect was in flight.
-            (Ok(Output::Connected { conn, .. }), _, _) => close_stray(io, conn),
-            (Err(error), Some(_), Some(key)) => {
-                self.on_connection_lost(io, key, ConnectionFailure::from_connect(error))
-            }
-            _ => {}
-        }
-        self.start_connects(io);
-    }
+    // --- flushing ----------------------------------------------------------------------------------------
 
-    fn on_send_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
-        let Some(pipe) = self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut()) else {
-            return;
-        };
-        match pipe.complete_send(io, completion) {
-            Ok(_) => self.mark_dirty(key),
-            Err(error) => self.on_connection_broken(io, key, &error.message),
-        }
-    }
-
-    fn on_receive_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
-        let Some(pipe) = self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut()) else {
-            return;
-        };
-        match pipe.complete_receive(io, completion) {
-            Ok(0) => self.on_connection_broken(io, key, "connection closed"),
-            Ok(_) => {
-                if let Some((address, ConnectionState::Up)) =
-                    self.connections.get(key).map(|connection| (connection.address, connection.state))
-                {
-                    self.clear_suspicion(address);
-                }
-                if let Err(error) = self.process_received(io, key) {
-                    self.on_connection_lost(io, key, error);
-                }
-            }
-            Err(error) => self.on_connection_broken(io, key, &error.message),
-        }
-    }
-
-    /// Handles a connection that the other side has closed or reset. A node explains why it rejects a client, so a
-    /// close before its hello suggests another protocol. For example, a Kafka broker closes the connection.
-    fn on_connection_broken(&mut self, io: &mut dyn Io, key: SlabKey, reason: &str) {
-        let is_unexplained = self.connections.get(key).is_some_and(|connection| {
-            connection.state == ConnectionState::AwaitingHello
-                && !connection.pipe.as_ref().is_some_and(Pipe::has_layer_failed)
-        });
-        let reason = if is_unexplained { "connection closed without a Tidelog handshake" } else { reason };
-        self.on_connection_lost(io, key, ConnectionFailure::new(ConnectStatus::WrongProtocol, reason));
-    }
-
-    /// Handles the complete frames of a connection, and then starts the next receive. Responses that precede an invalid
-    /// frame are still processed.
-    fn process_received(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), ConnectionFailure> {
-        let mut responses = std::mem::take(&mut self.response_buffer);
-        let outcome = self.decode_frames(key, io.clock().now, &mut responses);
-        if outcome.is_ok()
-            && let Some(pipe) = self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut())
+    /// Adds a connection to the list that the next flush processes.
+    #[inline]
+    pub(super) fn mark_dirty(&mut self, key: SlabKey) {
+        if let Some(connection) = self.connections.get_mut(key)
+            && !std::mem::replace(&mut connection.dirty, true)
         {
-            pipe.receive(io);
-        }
-        for response in responses.drain(..) {
-            self.on_response(io, key, response);
-        }
-        self.response_buffer = responses;
-        self.record_download(key);
-        self.mark_dirty(key);
-        outcome
-    }
-
-    fn decode_frames(
-        &mut self,
-        key: SlabKey,
-        now: Monotonic,
-        responses: &mut Vec<DecodedResponse>,
-    ) -> Result<(), ConnectionFailure> {
-        let to_failure = |error: WireError| match error {
-            WireError::Magic => ConnectionFailure::new(
-                ConnectStatus::WrongProtocol,
-                "the response is not in Tidelog's protocol",
-            ),
-            WireError::OldNode | WireError::Version(_) => {
-                ConnectionFailure::new(ConnectStatus::WrongVersion, error.to_string())
-            }
-            _ => ConnectionFailure::new(ConnectStatus::WrongProtocol, error.to_string()),
-        };
-        while let Some(connection) = self.connections.get_mut(key) {
-            let state = connection.state;
-            let Some(inbound) = connection.pipe.as_mut().map(|pipe| &mut pipe.inbound) else { break };
-            let Some(header) = inbound.frame().map_err(to_failure)? else { break };
-            match (state, header.kind) {
-                (_, FrameKind::Keepalive) => {}
-                (_, FrameKind::Rejected) => {
-                    let rejection = Rejection::decode(&header, inbound.meta()).map_err(to_failure)?;
-                    let status = match rejection.code {
-                        Some(RejectionCode::Denied) => ConnectStatus::Denied,
-                        Some(RejectionCode::ClusterName) => ConnectStatus::WrongNode,
-                        Some(RejectionCode::Protocol) => ConnectStatus::WrongProtocol,
-                        _ => ConnectStatus::Unresponsive,
-                    };
-                    return Err(ConnectionFailure::new(status, rejection.reason));
-                }
-                (ConnectionState::AwaitingHello, FrameKind::ServerHello) => {
-                    let hello = ServerHello::decode(&header, inbound.meta()).map_err(to_failure)?;
-                    connection.round_trip.on_probe(now.since(connection.state_since));
-                    self.on_hello(key, &hello)?;
-                }
-                (ConnectionState::Up, kind) => {
-                    decode_frame_responses(kind, inbound, &header, responses).map_err(to_failure)?
-                }
-                (_, kind) => return Err(to_failure(WireError::Unexpected(kind))),
-            }
-            if let Some(pipe) = self.connections.get_mut(key).and_then(|connection| connection.pipe.as_mut())
-            {
-                pipe.inbound.advance();
-            }
-        }
-        Ok(())
-    }
-
-    /// Records that the cluster has named `node` for an address, so that its TLS certificate can be checked. Seed
-    /// addresses are exempt, because they may lead to any node.
-    pub(super) fn expect_node(&mut self, address: AddressId, node: NodeId) {
-        if self.options.tls.is_some() && !self.seed_addresses().contains(&address) {
-            self.address_states.entry(address).or_default().expected_node = Some(node);
+            self.dirty.push_back(key);
         }
     }
 
-    /// Checks the identity and the cluster of the node that sent `hello`, and makes the connection ready for requests.
-    /// An error ends the connection.
-    fn on_hello(&mut self, key: SlabKey, hello: &ServerHello) -> Result<(), ConnectionFailure> {
-        if let Some(connection) = self.connections.get(key)
-            && let Some(identity) = connection.pipe.as_ref().and_then(Pipe::peer_identity)
-            && let expected_node =
-                self.address_states.get(&connection.address).and_then(|state| state.expected_node)
-            && let Some(node) =
-                expected_node.into_iter().chain([hello.node]).find(|node| identity.node() != Some(*node))
-        {
-            let reason = format!("expected node {node}, but found the certificate of {}", identity.principal);
-            return Err(ConnectionFailure::new(ConnectStatus::WrongNode, reason));
+    /// Removes the connection that was marked first from the list that the next flush processes.
+    #[inline]
+    pub(super) fn pop_dirty(&mut self) -> Option<SlabKey> {
+        let key = self.dirty.pop_front()?;
+        if let Some(connection) = self.connections.get_mut(key) {
+            connection.dirty = false;
         }
-        // Only seeds take part in the check that all seeds belong to one cluster. The exception is the first hello that
-        // names a cluster, because a seed that is not bootstrapped yet may have pointed the client to that node.
-        let address = self.connections.get(key).map(|connection| connection.address);
-        if let Some(address) = address.filter(|node_address| {
-            self.seeds.is_cluster_unknown() || self.seed_addresses().contains(node_address)
-        }) {
-            self.seeds.on_seed_hello(&self.address_table[address], hello);
-        }
-        if let (Some(our_cluster), Some(their_cluster)) = (self.cluster_tag, hello.cluster)
-            && our_cluster != their_cluster
-        {
-            let reason = format!("node {} belongs to a different cluster than the other nodes", hello.node);
-            return Err(ConnectionFailure::new(ConnectStatus::WrongNode, reason));
-        }
-        self.cluster_tag = self.cluster_tag.or(hello.cluster);
-        self.cluster_name.clone_from(&hello.cluster_name);
-        self.bootstrap_partitions = self
-            .bootstrap_partitions
-            .or(NonZeroU64::new(hello.partitions).filter(|_| hello.cluster.is_some()));
-        let Some(connection) = self.connections.get_mut(key) else { return Ok(()) };
-        connection.state = ConnectionState::Up;
-        connection.is_bootstrapped = hello.cluster.is_some();
-        // A node stops reading from a connection that is at its in-flight limit, so a long-poll connection reserves one
-        // slot for its cancellations. Long polls use the lanes (connection numbers) from `connections_per_node` on.
-        let reserved_slots = u32::from(connection.lane >= self.options.connections_per_node.max(1));
-        connection.in_flight_max =
-            usize::try_from(hello.in_flight_max.saturating_sub(reserved_slots)).unwrap_or(usize::MAX).max(1);
-        // A coalesced request, which carries several appends, is sent only when there is a free slot for each of them.
-        // It is limited to an eighth of the slots, so that it does not have to wait for those that slow requests
-        // occupy.
-        self.coalesced_appends_max = connection.in_flight_max.div_ceil(8).min(COALESCED_APPENDS_MAX);
-        let address = connection.address;
-        self.address_states.entry(address).or_default().connect_status = ConnectStatus::Pending;
-        // The reconnect backoff is reset only if the node has joined a cluster, and otherwise keeps growing.
-        if hello.cluster.is_some() {
-            self.address_states.entry(address).or_default().record_success();
-        }
-        self.record_outcome(address, format!("connected to node {}", hello.node));
-        self.clear_suspicion(address);
-        // Each shard (thread) of a node has its own address, and that of shard 0 serves as the node's address.
-        if hello.shard == 0 {
-            self.nodes.insert(hello.node, address);
-        }
-        for (node, node_address) in &hello.nodes {
-            let Ok(node_address) = node_address.parse() else { continue };
-            let node_address = self.address_table.resolve_wildcard(node_address, address);
-            self.learn_node(*node, node_address);
-        }
-        self.mark_dirty(key);
-        self.reject_requests_to_unknown_nodes();
-        // Requests that were waiting for the address of a node can now proceed.
-        for node in self.nodes.keys() {
-            if let Some(route) = self.routes.get_mut(&RouteKey::Node(*node)) {
-                (route.backoff_until, self.dispatch_at) = (Monotonic(0), Monotonic(0));
-            }
-        }
-        Ok(())
+        Some(key)
     }
 
-    /// Retries a request that was not sent because the node had not joined a cluster when it sent its hello. The node
-    /// may have joined a different cluster than ours since then, and only the hello of a new connection can show that.
-    /// So the connection is closed once it has no requests in flight.
-    pub(super) fn retry_after_unbootstrapped_hello(
-        &mut self,
-        io: &mut dyn Io,
-        connection_key: SlabKey,
-        request: SlabKey,
-    ) {
-        const REASON: &str = "the cluster is not bootstrapped yet, or this node has not joined it";
-        let (Some(connection), Some(pending)) =
-            (self.connections.get(connection_key), self.requests.get(request))
-        else {
-            return;
-        };
-        if connection.in_flight == 0 {
-            return self.on_connection_lost(io, connection_key, unresponsive(REASON));
-        }
-        let (address, route) = (connection.address, self.routes.entry(pending.route).or_default());
-        route.record_miss(address, &self.addresses);
-        route.start_backoff(io.clock().now, self.options.back_off, Duration::ZERO, io.random());
-        self.record_outcome(address, REASON);
-        self.requeue(request);
+    // --- timers ------------------------------------------------------------------------------------------
+
+    /// Returns the time of the next check for timeouts, or `None` if there is no connection.
+    #[inline]
+    pub(super) fn timeout_check_at(&self) -> Option<Monotonic> {
+        (!self.connections.is_empty()).then(|| self.last_timeout_check.after(CONNECTION_CHECK_INTERVAL))
     }
 
-    /// Rejects the requests to nodes that are not in the cluster.
-    fn reject_requests_to_unknown_nodes(&mut self) {
-        let error_for = |key: &SlabKey| match self.requests.get(*key)?.route {
-            RouteKey::Node(node) => self.unknown_node_error(node),
-            _ => None,
-        };
-        let rejected: Vec<_> =
-            self.requests.keys().into_iter().filter_map(|key| Some((key, error_for(&key)?))).collect();
-        for (key, error) in rejected {
-            self.finish(key, Err(error));
-        }
+    #[inline]
+    pub(super) fn is_timeout_check_due(&self, now: Monotonic) -> bool {
+        now >= self.last_timeout_check.after(CONNECTION_CHECK_INTERVAL)
     }
 
-    /// Returns the time at which [`Self::tick`] must be called next, or `None` if no timer is pending.
-    pub fn deadline(&self) -> Option<Monotonic> {
-        let dispatch_at = (!self.waiting_routes.is_empty()).then_some(self.dispatch_at);
-        let connection_check_at = (!self.connections.is_empty())
-            .then(|| self.last_connection_check.after(CONNECTION_CHECK_INTERVAL));
-        [
-            self.deadline_scan_at,
-            dispatch_at,
-            connection_check_at,
-            self.suspicion_check_at,
-            self.seeds.deadline(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
-    }
-
-    /// Handles all timers that are due.
-    pub fn tick(&mut self, io: &mut dyn Io) {
-        let now = io.clock().now;
-        if self.deadline_scan_at.is_some_and(|at| at <= now) {
-            let expired: Vec<SlabKey> = self
-                .requests
-                .iter()
-                .filter(|(_, pending)| pending.deadline <= now)
-                .map(|(key, _)| key)
-                .collect();
-            for key in expired {
-                if self.extend_for_download(key, now) {
-                    continue;
-                }
-                self.suspect_after_timeout(key, io);
-                self.time_out(key, now);
-            }
-            let earliest_deadline = self.requests.iter().map(|(_, pending)| pending.deadline).min();
-            self.deadline_scan_at = earliest_deadline.map(|at| at.max(now.after(DEADLINE_SCAN_INTERVAL)));
-        }
-        if now >= self.last_connection_check.after(CONNECTION_CHECK_INTERVAL) {
-            self.check_connection_timeouts(io, now);
-        }
-        self.compare_seeds(io);
-        self.detect_silent_nodes(now);
-        self.dispatch_waiting(io);
-    }
-
-    /// Closes the connections that have timed out, and sends keepalives on idle ones.
-    fn check_connection_timeouts(&mut self, io: &mut dyn Io, now: Monotonic) {
+    /// Begins a check for timeouts, and returns the connections to pass to [`Self::check_timeout`].
+    pub(super) fn begin_timeout_check(&mut self, now: Monotonic) -> Vec<SlabKey> {
         // A check that is this late means that the process was suspended, so the silence is not the nodes' fault.
-        let was_suspended = now.since(self.last_connection_check) > CONNECTION_CHECK_INTERVAL * 4;
-        self.last_connection_check = now;
-        for key in self.connections.keys() {
-            let Some(connection) = self.connections.get_mut(key) else { continue };
-            if was_suspended {
+        let was_suspended = now.since(self.last_timeout_check) > CONNECTION_CHECK_INTERVAL * 4;
+        self.last_timeout_check = now;
+        let keys = self.keys();
+        if was_suspended {
+            for key in &keys {
+                let Some(connection) = self.get_mut(*key) else { continue };
                 connection.state_since = now;
                 connection.pipe.iter_mut().for_each(|pipe| pipe.reset_timeouts(now));
             }
-            let (in_flight, elapsed) = (connection.in_flight, now.since(connection.state_since));
-            let silence_of = |pipe: &Pipe| now.since(pipe.last_received.max(connection.in_flight_since));
-            let silence = connection.pipe.as_ref().map_or(Duration::ZERO, silence_of);
-            let timeout = self.options.connection_timeout;
-            match connection.state {
-                state @ (ConnectionState::Idle
-                | ConnectionState::Connecting
-                | ConnectionState::AwaitingHello)
-                    if elapsed >= timeout =>
-                {
-                    self.on_connection_lost(io, key, unresponsive(state.describe_silence(elapsed)));
+        }
+        keys
+    }
+
+    /// Returns the failure of a connection that has timed out. Otherwise sends a keepalive if the connection is idle.
+    pub(super) fn check_timeout(
+        &mut self,
+        io: &mut dyn Io,
+        key: SlabKey,
+        options: &ClientOptions,
+        now: Monotonic,
+    ) -> Option<ConnectionFailure> {
+        let connection = self.get_mut(key)?;
+        let state = connection.state;
+        let timed_out =
+            |silence| ConnectionFailure::new(ConnectStatus::Unresponsive, state.describe_silence(silence));
+        match state {
+            ConnectionState::Idle | ConnectionState::Connecting | ConnectionState::AwaitingHello => {
+                let elapsed = now.since(connection.state_since);
+                (elapsed >= options.connection_timeout).then(|| timed_out(elapsed))
+            }
+            ConnectionState::Up => {
+                let pipe = connection.pipe.as_mut()?;
+                let silence = now.since(pipe.last_received.max(connection.in_flight_since));
+                if connection.in_flight > 0 && silence >= options.connection_timeout {
+                    return Some(timed_out(silence));
                 }
-                ConnectionState::Up if in_flight > 0 && silence >= timeout => {
-                    self.on_connection_lost(
-                        io,
-                        key,
-                        unresponsive(ConnectionState::Up.describe_silence(silence)),
-                    );
+                if !pipe.is_sending() && now.since(pipe.last_sent) >= options.keepalive {
+                    let mut keepalive = Vec::new();
+                    frame::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
+                    pipe.send(io, [Bytes::from(keepalive)].into());
                 }
-                ConnectionState::Up => {
-                    if let Some(pipe) = &mut connection.pipe
-                        && !pipe.is_sending()
-                        && now.since(pipe.last_sent) >= self.options.keepalive
-                    {
-                        let mut keepalive = Vec::new();
-                        frame::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
-                        pipe.send(io, [Bytes::from(keepalive)].into());
-                    }
+                None
+            }
+            ConnectionState::Closed => None,
+        }
+    }
+
+    /// Starts timing the node's silence, after a request was queued for a connection or sent over it. If the timer is
+    /// already running, `timeout` can only shorten it.
+    pub(super) fn start_suspicion_timer(&mut self, key: SlabKey, timeout: Duration, now: Monotonic) {
+        let Some(connection) = self.get_mut(key) else { return };
+        if connection.suspicion_timer.is_none_or(|(_, current_timeout)| timeout < current_timeout) {
+            let since = connection.suspicion_timer.map_or(now, |(since, _)| since);
+            connection.suspicion_timer = Some((since, timeout));
+            self.check_suspicion_no_later_than(since.after(timeout));
+        }
+    }
+
+    /// Returns the time at which [`Self::expire_suspicion_timers`] must be called next.
+    pub(super) fn suspicion_check_at(&self) -> Option<Monotonic> {
+        self.suspicion_check_at
+    }
+
+    /// Returns the addresses of the connections that have been silent for too long, each with a description.
+    pub(super) fn expire_suspicion_timers(&mut self, now: Monotonic) -> Vec<(AddressId, String)> {
+        self.suspicion_check_at = None;
+        let mut suspects = Vec::new();
+        for key in self.connections.keys() {
+            let Some(connection) = self.connections.get_mut(key) else { continue };
+            let is_waiting = match connection.state {
+                ConnectionState::Up => connection.in_flight > 0,
+                ConnectionState::Closed => false,
+                ConnectionState::Idle | ConnectionState::Connecting | ConnectionState::AwaitingHello => {
+                    !connection.queue.is_empty()
                 }
-                _ => {}
+            };
+            let Some((since, timeout)) = connection.suspicion_timer.filter(|_| is_waiting) else {
+                connection.suspicion_timer = None;
+                continue;
+            };
+            let last_activity = connection.pipe.as_ref().map_or(since, |pipe| pipe.last_received.max(since));
+            let since = if connection.state == ConnectionState::Up { last_activity } else { since };
+            let suspect_at = since.after(timeout);
+            if suspect_at <= now {
+                connection.suspicion_timer = None;
+                suspects.push((connection.address, connection.state.describe_silence(now.since(since))));
+            } else {
+                self.check_suspicion_no_later_than(suspect_at);
             }
         }
+        suspects
+    }
+
+    fn check_suspicion_no_later_than(&mut self, time: Monotonic) {
+        self.suspicion_check_at = Some(self.suspicion_check_at.map_or(time, |check_at| check_at.min(time)));
     }
 }
 
-fn unresponsive(reason: impl Into<String>) -> ConnectionFailure {
-    ConnectionFailure::new(ConnectStatus::Unresponsive, reason)
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dispatcher::fixtures::{at_ms, options_with_seeds};
+    use tidelog_io::{BufferPool, Completion, ConnId, IoTag, Wait, Waker};
+    use tidelog_types::Clock;
 
-/// Appends the responses in the current frame to `out`.
-fn decode_frame_responses(
-    kind: FrameKind,
-    inbound: &mut Inbound,
-    header: &FrameHeader,
-    out: &mut Vec<DecodedResponse>,
-) -> Result<(), WireError> {
-    match kind {
-        FrameKind::Responses => {
-            for response in frame::decode_responses(inbound.meta()) {
-                out.push(response?);
-            }
-        }
-        FrameKind::Records => {
-            let payload = inbound.payload();
-            out.push(frame::decode_records(header, inbound.meta(), payload)?);
-        }
-        FrameKind::StatusResponse => out.push(frame::decode_status(header, inbound.meta())?),
-        other => return Err(WireError::Unexpected(other)),
+    /// An I/O backend that stays at time 0 and only counts connects.
+    #[derive(Default)]
+    struct CountingIo {
+        connects: usize,
     }
-    Ok(())
+
+    impl Io for CountingIo {
+        fn submit(&mut self, _: IoTag, op: Op) {
+            self.connects += usize::from(matches!(op, Op::Connect { .. }));
+        }
+        fn poll(&mut self, _: Wait, _: &mut Vec<Completion>) -> usize {
+            0
+        }
+        fn clock(&self) -> Clock {
+            Clock::default()
+        }
+        fn is_peer_closed(&self, _: ConnId) -> bool {
+            false
+        }
+        fn random(&mut self) -> u64 {
+            0
+        }
+        fn buffers(&self) -> BufferPool {
+            BufferPool::new(0)
+        }
+        fn waker(&self) -> Waker {
+            Waker::none()
+        }
+    }
+
+    /// The connections to a single seed.
+    struct Harness {
+        io: CountingIo,
+        directory: Directory,
+        seed: AddressId,
+        connections: Connections,
+    }
+
+    impl Harness {
+        fn new() -> Harness {
+            let directory = Directory::new(&options_with_seeds(1));
+            let seed = directory.seed_addresses()[0];
+            Harness { io: CountingIo::default(), directory, seed, connections: Connections::default() }
+        }
+
+        fn open(&mut self, lane: u32) -> SlabKey {
+            self.connections.get_or_open(&mut self.io, &self.directory, self.seed, lane, at_ms(0))
+        }
+
+        /// Runs a check for timeouts, and returns whether a connection has timed out.
+        fn has_timeout_at(&mut self, now: Monotonic) -> bool {
+            let options = options_with_seeds(1).connection_timeout(Duration::from_millis(500));
+            let keys = self.connections.begin_timeout_check(now);
+            keys.into_iter()
+                .any(|key| self.connections.check_timeout(&mut self.io, key, &options, now).is_some())
+        }
+    }
+
+    #[test]
+    fn each_lane_has_one_connection() {
+        let mut harness = Harness::new();
+        assert_eq!(harness.open(0), harness.open(0));
+        assert_ne!(harness.open(0), harness.open(1));
+        assert_eq!(harness.io.connects, 2);
+    }
+
+    #[test]
+    fn connects_beyond_the_limit_wait_for_a_completion() {
+        let mut harness = Harness::new();
+        let keys = Vec::from_iter((0..100).map(|lane| harness.open(lane)));
+        let Harness { io, directory, connections, .. } = &mut harness;
+        assert_eq!(io.connects, CONNECTS_MAX);
+        assert_eq!(connections.finish_connect(directory, 1, true), Some(keys[0]));
+        connections.start_connects(io, directory);
+        assert_eq!(io.connects, CONNECTS_MAX + 1);
+    }
+
+    #[test]
+    fn late_success_of_an_abandoned_connect_ends_the_backoff() {
+        let mut harness = Harness::new();
+        let key = harness.open(0);
+        let Harness { mut io, mut directory, seed, mut connections } = harness;
+        let failure = ConnectionFailure::new(ConnectStatus::Unresponsive, "timed out");
+        assert_eq!(connections.close(&mut io, &mut directory, key, &failure), Some((seed, failure.status)));
+        assert_eq!(connections.close(&mut io, &mut directory, key, &failure), None);
+        assert!(!connections.contains(seed, 0));
+        assert!(directory.is_backing_off(seed, at_ms(0)));
+        assert_eq!(connections.finish_connect(&mut directory, 1, true), None);
+        assert!(!directory.is_backing_off(seed, at_ms(0)));
+    }
+
+    #[test]
+    fn dirty_connections_are_flushed_once_in_the_order_of_marking() {
+        let mut harness = Harness::new();
+        let [first, second] = [0, 1].map(|lane| harness.open(lane));
+        let connections = &mut harness.connections;
+        for _ in 0..2 {
+            for key in [second, first, second] {
+                connections.mark_dirty(key);
+            }
+            assert_eq!(Vec::from_iter(std::iter::from_fn(|| connections.pop_dirty())), [second, first]);
+        }
+    }
+
+    #[test]
+    fn suspension_of_the_process_restarts_the_timeout() {
+        let mut harness = Harness::new();
+        harness.open(0);
+        let timeouts = [250, 60_000, 60_250, 60_500].map(|millis| harness.has_timeout_at(at_ms(millis)));
+        assert_eq!(timeouts, [false, false, false, true]);
+    }
+
+    #[test]
+    fn shortest_timeout_decides_when_a_connection_with_requests_is_silent() {
+        let mut harness = Harness::new();
+        let [awaited, unused] = [0, 1].map(|lane| harness.open(lane));
+        let connections = &mut harness.connections;
+        connections.get_mut(awaited).unwrap().queue.push_back(SlabKey(0));
+        for (key, millis) in [(awaited, 200), (awaited, 100), (awaited, 300), (unused, 100)] {
+            connections.start_suspicion_timer(key, Duration::from_millis(millis), at_ms(0));
+        }
+        assert_eq!(connections.suspicion_check_at(), Some(at_ms(100)));
+        let silent = connections.expire_suspicion_timers(at_ms(100));
+        assert_eq!(silent, [(harness.seed, "connection not accepted within 100 ms".to_owned())]);
+        assert_eq!(connections.suspicion_check_at(), None);
+    }
 }

@@ -8,8 +8,10 @@
 //! after the read. A read that the node never answers thus times out even if the connection stays busy with later
 //! reads.
 
+use super::Dispatcher;
 use super::coalescing::WireRequestId;
-use super::{CONNECTION_CHECK_INTERVAL, Dispatcher, RequestLocation};
+use super::connections::CONNECTION_CHECK_INTERVAL;
+use super::pending_request::RequestLocation;
 use crate::connection::Download;
 use tidelog_connection::SlabKey;
 use tidelog_protocol::frame::FrameKind;

@@ -5,7 +5,8 @@
 //! The client notifies the node of each long poll that it cancels. The node then responds immediately, which frees the
 //! request's slot.
 
-use super::{Dispatcher, RequestLocation};
+use super::Dispatcher;
+use super::pending_request::RequestLocation;
 use crate::Error;
 use std::collections::BTreeSet;
 
@@ -14,16 +15,16 @@ pub(super) const CANCELS_PER_SEND_MAX: usize = 1024;
 
 impl Dispatcher {
     pub(crate) fn has_long_polls(&self) -> bool {
-        self.long_polls > 0
+        self.requests.long_polls() > 0
     }
 
     /// Whether a caller's request other than a long poll is in flight.
     pub(crate) fn is_busy(&self) -> bool {
-        self.in_flight() > self.long_polls
+        self.in_flight() > self.requests.long_polls()
     }
 
     pub(crate) fn has_room_for_long_poll(&self) -> bool {
-        self.long_polls < self.options.in_flight_max
+        self.requests.has_room_for_long_poll()
     }
 
     /// Cancels the reads that were submitted under these tags, because no caller waits for their results.
@@ -38,7 +39,7 @@ impl Dispatcher {
                     .get_mut(connection)
                     .into_iter()
                     .for_each(|connection| connection.cancelled.push(key));
-                self.mark_dirty(connection);
+                self.connections.mark_dirty(connection);
             }
             self.finish(key, Err(Error::Unavailable { reason: "the request was cancelled".into() }));
         }

@@ -88,42 +88,31 @@ impl Dispatcher {
         };
         let now = io.clock().now;
         let until = until.unwrap_or_else(|| {
-            for seed in self.seed_addresses().to_vec() {
-                if self.connection_states(seed).next().is_none() {
+            for seed in self.directory.seed_addresses().iter().copied() {
+                if self.connections.to_address(seed).next().is_none() {
                     let lane = 0;
-                    self.get_or_open_connection(io, seed, lane, now);
+                    self.connections.get_or_open(io, &self.directory, seed, lane, now);
                 }
             }
             // The wait is derived from the earliest deadline of a request, or else from the default timeout.
-            let deadline = self.deadline_scan_at.unwrap_or(now.after(self.options.timeout));
+            let deadline = self.requests.deadline_scan_at().unwrap_or(now.after(self.options.timeout));
             now.after(self.hello_timeout(deadline, now))
         });
         // A seed is awaited while a connection to it is being set up, unless it is suspected of being down.
         let is_awaited = |seed: &AddressId| {
-            let mut states = self.connection_states(*seed).peekable();
+            let mut states = self.connections.to_address(*seed).map(|connection| connection.state).peekable();
             states.peek().is_some()
                 && states.all(|state| state != ConnectionState::Up)
-                && !self.is_suspected(*seed)
+                && !self.directory.is_suspected(*seed)
         };
-        let keeps_waiting = now < until && self.seed_addresses().iter().any(is_awaited);
+        let keeps_waiting = now < until && self.directory.seed_addresses().iter().any(is_awaited);
         match &mut self.seeds {
             SeedCheck::Comparing { until: deadline, .. } if keeps_waiting => *deadline = Some(until),
             seeds => {
                 *seeds = SeedCheck::Agree;
                 // Let the next flush send the requests that were held back.
-                self.connections.keys().into_iter().for_each(|key| self.mark_dirty(key));
+                self.connections.keys().into_iter().for_each(|key| self.connections.mark_dirty(key));
             }
         }
-    }
-
-    /// Returns the seed addresses from the options. They always stay at the front of `addresses`.
-    pub(super) fn seed_addresses(&self) -> &[AddressId] {
-        &self.addresses[..self.options.addresses.len()]
-    }
-
-    /// Returns the states of the connections to an address. There is at most one connection for each lane number.
-    fn connection_states(&self, address: AddressId) -> impl Iterator<Item = ConnectionState> {
-        let lanes = self.connections_by_lane.range((address, 0)..=(address, u32::MAX));
-        lanes.filter_map(|(_, key)| Some(self.connections.get(*key)?.state))
     }
 }
