@@ -299,11 +299,11 @@ fn is_blocked_by_corruption(members: &PartitionStatus, replicas: &[(u64, &Partit
         })
     };
     // A sole voter that has lost committed entries cannot be elected, so there is no need to wait for an election.
-    let is_only_voter = |replica: &PartitionStatus| replica.voters.len() == 1 && replica.outgoing.is_empty();
+    let is_unelectable_sole_voter = |replica: &PartitionStatus| {
+        replica.voters.len() == 1 && replica.outgoing.is_empty() && usable_end(replica).is_none()
+    };
     replicas.iter().any(|(_, replica)| replica.corruption.is_some())
-        && replicas
-            .iter()
-            .all(|(_, replica)| replica.leaderless || is_only_voter(replica) && usable_end(replica).is_none())
+        && replicas.iter().all(|(_, replica)| replica.leaderless || is_unelectable_sole_voter(replica))
         && !replicas.iter().any(|replica| can_lead(replica) || is_being_repaired(replica))
 }
 
@@ -333,6 +333,107 @@ fn known_commits(replicas: &[(u64, &PartitionStatus)], map_view: Option<&Partiti
     KnownCommits::new(current_replicas.map(|(_, replica)| committed_end(replica)).chain(map_position))
 }
 
+/// Whether a replica is the leader. A replica that continues as the sole voter counts only once its new configuration
+/// is durable.
+fn is_leader(replica: &PartitionStatus) -> bool {
+    let has_durable_configuration = replica.voters.len() > 1 || replica.high_water >= replica.configuration;
+    replica.role == ReplicaRole::Leader && has_durable_configuration
+}
+
+/// Returns a node that leads the partition separately from `leader`, or that leads replicas that were `left_behind`.
+fn second_leader(
+    replicas: &[(u64, &PartitionStatus)],
+    leader: Option<(u64, &PartitionStatus)>,
+    left_behind: &Nodes,
+) -> Option<u64> {
+    // Two replicas belong to the same Raft group only if each has the other in its configuration.
+    let is_separate_from_leader = |node, replica| {
+        leader.is_some_and(|(leader_node, leader_status)| {
+            leader_node != node && !(has_member(leader_status, node) && has_member(replica, leader_node))
+        })
+    };
+    // A sole voter counts as a leader even if it was deposed, because it elects itself again.
+    let elects_itself = |node, replica: &PartitionStatus| {
+        replica.voters == [NodeId(node)] && replica.outgoing.is_empty() && replica.corruption.is_none()
+    };
+    let is_second_leader = |&(node, replica): &(u64, _)| {
+        let may_lead = is_leader(replica) || elects_itself(node, replica);
+        let is_apart = left_behind.contains(&node) || is_separate_from_leader(node, replica);
+        may_lead && is_apart
+    };
+    replicas.iter().copied().find(is_second_leader).map(|(node, _)| node)
+}
+
+/// Returns the key by which logs are compared, here for the log of `replica` up to `end`. Committed entries matter more
+/// than newer ones.
+fn recency(replica: &PartitionStatus, end: Position, commits: &KnownCommits) -> (Position, Position) {
+    (commits.highest_in(replica, end), end)
+}
+
+/// Returns the status of the newest replica, with its members corrected by the partition map if necessary.
+fn current_members(
+    newest_replica: &PartitionStatus,
+    map_view: Option<&PartitionView>,
+    commits: &KnownCommits,
+) -> PartitionStatus {
+    let mut members = newest_replica.clone();
+    let Some(view) = map_view else { return members };
+    let is_map_newest = commits.highest_in(&members, log_end(&members)) < view.members.position
+        && view.members.position == commits.highest();
+    if is_map_newest {
+        members.voters.clone_from(&view.members.voters);
+        members.learners.clone_from(&view.members.learners);
+        members.outgoing.clear();
+    }
+    // A replica move may have gone further than the map says, so its target nodes may be members already.
+    members.learners.extend(view.move_request.iter().flat_map(|request| request.targets_and_sources().0));
+    members
+}
+
+/// Chooses the replica that continues, and returns it with its node and the last entry that it retains.
+///
+/// The state machine's state is all that remains of the trimmed records, so preserving it matters more than the entries
+/// of the log. Among equal logs, a voter without corruption is preferred, because the other survivors contact it first.
+fn best_replica<'a>(
+    replicas: &[(u64, &'a PartitionStatus)],
+    members: &PartitionStatus,
+    commits: &KnownCommits,
+) -> Option<(u64, &'a PartitionStatus, Position)> {
+    let candidates =
+        replicas.iter().filter_map(|&(node, replica)| Some((node, replica, usable_end(replica)?)));
+    candidates.max_by_key(|&(node, replica, end)| {
+        (
+            preserves_state((replica, end), replicas, commits),
+            recency(replica, end, commits),
+            !replica.missing_state,
+            replica.corruption.is_none() && replica.corrupt_entries == 0,
+            members.voters.contains(&NodeId(node)),
+        )
+    })
+}
+
+/// Whether the replicas may continue as if their corrupt entries had no effect.
+fn can_skip_corrupt_entries(replicas: &[(u64, &PartitionStatus)]) -> bool {
+    // Corrupt entries can only be skipped in a partition without a state machine. A state machine cannot skip an
+    // entry, and its state would also be wrong if a replica that only stores the log did so.
+    let has_state_machine =
+        replicas.iter().any(|(_, replica)| replica.applied.is_some() || replica.missing_state);
+    // No replica can catch up across a corrupt entry, so all must have the same entries already.
+    let are_logs_equal = replicas.windows(2).all(|pair| {
+        let ((_, left), (_, right)) = (pair[0], pair[1]);
+        (log_end(left), left.corrupt_entries) == (log_end(right), right.corrupt_entries)
+    });
+    are_logs_equal && !has_state_machine
+}
+
+/// Returns the first corrupt entry in the newest log that has any.
+fn newest_corrupt_entry(replicas: &[(u64, &PartitionStatus)]) -> Option<CorruptEntry> {
+    let corrupt_replicas = replicas.iter().filter(|(_, replica)| replica.corruption.is_some());
+    let (node, replica) = corrupt_replicas.max_by_key(|(_, replica)| log_end(replica))?;
+    let corruption = replica.corruption.as_ref()?;
+    Some(CorruptEntry { node: *node, index: corruption.index.get(), generation: corruption.generation.get() })
+}
+
 impl PartitionPlan {
     /// Returns the partitions in which a torn or corrupt entry prevents a replica from leading, based on these statuses
     /// alone. This is meant for monitoring. A recovery needs a [`RecoveryPlan`], which also consults the partition map.
@@ -350,74 +451,24 @@ impl PartitionPlan {
         map_view: Option<&PartitionView>,
     ) -> PartitionPlan {
         let replicas = nodes.active(partition);
-        // A replica that continues as the sole voter counts as the leader only once its new configuration is durable.
-        let has_durable_configuration = |replica: &PartitionStatus| {
-            replica.voters.len() > 1 || replica.high_water >= replica.configuration
-        };
-        let is_leader = |replica: &PartitionStatus| {
-            replica.role == ReplicaRole::Leader && has_durable_configuration(replica)
-        };
         // A leader of replicas from before a recovery does not count, even if the recovered log has no leader.
         let left_behind = left_behind(nodes.all(partition));
         let leaders =
             replicas.iter().filter(|(node, replica)| is_leader(replica) && !left_behind.contains(node));
         let leader = leaders.max_by_key(|(_, replica)| replica.generation).copied();
-        let commits = known_commits(&replicas, map_view.filter(|_| leader.is_none()));
-        let recency = |replica: &PartitionStatus, end: Position| (commits.highest_in(replica, end), end);
+        let map_view = map_view.filter(|_| leader.is_none());
+        let commits = known_commits(&replicas, map_view);
         let newest_replica = leader.or_else(|| {
-            replicas.iter().max_by_key(|(_, replica)| recency(replica, log_end(replica))).copied()
+            replicas.iter().max_by_key(|(_, replica)| recency(replica, log_end(replica), &commits)).copied()
         });
-        // The configuration of this replica, corrected by the map if necessary, determines the members.
-        let Some((_, members)) = newest_replica else {
+        let Some((_, newest_replica)) = newest_replica else {
             return PartitionPlan { partition, ..PartitionPlan::default() };
         };
-        let mut members = members.clone();
+        let members = current_members(newest_replica, map_view, &commits);
         let high_water_marks = replicas.iter().map(|(_, replica)| replica.high_water);
         let committed_to = high_water_marks.fold(commits.highest().index, Index::max).get();
-        if let Some(view) = map_view.filter(|_| leader.is_none()) {
-            if commits.highest_in(&members, log_end(&members)) < view.members.position
-                && view.members.position == commits.highest()
-            {
-                (members.voters, members.learners) =
-                    (view.members.voters.clone(), view.members.learners.clone());
-                members.outgoing.clear();
-            }
-            // A replica move may have gone further than the map says, so its target nodes may be members already.
-            members
-                .learners
-                .extend(view.move_request.iter().flat_map(|request| request.targets_and_sources().0));
-        }
-        // Two replicas belong to the same Raft group only if each has the other in its configuration.
-        let is_separate_from_leader = |node, replica| {
-            leader.is_some_and(|(leader_node, leader_status)| {
-                leader_node != node && !(has_member(leader_status, node) && has_member(replica, leader_node))
-            })
-        };
-        // A sole voter counts as a leader even if it was deposed, because it elects itself again.
-        let may_lead = |node, replica: &PartitionStatus| {
-            is_leader(replica)
-                || replica.voters == [NodeId(node)]
-                    && replica.outgoing.is_empty()
-                    && replica.corruption.is_none()
-        };
-        let second_leader = replicas.iter().find(|&&(node, replica)| {
-            may_lead(node, replica) && (left_behind.contains(&node) || is_separate_from_leader(node, replica))
-        });
         let has_active_replica = |node: u64| replicas.iter().any(|(id, _)| *id == node);
-        // Choose the replica that continues. The state machine's state is all that remains of the trimmed records, so
-        // preserving it matters more than the entries of the log. Committed entries matter more than newer ones. Among
-        // equal logs, prefer a voter without corruption, because the other survivors contact it first.
-        let candidates =
-            replicas.iter().filter_map(|&(node, replica)| Some((node, replica, usable_end(replica)?)));
-        let best_replica = candidates.max_by_key(|&(node, replica, end)| {
-            (
-                preserves_state((replica, end), &replicas, &commits),
-                recency(replica, end),
-                !replica.missing_state,
-                replica.corruption.is_none() && replica.corrupt_entries == 0,
-                members.voters.contains(&NodeId(node)),
-            )
-        });
+        let best_replica = best_replica(&replicas, &members, &commits);
         let has_majority = is_majority(&members, has_active_replica);
         let outcome = match best_replica {
             _ if leader.is_some() => RecoveryOutlook::Works,
@@ -426,33 +477,14 @@ impl PartitionPlan {
             Some(_) => RecoveryOutlook::Recoverable,
             None => RecoveryOutlook::Corrupt,
         };
-        // Corrupt entries can only be skipped in a partition without a state machine. A state machine cannot skip an
-        // entry, and its state would also be wrong if a replica that only stores the log did so.
-        let has_state_machine =
-            replicas.iter().any(|(_, replica)| replica.applied.is_some() || replica.missing_state);
-        // No replica can catch up across a corrupt entry, so all must have the same entries already.
-        let are_logs_equal = replicas.windows(2).all(|pair| {
-            let ((_, left), (_, right)) = (pair[0], pair[1]);
-            (log_end(left), left.corrupt_entries) == (log_end(right), right.corrupt_entries)
-        });
         let skipping_replica = replicas
             .first()
             .copied()
-            .filter(|_| outcome == RecoveryOutlook::Corrupt && are_logs_equal && !has_state_machine);
+            .filter(|_| outcome == RecoveryOutlook::Corrupt && can_skip_corrupt_entries(&replicas));
         let with_entire_log = |(node, replica)| (node, replica, log_end(replica));
         let chosen = leader.or(skipping_replica).map(with_entire_log).or(best_replica);
         let chosen_log = chosen.map(|(_, replica, end)| (replica, end));
         let retained_end = chosen_log.map_or(Position::ZERO, |(_, end)| end);
-        let corrupt_replicas =
-            replicas.iter().filter(|(_, replica)| leader.is_none() && replica.corruption.is_some());
-        let corrupt_entry =
-            corrupt_replicas.max_by_key(|(_, replica)| log_end(replica)).and_then(|&(node, replica)| {
-                replica.corruption.as_ref().map(|corruption| CorruptEntry {
-                    node,
-                    index: corruption.index.get(),
-                    generation: corruption.generation.get(),
-                })
-            });
         let voters = node_set(members.voters.iter().chain(&members.outgoing));
         let learners = node_set(&members.learners);
         let is_core = nodes.is_core(partition);
@@ -495,8 +527,8 @@ impl PartitionPlan {
                 chosen_log.is_some_and(|log| index_kept_as_learner(replica, log, &commits).is_some())
             }),
             skips_corrupt_entries: skipping_replica.is_some(),
-            corrupt_entry,
-            also_led_by: second_leader.map(|(node, _)| *node),
+            corrupt_entry: newest_corrupt_entry(&replicas).filter(|_| leader.is_none()),
+            also_led_by: second_leader(&replicas, leader, &left_behind),
             stranded: nodes_where(&|replica| {
                 matches!(outcome, RecoveryOutlook::Works | RecoveryOutlook::Waits) && is_stranded(replica)
             }),
