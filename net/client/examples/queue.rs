@@ -1,5 +1,4 @@
-//! A work queue whose consumer stores its position in a *cursor*: a named offset that the cluster replicates with the
-//! log.
+//! A work queue whose consumer stores its position in a cursor.
 //!
 //! ```text
 //! seq 10 | cargo run -p tidelog-client --example queue -- 127.0.0.1:7101 produce
@@ -7,8 +6,7 @@
 //! ```
 //!
 //! The consumer handles each job at least once, because it advances its cursor only after the job. Jobs at or after the
-//! cursor are never trimmed or expired. The consumer exits when the log is *sealed*, that is, closed for further
-//! appends (`tidelog log seal jobs`).
+//! cursor are never trimmed or expired. The consumer exits when the log is sealed (`tidelog log seal jobs`).
 
 use std::error::Error;
 use tidelog_client::{

@@ -55,9 +55,8 @@ impl Table {
         File::open(dir.join(".."))?.sync_all()?;
         let (flushed, memtable) = (Pairs::new(), Pairs::new());
         let mut table = Table { dir, wal, writer, flushed, files: Vec::new(), memtable, memtable_bytes: 0 };
-        // The files record a log position. Besides the offset, it identifies the log and its *recovery epoch*, a number
-        // that advances whenever the log may have lost its tail. So the replay fails if the log has lost records since
-        // the flush.
+        // The files record a log position. Besides the offset, it identifies the log and its recovery epoch, so the
+        // replay fails if the log has lost records since the flush.
         let replay_start = table.load_files()?.map(|checkpoint| table.wal.resolve(checkpoint)).transpose()?;
         for record in
             table.wal.read_from(replay_start.map_or(Start::First, Start::At)).until(table.writer.end())

@@ -5,9 +5,8 @@
 //! [`RecoveryPlan`] compares the replicas that a [`Survey`] of the nodes has found. Once the operator has accepted the
 //! plan, [`Recovery`] yields the requests for each step, and [`Admin`] sends them to the nodes.
 //!
-//! The *consistent core* is the Raft group that stores the cluster's metadata. This includes the *partition map*, which
-//! assigns the replicas of each partition to nodes. If the core itself is recovered, it may have lost the creation of
-//! partitions whose replicas still exist. Such a partition is an *orphan*.
+//! If the consistent core itself is recovered, it may have lost the creation of partitions whose replicas still exist.
+//! Such a partition is an *orphan*.
 //!
 //! # Examples
 //! ```no_run
@@ -83,8 +82,8 @@ impl RecoveryError {
     }
 }
 
-/// The administrative API of a cluster. The commands `tidelog node`, `tidelog partition` and `tidelog recover` are built
-/// on it.
+/// The administrative API of a cluster. The commands `tidelog node`, `tidelog partition` and `tidelog recover` are
+/// built on it.
 ///
 /// # Examples
 /// ```no_run

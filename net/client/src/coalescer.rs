@@ -1,9 +1,9 @@
 //! [`Coalescer`]: a queue of requests that merges small appends while they wait to be sent
 //! (`docs/internals/design/clients.md`).
 //!
-//! A non-idempotent append of one small record is copied into the newest queued request of its partition and lane (one
-//! of the connections to a node), if that is such an append too. From then on the client handles only the *coalesced*
-//! request, so the work for each record is one copy and one result.
+//! A non-idempotent append of one small record is copied into the newest queued request of its partition and lane, if
+//! that is such an append too. From then on the client handles only the *coalesced* request, so the work for each
+//! record is one copy and one result.
 //!
 //! The queue never reorders the requests of a partition and lane, and never holds a request back for later ones.
 

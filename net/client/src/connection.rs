@@ -1,6 +1,4 @@
-//! One of the client's connections to a node, with the requests that are queued for it. The client may have
-//! several connections to an address, and a request's *lane* number selects one of them. Each connection begins with a
-//! *hello* frame from both sides.
+//! One of the client's connections to a node, with the requests that are queued for it.
 
 use crate::ClientOptions;
 use crate::request::URGENT_LANE;

@@ -1,6 +1,5 @@
-//! [`ConsistentCore`] is the client API of the consistent core, the replicated metadata partition. The core stores the
-//! nodes of a cluster, the *catalog* (which logs and partitions exist) and the *partition map* (which nodes host the
-//! replicas of each partition). A *move* transfers a replica from one node to another.
+//! [`ConsistentCore`] is the client API of the consistent core. It gives access to the nodes of a cluster, the catalog
+//! and the partition map, and requests moves of replicas between nodes.
 
 use crate::reads::Target;
 use crate::{Client, ClientRequest, Error, Pending};

@@ -11,7 +11,7 @@ use tidelog_api::backend::Clock;
 use tidelog_io::{Io, Wait};
 use tidelog_types::Monotonic;
 
-/// Does the work of the client's thread and of the lease renewal thread, one tick (event-loop iteration) at a time.
+/// Does the work of the client's thread and of the lease renewal thread, one tick at a time.
 ///
 /// The caller polls the futures that the client's handles return. It must not block on them, because no other thread
 /// makes progress. [`Client::nodes`] and [`Client::routing`] would have to block, so they return empty results instead.

@@ -1,6 +1,6 @@
-//! Task groups: the consistent core (the cluster's replicated metadata store) assigns a fixed set of numbered tasks to
-//! the members of a group, as Kafka assigns partitions to a consumer group. [`Membership`] is an application's
-//! membership in such a group, with the tasks that it holds. It lasts as long as a lease that the client renews.
+//! Task groups: the consistent core assigns a fixed set of numbered tasks to the members of a group, as Kafka assigns
+//! partitions to a consumer group. [`Membership`] is an application's membership in such a group, with the tasks that
+//! it holds. It lasts as long as a lease that the client renews.
 
 use crate::Waiting;
 use crate::consistent_core::{ConsistentCore, long_poll};

@@ -133,7 +133,7 @@ impl Client {
     }
 
     /// Drops this handle. If it is the last one, waits until the requests in flight have finished or timed out. Long
-    /// polls (reads that wait for new data), and reads that no caller waits for, end immediately.
+    /// polls, and reads that no caller waits for, end immediately.
     pub fn close(mut self) -> Waiting<impl Future<Output = ()> + Unpin> {
         let exits = Arc::get_mut(&mut self.shared).map(ClientShared::take_exits).unwrap_or_default();
         Waiting::new(Box::pin(async {
@@ -255,8 +255,7 @@ impl Client {
         self.shared.query_workers(WorkerCommand::Nodes).into_iter().flatten().collect()
     }
 
-    /// Returns a handle to the consistent core, the metadata store that records the cluster's nodes and the placement
-    /// of its partitions.
+    /// Returns a handle to the consistent core.
     ///
     /// # Examples
     /// ```no_run

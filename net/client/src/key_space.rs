@@ -1,6 +1,5 @@
-//! The key-value store of the consistent core (the Raft group that stores the cluster's metadata), for small values
-//! that the applications of a cluster must agree on. As in etcd, each change gets a new version from one increasing
-//! sequence, and a key's version is that of its last change.
+//! The key-value store of the consistent core, for small values that the applications of a cluster must agree on. As in
+//! etcd, each change gets a new version from one increasing sequence, and a key's version is that of its last change.
 
 use crate::consistent_core::{ConsistentCore, unknown_outcome_error};
 use crate::{ConsistencyLevel, Error, Pending};

@@ -1,6 +1,5 @@
 //! [`Lease`] is an application's claim on a named resource, which lasts as long as the application stays alive and
-//! reachable. Leases are granted by the consistent core (the Raft group that stores the cluster's metadata). A lease's
-//! ID is also its fencing token.
+//! reachable. Leases are granted by the consistent core. A lease's ID is also its fencing token.
 //!
 //! One background thread renews all leases of a client. It renews a lease after a third of its time to live (TTL), and
 //! includes other leases that are due soon in the same request.
@@ -171,8 +170,7 @@ impl LeaseRenewer {
             let mut renewal = ClientRequest::command(&Command::Renew(due_tokens.clone()))
                 .within(first_expiry.since(now).max(RENEW_RETRY_INTERVAL_MIN));
             // The first renewal is sent after a third of the TTL, so with less than 60% left an earlier attempt has
-            // failed or is still pending. A late renewal uses the urgent lane, a separate connection that other
-            // requests cannot delay.
+            // failed or is still pending. A late renewal uses the urgent lane, where other requests cannot delay it.
             let is_late = due_tokens
                 .iter()
                 .any(|token| leases[token].expires_at.since(now) < leases[token].ttl * 3 / 5);

@@ -1,4 +1,4 @@
-//! Constructors for protocol requests, each with its target node, lane (connection) and timeout.
+//! Constructors for protocol requests, each with its target node, lane and timeout.
 
 use crate::reads::Target;
 use bytes::Bytes;
@@ -114,8 +114,8 @@ impl ClientRequest {
         ClientRequest::new(Request::append(partition, options, batch.into()))
     }
 
-    /// Creates a command for the consistent core, the Raft group that stores the cluster's metadata.
-    /// [`ConsistentCore`](crate::ConsistentCore) has a method for each command.
+    /// Creates a command for the consistent core. [`ConsistentCore`](crate::ConsistentCore) has a method for each
+    /// command.
     pub fn command(command: &Command) -> ClientRequest {
         ClientRequest::new(Request::Write(Write::Command { command: command.encode().into() }))
     }
@@ -277,11 +277,10 @@ impl ClientRequest {
         ClientRequest::new(Request::Admin(Admin::RaiseFeatureLevel)).at(Target::Node(node))
     }
 
-    /// Requests that a node persist a generation (Raft's term) in preparation for [`ClientRequest::recover`]. All
-    /// surviving replicas must get the same generation, which is 131,072 above the highest that any of them has. A
-    /// forced recovery skips blocks of 65,536 generations, and a gap of two blocks ensures that a later recovery cannot
-    /// be mistaken for this one. A forced recovery is an operator's restart of a partition that has lost its quorum,
-    /// which may lose the tail of its log.
+    /// Requests that a node persist a generation in preparation for [`ClientRequest::recover`]. All surviving replicas
+    /// must get the same generation, which is 131,072 above the highest that any of them has. A forced recovery skips
+    /// blocks of 65,536 generations, and a gap of two blocks ensures that a later recovery cannot be mistaken for this
+    /// one.
     ///
     /// `chosen` is the node that will continue the partition, and it must be prepared first. The other nodes wait for
     /// it from then on. A node stops waiting when it is itself named as `chosen`, with a higher generation.

@@ -166,7 +166,7 @@ pub(super) struct AddressState {
     pub(super) redirects: u32,
     /// The earliest time at which routes may be requested again.
     pub(super) next_routes_request_at: Monotonic,
-    /// Why the last connection ended before the node's hello (its first frame). It is `Pending` if the hello arrived.
+    /// Why the last connection ended before the node's hello. It is `Pending` if the hello arrived.
     pub(super) connect_status: ConnectStatus,
     /// The node that a redirect has named for this address. With TLS, no other node is accepted there.
     pub(super) expected_node: Option<tidelog_types::NodeId>,

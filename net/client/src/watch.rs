@@ -1,5 +1,5 @@
-//! [`Watch`] streams the changes to the key-value store of the consistent core (the Raft group that stores the
-//! cluster's metadata), in order. Each change has a version, which is higher than that of every earlier change.
+//! [`Watch`] streams the changes to the key-value store of the consistent core, in order. Each change has a version,
+//! which is higher than that of every earlier change.
 
 use crate::Waiting;
 use crate::consistent_core::{ConsistentCore, long_poll};

@@ -1,8 +1,5 @@
-//! The worker is the body of the client's event loop. Each tick (iteration of the loop) takes commands from the
-//! handles, drives the thread-free `Dispatcher`, and delivers the results. This module also has the state that the
-//! handles share.
-//!
-//! A *long poll* is a read that waits at a node until there is new data, as when tailing a log or watching keys.
+//! The worker is the body of the client's event loop. Each tick takes commands from the handles, drives the thread-free
+//! `Dispatcher`, and delivers the results. This module also has the state that the handles share.
 
 use crate::coalescer::Recipients;
 use crate::commands::{CommandQueue, Work, WorkerCommand};

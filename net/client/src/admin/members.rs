@@ -1,13 +1,8 @@
 //! Adding, removing, replacing and draining nodes.
 //!
-//! Each call submits a request to the consistent core, and then only polls its progress. The *consistent core*, or "the
-//! core", is the Raft group that stores the cluster's metadata, and every node of the cluster is a member of it. The
-//! core carries out the request even if the caller goes away. Submitting the same request again changes nothing, so an
-//! interrupted call can simply be repeated.
-//!
-//! The core's *partition map* assigns the replicas of each partition to nodes, and has a version that grows with each
-//! change. To *drain* a node is to move its leaderships, and usually its replicas, to other nodes while it stays a
-//! member.
+//! Each call submits a request to the consistent core, and then only polls its progress. The core carries out the
+//! request even if the caller goes away. Submitting the same request again changes nothing, so an interrupted call can
+//! simply be repeated.
 
 use super::{Admin, Nodes, format_nodes, node_set};
 use crate::consistent_core::rejection_error;

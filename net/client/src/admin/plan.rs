@@ -2,12 +2,10 @@
 //! the replica that can continue each of them, and the data that would be lost.
 //!
 //! A replica may have been removed while its node was down, and may then list voters that left long ago. So the members
-//! are taken from the partition map whenever the map is newer than every log. The partition map, which assigns replicas
-//! to nodes, and the catalog of logs are stored in the consistent core (the Raft group for the cluster's metadata).
+//! are taken from the partition map whenever the map is newer than every log.
 //!
-//! A *generation* is Raft's term. A recovery skips ahead by whole *recovery epochs* (blocks of 65,536 generations), so
-//! a replica's generation shows whether it dates from before or after a recovery. An *excluded* node has lost entries
-//! that it had acknowledged, so its replicas do not count.
+//! A recovery skips ahead by whole recovery epochs, so a replica's generation shows whether it dates from before or
+//! after a recovery. The replicas of an excluded node do not count.
 //!
 //! Throughout this module, `(u64, &PartitionStatus)` is a node ID with the status of that node's replica. This module
 //! does no I/O.
@@ -186,9 +184,8 @@ pub struct PartitionPlan {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub loses_state: bool,
     /// Whether the chosen replica continues as if its corrupt committed entries had no effect. Their records are lost,
-    /// and so is any other change in them: a fencing token, a cursor (a consumer's stored offset), a seal (which closes
-    /// the partition for appends), a trim or a setting. Idempotent-append sessions that these entries may have used
-    /// expire.
+    /// and so is any other change in them: a fencing token, a cursor, a seal, a trim or a setting. Idempotent-append
+    /// sessions that these entries may have used expire.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub skips_corrupt_entries: bool,
     /// The first corrupt entry in the newest log that has any, if the partition has no leader.

@@ -2,16 +2,14 @@
 //! a later plan resumes where an interrupted one stopped.
 //!
 //! 1. Every surviving replica confirms that it has had no leader for a long time, and that its log matches the plan.
-//! 2. All survivors persist a higher generation (Raft's term), the chosen replica first. The others then wait for that
-//!    replica.
+//! 2. All survivors persist a higher generation, the chosen replica first. The others then wait for that replica.
 //! 3. The chosen replica continues as the only voter. Members keep their logs and become its learners, unless they
 //!    may have committed an entry that it is missing.
 //! 4. The other nodes with a replica become learners too, and start from an empty log.
-//! 5. The learners are promoted to voters, except in the consistent core (the Raft group that stores the cluster's
-//!    metadata), which chooses its own voters.
+//! 5. The learners are promoted to voters, except in the consistent core, which chooses its own voters.
 //!
-//! The new generation lies in a later *recovery epoch* (a block of 65,536 generations), which the lost replicas cannot
-//! reach through elections if they come back.
+//! The new generation lies in a later recovery epoch, which the lost replicas cannot reach through elections if they
+//! come back.
 //!
 //! Each step is derived from the current status of the nodes, so a lost request or response only costs time. This
 //! module does no I/O.

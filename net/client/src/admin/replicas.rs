@@ -30,8 +30,7 @@ impl<'a> ReplicaIndex<'a> {
         self.by_partition.keys().copied()
     }
 
-    /// Returns all replicas of a partition with their node IDs. This includes *excluded* replicas, which no longer vote
-    /// because their node has lost entries that it had acknowledged.
+    /// Returns all replicas of a partition with their node IDs. This includes those of excluded nodes.
     pub(super) fn all(&self, partition: u64) -> &[(u64, &'a PartitionStatus)] {
         self.by_partition.get(&partition).map_or(&[], Vec::as_slice)
     }
@@ -45,7 +44,7 @@ impl<'a> ReplicaIndex<'a> {
         self.nodes.iter().any(|status| status.node.get() == node)
     }
 
-    /// Whether the partition is the consistent core, the Raft group that stores the cluster's metadata.
+    /// Whether the partition is the consistent core.
     pub(super) fn is_core(&self, partition: u64) -> bool {
         self.nodes.iter().any(|status| status.core_partition == Some(PartitionId(partition)))
     }

@@ -1,8 +1,6 @@
 //! A [`Survey`] records the reachable and unreachable nodes before a recovery from a lost quorum.
 //!
-//! It also collects the nodes' copies of the partition map (which nodes host each partition) and of the catalog (which
-//! logs and partitions exist). Both are state of the consistent core, the Raft group that stores the cluster's
-//! metadata.
+//! It also collects the nodes' copies of the partition map and of the catalog. Both are state of the consistent core.
 //!
 //! A node that was down does not know the nodes that joined meanwhile, and one of those may have the newest log. So any
 //! evidence of a node that the survey did not query blocks a recovery.

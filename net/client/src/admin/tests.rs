@@ -1,7 +1,4 @@
 //! Tests of the planning and the steps of a recovery from a lost quorum, on hand-built node statuses.
-//!
-//! A *generation* is Raft's term, and a recovery skips ahead by whole *recovery epochs* of 65,536 generations. The
-//! *consistent core* is the Raft group that stores the cluster's metadata.
 
 use super::*;
 use tidelog_metadata::PartitionLifecycle;

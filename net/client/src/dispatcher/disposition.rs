@@ -131,9 +131,9 @@ fn is_definitive_rejection(pending: &PendingRequest, error: &RequestError) -> bo
     let expected_end = conditions.and_then(|conditions| conditions.expected);
     match error {
         RequestError::SequenceReused { .. } => true,
-        // In a session, the leader checks for a duplicate first, so these rejections show that the sequence number
-        // is not in the log. No earlier attempt can get there later either, because a seal (which closes the
-        // partition for appends), an outdated expected end and an outdated fencing token are all permanent.
+        // In a session, the leader checks for a duplicate first, so these rejections show that the sequence number is
+        // not in the log. No earlier attempt can get there later either, because a seal, an outdated expected end and
+        // an outdated fencing token are all permanent.
         RequestError::TokenTooOld { .. } | RequestError::Sealed { .. } => session.is_some(),
         RequestError::Mismatch { end } => {
             session.is_some() && expected_end.is_some_and(|expected_end| *end > expected_end.offset)

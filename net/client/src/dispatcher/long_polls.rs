@@ -1,5 +1,5 @@
-//! Long polls: requests that wait at a node until there is new data. They come from tails (readers that follow the end
-//! of a log) and from watches on metadata keys.
+//! Long polls: requests that wait at a node until there is new data. They come from tails and from watches on metadata
+//! keys.
 //!
 //! Long polls have their own in-flight limit and their own connections, so appends and reads never wait behind them.
 //! The client notifies the node of each long poll that it cancels. The node then responds immediately, which frees the

@@ -40,7 +40,7 @@ pub(super) struct PendingRequest {
     /// The shard to which the target node has just redirected this request. It is stored per request, because other
     /// requests to that node may be for other shards.
     pub(super) redirect_shard: Option<AddressId>,
-    /// The reason in the last response, if that response was *busy*.
+    /// The reason in the last response, if that response was `Busy`.
     pub(super) busy_reason: Option<BusyReason>,
     /// The address that rejected the previous attempt, if one did.
     pub(super) rejected_by: Option<AddressId>,

@@ -1,10 +1,10 @@
-//! Checks that the seeds, the addresses that the client was configured with, all belong to one cluster.
+//! Checks that the seeds all belong to one cluster.
 //!
-//! Each node names its cluster in its *hello*, its first frame on a connection. When the first node has done so, the
-//! client connects to the other seeds too. It sends no request to a cluster until they have responded or failed, but
-//! waits no longer than for any other hello. If two seeds belong to different clusters, the intended cluster is
-//! ambiguous, so the client permanently rejects every request. Otherwise it stays with the first cluster, and ignores
-//! nodes of other clusters that it reaches later.
+//! Each node names its cluster in its hello. When the first node has done so, the client connects to the other seeds
+//! too. It sends no request to a cluster until they have responded or failed, but waits no longer than for any other
+//! hello. If two seeds belong to different clusters, the intended cluster is ambiguous, so the client permanently
+//! rejects every request. Otherwise it stays with the first cluster, and ignores nodes of other clusters that it
+//! reaches later.
 
 use super::Dispatcher;
 use crate::Error;
