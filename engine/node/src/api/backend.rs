@@ -2,10 +2,10 @@
 //! `Partition` objects) to this node's shards, or forwards them to other nodes.
 //!
 //! A write goes to the local replica if that replica is the leader, and a read goes to the local replica if one exists.
-//! Every other request is forwarded through a network client. A forwarded write keeps its session (which deduplicates
-//! retries) and its fencing token. If the leadership moves before the local replica has accepted a write, the shard
-//! forwards it. As with any leader change, a later append may then overtake it, unless both are in one session. A write
-//! with an unknown outcome is never retried here, because only the caller knows whether a retry is safe.
+//! Every other request is forwarded through a network client. A forwarded write keeps its session and its fencing
+//! token. If the leadership moves before the local replica has accepted a write, the shard forwards it. As with any
+//! leader change, a later append may then overtake it, unless both are in one session. A write with an unknown outcome
+//! is never retried here, because only the caller knows whether a retry is safe.
 //!
 //! While the local disk keeps a replica from following its leader, reads of records are forwarded too. Queries, and
 //! reads that wait for the local state machine, always stay local.
@@ -26,7 +26,7 @@ use tidelog_types::PartitionId;
 
 /// The default timeout for a read that waits until this node's log is fresh enough.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout of a call to the consistent core, the partition that stores the cluster's metadata.
+/// The timeout of a call to the consistent core.
 const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The part of a node that handles use. It does not keep the node open.

@@ -296,7 +296,7 @@ pub struct Handles {
 }
 
 impl Handles {
-    /// The node's cached copy of the catalog (the list of the cluster's logs) and of the permissions.
+    /// The node's cached copy of the catalog and of the permissions.
     pub fn catalog(&self) -> CatalogView {
         self.shared
             .inboxes

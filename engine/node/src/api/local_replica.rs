@@ -135,9 +135,8 @@ impl LocalReplica {
         wait_for_leader(Arc::clone(&self.backend))
     }
 
-    /// The partition's watermarks on this node, as of a recent event-loop tick of its shard. The high-water mark
-    /// (commit index) is at or above every entry that this node has reported as committed; the other watermarks may lag
-    /// by one tick.
+    /// The partition's watermarks on this node, as of a recent event-loop tick of its shard. The high-water mark is at
+    /// or above every entry that this node has reported as committed; the other watermarks may lag by one tick.
     pub fn watermarks(&self) -> Watermarks {
         self.backend.watermarks.load()
     }

@@ -1,14 +1,13 @@
-//! Schedules the work that a shard does for the consistent core, the cluster's metadata service.
+//! Schedules the work that a shard does for the consistent core.
 //!
-//! The core is one more partition, whose state machine holds the partition map (`tidelog-metadata`). Every node has a
-//! replica of the core in shard 0, which publishes each new map to the node. The shards reconcile their state with that
-//! map:
+//! Every node has a replica of the core in shard 0, which publishes each new partition map to the node. The shards
+//! reconcile their state with that map:
 //!
 //! - The leader of a partition carries out the partition's move request (a reassignment of its replicas, recorded in
 //!   the map), using the same membership changes that an operator can request ([`MoveExecutor`]).
 //! - The leader reports the members of its partition until the map shows them ([`MemberReporter`]).
 //! - The leader replicates its log's desired state (settings and deletion) in the partition, and reports it too
-//!   ([`Reconciler`]). The desired state comes from the catalog, the part of the map that lists the logs.
+//!   ([`Reconciler`]). The desired state comes from the catalog.
 //! - Every replica reports whether it runs a state machine ([`StateMachineReporter`]).
 //! - Leaders report the sizes of their partitions, and shard 0 reports the node's disk usage ([`DiskReporter`]).
 //! - The core's own leader plans the next move requests and maintains the core's membership ([`Planner`]). It also

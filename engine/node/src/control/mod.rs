@@ -1,7 +1,7 @@
 //! The control plane: the decisions about the members and the leaders of partitions, and about the nodes of the
-//! cluster. It works from the state of the consistent core, the Raft group that stores the cluster's metadata. That
-//! state includes the partition map, which lists the members of each partition, and the move requests, each of which
-//! names the members that a partition should have instead (like a partition reassignment in Kafka).
+//! cluster. It works from the state of the consistent core. That state includes the partition map, which lists the
+//! members of each partition, and the move requests, each of which names the members that a partition should have
+//! instead (like a partition reassignment in Kafka).
 //!
 //! | Part | Decides |
 //! |---|---|
@@ -19,7 +19,7 @@
 //! | [`LinkMonitor`] | for the planner and the balancer: whether a node is down, or only a link to it is cut |
 //! | [`Admission`] | the admission of a node to the cluster |
 //! | [`PeerDirectories`] | whether peers' reports of a replaced or rolled-back data directory exclude this node |
-//! | [`FeatureUpgrade`] | whether the feature level (the version of the formats in use) may be raised |
+//! | [`FeatureUpgrade`] | whether the feature level may be raised |
 //! | [`RouteCache`] | the routes that are returned to clients |
 //!
 //! Each part owns its state. It takes the time and a read-only view (`view`), and returns its decisions as data. No

@@ -3,10 +3,8 @@
 //! replicas). The placement rules are in `tidelog-metadata`; this module tells them which nodes are up. A node that the
 //! leader cannot reach still counts as up if another node reaches it, unless a majority of the core's voters cannot.
 //!
-//! The *initial members* are the nodes that bootstrapped the cluster. A *directory tag* is a short identifier of a
-//! node's data directory, which shows whether a node still runs on the directory with which it became a member. A
-//! *forced recovery* is an operator's restart of a partition that has lost its quorum, which may lose the tail of its
-//! log.
+//! A *directory tag* is a short identifier of a node's data directory, which shows whether a node still runs on the
+//! directory with which it became a member.
 
 use super::absences::AbsenceCounter;
 use super::blockers::BlockerTracker;
@@ -300,8 +298,8 @@ fn next_core_change(
     ))
 }
 
-/// Returns the command that records in the map the new registrations (address and topology) which this node has
-/// accepted from currently connected members.
+/// Returns the command that records in the map the new registrations which this node has accepted from currently
+/// connected members.
 fn register_nodes(map: &PartitionMap, members: &Members, nodes: ClusterNodes<'_>) -> Option<Command> {
     let is_connected = |directory: &&DirectoryRegistration| {
         directory.node == nodes.local_node

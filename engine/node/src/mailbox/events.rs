@@ -27,7 +27,7 @@ pub enum Event {
     Leadership {
         /// The partition.
         partition: PartitionId,
-        /// The latest generation (Raft term) known to this node.
+        /// The latest generation known to this node.
         generation: Generation,
         /// The leader of that generation, if it is known.
         leader: Option<NodeId>,

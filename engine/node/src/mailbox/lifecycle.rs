@@ -49,7 +49,7 @@ pub(crate) struct Lifecycle {
     pub(crate) forwarder: OnceLock<Forwarder>,
 }
 
-/// A node's view of the catalog (its logs) and of the permissions, for a protocol gateway such as the Kafka listener.
+/// A node's view of the catalog and of the permissions, for a protocol gateway such as the Kafka listener.
 #[derive(Clone, Debug, Default)]
 pub struct CatalogView {
     /// The node's copy of the partition map.

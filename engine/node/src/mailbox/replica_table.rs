@@ -1,5 +1,4 @@
-//! The table in which an application's handles look up the watermarks (commit index, applied index and so on) of a
-//! node's replicas.
+//! The table in which an application's handles look up the watermarks of a node's replicas.
 //!
 //! A handle looks up its watermarks only once, so an append never takes the lock.
 

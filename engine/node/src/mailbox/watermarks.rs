@@ -1,4 +1,4 @@
-//! A partition's watermarks (commit index, first readable index and others), which any thread can read.
+//! A partition's watermarks, which any thread can read.
 
 use crate::mailbox::watchers::Watchers;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,7 +26,7 @@ pub struct Watermarks {
     /// The highest index that is durable on this node. It may be below `applied` while this node's disk is slower than
     /// those of a majority.
     pub durable: Index,
-    /// The highest index known to be committed (Raft's commit index), inclusive.
+    /// The highest index known to be committed, inclusive.
     pub high_water: Index,
 }
 
@@ -34,7 +34,7 @@ pub struct Watermarks {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Leadership {
-    /// The latest generation (Raft term) known to this node.
+    /// The latest generation known to this node.
     pub generation: Generation,
     /// The leader of that generation, if it is known.
     pub leader: Option<NodeId>,
@@ -58,8 +58,7 @@ pub(crate) struct SharedWatermarks {
     watchers: Watchers,
     /// Whether the replica cannot follow its leader until its disk completes a write.
     is_held_back: AtomicBool,
-    /// The cluster tag (a 32-bit digest of the cluster id) shifted left by one. The low bit is set once the tag is
-    /// known.
+    /// The cluster tag shifted left by one. The low bit is set once the tag is known.
     cluster: AtomicU64,
     /// The shard takes this lock only when the leadership changes.
     leadership: Mutex<Option<Leadership>>,

@@ -358,8 +358,8 @@ impl Hello {
     }
 }
 
-/// Returns a message if a cluster whose nodes have these shard counts would exceed the limit on nodes or on channels.
-/// A shard needs a channel (a connection) to each shard of another node with which it can share a partition.
+/// Returns a message if a cluster whose nodes have these shard counts would exceed the limit on nodes or on channels. A
+/// shard needs a channel to each shard of another node with which it can share a partition.
 pub(crate) fn size_limit_error(shard_counts: &[u32]) -> Option<String> {
     let channels = channels_per_shard(shard_counts) as usize;
     match shard_counts.len() > NODES_MAX {

@@ -2,8 +2,8 @@
 //!
 //! A certificate proves only that its holder was once meant to be a node. The allowlist says whether the holder is a
 //! member now. It is derived from the node registry of the consistent core. A node needs the allowlist before it has
-//! the core's latest state, so it persists the list, and accepts a newer list from the hello (handshake message) of any
-//! node that is on its current list.
+//! the core's latest state, so it persists the list, and accepts a newer list from the hello of any node that is on its
+//! current list.
 
 use std::collections::BTreeMap;
 use tidelog_metadata::PartitionMap;
@@ -22,8 +22,8 @@ pub struct PeerAllowlist {
     /// The map version that last changed the permissions of clients. An older map must not be used to authorize
     /// requests.
     pub access_version: u64,
-    /// The data directory of each member: its incarnation (random id), and the key with which it authenticates over
-    /// TLS. The key is `None` until the core has recorded one, and until then any key is accepted.
+    /// The data directory of each member: its incarnation, and the key with which it authenticates over TLS. The key is
+    /// `None` until the core has recorded one, and until then any key is accepted.
     #[serde(serialize_with = "first_members")]
     pub members: Members,
 }

@@ -40,8 +40,7 @@ impl RetentionOptions {
     }
 }
 
-/// The reason why a log's low-water mark (its first retained index) cannot advance. The *log start* is the first index
-/// that readers may still see after trimming and retention, as agreed by all replicas.
+/// The reason why a log's low-water mark cannot advance.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RetentionBlocker {
     /// There is neither a snapshot nor a log start that would allow entries to be removed.

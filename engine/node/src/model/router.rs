@@ -26,7 +26,7 @@ pub fn share_partition(local: (ShardId, u32), other: (ShardId, u32)) -> bool {
     local.0.get() % divisor == other.0.get() % divisor
 }
 
-/// A shard of a node: one end of a channel (a connection) between two nodes.
+/// A shard of a node: one end of a channel between two nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PeerShard {
     /// The node.

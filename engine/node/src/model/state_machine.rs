@@ -279,7 +279,7 @@ impl Applied {
 pub struct Entry<'a> {
     /// The index of the entry. Entries without records leave gaps.
     pub index: Index,
-    /// The generation (Raft term) of the leader that created the entry.
+    /// The generation of the leader that created the entry.
     pub generation: Generation,
     /// The offsets of the records. They have no gaps from one entry to the next.
     pub offsets: Offsets,

@@ -8,13 +8,6 @@
 //! | [`MembershipTransport`] | the shard, when the identity of this node or the members of the cluster change |
 //!
 //! The network crate implements these traits. A single node without a network uses [`NoTransport`].
-//!
-//! A *channel* is the connection between a shard of this node and a shard of a peer. A *hello* is the handshake in
-//! which a node introduces itself. A data directory is identified by its [`Incarnation`], a random ID that it gets when
-//! it is created. A node is *excluded* when it may no longer vote or acknowledge entries, because its directory was
-//! replaced or has lost acknowledged data. A client's *account* tracks its resource usage against its quotas.
-//!
-//! A *WAL epoch* lasts from one open of the WAL to the next.
 
 use crate::config::Config;
 use crate::model::address_book::{AddressBook, DirectoryRegistration, Registration};
@@ -87,8 +80,7 @@ pub enum PeerBody {
         /// The status in a response, or `None` in a request.
         copy: Option<StateCopy>,
     },
-    /// A request that asks whether the receiver's catalog (its copy of the partition map) lists the partition as
-    /// deleted, or the response that it does.
+    /// A request that asks whether the receiver's catalog lists the partition as deleted, or the response that it does.
     Deleted {
         /// Whether this is the response.
         is_response: bool,

@@ -55,8 +55,7 @@ impl NodeView {
         disk_and_map.is_some_and(|(disk, map)| disk.used_percent > map.settings().disk_high_percent)
     }
 
-    /// Builds a shard's hello, the handshake that it sends to peers. `identity` must have the epoch history of the
-    /// shard's own WAL.
+    /// Builds a shard's hello for its peers. `identity` must have the epoch history of the shard's own WAL.
     pub(crate) fn hello(&self, options: &Options, identity: &Identity) -> Hello {
         Hello {
             cluster_name: options.cluster_name.clone(),
@@ -97,7 +96,7 @@ pub(crate) enum ShardEvent {
     Down(NodeId),
     /// A peer rejects this node, or this node rejects the peer, for the given reason.
     Rejected(NodeId, String),
-    /// This node must be excluded (stop voting and acknowledging), because it is missing data that it had acknowledged.
+    /// This node must be excluded, because it is missing data that it had acknowledged.
     Excluded(ExclusionReason),
     /// An operator raises the feature level, and every member that the shard knows supports it.
     RaiseFeatureLevel(u32),

@@ -83,7 +83,7 @@ pub enum Contradiction {
 
 /// A WAL, identified by the node and shard that write it.
 pub type WalId = (NodeId, ShardId);
-/// A WAL and the incarnation (random ID) of its data directory.
+/// A WAL and the incarnation of its data directory.
 pub type WalIncarnation = (WalId, Incarnation);
 
 /// What this node remembers of one peer's WAL.

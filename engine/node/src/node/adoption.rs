@@ -4,7 +4,7 @@
 //!
 //! A copy does not reveal whether the original still exists, so only an operator can decide to adopt it, and the
 //! directory changes only on request. There is also no way to check that it is as recent as the original was. So the
-//! directory is marked, and each log starts a new recovery epoch (a jump in its generation) when it is next opened.
+//! directory is marked, and each log starts a new recovery epoch when it is next opened.
 
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;

@@ -3,10 +3,6 @@
 //! The coordinator holds the node's [`Identity`], bootstraps the cluster together with the other initial members
 //! ([`crate::model::bootstrap`]), maintains the address book, and reports whether the node is serving. It handles the
 //! events of all shards, and publishes a new [`NodeView`] when something changes.
-//!
-//! A [`Hello`] is the handshake in which a node introduces itself to a peer. A node's *registration* is its entry in
-//! the address book: its address and topology. An *excluded* node no longer votes or acknowledges entries, because its
-//! data directory was replaced or has lost acknowledged data.
 
 use super::directory_checks;
 use super::peer_rejections::PeerRejections;

@@ -3,8 +3,8 @@
 //! Opening the directory checks that it belongs to this node and is not a copy. A directory that fails a check is
 //! rejected and left unchanged.
 //!
-//! The directory's [`Identity`] records its node and cluster, and its *incarnation*: a random ID by which peers tell it
-//! apart from earlier directories of the same node.
+//! The directory's [`Identity`] records its node and cluster, and its incarnation, by which peers tell it apart from
+//! earlier directories of the same node.
 
 use super::copy_detection::check_not_copied;
 use super::shard_identity::ShardIdentity;

@@ -82,8 +82,8 @@ impl ShardIdentity {
             );
             return Err(options.data_dir.rejection(reason));
         }
-        // A directory that was created for a bootstrap and then joined a cluster got a new incarnation (random ID)
-        // before it had a WAL. The shard's file may still have the old incarnation, and then has no epochs to retain.
+        // A directory that was created for a bootstrap and then joined a cluster got a new incarnation before it had a
+        // WAL. The shard's file may still have the old incarnation, and then has no epochs to retain.
         let (wal_epoch, epoch_history) = if incarnation == node_identity.incarnation {
             (wal_epoch, epoch_history)
         } else {

@@ -1,7 +1,7 @@
 //! Routes the messages of peers to the parts of a replica, and lets the parts send their own.
 //!
-//! Received entries are written to the WAL's *growing batch*, which collects the records for its next write (group
-//! commit). To *step* the protocol is to pass a message to the Raft state machine, which returns *effects* to execute.
+//! Received entries are written to the WAL's growing batch. To *step* the protocol is to pass a message to the Raft
+//! state machine, which returns *effects* to execute.
 
 use super::PartitionReplica;
 use super::apply::Machine;

@@ -13,7 +13,7 @@
 //! |---|---|---|
 //! | `apply` | the state machine, and the acknowledgement of committed entries | clients; reads the WAL |
 //! | `repair` | intact copies of corrupt entries | peers; reads the WAL |
-//! | `read` | reads, queries, and read rounds (Raft's ReadIndex) | clients; reads the WAL |
+//! | `read` | reads, queries, and read rounds | clients; reads the WAL |
 //! | `write` | proposals, log writes, and the messages that wait until a write is durable | clients, peers; writes the WAL |
 //! | `members` | membership changes, leadership transfers, and recovery from a lost quorum | clients, peers |
 //! | `retention` | snapshots, and the removal of old entries | nothing |
@@ -28,12 +28,11 @@
 //! | `schedule` | the table of a shard's replicas and their ticks |
 //! | `waits` | the waits that have no timeout, as the status reports them |
 //!
-//! The *snapshot point* is the position after which a replica's log begins. A *parked* read waits for an entry or for
-//! the state machine. R10, R14 and so on refer to `docs/internals/requirements.md`.
+//! R10, R14 and so on refer to `docs/internals/requirements.md`.
 //!
-//! - **Guarantees.** No message in `send_when_durable` is sent before its ticket (the sequence number of a storage
-//!   write) is durable (R10). Every waiting request gets exactly one response (R20). Nothing above the commit index is
-//!   read or applied (R18). Entries are applied in order and without gaps.
+//! - **Guarantees.** No message in `send_when_durable` is sent before its ticket is durable (R10). Every waiting
+//!   request gets exactly one response (R20). Nothing above the commit index is read or applied (R18). Entries are
+//!   applied in order and without gaps.
 //! - **Out of scope.** The rules of the protocol (`tidelog-consensus`), and the location of records on disk
 //!   (`tidelog-wal`).
 
@@ -92,8 +91,7 @@ use tidelog_wal::{ReadError, RecordRange};
 use write::{AppendSource, LogWriter};
 
 /// The delay before retrying a read that the WAL rejected. This happens because the WAL reads only one segment without
-/// a summary (the segment's index) at a time, and because an entry that is being moved cannot be read until its batch
-/// is written.
+/// a summary at a time, and because an entry that is being moved cannot be read until its batch is written.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 const _: () =

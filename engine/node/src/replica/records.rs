@@ -13,8 +13,8 @@ pub(super) fn encode_record(header: &RecordHeader, payload: &[u8]) -> Bytes {
     Bytes::from(record)
 }
 
-/// Encodes a snapshot point (the last entry before the retained log, with the log's state at that entry) as the record
-/// that carries it to a peer. `cluster` is the cluster's tag, a digest of its ID that every record carries.
+/// Encodes a snapshot point as the record that carries it to a peer. `cluster` is the cluster's tag, a digest of its ID
+/// that every record carries.
 pub(super) fn snapshot_point_record(cluster: u32, id: PartitionId, snapshot_point: &SnapshotPoint) -> Bytes {
     let (payload, start) = (snapshot_point.encode(), snapshot_point.start());
     let header = RecordHeader {

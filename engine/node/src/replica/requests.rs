@@ -1,6 +1,4 @@
 //! Routes client requests to the parts of a replica, and acts on the outcomes that the parts return.
-//!
-//! The *catalog* is the consistent core's list of all logs, with their settings and the placement of their partitions.
 
 use super::PartitionReplica;
 use super::apply::{AwaitedEntry, Waiter};
@@ -331,8 +329,8 @@ impl PartitionReplica {
         reply_to: ReplyTo,
         change: &MembershipChange,
     ) -> Result<(), ChangeRejected> {
-        // An idle (quiesced) partition sends no heartbeats of its own, so only the heartbeats between the shards show
-        // which peers are reachable.
+        // A quiesced partition sends no heartbeats of its own, so only the heartbeats between the shards show which
+        // peers are reachable.
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
         let (members, is_node_connected) =
             ((&*change.voters, &*change.learners), |node| cx.network.liveness.is_connected(node, self.id));

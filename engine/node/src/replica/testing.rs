@@ -67,7 +67,7 @@ pub(super) fn follower(extend_log: impl FnOnce(&mut RestoredState)) -> Replica {
 }
 
 /// Returns the leader of a new partition with one voter. `write` gets the log writes of its election, each with its
-/// ticket (sequence number). They count as durable immediately.
+/// ticket. They count as durable immediately.
 pub(super) fn leader(mut write: impl FnMut(Ticket, &LogOpKind)) -> Replica {
     let (mut replica, mut effects) = (replica(1, RestoredState::new()), Effects::default());
     replica.handle(CLOCK, Input::FirstCampaign, &mut effects);

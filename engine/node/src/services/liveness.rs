@@ -10,10 +10,10 @@
 //!   since its previous message ([`Liveness::end_following`]). Heartbeats are sent after the other messages of the same
 //!   tick, and are processed after all messages that arrived with them, so an older message is never processed after
 //!   them.
-//! - A heartbeat carries the sender's *WAL epoch*, a number that changes each time its WAL is opened and is 0 while the
-//!   WAL is closed. When the WAL is closed or reopened, all of its replicas stop leading and following.
-//! - If the *channel* (the connection between the two shards) breaks, or heartbeats or acks stop for an election
-//!   timeout, each partition falls back to its own heartbeats.
+//! - A heartbeat carries the sender's WAL epoch, which is 0 while the WAL is closed. When the WAL is closed or
+//!   reopened, all of its replicas stop leading and following.
+//! - If the channel breaks, or heartbeats or acks stop for an election timeout, each partition falls back to its own
+//!   heartbeats.
 //!
 //! A shard that acknowledges a peer's heartbeat in the second half of its own interval sends its own heartbeats
 //! together with the ack. The shards of a cluster thus synchronise, and an idle shard wakes only once per interval.

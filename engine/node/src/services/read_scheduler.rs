@@ -6,8 +6,8 @@
 //! reads are requested.
 //!
 //! Reads for a lagging peer are rate-limited, and are ordered by their position in the WAL, so that partitions whose
-//! entries share a block read it together. One pass over the WAL in this order is a *sweep* ([`Sweeps`]). A read is
-//! *urgent*, and exempt from the rate limit, if the partition's entries are still waiting for a majority.
+//! entries share a block read it together. [`Sweeps`] keeps that order. A read is exempt from the rate limit if the
+//! partition's entries are still waiting for a majority.
 
 use super::PendingRead;
 use super::sweeps::{SweepPermit, Sweeps};

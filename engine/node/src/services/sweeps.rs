@@ -6,8 +6,8 @@
 //! the lowest position therefore go first, and the others wait until the sweep reaches them (the elevator algorithm).
 //!
 //! The sweep advances by *admitting* a group of partitions from the front of the queue. An admitted partition leaves
-//! the queue, and gets a permit to start one read during the rest of the shard's current tick (event-loop iteration).
-//! If it no longer needs to read, its permit expires unused, so a queued partition never has to be cancelled.
+//! the queue, and gets a permit to start one read during the rest of the shard's current tick. If it no longer needs to
+//! read, its permit expires unused, so a queued partition never has to be cancelled.
 //!
 //! A partition is *urgent* if its entries are still waiting for a majority. It keeps its position in the queue, but no
 //! rate limit applies to its peer's queue meanwhile. A sweep may take hours, so each admitted group that has no urgent

@@ -14,7 +14,7 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// The burst allowance, expressed as time at the full rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// The write load of the WAL, as sampled by the shard's housekeeping (its periodic background work).
+/// The write load of the WAL, as sampled by the shard's housekeeping.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WalLoad {
     bytes_written: u64,

@@ -1,8 +1,7 @@
 //! [`ShardBase`]: the parts of a shard that outlive its WAL, and the steps of a tick that are the same in every state
 //! of the WAL.
 //!
-//! A *tick* is one iteration of the shard's event loop. Its *housekeeping* is the work that appends do not need, which
-//! most ticks skip (see `scheduler`). The *siblings* are the other shards of the same node.
+//! The *siblings* are the other shards of the same node.
 
 use super::MachineFactory;
 use super::control::ControlHost;
@@ -285,8 +284,7 @@ impl ShardBase {
         }
     }
 
-    /// Asks the node to persist a feature level (the version of the formats and protocols in use) that an admin request
-    /// has raised.
+    /// Asks the node to persist a feature level that an admin request has raised.
     pub(super) fn report_feature_level(&mut self, shard_events: &mut Vec<ShardEvent>) {
         shard_events.extend(
             self.services.modify().control.feature_upgrade.take_accepted().map(ShardEvent::RaiseFeatureLevel),

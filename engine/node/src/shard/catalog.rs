@@ -1,6 +1,6 @@
 //! Tracks a shard's progress through the catalog of logs, which determines the replicas that it starts and the
-//! partitions that it drops. The *catalog* is the [`PartitionMap`] that the consistent core (the Raft group that stores
-//! the cluster's metadata) replicates. A partition's *initial replicas* are the replicas that it was created with.
+//! partitions that it drops. It reads the catalog from a [`PartitionMap`]. A partition's *initial replicas* are the
+//! replicas that it was created with.
 //!
 //! After a restart, the node's copy of the consistent core is older than the state that the shard has acted on, so it
 //! replays the creation of logs that were deleted long ago. The WAL therefore holds a [`CatalogMark`]: the catalog
@@ -80,8 +80,8 @@ pub(super) struct CatalogFollower {
 }
 
 impl CatalogFollower {
-    /// `local_node` is this node and the incarnation (unique id) of its data directory. `found_partitions` holds the
-    /// partitions for which the shard has any state.
+    /// `local_node` is this node and the incarnation of its data directory. `found_partitions` holds the partitions for
+    /// which the shard has any state.
     pub(super) fn new(
         local_node: (NodeId, Incarnation),
         mark: CatalogMark,

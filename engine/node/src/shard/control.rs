@@ -1,10 +1,6 @@
 //! Connects the control plane (`crate::control`) to a shard: it presents the shard's replicas to the [`ControlPlane`]
 //! and executes the control plane's decisions. It never calls back into the shard. Commands for the consistent core are
 //! left in [`ControlPlane::commands`], from where the shard routes them.
-//!
-//! The *consistent core*, or just *core*, is the Raft group that stores the cluster's metadata. That metadata includes
-//! the *catalog* of logs and partitions, a [`PartitionMap`]. A node's data directory is *excluded* when it must no
-//! longer take part in the cluster, for example because it was replaced or rolled back.
 
 use super::network::Network;
 use super::open_wal::OpenWal;

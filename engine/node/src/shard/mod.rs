@@ -8,9 +8,6 @@
 //! A shard is a `ShardBase` and a `WalState`. Each phase of a tick checks the state once, and then runs as a
 //! `RunningShard`, which has the open WAL and its replicas, or as an `OfflineShard`.
 //!
-//! The *consistent core*, or just *core*, is the Raft group that stores the cluster's metadata. That metadata includes
-//! the *catalog*, or partition map, which lists the logs and their partitions.
-//!
 //! | Module | Content |
 //! |---|---|
 //! | `running` | the tick of a shard whose WAL is open |
@@ -110,7 +107,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// thread whenever a replica starts, so work that may block belongs in [`StateMachine::open`].
 pub type MachineFactory = Box<dyn FnMut(&PartitionName) -> Option<Box<dyn StateMachine>> + Send>;
 
-/// The result of a tick (one iteration of a shard's event loop).
+/// The result of a tick.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TickOutcome {
     /// The shard must tick again when an operation completes, and at this time at the latest.
@@ -190,7 +187,7 @@ impl Shard {
         Ok(address)
     }
 
-    /// The node's current hello, which is the message with which it introduces itself to a peer.
+    /// The node's current hello.
     pub(crate) fn hello(&self, identity: &Identity) -> Hello {
         self.base.services.node.hello(&self.base.options, identity)
     }

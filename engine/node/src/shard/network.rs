@@ -15,7 +15,7 @@ pub(crate) struct Network {
     pub(super) transport: Box<dyn Transport>,
     /// The address book that was last passed to the transport.
     pub(super) addresses: Arc<AddressBook>,
-    /// The shards of other nodes to which a channel (a connection that has completed its handshake) is established.
+    /// The shards of other nodes to which a channel is established.
     pub(super) connected: BTreeSet<PeerShard>,
     /// The transport's events that the shard has not handled yet.
     pub(super) events: Vec<TransportEvent>,

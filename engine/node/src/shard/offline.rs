@@ -1,8 +1,7 @@
 //! [`OfflineShard`]: the tick of a shard whose WAL is not open.
 //!
 //! Such a shard has no replicas. It stays connected to its peers, reports its status, forwards requests to the node's
-//! other shards, and rejects the requests for its own partitions. Each of its ticks (event-loop iterations) runs the
-//! housekeeping, which is the background work that a busy shard skips in most ticks.
+//! other shards, and rejects the requests for its own partitions. Each of its ticks runs the housekeeping.
 
 use super::base::ShardBase;
 use super::disk_watch::SPACE_QUERY_ID;

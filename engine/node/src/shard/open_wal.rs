@@ -1,9 +1,6 @@
-//! A shard's open WAL and everything that depends on it. All of this lives for one *WAL epoch*, which is the time from
-//! opening the WAL to closing it.
+//! A shard's open WAL and everything that depends on it. All of this lives for one WAL epoch.
 //!
-//! The WAL has no *room* while the batch that it is filling is full, which is unrelated to free disk space. The
-//! *housekeeping* is the work of a tick (event-loop iteration) that appends do not need. A *shard heartbeat* is a
-//! single heartbeat between two shards that covers all the partitions that they share.
+//! The WAL has no *room* while the batch that it is filling is full, which is unrelated to free disk space.
 
 use super::recovery::origins::InitialPlacement;
 use super::scheduler::Task;
@@ -34,7 +31,7 @@ pub(super) struct OpenWal {
     /// A short form of the cluster's id, which marks the files that belong to this cluster.
     pub(super) cluster_tag: u32,
     pub(super) initial_placement: InitialPlacement,
-    /// The shard's progress through the catalog, which is the cluster's list of logs and partitions.
+    /// The shard's progress through the catalog.
     pub(super) catalog: CatalogFollower,
     /// The dropped partitions, each with the WAL batch that makes the drop durable, and with its state machine.
     pub(super) pending_drops: VecDeque<(u64, PartitionId, Option<crate::replica::Machine>)>,

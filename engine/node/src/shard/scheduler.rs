@@ -1,9 +1,9 @@
 //! [`Scheduled`]: decides in which ticks a shard runs its housekeeping, which is all work that appends do not need.
 //!
 //! The schedule is derived from the state of the services: after each housekeeping, every [`Task`] says when it is due.
-//! Asking all tasks in every tick (event-loop iteration) would cost more than an append, so [`Scheduled`] caches the
-//! result. It also owns the services, which can be read freely, but are changed through [`Scheduled::modify`]. That
-//! method expires the cached schedule, so the work that a change causes cannot be overlooked.
+//! Asking all tasks in every tick would cost more than an append, so [`Scheduled`] caches the result. It also owns the
+//! services, which can be read freely, but are changed through [`Scheduled::modify`]. That method expires the cached
+//! schedule, so the work that a change causes cannot be overlooked.
 
 use std::ops::Deref;
 use std::time::Duration;

@@ -1,6 +1,5 @@
-//! [`ShardServices`]: the components of a shard that only its housekeeping and its rare inputs change. The
-//! *housekeeping* is the work of the event loop that appends do not need, and a *rare input* is any input that is not
-//! on the path of an append, such as an admin request or a lost connection.
+//! [`ShardServices`]: the components of a shard that only its housekeeping and its rare inputs change. A *rare input*
+//! is any input that is not on the path of an append, such as an admin request or a lost connection.
 
 use super::MachineFactory;
 use super::disk_watch::DiskWatch;

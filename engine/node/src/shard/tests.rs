@@ -1,9 +1,8 @@
 //! Tests of a shard's event loop on the simulated disk.
 //!
-//! A *tick* is one iteration of that loop, and *housekeeping* is the periodic work that most ticks skip. `P` is the
-//! partition under test, and the simulated node has the ID 1. The last argument of `Process::open_with` says whether
-//! partitions get a state machine. The simulated I/O backend has no waker, so a test sets `process.wait = Wait::No` to
-//! keep the next tick from sleeping.
+//! `P` is the partition under test, and the simulated node has the ID 1. The last argument of `Process::open_with` says
+//! whether partitions get a state machine. The simulated I/O backend has no waker, so a test sets
+//! `process.wait = Wait::No` to keep the next tick from sleeping.
 
 mod batches;
 mod checkpoints;

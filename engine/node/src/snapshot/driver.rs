@@ -5,8 +5,8 @@
 //! to produce the next chunk, its snapshot is parked (set aside until the chunk is ready) so that others can proceed. A
 //! failed snapshot is retried after a delay, and its requesters get the reason for the failure.
 //!
-//! *The mark* is the record in the WAL that makes a snapshot take effect, and `covered` is always the position of the
-//! last entry that a snapshot covers. An *apply thread* runs the calls of state machines outside the shard's thread.
+//! *The mark* is short for the snapshot mark, and `covered` is always the position of the last entry that a snapshot
+//! covers.
 
 use super::export::Exports;
 use super::fetch::{FetchProgress, SnapshotReceiver};

@@ -1,5 +1,5 @@
-//! The steps of taking one snapshot, from its start to its *snapshot mark*, the record in the WAL that makes it take
-//! effect. Only one operation is in flight at a time, and each step starts when the previous one has completed:
+//! The steps of taking one snapshot, from its start to its snapshot mark. Only one operation is in flight at a time,
+//! and each step starts when the previous one has completed:
 //!
 //! 1. create the directories, and make each directory entry durable;
 //! 2. write the `.tmp` file (header, chunks, trailer), and fsync it;

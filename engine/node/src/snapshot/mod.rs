@@ -1,6 +1,6 @@
 //! Snapshots: files that replace the beginning of a partition's log.
 //!
-//! - `source`: the contents of a new snapshot, which an apply thread (a thread that runs state machines) encodes.
+//! - `source`: the contents of a new snapshot, which an apply thread encodes.
 //! - `job`: the steps of writing one snapshot.
 //! - `driver`: schedules the snapshots of a shard, one at a time.
 //! - `throttle`: limits the share of the disk's time that snapshots use.
@@ -15,10 +15,10 @@
 //! For a state machine that keeps its state on disk, the file contains only the replication protocol's state. It
 //! serves as proof that the state machine has flushed its own state.
 //!
-//! A snapshot takes effect only once its *snapshot mark*, a record in the shard's WAL, is durable. The mark is written
-//! after the file has been fsynced, read back from the device, verified and renamed, and its directory has been
-//! fsynced. The newest marked snapshot is therefore intact after any crash. WAL recovery deletes unmarked files
-//! (invariants 10 and 11 in `docs/internals/invariants.md`).
+//! A snapshot takes effect only once its snapshot mark is durable. The mark is written after the file has been fsynced,
+//! read back from the device, verified and renamed, and its directory has been fsynced. The newest marked snapshot is
+//! therefore intact after any crash. WAL recovery deletes unmarked files (invariants 10 and 11 in
+//! `docs/internals/invariants.md`).
 //!
 //! If a file cannot be written or read back, it is abandoned and the snapshot is retried later. If the scrubber finds
 //! a marked file missing or corrupt, a new snapshot replaces it. If a start finds it so, the state machine must be

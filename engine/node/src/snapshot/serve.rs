@@ -3,7 +3,7 @@
 //! A peer requests the file chunk by chunk, and the sender stays at most a [window](super::window) ahead of the
 //! requests, so the peer controls the rate. The sender needs no earlier state to serve a request, so after a broken
 //! channel or a restart of either node the peer can resume where it left off. One chunk is read at a time, and none is
-//! sent while the channel (the connection to the peer) is full.
+//! sent while the channel is full.
 
 use super::files;
 use super::format::CHUNK_BYTES;

@@ -1,8 +1,7 @@
 //! Produces the bytes of a new snapshot incrementally.
 //!
-//! An apply thread (a thread that runs the calls of state machines) reads the state machine's snapshot and computes the
-//! checksums, so a slow snapshot does not delay the shard. The thread encodes the next bytes while the shard writes or
-//! sends the previous ones.
+//! An apply thread reads the state machine's snapshot and computes the checksums, so a slow snapshot does not delay the
+//! shard. The thread encodes the next bytes while the shard writes or sends the previous ones.
 
 use super::format::{
     CHUNK_BYTES, CHUNK_PAYLOAD_MAX, ChunkKind, SnapshotHeader, SnapshotTotals, SnapshotWriter, payload_of,

@@ -1,9 +1,8 @@
 //! Tests the snapshots and the log start of a single node on the simulated disk. Snapshots are taken, restored,
 //! interrupted at every step, and corrupted.
 //!
-//! The *log start* is the first entry that readers may see, and the low-water mark is the first entry that the node
-//! retains. A snapshot file is *marked* once the WAL has the record that makes it take effect. The simulated node has
-//! the ID 1, and the numbered invariants are those of `docs/internals/invariants.md`.
+//! A snapshot file is *marked* once the WAL has the record that makes it take effect. The simulated node has the ID 1,
+//! and the numbered invariants are those of `docs/internals/invariants.md`.
 
 mod faults;
 mod results;

@@ -1,9 +1,5 @@
 //! Tests the operations on a log of a single node: batches, trims, seals, writer acquisition, cursors, settings and
 //! invalid input.
-//!
-//! A *trim* removes the records before an offset, and a *cursor* is a named offset at which trims and retention stop. A
-//! *seal* ends all appends to a log, and a *tail* is a reader that follows its end. Acquiring the writer returns a
-//! `Fence`, a fencing token that invalidates the tokens of all earlier writers.
 
 use crate::sim_node::{NODE, SEGMENT, SimNode, options, ready};
 use std::io::Read;

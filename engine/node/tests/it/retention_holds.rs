@@ -1,7 +1,6 @@
 //! Tests, through the public API, that the entries which a backup or a state machine still needs are retained.
 //!
-//! A backup protects its records with a *cursor*, a named offset at which trims and retention stop. The *log start* is
-//! the first entry that readers may see, whereas the low-water mark is the first entry that the node retains.
+//! A backup protects its records with a cursor.
 
 use crate::sim_node::{SEGMENT, SimNode};
 use std::io::{Cursor, Read};

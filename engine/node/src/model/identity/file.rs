@@ -1,5 +1,5 @@
-//! The file `identity`, which holds two copies of the identity page: the node's id, the data directory's random id
-//! (its incarnation), and the latest epochs of its WAL, each of which began with an open of the WAL.
+//! The file `identity`, which holds two copies of the identity page: the node's id, the data directory's incarnation,
+//! and the latest epochs of its WAL.
 //!
 //! Both copies are written to `identity.tmp` and fsynced. The file is then renamed to `identity`, and the directory is
 //! fsynced, so a reader sees either the old file or the new one. Like the lock and the snapshots, the file is not in

@@ -7,9 +7,7 @@
 //! result. That happens if the entry was applied before a retry arrived, if it or an earlier entry is corrupt on this
 //! node, if the state machine has stopped or is being rebuilt, or if this node loses leadership first.
 //!
-//! A state machine runs either *on the shard* (the event loop's thread) or on the *apply threads* (a thread pool). The
-//! *snapshot mark* is the WAL's record of the last entry that this node's snapshot covers. The *snapshot point* is the
-//! position after which the log begins.
+//! A state machine runs either on the shard or on the apply threads.
 
 use super::core_machine::CoreMachine;
 use super::halt::CoreHalt;

@@ -9,12 +9,9 @@
 //!    enough, the state needs a peer's snapshot.
 //! 4. Entries are **applied**, one batch at a time.
 //!
-//! Three positions recur below. The *log floor* is the last entry that the replica's log can no longer supply to the
-//! state machine. The *snapshot mark* is the WAL's record of the last entry that this node's snapshot covers. The
-//! *snapshot point* is the position after which the log begins.
+//! The *log floor* is the last entry that the replica's log can no longer supply to the state machine.
 //!
-//! A state machine is called either *on the shard* (the event loop's thread) or on the *apply threads* (a thread pool),
-//! where its *lane* is the queue that runs its calls one at a time.
+//! A state machine is called either on the shard, or in its lane on the apply threads.
 
 use super::budget::ApplyRangeSize;
 use super::core_machine::CoreMachine;

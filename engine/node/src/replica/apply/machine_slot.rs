@@ -1,8 +1,8 @@
 //! Owns an application's state machine, and runs calls to it on the right thread.
 //!
-//! A state machine is called in its lane (its serial queue) on the apply threads, or on the shard if it asks for that.
-//! The shard may queue a call before it knows the result of the previous one, so the slot itself remembers a failure,
-//! and rejects the calls that must not follow it.
+//! A state machine is called in its lane on the apply threads, or on the shard if it asks for that. The shard may queue
+//! a call before it knows the result of the previous one, so the slot itself remembers a failure, and rejects the calls
+//! that must not follow it.
 
 use crate::model::state_machine::{Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
 use crate::services::{CallHandle, CallingThread, Lane};
@@ -26,8 +26,7 @@ impl GuardedMachine {
     }
 
     /// Opens the state, and flushes whatever a killed process may have left only in the page cache. The node's snapshot
-    /// mark (the WAL's record of its last snapshot) is no proof of a flush, because it may belong to an earlier state
-    /// that was lost.
+    /// mark is no proof of a flush, because it may belong to an earlier state that was lost.
     pub(super) fn open(&mut self) -> Result<Stored> {
         let stored = self.stored.map_or_else(|| self.machine.open(), Ok)?;
         self.stored = Some(stored);

@@ -3,10 +3,9 @@
 //! A snapshot is stored as `snap/<partition>/<index>-<generation>.snap`, with the suffix `.tmp` while it is written, or
 //! `.recv.<node>` while it is received from a peer.
 //!
-//! The *snapshot mark* is a WAL record that names the partition's current snapshot, and only this *marked* file is
-//! valid. Opening the WAL deletes the unmarked files, and reads the metadata of the marked file. The state in that file
-//! is read only for a state machine that needs it. A later snapshot that was being received is kept, so that its
-//! transfer can resume.
+//! Only the file that the snapshot mark names, the *marked* file, is valid. Opening the WAL deletes the unmarked files,
+//! and reads the metadata of the marked file. The state in that file is read only for a state machine that needs it. A
+//! later snapshot that was being received is kept, so that its transfer can resume.
 
 use crate::model::snapshot_format::{CHUNK_BYTES, ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
 use crate::model::state_machine::{Applied, MachineError, StateMachine};

@@ -15,8 +15,7 @@ pub(crate) struct MachineView<'a> {
 }
 
 impl<'a> MachineView<'a> {
-    /// Whether a state machine produces a result for each entry, on this node or on another. A replica is *log-only* if
-    /// the partition has a state machine, but this node does not run it.
+    /// Whether a state machine produces a result for each entry, on this node or on another.
     #[inline]
     pub(crate) fn runs_on_any_node(self) -> bool {
         self.applier.machine().is_some() || self.replica.environment().is_log_only

@@ -6,7 +6,7 @@
 //! depends on that:
 //!
 //! - A leader changes the membership only if enough usable copies remain ([`validate_transitions`]).
-//! - A *log-only* replica, whose node does not run the state machine, removes only entries that a usable copy has.
+//! - A log-only replica removes only entries that a usable copy has.
 //! - A leader removes the records that its snapshot covers only if a majority of the voters are usable copies that have
 //!   them ([`StateCopies::last_snapshotted`]).
 //! - A log-only leader transfers its leadership to a usable copy.

@@ -2,7 +2,7 @@
 //!
 //! The shard takes each kind of notification in the phase of its event loop that can act on it. For example, it closes
 //! removed replicas before it accepts requests, and closes the channels to its peers before it sends anything if this
-//! node is *excluded*: if it may no longer vote or acknowledge entries, because it has lost acknowledged data.
+//! node is excluded.
 
 use crate::mailbox::response::Responder;
 use crate::model::error::Error;
@@ -25,7 +25,7 @@ pub(crate) struct Outbox {
     corrupt: BTreeSet<PartitionId>,
     /// The partitions in `corrupt` whose corruption was found when the WAL was opened.
     corrupt_at_open: BTreeSet<PartitionId>,
-    /// The partitions that may have *parked* reads, which wait for an entry or for the state machine.
+    /// The partitions that may have parked reads.
     parked: BTreeSet<PartitionId>,
     /// Protocol violations: the peer, the partition and the reason.
     violations: Vec<(NodeId, PartitionId, &'static str)>,

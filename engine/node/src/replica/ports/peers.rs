@@ -38,8 +38,8 @@ impl<'a> Peers<'a> {
         message: PeerBody,
         records: BufferList,
     ) -> bool {
-        // The message names the receiver's data directory by its incarnation (random ID) only if that node joined after
-        // the bootstrap. A partition's initial replicas need no lookup, and are addressed with incarnation 0.
+        // The message names the receiver's data directory by its incarnation only if that node joined after the
+        // bootstrap. A partition's initial replicas need no lookup, and are addressed with incarnation 0.
         let joined_node = || replica.configuration().joined_node(to.node);
         let joined_node = if to.added_at == Position::ZERO { None } else { joined_node() };
         let directory = joined_node.map_or(Incarnation(0), |joined_node| joined_node.incarnation);

@@ -4,9 +4,7 @@
 //! it never reports a position as diverged: a recovery epoch that it does not know yields
 //! [`ReadLocation::LaterRecoveryEpoch`].
 //!
-//! A new *recovery epoch* begins whenever a log may have lost committed records, for example in a recovery from a lost
-//! quorum. A reader's position has *diverged* if the log has lost records that the reader saw before that position. A
-//! *sealed* log accepts no further records.
+//! A reader's position has *diverged* if the log has lost records that the reader saw before that position.
 
 use crate::request::{Bounds, RequestError, Start};
 use tidelog_consensus::{Lineage, Replica};
@@ -31,9 +29,8 @@ pub(super) enum ReadLocation {
 /// Returns the bounds of the committed records that readers see at a replica.
 ///
 /// After a snapshot point from a peer has replaced the beginning of the log, the committed state can be ahead of the
-/// local entries, so the log counts as sealed only once these entries have arrived. If a restart has forgotten the
-/// log start that removed the first entries, `start` is only a lower bound, and the WAL has the exact value. A snapshot
-/// point is the last entry before the retained log, together with the log's state at that entry.
+/// local entries, so the log counts as sealed only once these entries have arrived. If a restart has forgotten the log
+/// start that removed the first entries, `start` is only a lower bound, and the WAL has the exact value.
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     let (state, low_water) = (replica.state(), replica.watermarks().low_water);
     let is_trimmed = || !replica.log().may_await_compaction() && !replica.has_gap();

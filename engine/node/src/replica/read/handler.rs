@@ -1,14 +1,14 @@
 //! How a replica serves reads and queries.
 //!
 //! Nothing above the high-water mark is read (R18 in `docs/internals/requirements.md`). A read is served once this log
-//! is as fresh as its consistency level requires. Until then it is *parked* in the [`ReadQueue`], if it may wait. A
-//! linearizable read needs a *read round* (Raft's ReadIndex): a leader confirms that it is still the leader, and any
-//! other replica asks the leader how far its log must be committed.
+//! is as fresh as its consistency level requires. Until then it is parked in the [`ReadQueue`], if it may wait. A
+//! linearizable read needs a read round, in which a leader confirms that it is still the leader, and any other replica
+//! asks the leader how far its log must be committed.
 //!
-//! The read is then [located](locate) in the committed records, and again whenever it has waited. The WAL
-//! finds the entry that holds the first record. Entries are always sent in full, and the response names the offsets
-//! that belong to the read. A read's position includes a *recovery epoch*, which changes whenever the log may have lost
-//! committed records, so that a reader learns if its history has diverged from the log.
+//! The read is then [located](locate) in the committed records, and again whenever it has waited. The WAL finds the
+//! entry that holds the first record. Entries are always sent in full, and the response names the offsets that belong
+//! to the read. A read's position includes a recovery epoch, so that a reader learns if its history has diverged from
+//! the log.
 //!
 //! The first records of a compacted log are in *carried entries*, which the WAL cannot find by offset. Such a read gets
 //! the one entry that the log's directory names.
@@ -544,8 +544,7 @@ impl ReadHandler<'_> {
 
     /// Returns the error for a read that depends on the end of the log while corruption hides the last committed
     /// entries or the content of the snapshot point. A reader would otherwise mistake the lower bound for the end, and
-    /// miss acknowledged records. A local read gets the intact records. A snapshot point is the last entry before the
-    /// retained log, together with the log's state at that entry.
+    /// miss acknowledged records. A local read gets the intact records.
     fn unknown_end_error(&self, read: &PendingRead, bounds: Bounds) -> Option<RequestError> {
         let (log, high_water) = (self.replica.log(), self.replica.watermarks().high_water);
         if !log.is_corrupt() && log.is_known(high_water) || log.end_after(high_water).is_some() {

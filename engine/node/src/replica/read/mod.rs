@@ -5,7 +5,7 @@
 //! | `handler` | the [`ReadHandler`], which takes a read from its arrival to its response |
 //! | `queue` | the [`ReadQueue`], in which reads wait |
 //! | `round_effects` | ensures that the effects of a read round are executed |
-//! | `round_waiter` | the requests that wait for a read round (Raft's ReadIndex), and their responses |
+//! | `round_waiter` | the requests that wait for a read round, and their responses |
 //! | `bounds` | where a read falls in the committed records |
 //!
 //! Nothing here writes to the WAL, applies an entry or sends a message to a peer.

@@ -1,7 +1,6 @@
-//! The reads that wait at a replica: for a read round, for an entry, or for the state machine. A *read round* is Raft's
-//! ReadIndex exchange, which confirms how much of the log a linearizable read must reflect. The other waiting reads are
-//! *parked*. A *query* is a read that the state machine answers instead of the log. A *watch* is a query to the
-//! consistent core that waits until its *subject*, such as a metadata key, changes.
+//! The reads that wait at a replica: for a read round, for an entry, or for the state machine. A *query* is a read that
+//! the state machine answers instead of the log. A *watch* is a query to the consistent core that waits until its
+//! *subject*, such as a metadata key, changes.
 //!
 //! A waiting read has a deadline, at which it gets a response in any case, and the number of reads is bounded. Reads
 //! cost nothing while they wait, because a committed entry finds the reads to wake by index or offset, and a change in

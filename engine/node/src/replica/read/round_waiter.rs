@@ -1,4 +1,4 @@
-//! The requests that wait for a read round (Raft's ReadIndex), in which a majority confirms the leader.
+//! The requests that wait for a read round.
 //!
 //! Besides linearizable reads, these are the *operations* (requests such as trim, seal and describe) and the rejections
 //! whose responses describe the log. They wait because such a response is valid only if the described part of the log

@@ -1,10 +1,9 @@
 //! [`RepairHandler`]: exchanges repair messages with peers.
 //!
-//! A peer that requests entries is served like a lagging follower: from the tail cache (the newest entries, which the
-//! WAL keeps in memory) or by a disk read, as far as the channel to that peer has room.
+//! A peer that requests entries is served like a lagging follower: from the tail cache or by a disk read, as far as the
+//! channel to that peer has room.
 //!
-//! If no replica has the entries any more, the peer requests a *snapshot point* instead: the last entry before the
-//! retained log, with the log's state at that entry.
+//! If no replica has the entries any more, the peer requests a snapshot point instead.
 
 use super::repairer::Repairer;
 use crate::model::transport::PeerBody;

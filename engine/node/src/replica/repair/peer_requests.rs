@@ -1,5 +1,5 @@
 //! The recent repair requests of peers. They delay the removal of the requested entries, and limit the rate at which a
-//! peer is sent snapshot points (the last entry before the retained log, with the log's state at that entry).
+//! peer is sent snapshot points.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

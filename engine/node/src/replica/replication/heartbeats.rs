@@ -1,9 +1,6 @@
 //! Connects a replica to the shard heartbeats. Each pair of shards exchanges one heartbeat for all its partitions,
 //! which replaces Raft's per-partition heartbeats.
 //!
-//! A replica is *quiesced* while it relies on the shard heartbeats alone. A *lease promise* is a follower's promise not
-//! to help elect another leader before a given time, which lets the leader serve reads without a round trip.
-//!
 //! - **Guarantees.** A peer that relies on this replica as its leader or follower is notified when that role ends.
 //! - **Out of scope.** The heartbeats themselves and their timing, which belong to [`Liveness`].
 

@@ -1,10 +1,9 @@
 //! The records that arrive from a peer: their verification, and how many of them the WAL accepts now.
 //!
-//! An append is split to fit the WAL's growing batch (the one being filled). On a full disk, only two kinds of entries
-//! are accepted: those with reserved space, and those that lead to a new log start or a deletion, which frees space.
+//! An append is split to fit the WAL's growing batch. On a full disk, only two kinds of entries are accepted: those
+//! with reserved space, and those that lead to a new log start or a deletion, which frees space.
 //!
-//! Instead of entries, a message may carry a *snapshot point*: the last entry before the sender's retained log, with
-//! the log's state at that entry.
+//! Instead of entries, a message may carry a snapshot point.
 
 use crate::model::transport::PeerBody;
 use crate::replica::apply::MachineView;

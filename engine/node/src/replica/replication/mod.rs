@@ -7,9 +7,6 @@
 //! | `incoming` | the verification of received records, and the part of an append that fits into the WAL |
 //! | `heartbeats` | the link to the shard heartbeats, which replace Raft's heartbeats |
 //!
-//! A *snapshot point* is the last entry before the retained log, with the log's state at that entry. A *shard
-//! heartbeat* is a single heartbeat between two shards that covers all the partitions that they share.
-//!
 //! The consensus protocol decides which entries a peer gets. Nothing here writes to the WAL or responds to a client.
 
 mod heartbeats;

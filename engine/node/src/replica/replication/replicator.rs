@@ -1,8 +1,7 @@
 //! A leader's state for sending entries: the disk reads for peers that lag beyond the tail cache, and how long entries
 //! have waited for a quorum.
 //!
-//! The *tail cache* holds the newest entries of the WAL in memory. The consensus protocol decides which entries a peer
-//! gets. At most one read per peer is in flight.
+//! The consensus protocol decides which entries a peer gets. At most one read per peer is in flight.
 
 use super::heartbeats::{HeartbeatState, Heartbeats};
 use std::collections::BTreeMap;
@@ -80,7 +79,7 @@ impl Replicator {
         }
     }
 
-    /// Discards the read for a peer whose channel (its connection) has opened or closed.
+    /// Discards the read for a peer whose channel has opened or closed.
     pub(crate) fn discard_read(&mut self, peer: NodeId) {
         if let Some(peer_reads) = self.peer_reads.allocated_mut() {
             peer_reads.remove(&peer);

@@ -1,9 +1,8 @@
 //! [`EntrySender`]: sends a leader's entries and snapshot points to its followers.
 //!
-//! - **Entries** are sent from the tail cache (the WAL's newest entries, in memory), or from disk for lagging peers.
-//! - **Snapshot points** (the last entry before the retained log, with the log's state at it) are sent to a follower
-//!   whose next entries this log has removed. A snapshot point is one record, so it is verified like an entry, and it
-//!   counts as bulk data in flight.
+//! - **Entries** are sent from the tail cache, or from disk for lagging peers.
+//! - **Snapshot points** are sent to a follower whose next entries this log has removed. A snapshot point is one
+//!   record, so it is verified like an entry, and it counts as bulk data in flight.
 
 use super::replicator::Replicator;
 use crate::model::transport::PeerBody;
@@ -70,8 +69,8 @@ impl EntrySender<'_> {
         (watermarks.last > last_readable).then_some(last_readable)
     }
 
-    /// Sends the peers their snapshot points, their probes (appends that find out where a peer's log matches this
-    /// log), and the entries up to `last_sendable`.
+    /// Sends the peers their snapshot points, their probes (appends that find out where a peer's log matches this log),
+    /// and the entries up to `last_sendable`.
     fn send_to_peers(&mut self, last_sendable: Index) {
         // A slot is a peer's position in `Replica::peers`.
         let (id, mut next_slot) = (self.id, 0);

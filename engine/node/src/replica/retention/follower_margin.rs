@@ -2,7 +2,7 @@
 //!
 //! The margin has three limits: `retention.follower_bytes` (less if disk space is short), `retention.follower_age`, and
 //! the entries that a leader has announced to be on all replicas. Safety does not depend on it, because a peer can
-//! always catch up from a snapshot point (the last entry before the retained log, with the log's state at that entry).
+//! always catch up from a snapshot point.
 
 use std::time::Duration;
 use tidelog_consensus::Log;
@@ -14,8 +14,8 @@ use tidelog_types::{Index, Monotonic, ReplicatedMs};
 pub(super) struct FollowerMargin {
     /// All replicas have received the entries up to this one.
     replicated_index: Index,
-    /// The log's newest timestamp, and the time at which it was first seen. Replicated time (the timestamps that
-    /// leaders assign) advances only with new entries, so the entries of an idle log age by this node's clock.
+    /// The log's newest timestamp, and the time at which it was first seen. Replicated time advances only with new
+    /// entries, so the entries of an idle log age by this node's clock.
     newest: Option<(ReplicatedMs, Monotonic)>,
 }
 

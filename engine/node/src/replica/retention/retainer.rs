@@ -1,10 +1,8 @@
 //! Log retention: decides when a snapshot is due, and how far the low-water mark may advance to remove old entries.
 //!
-//! The *log start* is the first entry that readers may need, and the low-water mark is the first entry that this
-//! replica still stores. The low-water mark may advance over entries below the committed log start, so only the log's
-//! own retention settings and its trims remove records. The log of the consistent core has no settings and belongs to
-//! its state machine, so there a durable snapshot also makes entries removable. The *snapshot mark* is the last entry
-//! that the local snapshot covers.
+//! The low-water mark may advance over entries below the committed log start, so only the log's own retention settings
+//! and its trims remove records. The log of the consistent core has no settings and belongs to its state machine, so
+//! there a durable snapshot also makes entries removable.
 //!
 //! Removable entries are still retained for a while: for the state machine, for reads in progress, and for lagging
 //! replicas. Entries are retained for a replica only up to a limit in bytes and time, so a replica that never returns
@@ -377,7 +375,7 @@ impl Retainer {
             let bytes_max = self.lag_bytes_max(now.since(peer.last_progress_at) < PEER_ACTIVE_PERIOD);
             if peer.stuck && next < view.replica.durability().log_start() {
                 // A peer with a full disk cannot accept the entries up to the log start. Once they are removed here,
-                // the peer is sent a snapshot point (the log's state at its new start), which frees its space instead.
+                // the peer is sent a snapshot point, which frees its space instead.
                 hold(view.replica.durability().log_start(), RetentionBlocker::Follower(peer.node));
             } else if peer.matched == Index::ZERO {
                 // The peer has not acknowledged anything yet.

@@ -1,9 +1,8 @@
 //! A replica's decisions about its own snapshots: whether a snapshot can begin, and which snapshot a peer is offered.
 //! [`StateTransfer`] decides whether the replica needs a peer's snapshot.
 //!
-//! A snapshot file only takes effect once its *snapshot mark*, a WAL record that names the last covered entry, is
-//! durable. The mark follows the covered entries in the WAL, so it never covers more than the durable log, and it never
-//! moves back.
+//! A snapshot file only takes effect once its snapshot mark is durable. The mark follows the covered entries in the
+//! WAL, so it never covers more than the durable log, and it never moves back.
 //!
 //! Snapshot files and their transfer between nodes are handled by the shard (`crate::snapshot`).
 
@@ -180,7 +179,7 @@ pub(crate) struct SnapshotInput {
     pub(crate) snapshot_meta: Vec<u8>,
     /// The state machine's captured state.
     pub(crate) state: CallHandle<CapturedState>,
-    /// The lane (queue of calls on the apply threads) in which the captured state may be read.
+    /// The lane in which the captured state may be read.
     pub(crate) lane: Lane,
 }
 

@@ -45,8 +45,8 @@ impl RetentionView<'_> {
         self.replica.removable_below(log_start, self.snapshot_index())
     }
 
-    /// Returns the first entry that a cursor (a named offset from which records are retained) may need. A cursor counts
-    /// from its proposal until its removal is committed.
+    /// Returns the first entry that a cursor may need. A cursor counts from its proposal until its removal is
+    /// committed.
     pub(super) fn first_for_cursors(&self) -> Option<Index> {
         let log = self.replica.log();
         let cursors =

@@ -1,5 +1,4 @@
-//! [`Appender`]: validates and proposes a leader's appends, and encodes their entries into the WAL's growing batch
-//! (the batch that is being filled).
+//! [`Appender`]: validates and proposes a leader's appends, and encodes their entries into the WAL's growing batch.
 
 use super::fencing::{check_holder, fencing_token_rejection};
 use super::log_writer::{LogWriter, PartitionWal};

@@ -1,5 +1,4 @@
-//! Backpressure from the WAL: decides when a write must wait for room in the growing batch, the one that is being
-//! filled.
+//! Backpressure from the WAL: decides when a write must wait for room in the growing batch.
 
 use super::log_writer::LogWriter;
 use crate::mailbox::reply_to::QueuedRequest;

@@ -1,8 +1,7 @@
 //! [`CatalogProgress`]: how far a partition's log has converged to its desired state in the catalog, that is, its
 //! settings and whether it is deleted.
 //!
-//! The *catalog* is the consistent core's list of all logs. A log's *recovery epoch* increases whenever a recovery may
-//! have lost the end of the log, and with it a change of the settings.
+//! A new recovery epoch means that the log may have lost a change of its settings.
 
 use tidelog_consensus::{Proposal, Replica};
 use tidelog_metadata::{DesiredState, PartitionMap, RecoveryEpochs};

@@ -1,9 +1,7 @@
 //! Checks a fencing token against the grants of the consistent core: who may use the token, and whether it is still
 //! valid.
 //!
-//! A *fence* is a resource (anything that applications lock, such as a device or a role) together with a fencing token
-//! for it, and a *principal* is an authenticated client. A replica remembers the newest token in its log for each
-//! resource, but *evicts* old tokens to bound its memory.
+//! A replica remembers the newest token in its log for each resource, but *evicts* old tokens to bound its memory.
 
 use crate::request::{BusyReason, RequestError};
 use std::time::Duration;
@@ -105,8 +103,7 @@ mod tests {
     use tidelog_metadata::{Command, Core, Outcome};
     use tidelog_types::{Generation, Index, Position};
 
-    /// A forced recovery of the core raises its generation by this much, which begins a new recovery epoch. A forced
-    /// recovery is an operator's restart of a partition that has lost its quorum, which may lose the tail of its log.
+    /// A forced recovery of the core raises its generation by this much, which begins a new recovery epoch.
     const GENERATIONS_PER_RECOVERY: u64 = 1 << 16;
 
     /// Two nodes have applied the core's log up to different commands. The lagging node still sees the earlier holder

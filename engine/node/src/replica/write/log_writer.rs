@@ -1,9 +1,9 @@
 //! Submits a replica's log writes to the shard's WAL, and defers the messages that depend on them.
 //!
-//! Writes enter the WAL in the order of their tickets (sequence numbers). If the WAL's growing batch, the one that is
-//! being filled, has no room for a write, that write and all later ones wait here, and the replica accepts no bulk data
-//! in the meantime. A message that asserts a write, such as a vote or an acknowledgement, is deferred until the write's
-//! ticket is durable (requirement R10 in `docs/internals/requirements.md`).
+//! Writes enter the WAL in the order of their tickets. If the WAL's growing batch has no room for a write, that write
+//! and all later ones wait here, and the replica accepts no bulk data in the meantime. A message that asserts a write,
+//! such as a vote or an acknowledgement, is deferred until the write's ticket is durable (requirement R10 in
+//! `docs/internals/requirements.md`).
 //!
 //! Only a WAL checkpoint frees space, and no checkpoint begins while a write waits. On a full disk, a waiting write
 //! would therefore wait forever, so it uses the space that is reserved for work that frees space.
@@ -61,7 +61,7 @@ impl<'a> PartitionWal<'a> {
 /// One write to the log. It owns its data, so that it can wait for room in the WAL.
 #[derive(Debug)]
 enum LogWrite {
-    /// The generation (Raft's term) and the vote in it.
+    /// The generation and the vote in it.
     HardState {
         generation: Generation,
         vote: Option<NodeId>,

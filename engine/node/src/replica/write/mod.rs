@@ -5,7 +5,7 @@
 //! | `appender`, `packing` | the [`Appender`], which proposes batches of appends; appends that share an entry |
 //! | `operations` | the [`OperationHandler`], which proposes sessions, imports and operations such as trim and seal |
 //! | `outcome` | the [`WriteOutcome`] of a request, which says how it gets its response |
-//! | `catalog_progress` | the settings and the deletion that the catalog (the list of all logs) requires of the log |
+//! | `catalog_progress` | the settings and the deletion that the catalog requires of the log |
 //! | `fencing` | the check of a fencing token |
 //! | `backpressure`, `deletions` | the writes that wait for room in the WAL; those that a full disk still accepts |
 //! | `log_writer` | the [`LogWriter`], which submits writes to the WAL and defers the messages that depend on them |

@@ -62,8 +62,8 @@ impl OperationHandler<'_> {
         }
     }
 
-    /// Proposes the entry for an operation of `client`. An admitted operation waits for a read round (Raft's
-    /// ReadIndex), so it is rejected if `waiting_rounds`, the number of requests that already wait, is at the limit.
+    /// Proposes the entry for an operation of `client`. An admitted operation waits for a read round, so it is rejected
+    /// if `waiting_rounds`, the number of requests that already wait, is at the limit.
     pub(crate) fn operate(
         &mut self,
         operation: Operation,
@@ -191,7 +191,7 @@ impl OperationHandler<'_> {
         let first_offset = committed_bounds(self.replica).start;
         match *operation {
             // A snapshot has removed records above the log start, so a cursor among them would point at nothing. The
-            // cursor of a running backup (a *hold*) is exempt.
+            // hold of a running backup is exempt.
             Operation::SetCursor { name, at, .. }
                 if (self.replica.state().start()..first_offset).contains(&at.offset)
                     && !name.unpack().is_hold() =>

@@ -1,9 +1,8 @@
 //! The steady clock: the time of day that a shard gives to its replicas instead of the host's wall clock, which may
 //! jump.
 //!
-//! *Replicated time*, from which a log's timestamps come, is the time that the steady clocks of a majority have
-//! reached. It therefore inherits the following rules, even on a single node (invariant 37 in
-//! `docs/internals/invariants.md`):
+//! A log's timestamps come from the steady clocks of a majority. Replicated time therefore inherits the following
+//! rules, even on a single node (invariant 37 in `docs/internals/invariants.md`):
 //!
 //! - While the node runs, the clock advances with the monotonic clock, and converges on the wall clock at a bounded
 //!   slew rate.

@@ -1,6 +1,6 @@
 //! Connects the WAL, the placement and the consensus protocol when a WAL is opened. It builds the options for each of
-//! them, and collects the state of each partition from the replayed records. That state includes the partition's
-//! *origin*, which is its name and its initial replicas (see [`origins`]).
+//! them, and collects the state of each partition from the replayed records. That state includes the partition's origin
+//! (see [`origins`]).
 
 pub(super) mod origins;
 
@@ -25,7 +25,7 @@ pub(crate) struct OpenedWal {
     epoch: u64,
     /// The previous WAL epoch, and the last batch that was recovered from it.
     last_recovered_batch: (u64, u64),
-    /// The incarnation (unique id) of the data directory if the node joined after the bootstrap, otherwise 0.
+    /// The incarnation of the data directory if the node joined after the bootstrap, otherwise 0.
     pub(super) incarnation: Incarnation,
 }
 

@@ -1,9 +1,8 @@
 //! The *origin* of a partition is its creation metadata: its name and its initial replicas.
 //!
-//! A replica needs its origin at every start, and must be able to start without the consistent core (the Raft group
-//! that stores the cluster's metadata). The core itself gets its origin from the identity file ([`InitialPlacement`]).
-//! For every other partition, the shard copies the origin from the catalog (the core's list of logs and partitions)
-//! into its WAL before the replica writes anything.
+//! A replica needs its origin at every start, and must be able to start without the consistent core. The core itself
+//! gets its origin from the identity file ([`InitialPlacement`]). For every other partition, the shard copies the
+//! origin from the catalog into its WAL before the replica writes anything.
 
 use crate::model::bootstrap::BootstrapRecord;
 use crate::model::partition_name::PartitionName;
@@ -50,8 +49,8 @@ pub(in crate::shard) struct PartitionOrigin {
     pub(in crate::shard) number: u32,
     /// Whether the partition has a state machine. Unlike the other fields, this is updated when the catalog changes.
     pub(in crate::shard) has_state_machine: bool,
-    /// The node and data directory incarnation (unique id) of each initial replica, with the preferred leader first. A
-    /// data directory that took part in the bootstrap has incarnation 0.
+    /// The node and data directory incarnation of each initial replica, with the preferred leader first. A data
+    /// directory that took part in the bootstrap has incarnation 0.
     initial_replicas: Box<[(NodeId, Incarnation)]>,
 }
 

@@ -1,8 +1,8 @@
 //! [`ReplicaManager`] starts and removes a shard's replicas: when the WAL is opened, when the catalog of logs changes
 //! ([`super::catalog`]), and when the membership of a partition changes ([`super::replicas::members`]).
 //!
-//! A replica can only start if the shard has the partition's *origin*, which is its creation metadata: its name and its
-//! initial replicas. A replica whose origin the WAL has lost is *dormant* until the catalog supplies the origin again.
+//! A replica can only start if the shard has the partition's origin. A replica whose origin the WAL has lost is
+//! *dormant* until the catalog supplies the origin again.
 //!
 //! The WAL has no *room* while the batch that it is filling is full. A step that finds no room is retried later.
 
@@ -231,7 +231,6 @@ impl ReplicaManager {
         id: PartitionId,
     ) -> Option<()> {
         let Some(origin) = PartitionOrigin::from_catalog(open.catalog.map()?, id) else { return Some(()) };
-        // The ticket is the sequence number by which the WAL will report this write as durable.
         let ticket = open.wal.append_created(id, &origin.to_bytes()).ok()?;
         tracing::debug!(partition = %id, log = %origin.log, number = origin.number, "starting a replica of a new partition");
         let restored = RestoredState::joining(Position::ZERO, ticket, (Generation::ZERO, None));

@@ -122,8 +122,8 @@ impl AbsentReplicas {
         self.retained_logs.forget(id);
     }
 
-    /// Expires a former replica's log that is corrupt. No replica repairs that log, so unless it is deleted, its segment
-    /// could never be reused.
+    /// Expires a former replica's log that is corrupt. No replica repairs that log, so unless it is deleted, its
+    /// segment could never be reused.
     pub(super) fn on_log_corrupt(&mut self, id: PartitionId) {
         self.retained_logs.expire(id);
     }

@@ -1,9 +1,9 @@
 //! [`DeletionProbe`]: a shard with a full disk asks other nodes which of its partitions were deleted.
 //!
-//! A node with a full disk accepts few entries of the consistent core (the Raft group that stores the cluster's
-//! metadata), so its own copy of the catalog of logs may never show a deletion, although the deletion would free space.
-//! The shard therefore stops a replica once two nodes confirm the deletion within one round of queries.
-//! The replica is recorded as removed, so that a late message cannot recreate it.
+//! A node with a full disk accepts few entries of the consistent core, so its own copy of the catalog of logs may never
+//! show a deletion, although the deletion would free space. The shard therefore stops a replica once two nodes confirm
+//! the deletion within one round of queries. The replica is recorded as removed, so that a late message cannot recreate
+//! it.
 
 use crate::model::transport::{PeerBody, PeerMessage};
 use crate::replica::Context;

@@ -454,7 +454,7 @@ impl Replicas {
         if cx.storage.wal.append_removed(id, added_at).is_err() {
             return cx.outbox.report_removed(id); // retried when there is room
         }
-        // This state is only saved and never runs, so it needs no real ticket (the sequence number of a WAL write).
+        // This state is only saved and never runs, so it needs no real ticket.
         let mut restored = RestoredState::joining(added_at, Ticket(0), cx.storage.wal.hard_state(id));
         restored.copy_configuration(partition.replica());
         restored.remove();

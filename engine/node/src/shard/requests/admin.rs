@@ -1,8 +1,7 @@
 //! [`AdminHandler`] handles routing-table requests, commands for the consistent core, and admin requests to the node or
 //! to a replica. Appends and reads go through `router` instead.
 //!
-//! The *consistent core*, or just *core*, is the Raft group that stores the cluster's metadata. Its commands come from
-//! clients and from the control planes of the nodes.
+//! The commands of the consistent core come from clients and from the control planes of the nodes.
 
 use super::rejections::check_core_request;
 use super::router::RequestRouter;

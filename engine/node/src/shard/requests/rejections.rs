@@ -67,9 +67,8 @@ impl Rejections<'_> {
 
     /// Whether a request must wait for its newly created partition, instead of being served or rejected.
     pub(super) fn must_await_partition(&self, open: &OpenWal, partition: PartitionId) -> bool {
-        // A client cannot know of a partition before the leader of the consistent core (the metadata Raft group) does.
-        // If this shard is that leader and does not know the partition, waiting for the partition is therefore
-        // pointless.
+        // A client cannot know of a partition before the leader of the consistent core does. If this shard is that
+        // leader and does not know the partition, waiting for the partition is therefore pointless.
         let core = open.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
         let is_unknown = core.is_some_and(|core| {
             core.map().is_bootstrapped() && core.map().lifecycle(partition) == PartitionLifecycle::Unknown

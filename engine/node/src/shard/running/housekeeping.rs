@@ -1,4 +1,4 @@
-//! The *housekeeping* of a running shard: the steps of a tick (event-loop iteration) that appends do not need.
+//! The housekeeping of a running shard.
 //!
 //! A completion or an event is *rare* if it is not on the path of an append. Handling a rare input calls
 //! `services.expire()`, which makes this tick run the housekeeping.

@@ -1,4 +1,4 @@
-//! [`RunningShard`]: the tick (one iteration of the event loop) of a shard whose WAL is open.
+//! [`RunningShard`]: the tick of a shard whose WAL is open.
 //!
 //! The WAL stays open for as long as a `RunningShard` exists, so none of its methods has to check that. A failure of
 //! the WAL is only recorded here, and `Shard` changes the state between two phases of the tick.
@@ -372,7 +372,7 @@ impl RunningShard<'_> {
         let idle_period_ended = replicas.poll_touched(&mut cx, leader_first, |id, change| match change {
             ReplicaChange::Leadership(Leadership { generation, leader, role }) => {
                 // Events and metrics only cover partitions to which applications can have handles, which excludes the
-                // core. The core is the consistent core, the Raft group that stores the cluster's metadata.
+                // core.
                 if id != PartitionId::CORE {
                     let events = &base.inbox.lifecycle.events;
                     events.publish(Event::Leadership { partition: id, generation, leader, role });

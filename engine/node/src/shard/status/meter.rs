@@ -1,7 +1,7 @@
 //! The shard's counters and histograms.
 //!
-//! A *tick* is one iteration of the shard's event loop. The WAL's own counters start at zero each time that the WAL is
-//! opened, so the meter adds them to the totals that it saved when the WAL was last closed.
+//! The WAL's own counters start at zero each time that the WAL is opened, so the meter adds them to the totals that it
+//! saved when the WAL was last closed.
 
 use crate::replica::ReplicaMetrics;
 use crate::request::{Histogram, Metrics, ShardReport, Storage};
@@ -178,7 +178,7 @@ impl Meter {
                 == (baseline.batches + stats.batches, baseline.syncs + stats.syncs)
     }
 
-    /// Updates the disk metrics, which are refreshed only during housekeeping (periodic work that most ticks skip).
+    /// Updates the disk metrics, which are refreshed only during housekeeping.
     pub(in crate::shard) fn update_disk_metrics(&mut self, open: Option<&OpenWal>, disk: &DiskWatch) {
         open.into_iter().for_each(|open| self.count_repairs(open));
         let (metrics, wal_free_bytes) = (&mut self.current, open.and_then(|open| open.wal.free_bytes()));

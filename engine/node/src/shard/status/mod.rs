@@ -1,8 +1,7 @@
 //! Reports for operators: a shard's status and queue levels, and their aggregation over the shards of a node.
 //!
 //! The status is paginated by partition ID. Besides the replicas, it lists *waits*: operations that are blocked without
-//! a timeout, each with the command that may unblock it. *The map* is the cluster's partition map, and the *origin* of
-//! a partition is its name and its initial replicas, as recorded in the WAL.
+//! a timeout, each with the command that may unblock it. *The map* is the cluster's partition map.
 
 pub(super) mod meter;
 pub(super) mod monitor;

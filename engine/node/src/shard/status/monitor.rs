@@ -1,8 +1,8 @@
 //! The monitor of a shard, which completes a report once a second and checks it for alarms.
 //!
-//! All alarm thresholds are defined here. The node's log output, the metrics, the alerts and `tidelog health`
-//! only repeat the monitor's findings. The monitor does not modify the shard, and needs no deadline, because a shard
-//! ticks (runs an iteration of its event loop) at least once a second.
+//! All alarm thresholds are defined here. The node's log output, the metrics, the alerts and `tidelog health` only
+//! repeat the monitor's findings. The monitor does not modify the shard, and needs no deadline, because a shard ticks
+//! at least once a second.
 
 use super::meter::Delays;
 use super::replica_scan::ReplicaScan;
@@ -70,7 +70,7 @@ struct AckHistory {
 pub(in crate::shard) struct Monitor {
     /// A heartbeat response that takes at least this long counts as late.
     slow_round_trip: Duration,
-    /// A cursor, which is a named offset that prevents trimming, raises an alarm if it retains this many bytes.
+    /// A cursor raises an alarm if it retains this many bytes.
     cursor_bytes_max: u64,
     backup_age_max: Duration,
     scan: ReplicaScan,

@@ -1,7 +1,7 @@
 //! A periodic scan that counts a shard's replicas and their problems for the shard's report.
 //!
-//! The scan is incremental: each tick (iteration of the event loop) covers a few replicas, in proportion to the elapsed
-//! time. The cost of a tick, and of reading the report, therefore does not grow with the number of partitions.
+//! The scan is incremental: each tick covers a few replicas, in proportion to the elapsed time. The cost of a tick, and
+//! of reading the report, therefore does not grow with the number of partitions.
 
 use crate::control::ReplicaSizes;
 use crate::replica::{PartitionReplica, waits};
@@ -28,7 +28,7 @@ pub(in crate::shard) struct ScanResult {
     pub(in crate::shard) corrupt_snapshots: u64,
     /// The other members of the partitions, in ascending order.
     pub(in crate::shard) peers: Vec<PeerReport>,
-    /// The cursor (a named offset at which trimming stops) that prevents the most bytes from being trimmed.
+    /// The cursor that prevents the most bytes from being trimmed.
     pub(in crate::shard) cursor: Option<(PartitionId, CursorName)>,
     /// The first partition that makes no progress although it has a leader, with the reason.
     pub(in crate::shard) stuck: Option<(PartitionId, &'static str)>,

@@ -1,5 +1,4 @@
-//! Simulates CPU time that is spent within a tick (one iteration of the node's event loop). In the simulated world
-//! itself, ticks take no time.
+//! Simulates CPU time that is spent within a tick. In the simulated world itself, ticks take no time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,6 +1,4 @@
 //! A node in the simulated world that the test drives itself. Simulated time passes only during calls to this harness.
-//!
-//! A *tick* is one iteration of the node's event loop.
 
 mod cpu_time;
 
