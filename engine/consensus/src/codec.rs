@@ -6,8 +6,7 @@ use tidelog_types::{Generation, Index, Position};
 /// overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
-/// An error from decoding a replica's saved state or a log's snapshot point (the last entry before the retained log,
-/// with the state that a replica needs to continue after that entry).
+/// An error from decoding a replica's saved state or a log's snapshot point.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The input is too short or too long.

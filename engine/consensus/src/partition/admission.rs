@@ -5,11 +5,7 @@
 //! fence, a seal) depends on entries that a later leader may truncate, so it is final only after a
 //! [`crate::RoundKind::LogEnd`] round. Admission sees only the checksum of a payload, not its bytes.
 //!
-//! That round is an exchange of heartbeats that confirms the leadership and waits for the end of the log to commit. A
-//! *fence* is a resource (anything that applications lock, such as a device or a role) with its holder's fencing token,
-//! a *seal* closes the log to further records, and a *cursor* is a named offset that protects records from trims. A
-//! client *acquires the writer* to get exclusive write access to the partition. A *ticket* is the sequence number of a
-//! write to the WAL, reported back once the write is durable.
+//! That round is an exchange of heartbeats that confirms the leadership and waits for the end of the log to commit.
 
 use super::Replica;
 use super::compaction::CompactionRules;
@@ -173,8 +169,8 @@ impl ProposalBatch<'_> {
     }
 
     /// Whether this entry may exceed the limits on uncommitted entries. The uncommitted entries may be blocked by full
-    /// disks, which only a log start (a trim) can free. Cursor deletions may be needed to allow that trim, so they get
-    /// half of the reserve and leave the rest for it.
+    /// disks, which only a log start can free. Cursor deletions may be needed to allow that log start, so they get half
+    /// of the reserve and leave the rest for it.
     fn fits_in_reserve(&self, control: &Control) -> bool {
         let reserved_entries = match control {
             Control::LogStart { .. } | Control::Delete => RESERVED_ENTRIES,
@@ -276,7 +272,7 @@ impl Replica {
             return Err(Rejection::SequenceReused { offset: original.offset });
         }
         // Reject the retry if its generation is forgotten. Clients pass a receipt's position to later reads, and derive
-        // the recovery epoch (which grows with each recovery from data loss) from its generation, so it must be exact.
+        // the recovery epoch from its generation, so it must be exact.
         let generation =
             self.raft.log().generations().remembered_generation(index).ok_or(Rejection::SequenceTooOld)?;
         Ok(Some(Receipt {
@@ -426,8 +422,7 @@ impl Replica {
     }
 
     /// Returns the position of the entry that opened a session. The generation is 0 if the entry is so many generations
-    /// before the log's snapshot point that its generation is no longer known: see [`crate::SessionIds::for_client`]. A
-    /// snapshot point is the last entry before the retained log, together with the log's state at that entry.
+    /// before the log's snapshot point that its generation is no longer known: see [`crate::SessionIds::for_client`].
     fn session_position(&self, index: Index) -> Position {
         Position::new(
             index,

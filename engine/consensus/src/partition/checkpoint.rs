@@ -20,7 +20,7 @@ pub(crate) struct Checkpoint<'a> {
     /// The last entry that a snapshot covers once the pending marks are durable. A *mark* is a WAL record that moves
     /// this position or the start of the retained log.
     pub(crate) snapshot: Position,
-    /// The index of the log's snapshot point (the last entry before the retained log) once those marks are durable.
+    /// The index of the log's snapshot point once those marks are durable.
     pub(crate) snapshot_point: Index,
     /// The entry that added this replica to the partition.
     pub(crate) added: Position,
@@ -228,8 +228,8 @@ mod tests {
         assert_eq!(save(&loaded), save(&running));
     }
 
-    /// All six entries end up corrupt. Entry 3 was never read, entry 5 may be a torn write (it is *suspect*), and entry
-    /// 6 is not committed, so only those three stay corrupt.
+    /// All six entries end up corrupt. Entry 3 was never read, entry 5 is suspect, and entry 6 is not committed, so
+    /// only those three stay corrupt.
     #[test]
     fn retry_corrupt_clears_only_committed_known_entries() {
         let range =

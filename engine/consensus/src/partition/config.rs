@@ -33,8 +33,7 @@ pub struct Config {
     /// log's entries. Zero means never.
     pub session_expiry: Duration,
     /// The number of resources whose fencing tokens this replica retains. Beyond this number, tokens issued by the
-    /// consistent core (the partition that stores the cluster's metadata) are evicted. At most [`crate::FENCES_MAX`]. A
-    /// resource is anything that applications lock, such as a device or a role.
+    /// consistent core are evicted. At most [`crate::FENCES_MAX`].
     pub retained_fences_max: usize,
     /// The seed of the replica's random number generator, which determines the election jitter.
     pub seed: u64,

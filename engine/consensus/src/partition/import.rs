@@ -10,9 +10,7 @@
 //! leader's own entries repeat the timestamp of the last entry.
 //!
 //! Besides records, a backup contains *gaps* (offsets whose records the original log had already removed), the chunks
-//! of a state machine snapshot, fencing tokens, cursors (named offsets that protect records from trims) and possibly a
-//! seal (the log's final end). The *recovery epoch* is the high part of a generation. It grows whenever committed
-//! records may have been lost, so that clients can detect reused offsets.
+//! of a state machine snapshot, fencing tokens, cursors and possibly a seal.
 
 use super::Replica;
 use super::compaction::CompactionRules;

@@ -1,7 +1,7 @@
 //! A partition on top of Raft: what the entries mean, and which entries a leader may create.
 //!
-//! Raft orders entries. This module gives them record offsets, client sessions, fencing tokens, cursors (named offsets
-//! that protect records from removal), quotas and retention. It has two halves:
+//! Raft orders entries. This module gives them record offsets, client sessions, fencing tokens, cursors, quotas and
+//! retention. It has two halves:
 //!
 //! - [`Replica`] decides which entries to create. `admission` detects retries, `rules` and `overhead` validate new
 //!   requests, `import` admits the entries of a backup, `retention` removes old records, and `compaction` replaces them
@@ -48,7 +48,7 @@ use tidelog_types::{Clock, Index, Offset};
 
 const _: () = assert!(FENCES_MAX <= u16::MAX as usize, "`LogOptions` stores the limit in 16 bits");
 
-/// The entries attached to a message, already verified by the shard (the event loop that hosts the replica).
+/// The entries attached to a message, already verified by the shard.
 pub type Entries<'a> = raft::Entries<'a, PartitionSnapshot>;
 /// An input for [`Raft::handle`].
 pub type Input<'a> = raft::Input<'a, PartitionSnapshot>;
@@ -109,8 +109,8 @@ impl Replica {
     }
 
     /// Sets whether the log's settings precede its records. That holds for every partition except the consistent core,
-    /// which stores the cluster's metadata and has no settings. Only a log start removes entries from a log with
-    /// settings, so call this before the first input.
+    /// which has no settings. Only a log start removes entries from a log with settings, so call this before the first
+    /// input.
     pub fn set_expects_settings(&mut self, expects_settings: bool) {
         self.options_mut().expects_settings = expects_settings;
     }
@@ -184,8 +184,7 @@ impl Replica {
 
     /// Appends the replica's persistent state for a checkpoint: generation, vote, the log's snapshot point, end and
     /// generations, sessions, log starts, watermarks and replicated time. The state assumes that every log operation
-    /// emitted so far is durable, so all of those operations must precede the checkpoint in the WAL. A snapshot point
-    /// is the last entry before the retained log, together with the log's state at that entry.
+    /// emitted so far is durable, so all of those operations must precede the checkpoint in the WAL.
     pub fn save(&self, out: &mut Vec<u8>) {
         let (log, generation, status) = (self.raft.log(), self.raft.generation(), self.raft.status());
         let (snapshot, snapshot_point) = self.raft.durability().marks_when_durable();

@@ -5,9 +5,7 @@
 //! leader releases the entries by advancing the log start. Otherwise no record is removed on their account; instead, a
 //! log with a size limit rejects the entries that a client can repeat without making progress.
 //!
-//! A *cursor* is a named offset that protects records from removal, a *writer acquisition* takes exclusive write
-//! access, and the *log start* is the first entry that must be retained. An *allowance* is a number of entries without
-//! records that a log accepts.
+//! An *allowance* is a number of entries without records that a log accepts.
 
 use crate::partition::log::Log;
 use crate::partition::proposal::Rejection;
@@ -54,7 +52,7 @@ impl Overhead<'_> {
     /// Checks whether a client's entry without records may be appended. A rewritten cursor gets one allowance, a new
     /// cursor or a session two, and a writer acquisition three. A constantly rewritten cursor therefore blocks no
     /// writer or reader, and a flood of sessions blocks no writer acquisition. A cursor that advances is always
-    /// accepted, and so is a *hold* (the cursor of a running backup).
+    /// accepted, and so is a hold.
     pub(super) fn check(self, control: &Control, now: ReplicatedMs) -> Result<(), Rejection> {
         let Some(limit_bytes) = self.size_limit() else { return Ok(()) };
         let allowances = match *control {

@@ -1,11 +1,7 @@
 //! Proposals, which are clients' requests to change a log, and their outcomes.
 //!
-//! A *session* numbers a client's appends, so that the leader can deduplicate retries. A client *acquires the writer*
-//! to get exclusive write access to the partition. A *cursor* is a named offset that protects the records at and after
-//! it from trims and retention. A *location* is an offset together with its recovery epoch, a counter that grows when a
-//! recovery may have lost committed records, so that a reused offset is not mistaken for the lost one.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
+//! A *location* is an offset together with its recovery epoch, so that an offset which is reused after a recovery is
+//! not mistaken for the lost one.
 
 use crate::partition::limits::{FENCES_MAX, SESSIONS_MAX};
 use crate::raft::Unavailable;

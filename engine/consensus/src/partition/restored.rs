@@ -5,10 +5,8 @@
 //! [`RestoreFault`] and ends the replay, and no replica is created from that state. This module does not know where the
 //! records came from.
 //!
-//! Besides entries, the WAL holds the *hard state* (generation and vote) and three *marks*: the high-water mark (Raft's
-//! commit index), the low-water mark (the first retained index) and the snapshot mark (the last entry that a snapshot
-//! covers). A *log start* is an entry that lets all replicas remove the entries below an index. A *snapshot point*
-//! restarts the log after a given entry. An entry is *unknown* if it was corrupt before this replica read it.
+//! Besides entries, the WAL holds the hard state and three *marks*: the high-water mark, the low-water mark and the
+//! snapshot mark.
 
 use crate::partition::log::Log;
 use crate::partition::log::sessions::SessionFault;
@@ -154,8 +152,8 @@ pub struct RestoredState {
     pub(crate) added: Position,
     /// Whether the replica was removed from the partition. Its hard state is retained, but not its log.
     pub(crate) removed: bool,
-    /// The ticket (the sequence number of a WAL write) of the log operation that created the replica, if that happened
-    /// since the WAL was opened. The replica's own tickets follow it.
+    /// The ticket of the log operation that created the replica, if that happened since the WAL was opened. The
+    /// replica's own tickets follow it.
     pub(crate) ticket: Ticket,
     /// The highest high-water mark found. Within a WAL batch, the mark may precede its entries, so it counts only up to
     /// the end of the log.
@@ -309,8 +307,8 @@ impl RestoredState {
         }
     }
 
-    /// Ends the replay by skipping the unknown entries again, if a recovery has skipped all of them. If another entry is
-    /// unknown too, the replica waits for a repair or for an operator, because nobody has accepted that loss.
+    /// Ends the replay by skipping the unknown entries again, if a recovery has skipped all of them. If another entry
+    /// is unknown too, the replica waits for a repair or for an operator, because nobody has accepted that loss.
     pub(crate) fn repeat_skips(&mut self) {
         let unknown = self.log.sessions().unknown();
         let Some((_, last_unknown)) = unknown.iter().last() else { return };

@@ -1,8 +1,6 @@
-//! Retention: the leader removes old records by proposing a *log start*, the entry that tells all replicas where the log
-//! now begins.
+//! Retention: the leader removes old records by proposing a log start.
 //!
-//! Retention removes records only as the settings stored in the log itself require, and it stops at the lowest cursor
-//! (a named offset that protects the records at and after it).
+//! Retention removes records only as the settings stored in the log itself require, and it stops at the lowest cursor.
 //!
 //! Ages are measured in replicated time, on which a majority of the voters' clocks agrees, so a single wrong clock
 //! neither expires entries early nor holds them back. A log without client entries (records, sessions and cursors) is

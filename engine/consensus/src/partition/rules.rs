@@ -5,11 +5,6 @@
 //! against a cursor, and an append against a seal or a writer acquisition: the later request loses. A trim or a cursor
 //! may name records that are not committed yet, because its own entry is committed after them. Retries never get here,
 //! because [`super::admission`] responds to them first.
-//!
-//! A *seal* closes the log to further records, a *fence* is a resource (anything that applications lock, such as a
-//! device or a role) with its holder's fencing token, and a *cursor* is a named offset that protects the records at and
-//! after it from trims. A *writer acquisition* gives a client exclusive write access. The *recovery epoch* grows
-//! whenever a recovery may have lost committed records.
 
 use crate::partition::log::Log;
 use crate::partition::log::sessions::FenceRejection;

@@ -1,8 +1,7 @@
 //! [`SessionIds`]: the translation between the session ids that clients see and those that a log uses.
 //!
 //! A log identifies a session by the index of the entry that opened it. A recovery from a lost quorum may reuse that
-//! index, so a client's id also includes the entry's *recovery epoch*: the high bits of its generation, which every
-//! recovery raises.
+//! index, so a client's id also includes the entry's recovery epoch, which every recovery raises.
 
 use crate::partition::log::Log;
 use crate::raft::RECOVERY_GENERATION_GAP;

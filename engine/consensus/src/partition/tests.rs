@@ -1,8 +1,6 @@
 //! Tests of replicas that start from a restored log with snapshots or corrupt entries.
 //!
-//! An entry is *unknown* if it was corrupt before the replica read it, so that its effect on the sessions is not known.
-//! A corrupt entry is *suspect* if it may be part of a torn write. The arguments of `entry` are the index, the
-//! generation and the previous entry's generation.
+//! The arguments of `entry` are the index, the generation and the previous entry's generation.
 
 use super::fixtures::{self, entry, session, two_entries, with_control};
 use super::*;
@@ -64,8 +62,7 @@ fn snapshot_resolves_unknown_entry_below_low_water_mark() {
 }
 
 /// After a restart, the replica no longer knows that the log start in entry 3 was committed. It has already removed
-/// entries 1 and 2, so it must still offer a snapshot point in their place. A snapshot point is the last entry before
-/// the retained log, together with the log's state at that entry.
+/// entries 1 and 2, so it must still offer a snapshot point in their place.
 #[test]
 fn snapshot_point_exists_when_log_start_commit_is_lost() {
     let mut restored = two_entries();

@@ -1,8 +1,6 @@
 //! Catch-up: a replica that needs entries which no peer retains restarts its log after a snapshot point.
 //!
-//! The *log start* is the first entry that readers may see, and the *derived state* is the state that the layer above
-//! Raft computes from the entries ([`DerivedState`]). The *shard* is the event loop that hosts the replica. Numbered
-//! invariants are listed in `docs/internals/invariants.md`.
+//! Numbered invariants are listed in `docs/internals/invariants.md`.
 //!
 //! **From its leader.** If the leader's log no longer has the entries that a peer needs, the peer gets that log's
 //! snapshot point ([`crate::raft::SnapshotPoint`]): the position before the log start, and the derived state there. The

@@ -3,13 +3,12 @@
 //! The *log start* is replicated as an entry, and takes effect when that entry is committed. Readers see nothing below
 //! it on any replica. The *low-water mark* is local to a node: it is the first index whose bytes the node retains. It
 //! advances only over entries that a durable snapshot or the committed log start covers (invariant 10), and never
-//! decreases (invariant 2). Each advance is a log operation, and takes effect only when the WAL reports its ticket (the
-//! sequence number of the write) as durable. The *snapshot mark* is the log operation that records which entries a
-//! durable snapshot covers. Numbered invariants are listed in `docs/internals/invariants.md`.
+//! decreases (invariant 2). Each advance is a log operation, and takes effect only when the WAL reports its ticket as
+//! durable. The *snapshot mark* is the log operation that records which entries a durable snapshot covers. Numbered
+//! invariants are listed in `docs/internals/invariants.md`.
 //!
-//! The shard (the event loop that hosts the replica) decides when to advance the low-water mark, because only the shard
-//! knows about readers, backups and the state machine. `durability/marks.rs` checks the limits. The layer above Raft
-//! decides when to propose a log start.
+//! The shard decides when to advance the low-water mark, because only the shard knows about readers, backups and the
+//! state machine. `durability/marks.rs` checks the limits. The layer above Raft decides when to propose a log start.
 
 use super::{DerivedState, Raft};
 use crate::raft::log::snapshot_meta::SnapshotMeta;
@@ -42,9 +41,8 @@ impl<S: DerivedState> Raft<S> {
         self.log().snapshot_meta_at(covered, self.membership.initial())
     }
 
-    /// Restores the effects of unknown entries (those that were corrupt before they were read) from this node's durable
-    /// snapshot, which covers them. Call this before the first input. Returns false, and changes nothing, if the
-    /// snapshot belongs to another log.
+    /// Restores the effects of unknown entries from this node's durable snapshot, which covers them. Call this before
+    /// the first input. Returns false, and changes nothing, if the snapshot belongs to another log.
     pub fn resolve_from_snapshot(&mut self, meta: &SnapshotMeta<S::Snapshot>) -> bool {
         let is_same_log =
             meta.position() == self.log().snapshot() && self.durability.log_mut().resolve_from_snapshot(meta);

@@ -1,6 +1,4 @@
-//! The outputs of a replica: everything that it asks its shard (the event loop that hosts it) to do.
-//!
-//! A *ticket* is the sequence number of a WAL write, by which the WAL reports the write as durable.
+//! The outputs of a replica: everything that it asks its shard to do.
 
 use crate::raft::membership::Member;
 use crate::raft::message::{AssertingMessage, ImmediateMessage};
@@ -44,8 +42,8 @@ pub enum LogOpKind {
         /// Last index.
         last: Index,
     },
-    /// Append one entry that the replica builds itself, such as the no-op that starts a generation (Raft's term), or an
-    /// entry that moves the start of the log.
+    /// Append one entry that the replica builds itself, such as the no-op that starts a generation, or an entry that
+    /// moves the start of the log.
     AppendControl(Box<EntryMeta>),
     /// Append a configuration entry, which changes the membership.
     AppendConfiguration {
@@ -76,8 +74,7 @@ pub enum LogOpKind {
         /// The first retained index.
         first: Index,
     },
-    /// Install a snapshot point (the position and state that stand in for removed entries): the retained log now begins
-    /// after `start`.
+    /// Install a snapshot point: the retained log now begins after `start`.
     SnapshotPoint {
         /// The last entry before the retained log.
         start: Position,

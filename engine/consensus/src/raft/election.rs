@@ -13,9 +13,6 @@
 //! from being restarted meanwhile. A replica whose vote is not durable yet neither campaigns nor grants pre-votes, so
 //! no later generation can begin unless a majority is ready for it. And a candidate keeps counting the votes of its
 //! generation while it requests pre-votes for the next one.
-//!
-//! A *generation* is Raft's term. A *ticket* is the sequence number of a WAL write, by which the WAL reports the write
-//! as durable. An *excluded* replica has lost entries that it had acknowledged, so it neither votes nor campaigns.
 
 use super::missing_reports::MissingReports;
 use super::replicated_time::ClockReport;
@@ -353,8 +350,7 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Handles a won election. A winner that is blocked by corrupt entries does not lead yet. It first repairs them, or
-    /// collects *denials*: reports from voters that do not have an entry, which can prove that the entry was never
-    /// committed ([`super::repair`]).
+    /// collects denials, which can prove that an entry was never committed ([`super::repair`]).
     pub(super) fn on_elected(&mut self, clock: Clock, effects: &mut Effects) {
         let can_lead = self.first_blocking_entry().is_none();
         let RoleState::Candidate { votes, reports, .. } = &mut self.state else { return };

@@ -12,8 +12,7 @@ use tidelog_types::Monotonic;
 const EXPEDITE_DIVISOR: u64 = 5;
 /// The number of campaigns that use the shortened wait after the leader's process has exited.
 const EXPEDITED_CAMPAIGNS: u32 = 5;
-/// After its lease promise (the promise to a leader not to vote before a given time) ends, a replica campaigns within
-/// the election timeout divided by this factor.
+/// After its lease promise ends, a replica campaigns within the election timeout divided by this factor.
 const LEASE_JITTER_DIVISOR: u64 = 10;
 /// The longest time over which expedited campaigns are spread, about 18 minutes. It keeps the arithmetic within `u64`.
 const EXPEDITE_WINDOW_MAX_NS: u128 = 1 << 40;

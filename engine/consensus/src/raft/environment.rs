@@ -1,4 +1,4 @@
-//! Facts about a replica's environment that only its shard (the event loop that hosts it) can know.
+//! Facts about a replica's environment that only its shard can know.
 
 use crate::raft::disk::DiskState;
 
@@ -8,15 +8,15 @@ use crate::raft::disk::DiskState;
 pub struct Environment {
     /// The state of the WAL's disk. If it has changed, set it before a message or a tick.
     pub disk: DiskState,
-    /// The sequence number of the next shard heartbeat (the heartbeat that two shards exchange for all their partitions
-    /// together), which is sent after all current input. Set it before reads, and before passing messages to a leader.
+    /// The sequence number of the next shard heartbeat, which is sent after all current input. Set it before reads, and
+    /// before passing messages to a leader.
     pub next_shard_heartbeat: u64,
     /// Whether the shard has no channel to a node that other nodes reach. Set it before a tick.
     pub has_cut_link: bool,
     /// Whether the partition has a state machine on this node, which needs every entry or a snapshot.
     pub has_state_machine: bool,
-    /// Whether that state machine lags behind the log's snapshot point (the last removed entry) and is waiting for a
-    /// peer's snapshot. The replica does not campaign meanwhile.
+    /// Whether that state machine lags behind the log's snapshot point and is waiting for a peer's snapshot. The
+    /// replica does not campaign meanwhile.
     pub missing_state: bool,
     /// Whether the partition feeds a state machine on other nodes, but not on this one. Those state machines may need
     /// every entry that this log retains, so a snapshot point from this replica never skips one.

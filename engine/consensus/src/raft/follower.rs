@@ -4,13 +4,10 @@
 //! the append (`verified`). Conflicting entries are truncated, and missing entries are written. Only verified entries
 //! may be committed here, regardless of the high-water mark that the leader sends. An acknowledgement waits for the
 //! ticket of the WAL write that makes its entries durable. Nothing at or below the high-water mark is ever truncated.
-//! This code never sees the entries' bytes, which the shard (the event loop that hosts the replica) has already
-//! checked.
+//! This code never sees the entries' bytes, which the shard has already checked.
 //!
-//! A *generation* is Raft's term, and the *high-water mark* is its commit index. A *ticket* is the sequence number of a
-//! WAL write. Ticket 0 is always durable, so a reply with that ticket waits only for the newest hard state. The
-//! *snapshot point* is the last entry before the retained log. An *excluded* replica has lost entries that it had
-//! acknowledged, and no longer responds to a leader. Numbered invariants are listed in `docs/internals/invariants.md`.
+//! Ticket 0 is always durable, so a reply with that ticket waits only for the newest hard state. Numbered invariants
+//! are listed in `docs/internals/invariants.md`.
 
 use super::{DerivedState, Raft, RoleState};
 use crate::codec::NUMBER_MAX;
@@ -22,8 +19,7 @@ use crate::raft::unavailable::Unavailable;
 use tidelog_types::{Clock, EntryMeta, Generation, Index, Monotonic, NodeId, Position, ReplicatedMs, Ticket};
 
 /// The highest accepted timestamp: the end of the year 9999. No majority of clocks can show a later time, and
-/// replicated time (the time in the entries' timestamps) could never recover from such a value because it never
-/// decreases.
+/// replicated time could never recover from such a value because it never decreases.
 const TIMESTAMP_MAX: ReplicatedMs = ReplicatedMs(253_402_300_799_999);
 
 impl<S: DerivedState> Raft<S> {

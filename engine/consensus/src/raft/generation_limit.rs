@@ -1,4 +1,4 @@
-//! A rate limit on how fast peers can raise this replica's generation (Raft's term).
+//! A rate limit on how fast peers can raise this replica's generation.
 //!
 //! An election raises the generation by one, but a message with a far higher generation could exhaust the number space.
 //! A single node can therefore raise the generation only by a bounded amount per election timeout.

@@ -1,6 +1,4 @@
 //! The inputs of a replica whose outcome appears in [`Effects`], other than messages, WAL completions and time.
-//!
-//! A *shard heartbeat* is exchanged between the shards (event loops) of two nodes for all their partitions together.
 
 use super::{DerivedState, Raft};
 use crate::raft::effects::Effects;
@@ -37,8 +35,7 @@ pub enum Input<'a, D> {
     /// A peer has sent these verified entries. Those that are corrupt locally become [`crate::raft::LogOpKind::Repair`]
     /// operations, for which the caller has the bytes.
     Repair(Entries<'a, D>),
-    /// A peer has sent the [requested](Raft::needed_snapshot_point) snapshot point. A snapshot point is the last entry
-    /// before the retained log, together with the log's state at that entry.
+    /// A peer has sent the [requested](Raft::needed_snapshot_point) snapshot point.
     SnapshotPoint(&'a SnapshotPoint<D>),
     /// Give up the log's torn tail if no member has an intact copy, which begins a new recovery epoch. The index is an
     /// upper bound on the entries that the local state machine has applied.

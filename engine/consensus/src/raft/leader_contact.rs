@@ -1,10 +1,9 @@
-//! A replica's knowledge of its leader: which node leads, when it was last heard from, and the *lease promise* given to
-//! it, which is a promise not to vote before a given time.
+//! A replica's knowledge of its leader: which node leads, when it was last heard from, and the lease promise given to
+//! it.
 //!
 //! This state decides whether a leader may still be alive, in which case the replica must withhold its vote. It also
-//! decides whether a follower is *quiesced*, that is, relies on the heartbeats between shards (the event loops of two
-//! nodes) instead of on messages for this partition. [`super::shard_heartbeats`] has the rules for shard heartbeats and
-//! leases. This module knows neither the log nor when the replica campaigns.
+//! decides whether a follower is quiesced. [`super::shard_heartbeats`] has the rules for shard heartbeats and leases.
+//! This module knows neither the log nor when the replica campaigns.
 
 use core::time::Duration;
 use tidelog_types::{Generation, Monotonic, NodeId};
@@ -13,7 +12,7 @@ use tidelog_types::{Generation, Monotonic, NodeId};
 /// long. It covers a few heartbeat intervals, and adds little to a failover.
 pub const LEASE_PROMISE_MAX: Duration = Duration::from_millis(200);
 
-/// A quiet (fully idle) leader still sends a heartbeat after this many election timeouts.
+/// A quiet leader still sends a heartbeat after this many election timeouts.
 pub(super) const QUIET_TIMEOUTS: u32 = 100;
 /// A follower leaves the quiesced state after this many election timeouts without a partition heartbeat, even if shard
 /// heartbeats keep arriving.

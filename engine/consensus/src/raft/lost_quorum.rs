@@ -1,9 +1,9 @@
 //! Recovery from a lost quorum: a partition continues on one replica after its majority is permanently lost.
 //!
 //! Nothing can be committed without a majority, and only an operator can know that the majority will not return. The
-//! operator chooses a surviving replica. Under a higher generation (Raft's term), that replica writes a configuration
-//! in which it is the only voter, and becomes the leader. The other surviving members become its learners, and keep
-//! their logs unless they may have committed an entry that the leader is missing.
+//! operator chooses a surviving replica. Under a higher generation, that replica writes a configuration in which it is
+//! the only voter, and becomes the leader. The other surviving members become its learners, and keep their logs unless
+//! they may have committed an entry that the leader is missing.
 //!
 //! A partition is also stuck if no replica has an intact copy of an entry that may have been committed. The same steps
 //! resolve that case: the chosen replica truncates its log at its first corrupt entry. It never drops an entry that it

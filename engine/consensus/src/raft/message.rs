@@ -2,17 +2,13 @@
 //!
 //! Raft messages are split into two types, so that the compiler enforces the protocol's most important rule: no message
 //! may assert a fact before that fact is durable. An [`ImmediateMessage`] may be sent immediately, but an
-//! [`AssertingMessage`] only once its ticket (the sequence number of a WAL write) is durable locally. A
-//! [`RepairMessage`] requests or returns the bytes of corrupt entries. The shard (the event loop that hosts the
-//! replica) handles repair messages, because it has the bytes.
+//! [`AssertingMessage`] only once its ticket is durable locally. A [`RepairMessage`] requests or returns the bytes of
+//! corrupt entries. The shard handles repair messages, because it has the bytes.
 //!
-//! A *generation* is Raft's term, and the *high-water mark* is its commit index. A *round* is one numbered broadcast of
-//! a leader's heartbeats. A [`SnapshotPoint`] stands in for the entries that a log has removed.
+//! A [`SnapshotPoint`] stands in for the entries that a log has removed.
 //!
 //! The order of variants and fields is part of the wire format (`docs/internals/formats/wire.md`). New variants come
 //! last.
-//!
-//! A *snapshot point* is the last entry before the retained log, together with the log's state at that entry.
 
 use crate::raft::disk::DiskState;
 use crate::raft::log::snapshot_point::SnapshotPoint;
@@ -262,9 +258,8 @@ pub struct Append {
     pub high_water: Index,
     /// The leader's heartbeat round.
     pub round: u64,
-    /// Whether the entries lead up to an uncommitted log start (an entry that lets the log remove its oldest entries)
-    /// that frees at least [`crate::RECLAIM_RATIO_MIN`] times their bytes. A follower with a full disk still accepts
-    /// such entries. Correctness does not depend on this hint.
+    /// Whether the entries lead up to an uncommitted log start that frees at least [`crate::RECLAIM_RATIO_MIN`] times
+    /// their bytes. A follower with a full disk still accepts such entries. Correctness does not depend on this hint.
     pub frees_space: bool,
 }
 

@@ -1,11 +1,10 @@
 //! Raft for one replica, as a pure state machine. It orders and replicates entries without knowing what they mean.
 //!
-//! Raft's term is called the *generation*, and its commit index the *high-water mark*. The *shard* is the event loop
-//! that hosts the replica. Inputs are messages, WAL completions, proposals, read requests and time, and effects come
-//! out as data. The replica follows the protocol (`docs/internals/design/replication.md`) for any order of inputs,
-//! provided that its shard does three things:
+//! The [crate's documentation](crate#terminology) defines the terms. Inputs are messages, WAL completions, proposals,
+//! read requests and time, and effects come out as data. The replica follows the protocol
+//! (`docs/internals/design/replication.md`) for any order of inputs, provided that its shard does three things:
 //!
-//! - It makes log operations durable in order, and reports them by their *ticket* (the sequence number of the write).
+//! - It makes log operations durable in order, and reports them by their tickets.
 //! - It holds back asserting messages, such as votes and acknowledgements, until their ticket is durable.
 //! - After a restart, it restores everything that was reported durable.
 //!
@@ -16,10 +15,6 @@
 //! Raft does not trust its peers: a message that no correct peer would send is dropped and counted. A violation of its
 //! own invariants stops the process with an assertion. Comments refer to the invariants by their numbers in
 //! `docs/internals/invariants.md`.
-//!
-//! The *snapshot point* is the last entry before the retained log. A follower is *quiesced* while it relies on the
-//! heartbeats that two shards exchange for all their partitions together, and a leader is *quiet* while it has nothing
-//! to send.
 //!
 //! This file holds the state, and the rules that all roles share: the hard state and the high-water mark.
 //! The other rules have one file for each part of the protocol:

@@ -1,9 +1,7 @@
 //! Observations: facts that the shard reports to a replica about channels, shard heartbeats and the local process.
 //!
 //! An observation produces no effects by itself, but it may change [`Raft::deadline_before`] and the handling of
-//! later inputs. The *shard* is the event loop that hosts the replica, and a *channel* is its connection to another
-//! node. Two shards exchange *shard heartbeats* for all their partitions together. A *lease promise* is a follower's
-//! promise not to vote before a given time. `shard_heartbeats.rs` has the rules for both.
+//! later inputs. `shard_heartbeats.rs` has the rules for shard heartbeats and lease promises.
 
 use super::{AckedHeartbeat, DerivedState, Raft, RoleState};
 use core::time::Duration;
@@ -50,8 +48,8 @@ pub enum Observation<'a> {
     /// This node is excluded, because it has lost acknowledged data: the replica no longer votes, campaigns or confirms
     /// entries. A leader steps down at its next tick, which is due at once.
     Excluded,
-    /// Too many quiet (fully idle) leaders would contact a reconnected peer at once, so this leader defers its next
-    /// heartbeat by the given time.
+    /// Too many quiet leaders would contact a reconnected peer at once, so this leader defers its next heartbeat by the
+    /// given time.
     DeferHeartbeat(Duration),
     /// Too many other replicas are campaigning, so this replica defers its campaign by the given time.
     DeferCampaign(Duration),

@@ -5,11 +5,6 @@
 //! a lost message (a rejection, a broken channel, a timeout) leads back to probing, and sending resumes after the last
 //! entry that the peer has confirmed. `matched` only grows, so a late or duplicated message at worst causes a resend.
 //! This module does not know the log's contents.
-//!
-//! A *round* is a numbered broadcast of the partition's heartbeats. A *shard heartbeat* is exchanged between two nodes'
-//! shards for all their partitions together, and replaces the heartbeats of idle partitions. A *lease promise* is a
-//! peer's promise not to vote before a given time. A *channel* is the connection to the peer's node, and the *snapshot
-//! point* is the last entry that the leader has removed from its log.
 
 use super::AckedHeartbeat;
 use super::replicated_time::ClockReport;
@@ -32,8 +27,8 @@ enum ProgressMode {
     /// The peer's log matches below `next`, provided that it received everything that was sent.
     Pipeline,
     /// The leader's log no longer has the entries that the peer needs next. `notified` is set once the leader has tried
-    /// to send a snapshot point (the last removed entry, with the state at it). The peer confirms a snapshot point, but
-    /// it may also catch up in another way, so it is probed periodically at the leader's own snapshot point.
+    /// to send a snapshot point. The peer confirms a snapshot point, but it may also catch up in another way, so it is
+    /// probed periodically at the leader's own snapshot point.
     NeedsSnapshotPoint { since: Monotonic, notified: bool },
 }
 

@@ -2,13 +2,11 @@
 //!
 //! The layer above Raft (the partition) decides what an entry contains. Raft assigns the entry's position and its
 //! timestamp, appends it to the log, and limits the number and the size of uncommitted entries. Timestamps are in
-//! *replicated time*, which follows the wall clocks of a majority of the voters and never goes backwards.
+//! replicated time (`replicated_time.rs`).
 //!
 //! A caller first calls [`Raft::begin_proposals`], and then, for each entry,
 //! [`check_capacity`](super::LeadingView::check_capacity) and one of the methods that append. No other input may come
 //! between these calls, because it could invalidate the checks.
-//!
-//! A *ticket* is the sequence number of a WAL write, by which the WAL reports the write as durable.
 
 use super::{DerivedState, Raft, RoleState, Unavailable};
 use crate::raft::effects::{Effects, LogOpKind};

@@ -1,8 +1,8 @@
 //! Repair: restoring the bytes of corrupt entries from peers.
 //!
-//! The shard detects and reports the corruption, and fetches the bytes. A repair is a log operation with a ticket (a
-//! write sequence number) like any other. The entries count as intact once the repair is durable, and entries that were
-//! truncated in the meantime stay truncated.
+//! The shard detects and reports the corruption, and fetches the bytes. A repair is a log operation with a ticket like
+//! any other. The entries count as intact once the repair is durable, and entries that were truncated in the meantime
+//! stay truncated.
 //!
 //! # Which corruption prevents a replica from leading
 //! A leader must know the effect of each of its entries on the *derived state* (what the layer above Raft computes from

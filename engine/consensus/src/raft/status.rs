@@ -1,8 +1,4 @@
 //! A read-only view of a replica and its peers, for the shard, for reports and for test checkers.
-//!
-//! A *snapshot mark* is the WAL record that says up to which entry the state machine's snapshot covers the log. A
-//! *snapshot point* is the last entry before the retained log, with the metadata that a replica needs to continue after
-//! that entry. It does not contain the state machine's data.
 
 use super::leading::Leader;
 use super::{DerivedState, Raft, Role, RoleState};

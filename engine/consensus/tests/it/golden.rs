@@ -203,8 +203,7 @@ fn configuration_payload_matches_documented_example() {
     assert_eq!(Reconfiguration::decode(&bytes), Ok(change));
 }
 
-/// Checks the payload of a snapshot point record against `docs/internals/formats/record.md`. A snapshot point is the
-/// last entry before the retained log, together with the log's state at that entry.
+/// Checks the payload of a snapshot point record against `docs/internals/formats/record.md`.
 #[test]
 fn snapshot_point_payload_matches_documented_example() {
     const RECORD: &str = include_str!("../../../../docs/internals/formats/record.md");

@@ -210,8 +210,8 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
 enum Event {
     /// A message from this node, with its entries.
     Message(u64, Message, Vec<EntryMeta>),
-    /// A message from this node and of this generation, with a snapshot point (the metadata that replaces the removed
-    /// start of a log). The list has the replacements for [`forge_snapshot_point`].
+    /// A message from this node and of this generation, with a snapshot point. The list has the replacements for
+    /// [`forge_snapshot_point`].
     SnapshotPoint(u64, Generation, Vec<(u64, u64)>),
     /// This many milliseconds pass.
     Tick(u64),

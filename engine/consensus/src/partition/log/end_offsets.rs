@@ -5,8 +5,8 @@
 //!
 //! Consecutive entries with the same record count share one [`OffsetSpan`], so appends of single records take no
 //! memory. Truncations and commits need every end offset from the high-water mark on. A snapshot needs a few older
-//! ones, because the applied index may lag behind the committed index. An unknown entry (one that was corrupt before it
-//! was read) leaves a gap until it is repaired.
+//! ones, because the applied index may lag behind the committed index. An unknown entry leaves a gap until it is
+//! repaired.
 
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use std::collections::VecDeque;

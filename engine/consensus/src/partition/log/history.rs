@@ -6,9 +6,8 @@
 //! *folded* into the baseline, but some stay in the list, because a snapshot may be taken at an entry slightly below
 //! the high-water mark.
 //!
-//! Nothing is folded past an unknown entry (one that was corrupt before it was read). Until that entry is repaired,
-//! both states are missing its change, and the replica does not lead. An idle partition stores only its committed
-//! state.
+//! Nothing is folded past an unknown entry. Until that entry is repaired, both states are missing its change, and the
+//! replica does not lead. An idle partition stores only its committed state.
 
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use crate::partition::log::state::{PartitionState, StateChange};

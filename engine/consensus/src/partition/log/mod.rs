@@ -1,13 +1,8 @@
 //! The state that a partition derives from the entries of its log: offsets, sessions, fences, cursors and settings.
 //!
-//! [`PartitionLog`] is the partition's [`DerivedState`]. Raft keeps it in step with its own log, so all of this state is
-//! a function of the log prefix, including the uncommitted end, and a truncation undoes it. [`Log`] is Raft's log with
-//! this state, and has the queries that need both.
-//!
-//! An entry is *unknown* if it was corrupt before this replica read it, so that its offsets and effects are not known.
-//! A *fence* is a resource (anything that applications lock, such as a device or a role) with its holder's fencing
-//! token, and a *cursor* is a named offset that protects the records at and after it from removal. A *log start* is an
-//! entry that moves the beginning of the log, and the *snapshot point* is the last entry before the retained log.
+//! [`PartitionLog`] is the partition's [`DerivedState`]. Raft keeps it in step with its own log, so all of this state
+//! is a function of the log prefix, including the uncommitted end, and a truncation undoes it. [`Log`] is Raft's log
+//! with this state, and has the queries that need both.
 //!
 //! | File | Holds |
 //! |---|---|
@@ -18,8 +13,6 @@
 //! | `log_size` | samples of the age, size and offset along the log |
 //! | `sessions` | the indexes and offsets of each session's requests, when a session expires, and the fencing tokens |
 //! | `snapshot` | all of this as of one committed entry, for a snapshot |
-//!
-//! A *recovery epoch* is a number that rises whenever a log may have lost committed entries.
 
 pub(crate) mod carried;
 pub(crate) mod end_offsets;
@@ -61,12 +54,11 @@ pub struct PartitionLog {
     pub(super) options: LogOptions,
 }
 
-/// The options of a running replica, which no entry records. They are packed, because a shard may hold tens of thousands
-/// of replicas.
+/// The options of a running replica, which no entry records. They are packed, because a shard may hold tens of
+/// thousands of replicas.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LogOptions {
-    /// Whether the log's settings precede its records. The consistent core (the partition that stores the cluster's
-    /// metadata) has no settings.
+    /// Whether the log's settings precede its records. The consistent core has no settings.
     pub(super) expects_settings: bool,
     /// See [`crate::Config::retained_fences_max`]. It is `None` during the replay of a WAL, which evicts no token.
     pub(super) retained_fences_max: Option<u16>,
@@ -274,8 +266,8 @@ impl DerivedState for PartitionLog {
     /// Returns an entry that sets a cursor at the start of the log, followed by a record of each skipped range. A
     /// restart relies on these records, so they must not become durable before the cursor.
     ///
-    /// The operator deletes the cursor later. A skipped entry may have set a cursor, and without a replacement, retention
-    /// would immediately remove the records that this cursor protected.
+    /// The operator deletes the cursor later. A skipped entry may have set a cursor, and without a replacement,
+    /// retention would immediately remove the records that this cursor protected.
     fn entries_after_skip(&self, now: ReplicatedMs) -> Result<Vec<EntryMeta>, &'static str> {
         const _: () = assert!(CURSORS_MAX == 64, "the error message states this limit");
         let name: CursorName = "tidelog-recovery".parse().expect("the name is valid");

@@ -1,9 +1,6 @@
 //! The queries about a partition's log that concern its records, sessions and fences, rather than Raft.
 //!
-//! A *fence* is a resource (anything that applications lock, such as a device or a role) with its holder's fencing
-//! token. An entry is *unknown* if it was corrupt before this replica read it, and the *snapshot point* is the last
-//! entry before the retained log. Sizes and ages are estimated from samples, because the log keeps no metadata for each
-//! entry in memory.
+//! Sizes and ages are estimated from samples, because the log keeps no metadata for each entry in memory.
 
 use super::Log;
 use super::carried::CarriedDirectory;
@@ -137,9 +134,8 @@ impl Log {
     }
 
     /// Returns the highest fencing token that this replica has evicted to bound its memory, or 0 if there is none. Only
-    /// tokens granted by the consistent core (the cluster's metadata service) are evicted. If a resource has no
-    /// [newest token](Self::newest_token) here, a token up to this value may be proposed only after the core has
-    /// confirmed that it is the resource's newest.
+    /// tokens granted by the consistent core are evicted. If a resource has no [newest token](Self::newest_token) here,
+    /// a token up to this value may be proposed only after the core has confirmed that it is the resource's newest.
     pub fn token_floor(&self) -> u64 {
         self.derived().sessions.token_floor()
     }
@@ -174,10 +170,10 @@ impl Log {
             .map_or(Index::ZERO, |time| self.derived().size.first_newer_than(ReplicatedMs(time)))
     }
 
-    /// Returns the first unknown entry at or after `from` that may be a *trim*, an entry that removes the records
-    /// before some offset. If there is one, the records of the entry `from` may have been removed. Earlier entries do
-    /// not matter, because a trim removes only records before itself. An unknown entry that is followed by a committed
-    /// trim does not matter either, because the later trim supersedes it.
+    /// Returns the first unknown entry at or after `from` that may be a trim. If there is one, the records of the entry
+    /// `from` may have been removed. Earlier entries do not matter, because a trim removes only records before itself.
+    /// An unknown entry that is followed by a committed trim does not matter either, because the later trim supersedes
+    /// it.
     pub fn unknown_trim_from(&self, mut from: Index) -> Option<Index> {
         loop {
             let trim_index =

@@ -2,8 +2,6 @@
 //!
 //! It includes the client sessions, so that a retry of a request below the snapshot still gets its original offsets.
 //! `docs/internals/formats/snapshot.md` specifies the encoding.
-//!
-//! A *snapshot point* is the last entry before the retained log, together with the log's state at that entry.
 
 use super::sessions::Sessions;
 use super::state::PartitionState;

@@ -4,10 +4,6 @@
 //! change cannot fail, because the leader has validated it at admission. [`super::history`] tracks which entries are
 //! committed.
 //!
-//! A new *recovery epoch* begins when a recovery may have lost committed records, so that their offsets may be reused.
-//! A client *acquires the writer* to get exclusive write access, which fences all earlier writers. A *seal* closes the
-//! log to further records. Times are *replicated time*: the timestamps that leaders assign to entries.
-//!
 //! A recovery epoch that begins with an ordinary election raises an alarm ([`PossibleLoss`]), which stays until an
 //! entry clears it. The alarm follows from the log rather than from a truncation, because the replica that truncated
 //! may crash before it has told anybody.
@@ -266,7 +262,7 @@ impl PartitionState {
         self.cursors(now).find(|cursor| cursor.name == name)
     }
 
-    /// Whether a cursor of this name can be set at `now`. Holds (the cursors of running backups) have a separate limit.
+    /// Whether a cursor of this name can be set at `now`. Holds have a separate limit.
     pub(crate) fn has_room_for(&self, name: CursorName, now: ReplicatedMs) -> bool {
         let other_cursors =
             self.cursors(now).filter(|cursor| cursor.name != name && cursor.name.is_hold() == name.is_hold());

@@ -62,7 +62,7 @@ fn entries_of_one_append_are_accepted_all_or_none() {
 }
 
 /// A recovery from a lost quorum keeps the log up to `recoverable_end`. It is impossible (`None`) while a committed
-/// entry is *unknown*, that is, was corrupt before this replica read it.
+/// entry is unknown.
 #[test]
 fn recovery_drops_corrupt_entries_only_if_uncommitted() {
     let mut log = log_with_session();

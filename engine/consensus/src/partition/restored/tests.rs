@@ -1,5 +1,4 @@
-//! Tests of the WAL replay. `entry(index, generation, previous_generation)` builds an entry, and a *log start* is an
-//! entry that lets replicas remove the entries below an index.
+//! Tests of the WAL replay. `entry(index, generation, previous_generation)` builds an entry.
 
 use super::*;
 use crate::partition::fixtures::{entry, log_start, position, two_entries, with_control};

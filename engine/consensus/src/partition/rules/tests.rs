@@ -1,6 +1,4 @@
-//! Tests of the admission rules. A *fence* is a resource (anything that applications lock, such as a device or a role)
-//! with its holder's fencing token, a *cursor* is a named offset that protects records from trims, and a *seal* closes
-//! the log to further records. In each log, entry 1 is the leader's no-op and entry 2 holds the settings.
+//! Tests of the admission rules. In each log, entry 1 is the leader's no-op and entry 2 holds the settings.
 
 use crate::partition::admission::tests::leader;
 use crate::partition::fixtures::clock;
@@ -234,8 +232,7 @@ fn quota_and_required_fence_reject_appends_without_dropping_records() {
         .unwrap();
 }
 
-/// Recovery epoch 1 begins at offset 9, so a caller who saw offset 10 in epoch 0 has seen a record that was lost. A
-/// recovery epoch is a number that rises whenever a log may have lost committed entries.
+/// Recovery epoch 1 begins at offset 9, so a caller who saw offset 10 in epoch 0 has seen a record that was lost.
 #[test]
 fn position_lost_in_recovery_is_rejected() {
     let mut log = Partition::new(LogSettings::default());

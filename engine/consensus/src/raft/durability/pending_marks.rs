@@ -1,9 +1,8 @@
 //! This node's pending snapshot mark, low-water mark and snapshot point, from the submission of their log operations
 //! until the WAL reports them durable.
 //!
-//! The snapshot mark is the last entry that the node's snapshot covers, the low-water mark is the first retained index,
-//! and a snapshot point restarts the log after a given entry. A crash would undo a pending mark, so nothing may rely on
-//! it yet. `raft/compaction.rs` and `raft/catch_up.rs` decide when a mark may be set.
+//! A crash would undo a pending mark, so nothing may rely on it yet. `raft/compaction.rs` and `raft/catch_up.rs` decide
+//! when a mark may be set.
 
 use crate::raft::log::RaftLog;
 use crate::raft::log::derived::DerivedState;
@@ -19,7 +18,7 @@ pub(super) struct ReplacedLog {
     pub(super) log_start: Index,
 }
 
-/// The marks that are not durable yet, each with the ticket (the WAL sequence number) of its log operation.
+/// The marks that are not durable yet, each with the ticket of its log operation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingMarks {
     snapshot: Option<(Ticket, Position)>,

@@ -68,8 +68,8 @@ impl<S: DerivedState> LogDurability<S> {
     }
 
     /// Returns the high-water mark of a sole member that cannot lead because of corruption. Its durable entries are
-    /// committed, although no peer can tell it so. *Suspect* entries (corrupt entries that may be part of a torn write)
-    /// are left out, because they may never have been durable.
+    /// committed, although no peer can tell it so. Suspect entries are left out, because they may never have been
+    /// durable.
     pub(in crate::raft) fn sole_member_high_water(&self) -> Index {
         if self.log.configured_at().index > self.tickets.durable_index() {
             return self.log.high_water(); // a crash would bring the other members back

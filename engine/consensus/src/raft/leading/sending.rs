@@ -168,9 +168,8 @@ impl<S: DerivedState> Leading<'_, S> {
         })
     }
 
-    /// Returns the last entry below the log start (the first entry that readers may still need) that all replicas have
-    /// acknowledged, if the peer `node` was not notified of that entry yet. The peer then need not retain the entries
-    /// up to that index for other replicas.
+    /// Returns the last entry below the log start that all replicas have acknowledged, if the peer `node` was not
+    /// notified of that entry yet. The peer then need not retain the entries up to that index for other replicas.
     #[inline]
     pub fn take_replicated(&mut self, node: NodeId) -> Option<Index> {
         let last_trimmed = Some(self.durability.log_start().prev()).filter(|last| *last > Index::ZERO)?;

@@ -66,7 +66,7 @@ pub(super) struct Transfer {
     stage: TransferStage,
     /// The time at which the current stage began.
     stage_started_at: Monotonic,
-    /// Whether the channel (the connection) to the target broke.
+    /// Whether the channel to the target broke.
     channel_broken: bool,
 }
 

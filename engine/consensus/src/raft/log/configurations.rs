@@ -1,9 +1,8 @@
 //! The membership configurations of a log, and which one is in force at each index.
 //!
 //! A configuration is in force from its entry on, committed or not, and a truncation undoes it. Before the first such
-//! entry, the partition has its initial configuration. A configuration entry is *unknown* if it was corrupt before this
-//! replica read it. The log then cannot tell the membership from there on, until the entry is repaired or a later
-//! configuration is known.
+//! entry, the partition has its initial configuration. If a configuration entry is unknown, the log cannot tell the
+//! membership from there on, until the entry is repaired or a later configuration is known.
 //!
 //! Committed configurations are forgotten when the start of the log has passed them, when there are more than
 //! [`RETAINED_MAX`], or when a snapshot stands in for an unknown one. A log may therefore not know the configuration at

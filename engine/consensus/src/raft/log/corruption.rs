@@ -7,9 +7,7 @@
 //! the replica's acknowledgements, including a leader's own. `raft/repair.rs` describes which corruption prevents a
 //! replica from leading.
 //!
-//! A *suspect* entry is a corrupt entry that may never have been durable, because it may be part of a torn write. This
-//! module does not know where the repaired bytes come from; `raft/repair.rs` does. A *ticket* is the sequence number of
-//! a WAL write, by which the WAL reports the write as durable.
+//! This module does not know where the repaired bytes come from; `raft/repair.rs` does.
 
 use crate::codec::{DecodeError, NumberReader};
 use crate::raft::log::index_set::IndexSet;
@@ -46,7 +44,7 @@ pub(crate) struct Corruption {
     /// The entries among `suspect` that a crash has torn, according to the WAL's evidence. The evidence ends when the
     /// log grows, because the later entries may depend on the torn ones, and when another copy of the entry is written.
     torn: IndexSet,
-    /// The entries among `corrupt` that are known to be *trims*: entries that remove records from the start of the log.
+    /// The entries among `corrupt` that are known to be trims.
     trims: IndexSet,
     /// The repairs that are not durable yet, in ticket order.
     repairs: VecDeque<PendingRepair>,

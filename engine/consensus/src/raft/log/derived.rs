@@ -53,8 +53,8 @@ pub trait DerivedState: Clone + Debug + Default {
     /// Frees unused memory.
     fn shrink(&mut self, high_water: Index);
 
-    /// Records that the log's next entries, from `first` to `last`, are *unknown*: they were corrupt before this
-    /// replica read them, so their effects are missing from the state.
+    /// Records that the log's next entries, from `first` to `last`, are unknown, so their effects are missing from the
+    /// state.
     fn append_unknown(&mut self, first: Position, last: Index);
 
     /// Returns the first unknown entry at or after `from`.
@@ -70,8 +70,8 @@ pub trait DerivedState: Clone + Debug + Default {
     /// because no replica has an intact copy.
     fn skip_unknown(&mut self, last: Index, high_water: Index);
 
-    /// Returns the entries that a leader must append after [`Self::skip_unknown`], to limit the harm of the lost effects
-    /// and to record the skip. Call it before that method, while the entries are still unknown.
+    /// Returns the entries that a leader must append after [`Self::skip_unknown`], to limit the harm of the lost
+    /// effects and to record the skip. Call it before that method, while the entries are still unknown.
     ///
     /// # Errors
     /// Returns the reason why the log cannot accept these entries at the time `now`. Raft then rejects the operator's

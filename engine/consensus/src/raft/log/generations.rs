@@ -1,10 +1,10 @@
-//! The generation (Raft's term) of each index of a log.
+//! The generation of each index of a log.
 //!
 //! The generations are run-length encoded, so a log of any length costs sixteen bytes for each leadership that wrote to
-//! it. Entries that are not durable yet are included. The log begins after its *snapshot point*, the last entry before
-//! the retained entries (index 0 for a log that was never trimmed). Log matching can use the snapshot point, but no
-//! entry below it. Some generations from below the snapshot point are remembered ([`RUNS_BELOW_MAX`]), because the
-//! layer above Raft needs them to tell a client that retries a request where the original was committed.
+//! it. Entries that are not durable yet are included. The log begins after its snapshot point, which is at index 0 if
+//! the log was never trimmed. Log matching can use the snapshot point, but no entry below it. Some generations from
+//! below the snapshot point are remembered ([`RUNS_BELOW_MAX`]), because the layer above Raft needs them to tell a
+//! client that retries a request where the original was committed.
 //!
 //! Indexes have no gaps and generations never decrease; assertions check both. This module does not know which entries
 //! are committed, so the caller must never move the snapshot point above the high-water mark.

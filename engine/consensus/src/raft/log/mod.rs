@@ -7,15 +7,10 @@
 //! The log includes entries that are not durable yet, and does not know which these are. It does not know the replica's
 //! role either, so the caller decides whether an entry may be appended, committed or truncated.
 //!
-//! The *snapshot point* is the last entry before the retained log. An entry is *unknown* if it was corrupt before this
-//! replica read it, so that its effects on the derived state are not known. A corrupt entry is *suspect* if it may be
-//! part of a torn write, and so may never have been durable. A *log start* is set by an entry, and is the first entry
-//! that the partition must retain. A *ticket* is the sequence number of a WAL write.
-//!
 //! | File | Holds |
 //! |---|---|
 //! | `derived` | the interface to the state that the layer above derives from the entries |
-//! | `generations` | the generation (Raft's term) of each index |
+//! | `generations` | the generation of each index |
 //! | `configurations` | the membership at each entry |
 //! | `corruption` | the entries whose bytes are corrupt on this node |
 //! | `log_start` | the first entry that must be retained, as set by entries |

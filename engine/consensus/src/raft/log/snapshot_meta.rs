@@ -1,10 +1,10 @@
 //! The metadata that the replication protocol stores in a snapshot: everything that a replica must know about a prefix
 //! of the log in order to continue after it.
 //!
-//! The metadata holds the last covered entry, the membership, replicated time (the newest entry timestamp) and the
-//! generations (Raft's terms) of older entries, followed by the state that the layer above has derived from those
-//! entries. `docs/internals/formats/snapshot.md` specifies the encoding. Bytes that no correct replica could have
-//! written are rejected with a [`DecodeError`]. Files and checksums are handled elsewhere.
+//! The metadata holds the last covered entry, the membership, replicated time and the generations of older entries,
+//! followed by the state that the layer above has derived from those entries. `docs/internals/formats/snapshot.md`
+//! specifies the encoding. Bytes that no correct replica could have written are rejected with a [`DecodeError`]. Files
+//! and checksums are handled elsewhere.
 
 use crate::codec::{DecodeError, NUMBER_MAX, NumberReader, put_u64};
 use crate::raft::log::configurations::ConfigurationEntry;

@@ -119,7 +119,6 @@ impl Configuration {
             let (existing_member, current_directory) = (self.member(node), self.joined_node(node));
             let requested_directory =
                 joined_nodes.iter().find(|joined_node| joined_node.node == node).copied();
-            // An incarnation is the random ID of a data directory.
             let is_same_directory = requested_directory.is_none_or(|requested_directory| {
                 current_directory.is_some_and(|current_directory| {
                     current_directory.incarnation == requested_directory.incarnation

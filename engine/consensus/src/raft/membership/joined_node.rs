@@ -1,6 +1,4 @@
 //! Members on joined nodes, which are nodes that were not part of the cluster's bootstrap.
-//!
-//! An *incarnation* is the random id of a data directory.
 
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use tidelog_types::{Incarnation, NodeId};

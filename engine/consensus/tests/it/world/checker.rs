@@ -3,9 +3,6 @@
 //!
 //! The failure messages cite the invariants of `docs/internals/invariants.md` by their numbers, and the requirements of
 //! `docs/internals/requirements.md` as R10, R12 and so on.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role. A *snapshot point* is the last entry
-//! before the retained log, together with the log's state at that entry.
 
 use super::disk::{Disk, StoredEntry};
 use super::last_applicable;
@@ -251,7 +248,6 @@ impl Checker {
     pub fn on_durable(&mut self, id: u64, disk: &Disk) {
         let member = Member { node: NodeId(id), added_at: disk.added_at };
         let observed = self.observed.get_mut(&id).unwrap();
-        // A hard state is the pair of a generation and a vote.
         let (previous, current) = (observed.durable_hard_state, disk.hard_state);
         assert!(
             current.0 >= previous.0,
@@ -271,8 +267,8 @@ impl Checker {
                 "invariant 1: node {id} voted for {vote} and {candidate} in {generation}"
             );
         }
-        // Invariant 10: removed entries are covered by a committed log start (a trim), or else by the durable snapshot
-        // of a log that retains no records.
+        // Invariant 10: removed entries are covered by a committed log start, or else by the durable snapshot of a log
+        // that retains no records.
         let after_snapshot = if self.retains_records { Index(1) } else { disk.snapshot.index.next() };
         let low_water_max = self.log_start.max(after_snapshot);
         let low_water = disk.low_water;

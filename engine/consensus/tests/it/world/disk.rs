@@ -1,6 +1,5 @@
 //! A simulated disk that holds one replica's log. It makes *log steps* (the writes that a replica emits) durable on
-//! request, and loses the pending steps in a crash. Each step has a *ticket*, the sequence number by which its
-//! completion is reported.
+//! request, and loses the pending steps in a crash. Each step has a ticket.
 //!
 //! The disk retains all entries from index 1, even below the low-water mark, so that the checker can compare whole
 //! logs.

@@ -14,8 +14,7 @@ const RELEVANT_TIME_FIELDS: [&str; 3] = ["last_heard", "no_votes_until", "grace_
 const RANDOM_FIELDS: [&str; 3] = [" random:", " wait_ns:", " run_id:"];
 
 /// Appends the `Debug` output `text` to `out`, without its irrelevant parts. Random values and most times are dropped,
-/// the relevant times are reduced to whether they are before `now`, and tickets (the sequence numbers of writes) become
-/// relative to `durable_ticket`.
+/// the relevant times are reduced to whether they are before `now`, and tickets become relative to `durable_ticket`.
 fn append_canonical(out: &mut String, text: &str, now: u64, durable_ticket: u64) {
     let (mut remaining_text, mut field) = (text, "");
     while let Some(position) = remaining_text.find(['(', ':']) {

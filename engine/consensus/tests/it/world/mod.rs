@@ -4,9 +4,8 @@
 //! in a crash. The network holds packets until they are delivered or dropped. After every event, the
 //! [`checker::Checker`] verifies the invariants, trusting only the disks and the packets.
 //!
-//! Each log step has a *ticket*, the sequence number by which its completion is reported to the replica. A node that is
-//! removed and added again gets a new replica, so a replica is identified by its node together with `added_at`, the
-//! position of the entry that added it.
+//! Each log step has a ticket. A node that is removed and added again gets a new replica, so a replica is identified by
+//! its node together with `added_at`, the position of the entry that added it.
 #![allow(dead_code)] // each test uses only a part of this module
 #![allow(unreachable_pub)]
 
@@ -116,8 +115,7 @@ pub struct World {
     /// Rejections that wait for the leader to confirm that they are final, by node and request id.
     pending_rejections: BTreeMap<(u64, u64), PendingRejection>,
     last_rejection_id: u64,
-    /// The fence (a resource and its fencing token) and the expected log end for the next proposed append. A resource
-    /// is anything that applications lock, such as a device or a role.
+    /// The fence and the expected log end for the next proposed append.
     pub next_conditions: (Option<Fence>, Option<OffsetAndEpoch>),
     /// The session expiry for nodes that start from now on.
     pub session_expiry: Duration,

@@ -55,8 +55,7 @@ impl World {
         })
     }
 
-    /// Prepares node `id` for a forced recovery on node `recovering_node`. A forced recovery is an operator's restart
-    /// of a partition that has lost its quorum, which may lose the tail of its log.
+    /// Prepares node `id` for a forced recovery on node `recovering_node`.
     pub fn prepare_recovery(
         &mut self,
         id: u64,

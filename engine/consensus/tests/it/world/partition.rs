@@ -18,7 +18,7 @@ struct Model {
     sealed: Option<Offset>,
     /// The log's settings, with their version.
     settings: Option<(u64, LogSettings)>,
-    /// The offset and the expiry time of each live cursor. A cursor is a named offset from which no record is trimmed.
+    /// The offset and the expiry time of each live cursor.
     cursors: BTreeMap<CursorName, (Offset, u64)>,
 }
 
@@ -110,8 +110,7 @@ impl ModelHistory {
 
     /// Checks the committed end offset and state of a replica. After installing a snapshot point, the replica's state
     /// may be that of a later entry (`may_be_ahead`). If corruption hides the contents of a committed entry, the state
-    /// is not compared, and the end offset may be too low. A snapshot point is the last entry before the retained log,
-    /// together with the log's state at that entry.
+    /// is not compared, and the end offset may be too low.
     pub fn check(&self, replica: &Replica, may_be_ahead: bool, event: &str) {
         let (models, log, marks) =
             (self.states_from(replica.watermarks().high_water), replica.log(), replica.watermarks());

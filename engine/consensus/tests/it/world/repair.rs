@@ -2,8 +2,7 @@
 //! is requested, unless a transcript sends a request itself.
 //!
 //! A peer responds with the requested entries, or reports them as missing. Unless the entries are merely corrupt there,
-//! that report is a *denial*: it says that they are not in the peer's log. A replica can also request a *snapshot
-//! point*, the metadata that replaces the removed start of a log.
+//! that report is a denial. A replica can also request a snapshot point.
 
 use super::disk::{StoredEntry, entry_range};
 use super::machine::Machine;

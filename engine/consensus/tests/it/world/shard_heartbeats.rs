@@ -1,5 +1,4 @@
-//! Simulates shard heartbeats between two nodes, as the replicas see them. A *shard heartbeat* replaces the individual
-//! heartbeats of all partitions that two shards share.
+//! Simulates shard heartbeats between two nodes, as the replicas see them.
 
 use super::{ELECTION_TIMEOUT, Node, World};
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Tests of the session lifecycle on a single voter: closing, eviction and writer acquisition (a client takes
-//! exclusive write access, which opens a session and fences all earlier writers).
+//! Tests of the session lifecycle on a single voter: closing, eviction and writer acquisition.
 
 use super::*;
 

@@ -1,7 +1,6 @@
 //! Encodes the session table for snapshots and checkpoints. `docs/internals/formats/snapshot.md` specifies the fields.
 //!
-//! An entry is *unknown* if it was corrupt before this replica read it. A *writer acquisition* takes exclusive write
-//! access to the partition, and also opens a session. A request's *digest* is its checksum, record count and offset.
+//! A request's *digest* is its checksum, record count and offset.
 
 use super::fences::Fences;
 use super::keys::{INVALID, SessionKeys, put_key, take_key};
@@ -126,8 +125,7 @@ impl Sessions {
         unknown: IndexSet,
     ) -> Result<Sessions, DecodeError> {
         let mut table = Sessions { pruned_to: Index(input.number()?), unknown, ..Sessions::default() };
-        // A log that starts at a snapshot point may not yet have all entries that the table covers. A snapshot point is
-        // the last entry before the retained log, together with the log's state at that entry.
+        // A log that starts at a snapshot point may not yet have all entries that the table covers.
         let last = last.max(table.pruned_to);
         table.timestamps = take_timestamps(input, 1, last)?;
         let mut previous_id = 0;

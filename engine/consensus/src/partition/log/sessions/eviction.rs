@@ -1,8 +1,8 @@
 //! Makes room for a new session: chooses the session to evict, and the new session's idle timeout.
 //!
 //! Only the leader decides. The entry that opens the session carries both decisions, so every replica applies the same
-//! decisions. A *writer acquisition* (a client takes exclusive write access) also opens a session. Those sessions do
-//! not count against the limit, because only the newest of them can append, and [`super::pruning`] bounds the others.
+//! decisions. A writer acquisition also opens a session. Those sessions do not count against the limit, because only
+//! the newest of them can append, and [`super::pruning`] bounds the others.
 
 use super::session::Session;
 use super::{PRODUCER_RETENTION_MS, SESSIONS_MAX, Sessions};

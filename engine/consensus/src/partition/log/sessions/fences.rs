@@ -9,14 +9,12 @@
 //! purpose, each change that may still be rolled back is recorded. Some committed changes are retained too, because a
 //! snapshot covers the applied entries, which may lag slightly behind the committed ones.
 //!
-//! **The floor.** A resource is either numbered by the application, or named and managed by the consistent core (the
-//! cluster's metadata service). Named resources come and go, so a replica may evict some of them ([`Fences::evict`]),
-//! which raises its *floor* to the highest evicted token. Before a token at or below the floor is admitted for a
-//! resource that is not in the table, the consistent core must confirm that it is the newest token. Replicas therefore
-//! need not evict the same resources.
+//! **The floor.** A resource is either numbered by the application, or named and managed by the consistent core. Named
+//! resources come and go, so a replica may evict some of them ([`Fences::evict`]), which raises its *floor* to the
+//! highest evicted token. Before a token at or below the floor is admitted for a resource that is not in the table, the
+//! consistent core must confirm that it is the newest token. Replicas therefore need not evict the same resources.
 //!
-//! An entry is *unknown* if it was corrupt before this replica read it. Its fence is inserted once it is repaired. A
-//! *resource* is anything that applications lock, such as a device or a role.
+//! The fence of an unknown entry is inserted once the entry is repaired.
 
 use super::SessionFault;
 use crate::codec::{DecodeError, NumberReader, put_u64};

@@ -2,8 +2,7 @@
 //! have left the table.
 //!
 //! A retired key cannot open a session, because a retried writer acquisition would otherwise obtain a second fencing
-//! token. Only committed entries retire a key, so a truncation never affects retired keys. (A *writer acquisition*
-//! gives a client exclusive write access to the partition, and also opens a session.)
+//! token. Only committed entries retire a key, so a truncation never affects retired keys.
 
 use super::session::Session;
 use crate::codec::{DecodeError, NumberReader, put_u64};

@@ -24,10 +24,8 @@
 //! knows nothing about clients, clocks, or which entries are durable. A snapshot stores the table as of the last entry
 //! that it covers ([`crate::raft::log::snapshot_meta`]).
 //!
-//! [`session`] implements a single session, and [`codec`] encodes the table. [`unknown`] handles *unknown entries*,
-//! which became corrupt before this replica had read them, and [`pruning`] bounds the size of the table. A *resource*
-//! is anything that applications lock, such as a device or a role. A *snapshot point* is the last entry before the
-//! retained log, together with the log's state at that entry.
+//! [`session`] implements a single session, and [`codec`] encodes the table. [`unknown`] handles unknown entries, and
+//! [`pruning`] bounds the size of the table.
 
 mod codec;
 mod eviction;

@@ -6,8 +6,7 @@
 //! Replicas prune at different times. That is safe, because no later entry depends on what was pruned: a dropped
 //! session accepts no appends, and a session that has lost cached results still knows its next sequence number.
 //!
-//! A *writer acquisition* gives a client exclusive write access, and also opens a session. An entry is *unknown* if it
-//! was corrupt before this replica read it. A *retired* key cannot open another session for a while ([`super::keys`]).
+//! A *retired* key cannot open another session for a while ([`super::keys`]).
 
 use super::codec::{ACQUISITION_BYTES, RESULT_BYTES, SESSION_BYTES, TABLE_BYTES, TIMESTAMP_BYTES};
 use super::fences::Fences;

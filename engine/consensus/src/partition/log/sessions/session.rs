@@ -1,7 +1,4 @@
 //! A single client session: its key, the time of its last use, and the log index of each of its requests.
-//!
-//! A *writer acquisition* gives a client exclusive write access to the partition, and also opens a session. An entry is
-//! *unknown* if it was corrupt before this replica read it.
 
 use super::timestamps::TimestampIndex;
 use super::{RETRY_WINDOW, SequenceRange};

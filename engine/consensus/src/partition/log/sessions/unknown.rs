@@ -7,8 +7,6 @@
 //! [`Sessions::resolve_prefix`] resolves a whole prefix from a table of that prefix. Once the last entry is resolved,
 //! the table equals that of a log without unknown entries, and is strict again. No request is admitted against a table
 //! with unknown entries.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 use super::session::{RequestDigest, Session};
 use super::{SEQUENCE_RANGES_MAX, SequenceRange, SessionFault, Sessions, resource_fence};
@@ -80,7 +78,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Updates the sessions on behalf of [`Self::resolve_entry`]. After an error, the caller must roll back the changes.
+    /// Updates the sessions on behalf of [`Self::resolve_entry`]. After an error, the caller must roll back the
+    /// changes.
     fn resolve_sessions(&mut self, entry: &EntryMeta) -> Result<(), SessionFault> {
         let index = entry.position.index;
         self.unknown.remove(index, index);
@@ -186,8 +185,8 @@ impl Sessions {
         true
     }
 
-    /// Treats all unknown entries as if they had no effect. Each session that they may have used is dropped, so that its
-    /// retries are rejected instead of being appended twice.
+    /// Treats all unknown entries as if they had no effect. Each session that they may have used is dropped, so that
+    /// its retries are rejected instead of being appended twice.
     pub(crate) fn skip_unknown(&mut self, high_water: Index) {
         let unknown = core::mem::take(&mut self.unknown);
         self.sessions.retain(|id, session| {
