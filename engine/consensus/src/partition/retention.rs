@@ -110,13 +110,15 @@ impl Replica {
     #[inline]
     fn has_active_retention(&self) -> bool {
         let state = self.raft.log().newest_state();
-        let has_limit = state.settings().has_retention();
-        has_limit
+        let is_enforced = state.settings().has_retention()
             && state.settings().suspended == Suspended::Nothing
-            && !state.is_deleted()
-            && (self.raft.log().size().has_client_entries_from(
-                self.raft.durability().log_start().max(self.raft.log().snapshot_point().index.next()),
-            ) || state.carried().is_some())
+            && !state.is_deleted();
+        let has_client_entries = || {
+            let first_retained =
+                self.raft.durability().log_start().max(self.raft.log().snapshot_point().index.next());
+            self.raft.log().size().has_client_entries_from(first_retained)
+        };
+        is_enforced && (has_client_entries() || state.carried().is_some())
     }
 
     /// Returns Raft's [next append](crate::Leading::next_append) for `peer`, and marks it if the peer should accept

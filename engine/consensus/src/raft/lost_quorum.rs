@@ -127,9 +127,8 @@ impl<S: DerivedState> Raft<S> {
         self.check_recovery_allowed(clock, next_generation)?;
         // A vote for nobody durably records that this replica waits for the recovery.
         let vote = (chosen != self.settings.node).then_some(NodeId::NOBODY);
-        if next_generation > self.generation
-            || (next_generation == self.generation && self.vote.is_none() && vote.is_some())
-        {
+        let begins_to_wait = next_generation == self.generation && self.vote.is_none() && vote.is_some();
+        if next_generation > self.generation || begins_to_wait {
             self.vote = None;
             self.save_hard_state(clock, next_generation, vote, effects);
             if vote.is_none() && self.log().first_unusable().is_some() {

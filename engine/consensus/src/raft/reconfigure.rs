@@ -328,14 +328,16 @@ impl<S: DerivedState> Raft<S> {
     ) {
         // The notice is invalid if this replica was added after `removed_by`, or if its committed log contradicts the
         // notice.
-        let contradicts_log = removed_by.index <= self.log().high_water()
-            && (self
-                .log()
-                .generation_at(removed_by.index)
-                .is_some_and(|generation| generation != removed_by.generation)
-                || self
-                    .configuration_at(removed_by.index)
-                    .is_some_and(|(_, configuration)| configuration.contains(self.member())));
+        let is_other_entry = self
+            .log()
+            .generation_at(removed_by.index)
+            .is_some_and(|generation| generation != removed_by.generation);
+        let is_member_there = || {
+            self.configuration_at(removed_by.index)
+                .is_some_and(|(_, configuration)| configuration.contains(self.member()))
+        };
+        let contradicts_log =
+            removed_by.index <= self.log().high_water() && (is_other_entry || is_member_there());
         if self.is_leader() || removed_by <= self.member().added_at || contradicts_log {
             return;
         }

@@ -150,9 +150,10 @@ impl<S: DerivedState> LeadingView<'_, S> {
     /// `round`, and the two logs match at most up to `match_max`.
     fn has_lost_confirmed_entries(&self, from: NodeId, round: u64, match_max: Index) -> bool {
         let Some(progress) = self.leader.progress.get(from) else { return false };
-        // If the round began after the confirmation arrived, the rejection is newer than the confirmation. An entry
-        // that was already committed when it was confirmed to an earlier leadership must stay in every log.
-        match_max < progress.previously_confirmed
-            || match_max < progress.matched() && round > progress.matched_in_round
+        // An entry that was already committed when it was confirmed to an earlier leadership must stay in every log.
+        let has_lost_committed_entry = match_max < progress.previously_confirmed;
+        // If the round began after the confirmation arrived, the rejection is newer than the confirmation.
+        let has_withdrawn_confirmation = match_max < progress.matched() && round > progress.matched_in_round;
+        has_lost_committed_entry || has_withdrawn_confirmation
     }
 }
