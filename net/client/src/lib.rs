@@ -25,11 +25,9 @@
 //! # Terms
 //! The glossary (`docs/reference/glossary.md`) defines the terms of the cluster. These belong to the client:
 //!
-//! - A *seed* is an address that the client was configured with.
 //! - The *hello* is the first frame of each side on a connection. A node's hello names its cluster and lists the nodes.
 //! - A *lane* is the number that selects one of the client's connections to an address.
 //! - A *route* holds the known leader and the waiting requests of one destination, such as a partition.
-//! - A *long poll* is a read that waits at the node until there is new data.
 //!
 //! # Guarantees
 //! These implement requirement R4 in `docs/internals/requirements.md`.

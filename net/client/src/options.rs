@@ -28,8 +28,7 @@ pub struct ClientOptions {
     /// it reaches.
     pub cluster: String,
     /// The number of connections to each node in use. Each request has a lane number, by default derived from its
-    /// partition, that selects one of them. Long polls (tails of a log, and watches on metadata keys) use the same
-    /// number of additional connections.
+    /// partition, that selects one of them. Long polls use the same number of additional connections.
     pub connections_per_node: u32,
     /// The number of threads that send and receive, from 1 to 256. A partition's ID modulo this number selects its
     /// thread, so the appends to a partition stay in order. Each thread connects on demand, and the limits below apply

@@ -26,8 +26,7 @@ const CANCEL_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct ClientShared {
     /// One worker per thread. Never empty.
     pub(crate) workers: Vec<WorkerHandle>,
-    /// The tag (a digest of the cluster ID) of the first cluster that any worker has connected to. All workers stay
-    /// with that cluster.
+    /// The tag of the first cluster that any worker has connected to. All workers stay with that cluster.
     pub(crate) cluster_tag: Arc<OnceLock<u32>>,
     /// Renews the leases, if there are any.
     pub(crate) renewer: Mutex<Weak<LeaseRenewer>>,

@@ -17,8 +17,7 @@ pub(crate) struct Checkpoint<'a> {
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
     pub(crate) log: &'a Log,
-    /// The last entry that a snapshot covers once the pending marks are durable. A *mark* is a WAL record that moves
-    /// this position or the start of the retained log.
+    /// The last entry that a snapshot covers once the pending marks are durable.
     pub(crate) snapshot: Position,
     /// The index of the log's snapshot point once those marks are durable.
     pub(crate) snapshot_point: Index,

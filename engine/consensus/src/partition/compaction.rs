@@ -1,8 +1,8 @@
 //! The admission rules for compaction by key, which `docs/internals/design/compaction.md` explains.
 //!
-//! A *cycle* appends copies of the surviving records as *carried entries*, and then asks for the log start that makes
-//! them the log's *carried set*. These rules ensure that a set is complete, and that it replaces what its cycle has
-//! read. They know nothing of keys, so the caller alone decides which records survive.
+//! A compaction cycle appends copies of the surviving records as *carried entries*, and then asks for the log start
+//! that makes them the log's carried set. These rules ensure that a set is complete, and that it replaces what its
+//! cycle has read. They know nothing of keys, so the caller alone decides which records survive.
 
 use super::log::Log;
 use super::proposal::Rejection;

@@ -29,7 +29,7 @@ pub(super) struct LeaderContact {
     successor: Option<NodeId>,
     /// The time at which a leader was last heard from. While that is recent, this node votes for no other candidate.
     last_heard: Option<Monotonic>,
-    /// Whether the leader was heard from over the current channel (connection) to its node.
+    /// Whether the leader was heard from over the current channel to its node.
     heard_on_channel: bool,
     /// The time since which the replica has had no leader, or [`NEVER`] while it has one.
     leaderless_since: Monotonic,

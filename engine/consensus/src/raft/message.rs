@@ -225,7 +225,7 @@ pub struct MissingReport {
 /// The reason why a replica cannot supply an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum MissingReason {
-    /// The entry is not in the responder's log ([`crate::raft::RaftLog::denies`]). Such a report is a *denial*.
+    /// The entry is not in the responder's log ([`crate::raft::RaftLog::denies`]), which makes this report a denial.
     Absent,
     /// A crash has torn the responder's copy. Its log has not grown since then, and has no configuration entry from
     /// that entry on.

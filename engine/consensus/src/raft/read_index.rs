@@ -1,9 +1,9 @@
 //! Linearizable reads at the leader: read-index requests, and the heartbeat rounds that confirm them.
 //!
 //! A leader may respond from its own state only if it was still the leader at some moment after the request arrived. A
-//! majority confirms this by responding to a *round* (a numbered heartbeat to all peers) that began after the request.
-//! One round serves all requests that are waiting when it begins. A shard heartbeat serves as well if it is sent after
-//! the request, and needs no messages for this partition.
+//! majority confirms this by responding to a round that began after the request. One round serves all requests that are
+//! waiting when it begins. A shard heartbeat serves as well if it is sent after the request, and needs no messages for
+//! this partition.
 //!
 //! The leader must also wait until an entry of its own generation is committed, because until then it does not know
 //! which entries its predecessors committed. The number of waiting requests is bounded, and each gets exactly one

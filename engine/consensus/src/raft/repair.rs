@@ -15,10 +15,9 @@
 //! A blocking entry at or below the high-water mark is committed, so the replica waits for its bytes. Corrupt entries
 //! above the mark may be in no other log. In that case no peer can supply them, and a replica with a shorter log does
 //! not get this replica's vote. So a replica with corrupt entries campaigns too, one election timeout later than the
-//! others. Once elected, it leads only when no entry blocks it. Either the bytes are repaired, or so many voters *deny*
-//! the entry (report that it is not in their log) that no majority can ever have held it, and it is truncated
-//! ([`Raft::on_missing`]), or it is [given up as torn](super::torn_tail). Otherwise the replica waits and campaigns
-//! again.
+//! others. Once elected, it leads only when no entry blocks it. Either the bytes are repaired, or so many voters deny
+//! the entry that no majority can ever have held it, and it is truncated ([`Raft::on_missing`]), or it is [given up as
+//! torn](super::torn_tail). Otherwise the replica waits and campaigns again.
 //!
 //! No entry that was or can be committed is truncated. A denial counts only from a voter whose durable hard state has
 //! the candidate's generation, because that voter accepts no more entries from earlier leaders. The shard queries the

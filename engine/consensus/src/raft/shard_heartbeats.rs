@@ -1,8 +1,8 @@
 //! Liveness through shard heartbeats, so that an idle partition sends no messages.
 //!
-//! The shards (threads) of two nodes exchange *shard heartbeats* for all their partitions together. A shard heartbeat
-//! says that the sender's shard is alive. The response lists every partition in which the responder has stopped
-//! following the sender since the previous response. Replicas rely on this through five rules:
+//! The shards of two nodes exchange *shard heartbeats* for all their partitions together. A shard heartbeat says that
+//! the sender's shard is alive. The response lists every partition in which the responder has stopped following the
+//! sender since the previous response. Replicas rely on this through five rules:
 //!
 //! - A *follower* is *quiesced* while shard heartbeats arrive from its leader's shard, which also reports the end of
 //!   the leadership. A quiesced follower expects no messages from its leader. If the shard heartbeats stop, its

@@ -20,7 +20,7 @@ pub struct Status {
     pub snapshot_mark_pending: bool,
     /// Whether a low-water mark or a snapshot point is not durable yet.
     pub low_water_pending: bool,
-    /// Whether the leader has removed the entries that this replica needs next, and a snapshot point (metadata only) is
+    /// Whether the leader has removed the entries that this replica needs next, and the metadata in a snapshot point is
     /// not enough.
     pub needs_snapshot: bool,
     /// The configured election timeout.

@@ -6,8 +6,8 @@
 //! log at its first blocking entry if all of these hold:
 //!
 //! 1. Every member has responded, with the candidate's generation durable.
-//! 2. Each member either does not have the entry, or has the WAL's evidence that a crash has *torn* it: its batch was
-//!    not proven durable, and was read without an error but failed its checksum.
+//! 2. Each member either does not have the entry, or has the WAL's evidence that a crash has torn it: its batch was not
+//!    proven durable, and was read without an error but failed its checksum.
 //! 3. No member knows the entry to be committed, and no log that has the entry has grown since the crash.
 //! 4. The entry is no configuration entry, and none follows it in any log.
 //!

@@ -7,7 +7,8 @@
 //! Closing completes all requests in flight, closes the WAL and unlocks the directory. When [`Engine::close`] or
 //! [`Engine::ended`] completes, the directory can be opened again. Both may be called from any number of threads and as
 //! often as needed, and always return the same outcome. A panic in a state machine, or in a waker that the shard calls,
-//! stops the node with [`Panicked`](crate::EngineError::Panicked); the outcome of the requests in flight is then *unknown*.
+//! stops the node with [`Panicked`](crate::EngineError::Panicked); the outcome of the requests in flight is then
+//! unknown.
 
 use crate::api::backend::{BackendState, EmbeddedBackend};
 use crate::api::local_replica::LocalReplica;

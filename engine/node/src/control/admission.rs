@@ -1,9 +1,9 @@
 //! The admission of nodes that join the cluster after its bootstrap.
 //!
 //! An operator specifies the node's id and an address. The leader of the consistent core connects to that address, and
-//! learns the incarnation and the registration (address, topology and TLS key) of the node that is waiting there. This
-//! step is called a lookup. The core records both in its node registry. Every node follows the registry: it connects to
-//! the new node, accepts its connections, and advertises its address to clients.
+//! learns the incarnation and the registration of the node that is waiting there. This step is called a lookup. The
+//! core records both in its node registry. Every node follows the registry: it connects to the new node, accepts its
+//! connections, and advertises its address to clients.
 //!
 //! The incarnation of a data directory is never revealed to clients, so the leader has to look it up itself. The
 //! operator's command retries until the lookup has completed. Each call of the operator has lookups of its own, because

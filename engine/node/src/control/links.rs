@@ -1,8 +1,8 @@
 //! Distinguishes a node that is down from a cut network link (a partial network partition), by asking the other nodes.
 //!
-//! A shard that has no channel (connection) to a node reports that to its other peers, and repeats the report while the
-//! channel is missing. A peer that does have a channel to that node responds, and so becomes a *witness* that the node
-//! is running. A missing channel with a witness is a *cut link*. While all nodes are connected, nothing is sent.
+//! A shard that has no channel to a node reports that to its other peers, and repeats the report while the channel is
+//! missing. A peer that does have a channel to that node responds, and so becomes a *witness* that the node is running.
+//! A missing channel with a witness is a *cut link*. While all nodes are connected, nothing is sent.
 //!
 //! The reports are only hints. A false or lost report can move a leadership, or change when replicas are re-replicated,
 //! but no quorum counts it.

@@ -1,7 +1,7 @@
 //! The decisions that the leader of the consistent core makes about the cluster: the core's own membership, the
-//! registration of nodes (their addresses and topologies), and the next move requests (reassignments of a partition's
-//! replicas). The placement rules are in `tidelog-metadata`; this module tells them which nodes are up. A node that the
-//! leader cannot reach still counts as up if another node reaches it, unless a majority of the core's voters cannot.
+//! registration of nodes, and the next move requests (reassignments of a partition's replicas). The placement rules are
+//! in `tidelog-metadata`; this module tells them which nodes are up. A node that the leader cannot reach still counts
+//! as up if another node reaches it, unless a majority of the core's voters cannot.
 //!
 //! A *directory tag* is a short identifier of a node's data directory, which shows whether a node still runs on the
 //! directory with which it became a member.

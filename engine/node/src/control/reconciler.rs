@@ -1,5 +1,5 @@
 //! Reconciles the partitions that this shard leads with their desired state: their log's settings, and whether the log
-//! is deleted. The desired state comes from the catalog, the part of the partition map that lists the logs.
+//! is deleted. The desired state comes from the catalog.
 //!
 //! A leader compares its partition's log with the node's copy of the catalog, proposes the missing entry, and reports
 //! to the consistent core once that entry is committed. The proposal is made immediately, because a new partition

@@ -1,7 +1,7 @@
 //! The read-only views through which the control plane sees the replicas of its shard and the nodes of the cluster.
 //!
-//! A node's data directory has a random id, its incarnation. The partition map refers to a member's directory by a
-//! shorter *tag*, which is 0 for the directory that the node had when the cluster was bootstrapped.
+//! The partition map refers to a member's directory by a shorter tag, which is 0 for the directory that the node had
+//! when the cluster was bootstrapped.
 
 use super::PeerDirectories;
 use crate::model::address_book::AddressBook;
@@ -98,7 +98,7 @@ impl<'a> ClusterNodes<'a> {
         self.bootstrapped?.member(node).map(|member| member.incarnation)
     }
 
-    /// The tag (short identifier) of the data directory on which a node runs, if the node is connected.
+    /// The tag of the data directory on which a node runs, if the node is connected.
     pub(super) fn connected_directory_tag(&self, node: NodeId) -> Option<u32> {
         let directory = self.peers.directory(node)?;
         Some(directory_tag(

@@ -82,7 +82,7 @@ impl Inbox {
     }
 
     /// Queues a request without waking the shard, and returns whether the caller must wake it. The request fails as
-    /// *busy* if the queue is full, and as *unavailable* if the shard has stopped.
+    /// busy if the queue is full, and as *unavailable* if the shard has stopped.
     #[inline]
     pub(crate) fn enqueue(&self, request: Request, responder: Responder) -> bool {
         let mut buffer = self.shared.lock();

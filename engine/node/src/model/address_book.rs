@@ -2,11 +2,11 @@
 //!
 //! | Fact | Owner | Source |
 //! |---|---|---|
-//! | address and topology | the node itself, in a versioned [`Registration`] | its hello (handshake), verified by connecting back to it; the core's node registry; the file `addresses` |
+//! | address and topology | the node itself, in a versioned [`Registration`] | its hello, verified by connecting back to it; the core's node registry; the file `addresses` |
 //! | admitted data directory | the consistent core | the node registry in the partition map |
 //! | number and ports of shards | the node itself | its hello |
 //!
-//! All other addresses are only candidates to try: *seeds* from the configuration, and *hints*, which are unverified
+//! All other addresses are only candidates to try: seeds from the configuration, and *hints*, which are unverified
 //! addresses that other nodes have reported. A node can therefore find its peers without any quorum.
 //!
 //! A data directory belongs either to an initial member or to a *joined* node, which the core admitted later.

@@ -50,9 +50,8 @@ pub struct Identity {
     /// Whether the directory was created to join an existing cluster. If so, it takes no part in a bootstrap and holds
     /// none of a partition's initial replicas, regardless of its node id.
     pub joined: bool,
-    /// The number of recovery epochs (blocks of 65,536 generations) to skip when this shard's WAL is next opened, at
-    /// most 7. It is set when an operator makes the node accept (adopt) a moved directory, because the WAL may have
-    /// lost its tail.
+    /// The number of recovery epochs to skip when this shard's WAL is next opened, at most 7. It is set when an
+    /// operator makes the node accept (adopt) a moved directory, because the WAL may have lost its tail.
     pub skip_recovery_epochs: u8,
     /// The [feature level](crate::internal::feature_level) that the node uses.
     pub feature_level: u32,

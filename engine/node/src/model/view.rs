@@ -19,7 +19,7 @@ pub(crate) struct NodeView {
     /// The reason why the node is not serving its log or takes no part in its cluster.
     pub(crate) not_serving_reason: Option<String>,
     pub(crate) address: Option<SocketAddr>,
-    /// The random value that identifies this process in its hellos (handshakes).
+    /// The random value that identifies this process in its hellos.
     pub(crate) process_nonce: u64,
     /// `None` before the data directory is open.
     pub(crate) identity: Option<Identity>,

@@ -1,9 +1,8 @@
 //! The history of WAL epochs, from which other nodes detect that a data directory was rolled back.
 //!
 //! Each time a node opens its WAL, a new WAL epoch begins, which has a number and a random nonce. The identity file
-//! lists the most recent epochs, and the node sends this list in its hello (handshake). For each epoch, the list also
-//! has the last WAL batch that was recovered from it when the next epoch began. Every message to a peer says which
-//! batch is durable.
+//! lists the most recent epochs, and the node sends this list in its hello. For each epoch, the list also has the last
+//! WAL batch that was recovered from it when the next epoch began. Every message to a peer says which batch is durable.
 //!
 //! A peer remembers the latest epoch that it has seen, in the file `peers`, and the last batch that was durable in that
 //! epoch. A directory that was rolled back contradicts this in one of two ways:

@@ -150,7 +150,7 @@ impl Node {
         self.shard_identity().map(|shard_identity| &shard_identity.identity)
     }
 
-    /// The hello (handshake) that the shard sends to peers, once it knows the identity.
+    /// The hello that the shard sends to peers, once it knows the identity.
     pub fn hello(&self) -> Option<Hello> {
         self.identity().map(|identity| self.shard.hello(identity))
     }

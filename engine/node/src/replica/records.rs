@@ -13,8 +13,8 @@ pub(super) fn encode_record(header: &RecordHeader, payload: &[u8]) -> Bytes {
     Bytes::from(record)
 }
 
-/// Encodes a snapshot point as the record that carries it to a peer. `cluster` is the cluster's tag, a digest of its ID
-/// that every record carries.
+/// Encodes a snapshot point as the record that carries it to a peer. `cluster` is the cluster's tag, which every record
+/// carries.
 pub(super) fn snapshot_point_record(cluster: u32, id: PartitionId, snapshot_point: &SnapshotPoint) -> Bytes {
     let (payload, start) = (snapshot_point.encode(), snapshot_point.start());
     let header = RecordHeader {
@@ -34,8 +34,8 @@ pub(super) fn fitting_prefix(metas: &[EntryMeta], room_bytes: usize) -> (usize, 
     let (mut fitting_bytes, mut needed_bytes) = (0, 0);
     for (count, meta) in metas.iter().enumerate() {
         let record_bytes = meta.record_bytes as usize;
-        // The batch's footer has a *span* for each range of entries of one generation, so a change of generation
-        // needs room for another span.
+        // The batch's footer has a span for each range of entries of one generation, so a change of generation needs
+        // room for another span.
         needed_bytes += record_bytes
             + if meta.prev_generation == meta.position.generation { 0 } else { 2 * RECORD_ALIGN };
         if needed_bytes > room_bytes {

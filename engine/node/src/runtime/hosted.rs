@@ -39,7 +39,7 @@ impl UnstartedShard {
     }
 }
 
-/// A shard that runs on one of the application's threads, its *host*. The host calls [`Shard::tick`] until it returns
+/// A shard that runs on one of the application's threads, whose code calls [`Shard::tick`] until it returns
 /// [`Next::Ended`].
 ///
 /// - **A tick never blocks** on the disk or the network, even while the shard opens, recovers or closes.

@@ -1,10 +1,9 @@
 //! The apply threads of a shard: a thread pool for calls that may block, namely calls into state machines and their
 //! snapshots.
 //!
-//! Calls are queued in *lanes*. The calls of one lane run sequentially, while different lanes run concurrently. A
-//! thread is spawned when a lane has a call and no thread is idle, and exits after it has been idle for a while, unless
-//! it is the last one. The shard never blocks on a call. It holds a [`CallHandle`], and is woken when the result is
-//! ready.
+//! Calls are queued in lanes. The calls of one lane run sequentially, while different lanes run concurrently. A thread
+//! is spawned when a lane has a call and no thread is idle, and exits after it has been idle for a while, unless it is
+//! the last one. The shard never blocks on a call. It holds a [`CallHandle`], and is woken when the result is ready.
 //!
 //! A node that is driven by its caller, as in the simulator, has no threads. Its shard executes the calls itself in a
 //! later step of its tick, so that results still arrive asynchronously.

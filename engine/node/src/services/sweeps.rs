@@ -9,8 +9,8 @@
 //! the queue, and gets a permit to start one read during the rest of the shard's current tick. If it no longer needs to
 //! read, its permit expires unused, so a queued partition never has to be cancelled.
 //!
-//! A partition is *urgent* if its entries are still waiting for a majority. It keeps its position in the queue, but no
-//! rate limit applies to its peer's queue meanwhile. A sweep may take hours, so each admitted group that has no urgent
+//! An urgent partition, whose entries are still waiting for a majority, keeps its position in the queue, but no rate
+//! limit applies to its peer's queue meanwhile. A sweep may take hours, so each admitted group that has no urgent
 //! partition also includes the first urgent partition from later in the WAL.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -43,8 +43,8 @@ impl From<CatalogMark> for Position {
 pub(super) enum CatalogStep {
     /// Starts an initial replica.
     Start(PartitionId),
-    /// Stores a partition's origin (creation metadata) that the WAL has lost or that has changed, and starts the
-    /// replica if it was waiting for the origin.
+    /// Stores a partition's origin that the WAL has lost or that has changed, and starts the replica if it was waiting
+    /// for the origin.
     UpdateOrigin(PartitionId),
     /// Writes the catalog mark to the WAL.
     WriteMark(CatalogMark),

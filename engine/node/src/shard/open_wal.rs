@@ -258,7 +258,7 @@ impl OpenWal {
     }
 
     /// Returns the error of a failed state machine, which shuts the node down. The replicas and the WAL are not
-    /// notified, so the effect is that of a killed process, and the outcome of waiting requests is *unknown*.
+    /// notified, so the effect is that of a killed process, and the outcome of waiting requests is unknown.
     pub(super) fn check_state_machines(&mut self) -> Result<(), Error> {
         self.outbox.take_failure().map_or(Ok(()), Err)
     }

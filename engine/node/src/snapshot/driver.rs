@@ -2,8 +2,8 @@
 //!
 //! The shard writes one snapshot at a time, with one disk operation at a time and a pause after it
 //! ([`SnapshotThrottle`]), so that snapshots do not slow down the appends of all partitions. If a state machine is slow
-//! to produce the next chunk, its snapshot is parked (set aside until the chunk is ready) so that others can proceed. A
-//! failed snapshot is retried after a delay, and its requesters get the reason for the failure.
+//! to produce the next chunk, its snapshot is set aside until the chunk is ready, so that others can proceed. A failed
+//! snapshot is retried after a delay, and its requesters get the reason for the failure.
 //!
 //! *The mark* is short for the snapshot mark, and `covered` is always the position of the last entry that a snapshot
 //! covers.

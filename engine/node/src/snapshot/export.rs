@@ -14,7 +14,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use tidelog_types::{Control, Fence, Import, Index, Monotonic, Offset, Offsets, RecordHeader, filled};
 
-/// The maximum number of snapshots that a shard exports at once. Further clients get a *busy* error.
+/// The maximum number of snapshots that a shard exports at once. Further clients get a busy error.
 const STREAMS_MAX: usize = 8;
 /// The time without a request after which a snapshot is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,5 +1,5 @@
-//! Tests hosted shards, which have no thread of their own: the application (the *host*) runs each iteration of their
-//! event loop by calling `tick`. Here the test's thread is the host, and it sleeps in `ppoll(2)`.
+//! Tests hosted shards, which have no thread of their own: the application drives them by calling `tick`. Here the
+//! test's thread does so, and sleeps in `ppoll(2)`.
 #![allow(clippy::disallowed_methods)] // a host has its own clock
 
 use crate::fixtures::poll;

@@ -78,8 +78,7 @@ impl Survey {
     }
 
     /// Returns the nodes that are fully in service, and so have reported all of their replicas. Such a node reports no
-    /// reason to wait, has all of its shards (threads) running, and is not excluded for having lost acknowledged
-    /// entries.
+    /// reason to wait, has all of its shards running, and is not excluded for having lost acknowledged entries.
     pub(super) fn serving(&self) -> Nodes {
         let serves = |node: &&NodeStatus| {
             node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.excluded)

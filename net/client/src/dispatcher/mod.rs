@@ -134,7 +134,7 @@ impl Dispatcher {
         self.directory.nodes().map(|(node, address)| (node, self.directory[address].clone())).collect()
     }
 
-    /// Returns the cluster's tag (a 32-bit digest of its ID), or `None` until a node has reported it.
+    /// Returns the cluster's tag, or `None` until a node has reported it.
     pub fn cluster(&self) -> Option<u32> {
         self.directory.cluster_tag()
     }

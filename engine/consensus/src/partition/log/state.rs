@@ -53,7 +53,7 @@ pub struct ImportedState {
     pub received: u64,
 }
 
-/// The relation between a log and the records that a caller saw below a position (an offset with its recovery epoch).
+/// The relation between a log and the records that a caller saw below a position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lineage {
     /// The log has lost none of these records.

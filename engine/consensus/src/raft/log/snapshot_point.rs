@@ -7,9 +7,9 @@
 //! - the position of the last removed entry, and the membership as of that entry if the sender still knows it. The log
 //!   begins after that entry.
 //! - the snapshot metadata of a *later* committed entry ([`SnapshotMeta`]): the state that the layer above Raft derives
-//!   from the entries, the newest timestamp, and the first index of each generation (a *run* of entries). A later entry
-//!   is used because the derived state can be reconstructed only for recent entries. The replica accepts the entries in
-//!   between without applying their effects again.
+//!   from the entries, the newest timestamp, and the first index of each generation. A later entry is used because the
+//!   derived state can be reconstructed only for recent entries. The replica accepts the entries in between without
+//!   applying their effects again.
 //!
 //! Everything in a snapshot point is committed, so the snapshot points of two replicas never contradict each other.
 //! `docs/internals/formats/record.md` has the encoding. This module does not know which replica needs a snapshot point,

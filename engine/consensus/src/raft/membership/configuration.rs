@@ -275,10 +275,10 @@ impl Configuration {
         self.voter_sets().any(|set| quorum::blocks_majority(count(set, &rejected), set.len()))
     }
 
-    /// Whether so many voters *deny* an entry (report that their log does not have it) that it was never committed and
-    /// never will be. `denies` tells whether a voter has denied the entry. Call this on the configuration in force *at
-    /// that entry*. In a joint configuration only the denials of incoming voters count, because once the outgoing
-    /// voters have left, the others can commit the entry without them.
+    /// Whether so many voters deny an entry that it was never committed and never will be. `denies` tells whether a
+    /// voter has denied the entry. Call this on the configuration in force *at that entry*. In a joint configuration
+    /// only the denials of incoming voters count, because once the outgoing voters have left, the others can commit the
+    /// entry without them.
     pub fn is_denied(&self, denies: impl Fn(NodeId) -> bool) -> bool {
         quorum::blocks_majority(count(&self.voters, &denies), self.voters.len())
     }

@@ -29,7 +29,7 @@ use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{Index, Monotonic, Offset, PartitionId, Position, record};
 use tidelog_wal::RecordRange;
 
-/// The maximum number of appends that wait for a partition's state machine. Further appends are rejected as *busy*.
+/// The maximum number of appends that wait for a partition's state machine. Further appends are rejected as busy.
 const WAITING_MAX: usize = 64 << 10;
 /// How long an apply thread serves queries before it lets the next batch of entries run. A running query is not
 /// interrupted.

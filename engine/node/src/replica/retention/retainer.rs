@@ -327,9 +327,8 @@ impl Retainer {
         if view.replica.is_sole_member() {
             return lowest_needed;
         }
-        // An entry is *unknown* if it became corrupt before this replica had read it. If such an entry were removed,
-        // its effect on the log's state could never be learned, and this replica could not lead again, even after a
-        // restart.
+        // If an unknown entry were removed, its effect on the log's state could never be learned, and this replica
+        // could not lead again, even after a restart.
         let search_from = view.replica.watermarks().low_water.max(Index(1));
         // Entries that no replica has are skipped, but later ones may still be repaired.
         let unrepairable = view

@@ -1,5 +1,4 @@
-//! Builds a replica from its partition's origin (creation metadata), its recovered state, its state machine and its
-//! snapshot.
+//! Builds a replica from its partition's origin, its recovered state, its state machine and its snapshot.
 
 use super::state_machines::StateMachines;
 use crate::mailbox::replica_table::ReplicaTable;

@@ -1,18 +1,18 @@
 //! [`WriteQueue`] is the only place where a write waits between arriving at the shard and being proposed.
 //!
-//! Writes enter a single FIFO queue and leave it in *batches*, each of which has one tick's writes to one partition.
-//! The queue is blocked while the WAL's current batch accepts no more ([`Blocked`]). A new partition that is not ready
-//! must not block the queue, so its requests are set aside in a *hold* ([`HeldRequests`]).
+//! Writes enter a single FIFO queue and leave it in batches, each of which has one tick's writes to one partition. The
+//! queue is blocked while the WAL's current batch accepts no more ([`Blocked`]). A new partition that is not ready must
+//! not block the queue, so its requests are set aside in [`HeldRequests`].
 //!
 //! - **Order.** The writes to one partition are proposed in the order in which they arrived.
 //! - **Bounds.** A blocked queue leaves further requests in the *inbox*, the shard's queue of requests from other
-//!   threads of this process. Per-connection budgets limit the writes of network clients.
-//!   The holds have their own limits, beyond which requests are rejected as *busy*.
+//!   threads of this process. Per-connection budgets limit the writes of network clients. The held requests have their
+//!   own limits, beyond which requests are rejected as busy.
 //! - **Deadlines.** Each hold has a deadline. The queue has none, because it advances whenever a WAL batch is submitted
 //!   or the leadership changes.
 //! - **Rejections.** No queued or held request has had any effect yet, so any of them may be rejected.
 //!
-//! A *coalesced* request carries several appends that one client has sent together.
+//! A coalesced request carries several appends that one client has sent together.
 //!
 //! The queue submits its writes to the replicas of a [`ReplicaSet`]. It does not inspect the WAL, and learns from a
 //! replica that a write does not fit.

@@ -130,12 +130,12 @@ impl Siblings {
         }
     }
 
-    /// Forwards a request to a shard, and returns its tag. If the shard's inbox is full, the response is *busy*.
+    /// Forwards a request to a shard, and returns its tag. If the shard's inbox is full, the response is busy.
     fn forward(&mut self, shard: ShardId, request: Request, destination: ForwardedRequest) -> u64 {
         self.last_tag += 1;
         self.in_flight.insert(self.last_tag, destination);
         let responder = self.responses.responder_for(self.last_tag);
-        // If the `Responder` is dropped, the response is *unknown*.
+        // If the `Responder` is dropped, the response is unknown.
         if let Some(inbox) = self.shared_view.inbox(shard)
             && inbox.enqueue(request, responder)
         {

@@ -32,7 +32,7 @@ const MISSES_MAX: u32 = 5;
 const SKEW_MS_MAX: u64 = 1000;
 /// How long the alarm stays active after corruption has been repaired.
 const CORRUPTION_ALARM_DURATION: Duration = Duration::from_secs(600);
-/// A move, which is a membership change that relocates a replica, raises an alarm if it makes no progress this long.
+/// A move raises an alarm if it makes no progress this long.
 const MOVE_STUCK_AFTER: Duration = Duration::from_secs(10);
 /// A certificate raises an alarm in the last tenth of its lifetime, but at most two weeks before it expires. Automatic
 /// issuers renew it earlier than that.

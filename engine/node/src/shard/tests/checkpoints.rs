@@ -127,8 +127,7 @@ fn temporarily_unreadable_entry_is_reread_after_restart() {
     }
 }
 
-/// A replica is dormant if its state was recovered but its origin (its name and initial replicas) is corrupt, so that
-/// it cannot start yet.
+/// A replica is dormant if its state was recovered but its origin is corrupt, so that it cannot start yet.
 #[test]
 fn checkpoint_preserves_vote_of_dormant_replica() {
     let (mut replicas, mut restored, mut checkpoint_bytes) =

@@ -2,8 +2,7 @@
 //!
 //! The holder of a resource has a fencing token, and every later holder gets a higher one. An entry may carry its
 //! writer's token, and from then on the log accepts no entry with a lower token for that resource. A holder that is
-//! unaware of its successor is therefore rejected here, regardless of its clock. A *fence* is the pair of a resource
-//! and a token.
+//! unaware of its successor is therefore rejected here, regardless of its clock.
 //!
 //! The tokens are a function of the log, including its uncommitted tail, so a truncation rolls them back. For that
 //! purpose, each change that may still be rolled back is recorded. Some committed changes are retained too, because a

@@ -15,9 +15,8 @@
 //! until a committed entry proves the expiry.
 //!
 //! **Closing and eviction.** An entry can close a session, or evict it to make room for a new one ([`eviction`]). The
-//! session then counts as expired. A client that acquires the writer (exclusive write access to the partition) also
-//! opens a session. This *acquisition* ends the sessions of earlier acquisitions, although they still answer retries
-//! for a while.
+//! session then counts as expired. A client that acquires the writer also opens a session. This *acquisition* ends the
+//! sessions of earlier acquisitions, although they still answer retries for a while.
 //!
 //! [`Sessions::apply`] admits each (session, sequence number) into a log at most once, in order, and never after the
 //! session has expired. An entry that violates this is rejected with a [`SessionFault`] and changes nothing. The table

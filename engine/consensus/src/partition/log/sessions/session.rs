@@ -41,7 +41,7 @@ pub(super) struct SessionEnd {
 /// A session in the table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Session {
-    /// The session's key, or `None` if the entry that opened the session is unknown (corrupt before it was read).
+    /// The session's key, or `None` if the entry that opened the session is unknown.
     pub(super) key: Option<SessionKey>,
     /// The idle timeout in milliseconds, or 0 if the session never expires or its timeout is unknown.
     pub(super) expiry_ms: u64,

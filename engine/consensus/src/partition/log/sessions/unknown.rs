@@ -1,5 +1,4 @@
-//! Handles *unknown entries*, which became corrupt before this replica had read them. Such an entry may have opened,
-//! used or ended a session.
+//! Handles unknown entries, each of which may have opened, used or ended a session.
 //!
 //! While there are unknown entries, the session table tolerates exactly the inconsistencies that they can explain: a
 //! session may be missing if the entry that opened it is unknown, and sequence numbers may be skipped if unknown
