@@ -143,7 +143,9 @@ fn collect_references(
     let header = read_header(disk, segment)?;
     let (file, bytes) = disk.open(&segment.path, OpenMode::Read)?;
     let mut reader = ReadAhead::background(file, bytes.min(header.bytes), None);
-    let (mut lsn, mut last_batch_end, mut has_batch) = (header.start(), header.start(), false);
+    let mut lsn = header.start();
+    let mut last_batch_end = header.start();
+    let mut has_batch = false;
     while lsn.0 + PAGE <= header.end().0 && lsn.0 - last_batch_end.0 <= gap_bytes_max {
         match BatchHeader::decode(reader.view(disk, lsn.0 - header.base.0, PAGE_BYTES)?) {
             Ok(batch) if check_placement(&batch, &header, lsn).is_ok() => {

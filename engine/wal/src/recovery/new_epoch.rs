@@ -95,8 +95,8 @@ impl WalOpener<'_, '_> {
         let epoch = 1 + headers().map(|h| h.epoch).max().unwrap_or(0);
         self.report.epoch = epoch;
         let segment_ends = state.files.segments().map(|(_, file)| file.end).chain(headers().map(|h| h.end()));
-        let (full_bytes, small_bytes) =
-            (self.options.segment_bytes, Options::small_segment_bytes(self.options.batch_bytes_max));
+        let full_bytes = self.options.segment_bytes;
+        let small_bytes = Options::small_segment_bytes(self.options.batch_bytes_max);
         let mut starts_small =
             self.options.starts_small && headers().all(|header| header.bytes <= small_bytes);
         let first_header = SegmentHeader {
@@ -134,7 +134,8 @@ impl WalOpener<'_, '_> {
                 self.discard(disk, &path);
             }
         }
-        let (pool, clock) = (disk.buffers(), disk.clock());
+        let pool = disk.buffers();
+        let clock = disk.clock();
         let dir = self.options.dir.clone();
         let mut allocator =
             SegmentAllocator::new(self.options, pool.clone(), first_header, usable_spares, next_spare_number);
@@ -356,10 +357,8 @@ impl WalOpener<'_, '_> {
             let (generation, vote) = wal.hard_state(partition);
             // A vote does not carry over to the new generation, except for `NOBODY`, which records that the replica is
             // waiting for an operator to recover a lost quorum.
-            let (generation, vote) = (
-                generation.plus_recovery_epochs(recovery_epochs),
-                vote.filter(|vote| *vote == NodeId::NOBODY),
-            );
+            let generation = generation.plus_recovery_epochs(recovery_epochs);
+            let vote = vote.filter(|vote| *vote == NodeId::NOBODY);
             wal.set_hard_state(partition, generation, vote);
             self.replay.hard_state(partition, generation, vote);
             scan_result.salvaged_partitions.insert(partition);
@@ -485,7 +484,8 @@ impl WalOpener<'_, '_> {
             }
             let next_only = true;
             if let Some(error) = self.prepare_segments(disk, wal.allocator(), next_only)? {
-                let (dir, segment_bytes) = (self.options.dir.clone(), self.options.segment_bytes);
+                let dir = self.options.dir.clone();
+                let segment_bytes = self.options.segment_bytes;
                 return Err(OpenError::NoSpace { dir, segment_bytes, error });
             }
             wal.roll_segment()

@@ -69,7 +69,8 @@ impl WalOpener<'_, '_> {
             files.get_mut(base).into_iter().for_each(|file| file.is_unrecyclable = true);
             // The finding describes the missing end of the file, which may be the entire file.
             let lsn = base.plus(present_bytes);
-            let (offset, bytes) = (present_bytes, expected_bytes - present_bytes);
+            let offset = present_bytes;
+            let bytes = expected_bytes - present_bytes;
             let finding = Finding {
                 classification: Classification::Corrupt,
                 file,
@@ -95,7 +96,8 @@ impl WalOpener<'_, '_> {
         files: &SegmentTable,
     ) -> Result<bool, OpenError> {
         let Some(listed_file) = files.get(base) else { return Ok(false) };
-        let (owner, path) = (Owner::of(self.options), self.options.dir.join(name::file(base)));
+        let owner = Owner::of(self.options);
+        let path = self.options.dir.join(name::file(base));
         if is_sorted(base) {
             // Without cluster tags, only the summary at the end of the file identifies its owner, and a partial copy of
             // another WAL's file has no summary.

@@ -224,7 +224,8 @@ impl WalOpener<'_, '_> {
         let marked_end = directory.end_mark(self.options.incarnation).map_or(Lsn(0), |mark| mark.lsn);
         // Check this before anything is created, so that the next attempt finds the same state.
         if newest_epoch < self.options.epoch_min || newest_epoch == 0 && marked_end > Lsn(0) {
-            let (found, known) = (newest_epoch, self.options.epoch_min);
+            let found = newest_epoch;
+            let known = self.options.epoch_min;
             return Err(if newest_epoch == 0 {
                 wal_missing_error()
             } else {
@@ -456,7 +457,8 @@ impl WalOpener<'_, '_> {
                         known_durable_lsn = known_durable_lsn.max(header.durable);
                         let pointer =
                             BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
-                        let (required_durable_lsn, has_records) = (header.end(), header.record_count > 0);
+                        let required_durable_lsn = header.end();
+                        let has_records = header.record_count > 0;
                         unconfirmed_batches.push_back(UnconfirmedBatch {
                             required_durable_lsn,
                             pointer,
@@ -528,14 +530,13 @@ impl WalOpener<'_, '_> {
                                 let has_read_error = scanner.has_read_error_from(disk, &invalid_batch)?;
                                 torn_writes.add(&items, has_read_error || evidence.may_hide_batch);
                             }
-                            let (file, offset) = (&finding.file, finding.offset);
+                            let file = &finding.file;
+                            let offset = finding.offset;
                             let batch =
                                 InvalidBatch { file, offset, lsn: invalid_batch.lsn, bytes: &bytes, suspect };
                             scan_result.state.apply_invalid(&batch, &items, self.replay)?;
-                            let (required_durable_lsn, contents) = (
-                                evidence.evidence_end,
-                                TailBatch::Invalid { lsn: invalid_batch.lsn, bytes, items },
-                            );
+                            let required_durable_lsn = evidence.evidence_end;
+                            let contents = TailBatch::Invalid { lsn: invalid_batch.lsn, bytes, items };
                             unconfirmed_batches.push_back(UnconfirmedBatch {
                                 required_durable_lsn,
                                 pointer,
@@ -558,7 +559,8 @@ impl WalOpener<'_, '_> {
                                 };
                                 // The batch has nothing to rewrite, but it keeps its position in the chain. If it is
                                 // the last batch that stays in place, the new epoch must point to it.
-                                let (lsn, required_durable_lsn) = (invalid_batch.lsn, evidence.evidence_end);
+                                let lsn = invalid_batch.lsn;
+                                let required_durable_lsn = evidence.evidence_end;
                                 let contents =
                                     TailBatch::Invalid { lsn, bytes: Vec::new(), items: Vec::new() };
                                 unconfirmed_batches.push_back(UnconfirmedBatch {

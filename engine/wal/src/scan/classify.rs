@@ -212,8 +212,8 @@ impl Scanner<'_> {
             return Ok(None);
         };
         if source.header.recycled {
-            let (from, to) =
-                (source.offset(invalid_batch.lsn), source.offset(Lsn(end)).next_multiple_of(PAGE));
+            let from = source.offset(invalid_batch.lsn);
+            let to = source.offset(Lsn(end)).next_multiple_of(PAGE);
             match evidence.written_ranges.iter_mut().find(|range| range.0 == self.segment_index) {
                 Some(existing) => (existing.1, existing.2) = (existing.1.min(from), existing.2.max(to)),
                 None => evidence.written_ranges.insert(0, (self.segment_index, from, to)),

@@ -101,7 +101,8 @@ pub(crate) fn sources_for_inspection(
     disk: &mut BlockingDisk<'_>,
     segments: &[SegmentPath],
 ) -> Result<(Vec<SegmentSource>, Vec<Finding>), OpenError> {
-    let (mut sources, mut findings) = (Vec::new(), Vec::new());
+    let mut sources = Vec::new();
+    let mut findings = Vec::new();
     for segment in segments {
         match read_header_and_length(disk, segment) {
             Ok((header, _)) => sources.push(SegmentSource { path: segment.path.clone(), header }),

@@ -60,7 +60,8 @@ pub(crate) fn build_chain(
 ) -> Result<EpochChain, ChainError> {
     let mut parts = Vec::new();
     let mut is_in_chain = vec![false; headers.len()];
-    let (mut epoch, mut end) = (newest_epoch, None);
+    let mut epoch = newest_epoch;
+    let mut end = None;
     // Walk backwards from the newest epoch. `end` is the end of `epoch`, as the epoch after it recorded it.
     while epoch > 0 {
         let part = epoch_part(headers, epoch, end)?;
@@ -106,7 +107,9 @@ pub(crate) fn retained_ranges(headers: &[SegmentHeader], newest_epoch: u64) -> V
     let mut ranges: Vec<EpochPart> = Vec::new();
     // The loop runs backwards. These are the epoch of the segment visited last, the end of that epoch if it is known,
     // and the end of the epoch before it.
-    let (mut epoch, mut end, mut prev_epoch_end) = (None, None, Lsn(u64::MAX));
+    let mut epoch = None;
+    let mut end = None;
+    let mut prev_epoch_end = Lsn(u64::MAX);
     let mut next_base = None;
     for (index, header) in headers.iter().enumerate().rev().filter(|(_, header)| header.epoch <= newest_epoch)
     {
@@ -118,7 +121,9 @@ pub(crate) fn retained_ranges(headers: &[SegmentHeader], newest_epoch: u64) -> V
             (epoch, prev_epoch_end, next_base) = (Some(header.epoch), header.prev_epoch_end, None);
         }
         if next_base.replace(header.base) != Some(header.end()) {
-            let (epoch, start, end) = (header.epoch, header.start(), end.take());
+            let epoch = header.epoch;
+            let start = header.start();
+            let end = end.take();
             ranges.push(EpochPart {
                 epoch,
                 segments: Vec::new(),
@@ -163,7 +168,8 @@ fn check_durable_lsns(
 fn epoch_part(headers: &[SegmentHeader], epoch: u64, end: Option<Lsn>) -> Result<EpochPart, ChainError> {
     let mut segments = Vec::new();
     let mut part_from_first_header: Option<EpochPart> = None;
-    let (mut prev_segment_end, mut durable) = (Lsn(0), Lsn(0));
+    let mut prev_segment_end = Lsn(0);
+    let mut durable = Lsn(0);
     for (index, header) in headers.iter().enumerate() {
         if header.epoch != epoch || end.is_some_and(|end| header.base >= end) {
             continue;

@@ -363,7 +363,8 @@ mod tests {
                 0 => ReadAhead::new(file, bytes),
                 _ => ReadAhead::background(file, bytes, None),
             };
-            let (mut position, mut compared_bytes) = (0, 0);
+            let mut position = 0;
+            let mut compared_bytes = 0;
             for _ in 0..150 {
                 // Mostly forward, sometimes back a little, now and then anywhere.
                 position = match random.below(20) {

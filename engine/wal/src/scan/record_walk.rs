@@ -64,8 +64,8 @@ impl RecordWalk {
     /// The LSN and length of the pages to read next: about `bytes_max` bytes, or one record if that is larger. Returns
     /// `None` at the end of the walk.
     pub(crate) fn next_read(&self, bytes_max: usize) -> Option<(Lsn, usize)> {
-        let (from, to) =
-            (self.lsn.0 / PAGE * PAGE, self.end.min(self.lsn.plus(bytes_max.max(self.bytes_needed) as u64)));
+        let from = self.lsn.0 / PAGE * PAGE;
+        let to = self.end.min(self.lsn.plus(bytes_max.max(self.bytes_needed) as u64));
         (self.lsn < self.end).then(|| (Lsn(from), (to.0 - from).next_multiple_of(PAGE) as usize))
     }
 

@@ -120,7 +120,8 @@ pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) 
         }
         let kind = span.kind;
         for index in span.index.0..=span.last().0 {
-            let (index, generation) = (Index(index), span.generation);
+            let index = Index(index);
+            let generation = span.generation;
             let moved = moved_remaining > 0;
             moved_remaining -= u64::from(moved);
             let header = found_headers.get(&(span_index, index)).copied();

@@ -268,7 +268,8 @@ impl<'a> Scanner<'a> {
             let reason = match header_result {
                 Ok(header) => {
                     if !self.follows(&header) {
-                        let (file, offset) = (source.path.clone(), source.offset(self.lsn));
+                        let file = source.path.clone();
+                        let offset = source.offset(self.lsn);
                         return Err(OpenError::BatchesLost { file, offset });
                     }
                     return self.check_body(disk, header);
@@ -418,7 +419,8 @@ impl<'a> Scanner<'a> {
         if header.end() > source.header.end() {
             return Ok(self.invalid(BatchDefect::Length, Some(header)));
         }
-        let (offset, len) = (source.offset(header.lsn), u64::from(header.total_len));
+        let offset = source.offset(header.lsn);
+        let len = u64::from(header.total_len);
         let segment_index = self.segment_index;
         let reader = self.reader(disk, segment_index)?;
         let checked = check_records(reader.view(disk, offset, header.total_len as usize)?, &header);
@@ -527,7 +529,8 @@ pub(crate) fn check_placement(
 /// Verifies the records of a batch against its header.
 pub(crate) fn check_records(bytes: &[u8], header: &BatchHeader) -> Result<(), BatchDefect> {
     let records = bytes.get(..header.footer_offset as usize).ok_or(BatchDefect::Length)?;
-    let (mut offset, mut crc) = (BATCH_HEADER_BYTES, 0);
+    let mut offset = BATCH_HEADER_BYTES;
+    let mut crc = 0;
     for _ in 0..header.record_count {
         let rest = records.get(offset..).unwrap_or_default();
         let record_defect = |error| BatchDefect::Record { offset: offset as u32, error }; // the offset fits in `u32`
@@ -574,7 +577,8 @@ mod tests {
     }
 
     fn batch(records: &[Vec<u8>]) -> (BatchHeader, Vec<u8>) {
-        let (mut bytes, mut crc) = (vec![0; BATCH_HEADER_BYTES], 0);
+        let mut bytes = vec![0; BATCH_HEADER_BYTES];
+        let mut crc = 0;
         for record in records {
             bytes.extend_from_slice(record);
             crc = crc32c::crc32c_append(crc, &record[..HEADER_BYTES]);

@@ -118,7 +118,8 @@ impl CheckpointEncoder {
 
     /// Encodes about `bytes` more bytes. Returns `true` once the content is complete.
     pub(crate) fn step(&mut self, files: &SegmentTable, bytes: usize) -> bool {
-        let (lsn, target_len) = (self.lsn, self.out.len() + bytes);
+        let lsn = self.lsn;
+        let target_len = self.out.len() + bytes;
         let mut files_to_encode =
             files.iter_from(self.next_file).filter(|(base, _)| *base < lsn || is_sorted(*base));
         while self.out.len() < target_len {
@@ -137,7 +138,8 @@ impl CheckpointEncoder {
     }
 
     fn encode_file(&mut self, base: Lsn, file: &SegmentFile) {
-        let (out, (prev_base, boundary)) = (&mut self.out, &mut self.previous_file);
+        let out = &mut self.out;
+        let (prev_base, boundary) = &mut self.previous_file;
         let mut put = |fields: &[u64]| fields.iter().for_each(|field| varint::put(out, *field));
         // The active segment has grown since the checkpoint began.
         let written_end = if is_sorted(base) { file.written_end } else { file.written_end.min(self.lsn) };
@@ -170,7 +172,9 @@ impl CheckpointEncoder {
 
 fn encode_refs(out: &mut Vec<u8>, refs: &[SegmentRef]) {
     varint::put(out, refs.len() as u64);
-    let (mut prev_index, mut prev_page, mut boundary) = (0, 0, Boundary::default());
+    let mut prev_index = 0;
+    let mut prev_page = 0;
+    let mut boundary = Boundary::default();
     for segment_ref in refs {
         varint::put(out, segment_ref.first.0 - prev_index);
         varint::put_delta(out, segment_ref.segment.0 / PAGE, prev_page);
@@ -236,11 +240,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<CheckpointContent, FormatError> {
         },
         ..CheckpointContent::default()
     };
-    let (lsn, end_batch, bytes) = (Lsn(fields.varint()?), Lsn(fields.varint()?), fields.varint()?);
+    let lsn = Lsn(fields.varint()?);
+    let end_batch = Lsn(fields.varint()?);
+    let bytes = fields.varint()?;
     content.older = (end_batch != Lsn(0)).then_some(StoredCheckpoint { lsn, end_batch, bytes });
     content.catalog_mark = decode_position(&mut fields)?;
     content.next_sorted = Lsn(fields.varint()?);
-    let (file_count, partition_count) = (fields.count()?, fields.count()?);
+    let file_count = fields.count()?;
+    let partition_count = fields.count()?;
     let mut prev_id = None;
     for _ in 0..partition_count {
         let id = PartitionId(fields.varint()?);
@@ -283,7 +290,8 @@ fn decode_file(
     };
     // This field is 0 for a file without a summary.
     let Some(chunk_count) = fields.count()?.checked_sub(1) else { return Ok(file) };
-    let (stored_bytes, capacity_bytes) = (fields.varint()?, fields.varint()?);
+    let stored_bytes = fields.varint()?;
+    let capacity_bytes = fields.varint()?;
     if stored_bytes.max(capacity_bytes) > end - base.0 {
         return Err(FormatError::Field("capacity"));
     }
@@ -299,7 +307,8 @@ fn decode_file(
         _ => return Err(FormatError::Field("layout")),
     };
     let chunks = (0..chunk_count).map(|_| {
-        let (partition, index) = (PartitionId(fields.varint()?), Index(fields.varint()?));
+        let partition = PartitionId(fields.varint()?);
+        let index = Index(fields.varint()?);
         Ok((ChunkStart { partition, index, before: fields.boundary(boundary)? }, fields.varint_u32()?))
     });
     let chunks = chunks.collect::<Result<Vec<_>, FormatError>>()?;
@@ -314,7 +323,9 @@ fn decode_refs(
 ) -> Result<Vec<SegmentRef>, FormatError> {
     let count = fields.count()?;
     let mut refs: Vec<SegmentRef> = Vec::with_capacity(count);
-    let (mut index, mut page, mut boundary) = (0u64, 0, Boundary::default());
+    let mut index = 0u64;
+    let mut page = 0;
+    let mut boundary = Boundary::default();
     for _ in 0..count {
         index = index.checked_add(fields.varint()?).ok_or(FormatError::Field("ref"))?;
         page = fields.delta(page)?;
@@ -366,7 +377,8 @@ fn decode_log(fields: &mut FieldReader<'_>) -> Result<PartitionLog, FormatError>
     }
     index = 0;
     let mut boundary = Boundary::default();
-    let (mut lsn_units, span_count) = (0, fields.count()?);
+    let mut lsn_units = 0;
+    let span_count = fields.count()?;
     log.spans.reserve_exact(span_count);
     for _ in 0..span_count {
         index = index.checked_add(fields.varint()?).ok_or(FormatError::Field("span"))?;
@@ -378,12 +390,15 @@ fn decode_log(fields: &mut FieldReader<'_>) -> Result<PartitionLog, FormatError>
         let bytes = bytes.ok_or(FormatError::Field("bytes"))?;
         let lsn = lsn_units.checked_mul(UNIT).ok_or(FormatError::Field("lsn"))?;
         lsn.checked_add(u64::from(bytes)).ok_or(FormatError::Field("lsn"))?;
-        let (first, lsn, is_contiguous) = (Index(index), Lsn(lsn), length_and_flag & 1 == 1);
+        let first = Index(index);
+        let lsn = Lsn(lsn);
+        let is_contiguous = length_and_flag & 1 == 1;
         index = index.checked_add(u64::from(count)).ok_or(FormatError::Field("count"))?;
         if count == 0 || first == Index::ZERO || index > log.last.index.0 + 1 {
             return Err(FormatError::Field("count"));
         }
-        let (record_bytes, before) = (fields.varint_u32()?, fields.boundary(&mut boundary)?);
+        let record_bytes = fields.varint_u32()?;
+        let before = fields.boundary(&mut boundary)?;
         log.spans.push_back(LookupSpan {
             first,
             generation,
@@ -501,7 +516,8 @@ mod tests {
     /// Decodes varints as the document describes them, independently of the crate's decoder.
     fn read_varints(bytes: &[u8], cursor: &mut usize, count: usize) -> Vec<u64> {
         let read_varint = |cursor: &mut usize| {
-            let (mut value, mut shift) = (0, 0);
+            let mut value = 0;
+            let mut shift = 0;
             loop {
                 let byte = bytes[*cursor];
                 *cursor += 1;

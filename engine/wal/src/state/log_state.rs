@@ -273,7 +273,8 @@ impl ReplayedState {
                 replay.snapshot_mark(record.partition, log.snapshot);
             }
             RecordKind::Lost | RecordKind::LostConfiguration => {
-                let (partition, generation) = (record.partition, record.generation);
+                let partition = record.partition;
+                let generation = record.generation;
                 let Some((first, last)) =
                     lost_entries_range(record).filter(|(first, _)| *first == log.last.index.next())
                 else {
@@ -299,7 +300,8 @@ impl ReplayedState {
                 replay.torn(record.partition, record.position(), last);
             }
             RecordKind::LostCopies => {
-                let (partition, generation) = (record.partition, record.generation);
+                let partition = record.partition;
+                let generation = record.generation;
                 let Some((first, last)) = lost_entries_range(record) else {
                     return Err(Some("a record of lost copies has an invalid index range"));
                 };
@@ -362,11 +364,13 @@ impl ReplayedState {
         headers: &[(usize, RecordHeader)],
         replay: &mut dyn Replay,
     ) {
-        let (log, mut headers) = (self.partitions.get_or_create(partition), headers.iter().peekable());
+        let log = self.partitions.get_or_create(partition);
+        let mut headers = headers.iter().peekable();
         while log.last.index < lost.last {
             let first = log.last.index.next();
             if let Some((offset, record)) = headers.next_if(|(_, record)| record.index == first) {
-                let (lsn, bytes) = (batch_lsn.plus(*offset as u64), record.record_bytes() as u32);
+                let lsn = batch_lsn.plus(*offset as u64);
+                let bytes = record.record_bytes() as u32;
                 log.close_span();
                 log.append(
                     record.position(),
@@ -394,7 +398,9 @@ impl ReplayedState {
         replay: &mut dyn Replay,
     ) -> Result<(), OpenError> {
         for item in items {
-            let (partition, batch_lsn, suspect) = (item.partition, batch.lsn, batch.suspect);
+            let partition = item.partition;
+            let batch_lsn = batch.lsn;
+            let suspect = batch.suspect;
             let inconsistent = |offset: usize, index: Index, reason| OpenError::Inconsistent {
                 file: batch.file.to_path_buf(),
                 offset: batch.offset + offset as u64,
@@ -421,7 +427,10 @@ impl ReplayedState {
                 // some time after the newer copy is durable. Without an older copy, the entry is corrupt.
                 SalvagedContent::Corrupt { first, last, generation, moved: true, kind, .. } => {
                     let log = self.partitions.get_or_create(partition);
-                    let (first, last, generation, kind) = (*first, *last, *generation, *kind);
+                    let first = *first;
+                    let last = *last;
+                    let generation = *generation;
+                    let kind = *kind;
                     for index in first.0..=last.0 {
                         let index = Index(index);
                         if index < log.low_water || log.generation_at(index) != Some(generation) {
@@ -454,7 +463,9 @@ impl ReplayedState {
                 }
                 SalvagedContent::Corrupt { first, last, generation, moved: false, kind, headers } => {
                     let log = self.partitions.get_or_create(partition);
-                    let (first, last, generation) = (*first, *last, *generation);
+                    let first = *first;
+                    let last = *last;
+                    let generation = *generation;
                     let follows =
                         first == log.last.index.next() && generation >= log.last.generation && first <= last;
                     if !follows {
@@ -519,7 +530,8 @@ impl ReplayedState {
 
 /// The error for a checkpoint end record, at `offset` of `file`, that cannot be decoded.
 fn decode_error((file, offset): (&Path, u64), record: &RecordHeader, error: &FormatError) -> OpenError {
-    let (file, RecordHeader { kind, partition, index, .. }) = (file.to_path_buf(), *record);
+    let file = file.to_path_buf();
+    let RecordHeader { kind, partition, index, .. } = *record;
     if error.is_newer() {
         return OpenError::NewerVersion {
             file,
