@@ -9,7 +9,7 @@
 //!
 //! *The core* is the consistent core, the Raft group that stores the cluster's metadata.
 
-use crate::snapshot::encode;
+use crate::encoding::encode;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -22,6 +22,7 @@
 //! | `disks`, `rereplication`, `state_machines` | the disk usage of nodes, how long they have been offline, and which of them run a partition's state machine |
 //! | `claim`, `groups` | the names of leased resources, and task groups that are spread over application instances |
 //! | `key_hash`, `ring` | the partition for a record's key, and the hash ring of virtual nodes. Every version computes the same results |
+//! | `encoding` | the serialization of one part of the state |
 //! | `pages` | the copy-on-write map that makes snapshots cheap |
 //!
 //! **The state** has three independent parts, each of which applies its own commands.
@@ -80,6 +81,7 @@ mod claim;
 mod command;
 mod disk_forecast;
 mod disks;
+mod encoding;
 mod epoch;
 mod fair_share;
 mod forecast;

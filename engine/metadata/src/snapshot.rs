@@ -1,6 +1,7 @@
 //! The snapshot of the consistent core, which is a series of length-prefixed chunks. `docs/internals/formats/core.md`
 //! defines the format.
 
+use crate::encoding::encode;
 use crate::history::ChangeHistory;
 use crate::keys::Keys;
 use crate::leases::Leases;
@@ -77,11 +78,6 @@ impl Core {
 
 fn invalid_data(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
-}
-
-/// Serializes a part of the state, without a length prefix.
-pub(crate) fn encode(part: &impl serde::Serialize) -> Vec<u8> {
-    postcard::to_allocvec(part).expect("the state consists only of numbers, strings and lists")
 }
 
 fn length_prefix(chunk_bytes: usize) -> [u8; 4] {
