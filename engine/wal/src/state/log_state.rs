@@ -232,19 +232,7 @@ impl ReplayedState {
     ) -> Result<(), Option<&'static str>> {
         let log = self.partitions.get_or_create(record.partition);
         match record.kind {
-            RecordKind::Truncate => {
-                if record.index > log.last.index || log.generation_at(record.index) != Some(record.generation)
-                {
-                    return Err(Some(
-                        "a truncation refers to an entry that is not in the log: entries are lost",
-                    ));
-                }
-                if record.index < log.high_water {
-                    return Err(Some("a truncation goes below the high-water mark"));
-                }
-                log.truncate(record.position(), &mut self.files);
-                replay.truncate(record.partition, record.position());
-            }
+            RecordKind::Truncate => self.apply_truncation(record, replay)?,
             RecordKind::HardState => {
                 log.generation = record.generation;
                 // The record's index field holds the ID of the node that was voted for, or 0.
@@ -273,54 +261,14 @@ impl ReplayedState {
                 replay.snapshot_mark(record.partition, log.snapshot);
             }
             RecordKind::Lost | RecordKind::LostConfiguration => {
-                let partition = record.partition;
-                let generation = record.generation;
-                let Some((first, last)) =
-                    lost_entries_range(record).filter(|(first, _)| *first == log.last.index.next())
-                else {
-                    return Err(Some(
-                        "a range marked as lost does not follow the previous entry: other entries are lost as well",
-                    ));
-                };
-                if generation < log.last.generation {
-                    return Err(Some(
-                        "a range marked as lost has an older generation than the previous entry",
-                    ));
-                }
-                log.append_corrupt(first, Position::new(last, generation), batch_lsn, &mut self.files);
-                let kind = match record.kind {
-                    RecordKind::LostConfiguration => RecordKind::Configuration,
-                    _ => RecordKind::Data,
-                };
-                replay.corrupt(partition, LostEntries { first, last, generation, suspect: true, kind });
+                self.apply_lost_entries(batch_lsn, record, replay)?
             }
             RecordKind::Torn => {
                 let (_, last) =
                     lost_entries_range(record).ok_or("a record of torn entries has an invalid range")?;
                 replay.torn(record.partition, record.position(), last);
             }
-            RecordKind::LostCopies => {
-                let partition = record.partition;
-                let generation = record.generation;
-                let Some((first, last)) = lost_entries_range(record) else {
-                    return Err(Some("a record of lost copies has an invalid index range"));
-                };
-                for index in first.0..=last.0 {
-                    let index = Index(index);
-                    if log.generation_at(index) != Some(generation) {
-                        return Err(Some(
-                            "a record of lost copies refers to an entry that is not in the log: entries are lost",
-                        ));
-                    }
-                    if index >= log.low_water {
-                        log.mark_corrupt(Position::new(index, generation), batch_lsn, &mut self.files);
-                    }
-                }
-                replay.corrupt(
-                    partition,
-                    LostEntries { first, last, generation, suspect: false, kind: RecordKind::Data },
-                );
-            }
+            RecordKind::LostCopies => self.apply_lost_copies(batch_lsn, record, replay)?,
             RecordKind::Joined => {
                 log.clear(&mut self.files);
                 replay.joined(record.partition, record.position());
@@ -349,6 +297,84 @@ impl ReplayedState {
             RecordKind::Created => replay.created(record.partition, intact_payload(payload)),
             _ => return Err(None),
         }
+        Ok(())
+    }
+
+    /// Replays a `Truncate` record. The error describes an inconsistency.
+    fn apply_truncation(
+        &mut self,
+        record: &RecordHeader,
+        replay: &mut dyn Replay,
+    ) -> Result<(), &'static str> {
+        let log = self.partitions.get_or_create(record.partition);
+        if record.index > log.last.index || log.generation_at(record.index) != Some(record.generation) {
+            return Err("a truncation refers to an entry that is not in the log: entries are lost");
+        }
+        if record.index < log.high_water {
+            return Err("a truncation goes below the high-water mark");
+        }
+        log.truncate(record.position(), &mut self.files);
+        replay.truncate(record.partition, record.position());
+        Ok(())
+    }
+
+    /// Replays a `Lost` or `LostConfiguration` record, which an earlier recovery wrote in place of unreadable entries.
+    /// The error describes an inconsistency.
+    fn apply_lost_entries(
+        &mut self,
+        batch_lsn: Lsn,
+        record: &RecordHeader,
+        replay: &mut dyn Replay,
+    ) -> Result<(), &'static str> {
+        let RecordHeader { partition, generation, .. } = *record;
+        let log = self.partitions.get_or_create(partition);
+        let Some((first, last)) =
+            lost_entries_range(record).filter(|(first, _)| *first == log.last.index.next())
+        else {
+            return Err(
+                "a range marked as lost does not follow the previous entry: other entries are lost as well",
+            );
+        };
+        if generation < log.last.generation {
+            return Err("a range marked as lost has an older generation than the previous entry");
+        }
+        log.append_corrupt(first, Position::new(last, generation), batch_lsn, &mut self.files);
+        let kind = match record.kind {
+            RecordKind::LostConfiguration => RecordKind::Configuration,
+            _ => RecordKind::Data,
+        };
+        replay.corrupt(partition, LostEntries { first, last, generation, suspect: true, kind });
+        Ok(())
+    }
+
+    /// Replays a `LostCopies` record, which says that entries in the log have no readable copy. The error describes an
+    /// inconsistency.
+    fn apply_lost_copies(
+        &mut self,
+        batch_lsn: Lsn,
+        record: &RecordHeader,
+        replay: &mut dyn Replay,
+    ) -> Result<(), &'static str> {
+        let RecordHeader { partition, generation, .. } = *record;
+        let log = self.partitions.get_or_create(partition);
+        let Some((first, last)) = lost_entries_range(record) else {
+            return Err("a record of lost copies has an invalid index range");
+        };
+        for index in first.0..=last.0 {
+            let index = Index(index);
+            if log.generation_at(index) != Some(generation) {
+                return Err(
+                    "a record of lost copies refers to an entry that is not in the log: entries are lost",
+                );
+            }
+            if index >= log.low_water {
+                log.mark_corrupt(Position::new(index, generation), batch_lsn, &mut self.files);
+            }
+        }
+        replay.corrupt(
+            partition,
+            LostEntries { first, last, generation, suspect: false, kind: RecordKind::Data },
+        );
         Ok(())
     }
 
@@ -390,6 +416,43 @@ impl ReplayedState {
         }
     }
 
+    /// Replays corrupt copies of moved entries in the batch at `batch_lsn`. The error is the index of the first entry
+    /// that is not in the log.
+    ///
+    /// An entry falls back to its older copy if that still exists, which is likely because its segment is reclaimed
+    /// only some time after the newer copy is durable. Without an older copy, the entry is corrupt.
+    fn apply_corrupt_copies(
+        &mut self,
+        partition: PartitionId,
+        batch_lsn: Lsn,
+        copies: LostEntries,
+        replay: &mut dyn Replay,
+    ) -> Result<(), Index> {
+        let log = self.partitions.get_or_create(partition);
+        for index in copies.first.0..=copies.last.0 {
+            let index = Index(index);
+            if index < log.low_water || log.generation_at(index) != Some(copies.generation) {
+                return Err(index);
+            }
+            let older_copy_lsn = match log.find(index) {
+                Some(EntryLocation::Span(slot)) => log.span(slot).map(|span| span.lsn),
+                Some(EntryLocation::Segment { segment, .. }) => Some(segment),
+                None => None,
+            };
+            let older_copy_base =
+                older_copy_lsn.and_then(|lsn| self.files.file_containing(lsn)).map(|(base, _)| base);
+            let lost = LostEntries { first: index, last: index, ..copies };
+            if older_copy_base.is_none_or(|base| self.missing_files.contains(&base)) {
+                log.mark_corrupt(Position::new(index, copies.generation), batch_lsn, &mut self.files);
+                replay.corrupt(partition, lost);
+            } else if log.is_corrupt(index) {
+                // The lost copy was a repair, which the replica may have acknowledged.
+                replay.corrupt(partition, LostEntries { suspect: false, kind: RecordKind::Data, ..lost });
+            }
+        }
+        Ok(())
+    }
+
     /// Replays the items salvaged from an invalid batch, in the order of its spans.
     pub(crate) fn apply_invalid(
         &mut self,
@@ -423,43 +486,11 @@ impl ReplayedState {
                         self.partitions.get_or_create(partition).close_span();
                     }
                 }
-                // Fall back to the older copy if it still exists, which is likely because its segment is reclaimed only
-                // some time after the newer copy is durable. Without an older copy, the entry is corrupt.
-                SalvagedContent::Corrupt { first, last, generation, moved: true, kind, .. } => {
-                    let log = self.partitions.get_or_create(partition);
-                    let first = *first;
-                    let last = *last;
-                    let generation = *generation;
-                    let kind = *kind;
-                    for index in first.0..=last.0 {
-                        let index = Index(index);
-                        if index < log.low_water || log.generation_at(index) != Some(generation) {
-                            return Err(inconsistent(
-                                0,
-                                index,
-                                "a lost copy belongs to an entry that is not in the log",
-                            ));
-                        }
-                        let older_copy_lsn = match log.find(index) {
-                            Some(EntryLocation::Span(slot)) => log.span(slot).map(|span| span.lsn),
-                            Some(EntryLocation::Segment { segment, .. }) => Some(segment),
-                            None => None,
-                        };
-                        let older_copy_base = older_copy_lsn
-                            .and_then(|lsn| self.files.file_containing(lsn))
-                            .map(|(base, _)| base);
-                        if older_copy_base.is_none_or(|base| self.missing_files.contains(&base)) {
-                            log.mark_corrupt(Position::new(index, generation), batch_lsn, &mut self.files);
-                            let lost = LostEntries { first: index, last: index, generation, suspect, kind };
-                            replay.corrupt(partition, lost);
-                        } else if log.is_corrupt(index) {
-                            // The lost copy was a repair, which the replica may have acknowledged.
-                            let kind = RecordKind::Data;
-                            let lost =
-                                LostEntries { first: index, last: index, generation, suspect: false, kind };
-                            replay.corrupt(partition, lost);
-                        }
-                    }
+                &SalvagedContent::Corrupt { first, last, generation, moved: true, kind, .. } => {
+                    let copies = LostEntries { first, last, generation, suspect, kind };
+                    self.apply_corrupt_copies(partition, batch_lsn, copies, replay).map_err(|index| {
+                        inconsistent(0, index, "a lost copy belongs to an entry that is not in the log")
+                    })?;
                 }
                 SalvagedContent::Corrupt { first, last, generation, moved: false, kind, headers } => {
                     let log = self.partitions.get_or_create(partition);
