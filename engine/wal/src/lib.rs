@@ -64,8 +64,8 @@
 //!    WAL.
 //! 3. [`scan::scanner`] iterates over the batches, and [`state::log_state`] replays them.
 //! 4. [`scan::classify`] classifies invalid batches, and [`scan::salvage`] recovers what is left of them.
-//! 5. [`recovery::new_epoch`] rewrites the tail that is not known to be durable, through [`wal::epoch`]. This begins a
-//!    new WAL epoch, which writes to new segments only.
+//! 5. [`recovery::new_epoch`] rewrites the tail that is not known to be durable, through
+//!    [`recovery::epoch_writer`]. This begins a new WAL epoch, which writes to new segments only.
 //!
 //! **Scrubbing and repair**
 //! 1. [`wal::scrub`] reads old segments, and [`wal::scrub::verifier`] finds corrupt ranges.

@@ -2,7 +2,10 @@
 //!
 //! Every successful open starts a new *epoch*, a numbered period that writes only to new segments.
 
+pub(crate) mod epoch_writer;
 pub(crate) mod find_checkpoint;
+#[cfg(test)]
+mod fixtures;
 pub(crate) mod new_epoch;
 pub(crate) mod old_files;
 pub(crate) mod open;

@@ -13,6 +13,7 @@ use crate::batch::builder::GrowingBatch;
 use crate::error::{Classification, Finding, OpenError};
 use crate::format::{BatchHeader, FLAG_DONE, FLAG_OPEN, SegmentHeader};
 use crate::options::Options;
+use crate::recovery::epoch_writer::EpochWriter;
 use crate::recovery::open::{ScanResult, TailBatch, WalOpener};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
@@ -183,10 +184,10 @@ impl WalOpener<'_, '_> {
 
     /// Rewrites the accepted part of the unconfirmed tail into the new epoch, followed by the hard state and marks that
     /// were salvaged from invalid batches. The last batch has the DONE flag, which commits the epoch.
-    pub(crate) fn rewrite_tail(
+    pub(super) fn rewrite_tail(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        wal: &mut Wal,
+        writer: &mut EpochWriter<'_>,
         scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
         let mut batches = Vec::new();
@@ -255,11 +256,11 @@ impl WalOpener<'_, '_> {
                  last_retained: Option<(Index, Option<Generation>)>| {
                     if let Some((index, generation)) = last_retained
                         && !is_before_reset(batch_index, record_index, partition)
-                        && wal.has_partition(partition)
+                        && writer.wal().has_partition(partition)
                         && rewound_partitions.insert(partition)
                     {
-                        last_entries_before_rewind.push((partition, wal.last(partition)));
-                        wal.rewind_index(partition, index, generation);
+                        last_entries_before_rewind.push((partition, writer.wal().last(partition)));
+                        writer.rewind_index(partition, index, generation);
                     }
                 };
             match tail_batch {
@@ -304,7 +305,7 @@ impl WalOpener<'_, '_> {
                         if is_obsolete(batch_index, record_index, item.partition, kind) {
                             continue;
                         }
-                        self.rewrite_salvaged(disk, wal, bytes, item)?;
+                        self.rewrite_salvaged(disk, writer, bytes, item)?;
                         self.report.rewritten += 1;
                     }
                     continue;
@@ -328,50 +329,50 @@ impl WalOpener<'_, '_> {
                     }
                     _ if is_record_obsolete => {}
                     _ => {
-                        self.rewrite_record(disk, wal, &record, encoded)?;
+                        self.rewrite_record(disk, writer, &record, encoded)?;
                         self.report.rewritten += 1;
                     }
                 }
                 if moved_remaining == 0 && !moved_entries.is_empty() {
                     self.report.rewritten += moved_entries.len() as u64;
-                    self.rewrite_moved(disk, wal, &std::mem::take(&mut moved_entries))?;
+                    self.rewrite_moved(disk, writer, &std::mem::take(&mut moved_entries))?;
                 }
             }
         }
         for (partition, last) in last_entries_before_rewind.into_iter().rev() {
             assert_eq!(
-                wal.last(partition),
+                writer.wal().last(partition),
                 last,
                 "rewriting the tail must move entries without adding or removing any"
             );
         }
         for record in std::mem::take(&mut scan_result.torn_records) {
-            self.rewrite_control(disk, wal, &record)?;
+            self.rewrite_control(disk, writer, &record)?;
         }
         // A log that may have lost acknowledged entries starts a new recovery epoch by skipping generations, so that
         // fencing tokens and session IDs never repeat. This becomes durable together with the new WAL epoch.
         let recovery_epochs = self.options.skip_recovery_epochs;
         let partitions_to_advance =
-            if recovery_epochs == 0 { BTreeSet::new() } else { wal.partitions_with_entries() };
+            if recovery_epochs == 0 { BTreeSet::new() } else { writer.partitions_with_entries() };
         for partition in partitions_to_advance {
-            let (generation, vote) = wal.hard_state(partition);
+            let (generation, vote) = writer.wal().hard_state(partition);
             // A vote does not carry over to the new generation, except for `NOBODY`, which records that the replica is
             // waiting for an operator to recover a lost quorum.
             let generation = generation.plus_recovery_epochs(recovery_epochs);
             let vote = vote.filter(|vote| *vote == NodeId::NOBODY);
-            wal.set_hard_state(partition, generation, vote);
+            writer.set_hard_state(partition, generation, vote);
             self.replay.hard_state(partition, generation, vote);
             scan_result.salvaged_partitions.insert(partition);
         }
         // Persist the state that was known only from the footer spans of an invalid batch.
         for partition in std::mem::take(&mut scan_result.salvaged_partitions) {
-            for record in wal.state_records(partition) {
-                self.rewrite_control(disk, wal, &record)?;
+            for record in writer.state_records(partition) {
+                self.rewrite_control(disk, writer, &record)?;
                 self.report.salvaged_state_records += 1;
             }
         }
-        self.write_batch(disk, wal, FLAG_OPEN | FLAG_DONE)?;
-        wal.finish_recovery(self.report.rewritten + self.report.salvaged_state_records == 0);
+        writer.write_batch(disk, FLAG_OPEN | FLAG_DONE)?;
+        writer.finish_recovery(self.report.rewritten + self.report.salvaged_state_records == 0);
         Ok(())
     }
 
@@ -379,7 +380,7 @@ impl WalOpener<'_, '_> {
     fn rewrite_salvaged(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        wal: &mut Wal,
+        writer: &mut EpochWriter<'_>,
         bytes: &[u8],
         item: &SalvagedItem,
     ) -> Result<(), OpenError> {
@@ -391,18 +392,18 @@ impl WalOpener<'_, '_> {
             {
                 Ok(())
             }
-            SalvagedContent::Control(record) => self.rewrite_control(disk, wal, record),
+            SalvagedContent::Control(record) => self.rewrite_control(disk, writer, record),
             // If the payload is corrupt, the record has none and carries only its index and generation.
             SalvagedContent::ControlWithPayload { offset, record } if record.payload_len > 0 => {
                 let encoded = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
-                self.rewrite_record(disk, wal, record, encoded)
+                self.rewrite_record(disk, writer, record, encoded)
             }
-            SalvagedContent::ControlWithPayload { record, .. } => self.rewrite_control(disk, wal, record),
+            SalvagedContent::ControlWithPayload { record, .. } => self.rewrite_control(disk, writer, record),
             SalvagedContent::Entry { offset, record, moved } => {
                 let encoded = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
                 match moved {
-                    true => self.rewrite_moved(disk, wal, &[(*record, encoded)]),
-                    false => self.rewrite_record(disk, wal, record, encoded),
+                    true => self.rewrite_moved(disk, writer, &[(*record, encoded)]),
+                    false => self.rewrite_record(disk, writer, record, encoded),
                 }
             }
             SalvagedContent::Corrupt { first, last, generation, moved: false, kind, .. } => {
@@ -410,7 +411,7 @@ impl WalOpener<'_, '_> {
                 let kind = if is_configuration { RecordKind::LostConfiguration } else { RecordKind::Lost };
                 self.rewrite_control(
                     disk,
-                    wal,
+                    writer,
                     &lost_entries_record(kind, item.partition, *first, *last, *generation),
                 )
             }
@@ -419,7 +420,7 @@ impl WalOpener<'_, '_> {
             SalvagedContent::Corrupt { first, last, generation, moved: true, .. } => {
                 for index in first.0..=last.0 {
                     let index = Index(index);
-                    if wal.is_corrupt(item.partition, index) {
+                    if writer.is_corrupt(item.partition, index) {
                         let record = lost_entries_record(
                             RecordKind::LostCopies,
                             item.partition,
@@ -427,7 +428,7 @@ impl WalOpener<'_, '_> {
                             index,
                             *generation,
                         );
-                        self.rewrite_control(disk, wal, &record)?;
+                        self.rewrite_control(disk, writer, &record)?;
                     }
                 }
                 Ok(())
@@ -438,34 +439,34 @@ impl WalOpener<'_, '_> {
     fn rewrite_control(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        wal: &mut Wal,
+        writer: &mut EpochWriter<'_>,
         header: &RecordHeader,
     ) -> Result<(), OpenError> {
         let header = RecordHeader { cluster: self.options.cluster_tag, ..*header };
         let mut record = [0; tidelog_types::record::HEADER_BYTES];
         header.encode(&mut record);
-        self.rewrite_record(disk, wal, &header, &record)
+        self.rewrite_record(disk, writer, &header, &record)
     }
 
     fn rewrite_record(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        wal: &mut Wal,
+        writer: &mut EpochWriter<'_>,
         record: &RecordHeader,
         encoded: &[u8],
     ) -> Result<(), OpenError> {
-        self.put_with_retry(disk, wal, |wal| wal.rewrite_record(record, encoded))
+        self.put_with_retry(disk, writer, |writer| writer.rewrite_record(record, encoded))
     }
 
     /// Rewrites copies of moved entries from the tail, and marks them as moved again.
     fn rewrite_moved(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        wal: &mut Wal,
+        writer: &mut EpochWriter<'_>,
         records: &[(RecordHeader, &[u8])],
     ) -> Result<(), OpenError> {
         for (record, encoded) in records {
-            self.put_with_retry(disk, wal, |wal| wal.rewrite_moved(record, encoded))?;
+            self.put_with_retry(disk, writer, |writer| writer.rewrite_moved(record, encoded))?;
         }
         Ok(())
     }
@@ -474,36 +475,24 @@ impl WalOpener<'_, '_> {
     fn put_with_retry(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        wal: &mut Wal,
-        try_put: impl Fn(&mut Wal) -> bool,
+        writer: &mut EpochWriter<'_>,
+        try_put: impl Fn(&mut EpochWriter<'_>) -> bool,
     ) -> Result<(), OpenError> {
-        while !try_put(wal) {
-            self.write_batch(disk, wal, FLAG_OPEN)?;
-            if try_put(wal) {
+        while !try_put(writer) {
+            writer.write_batch(disk, FLAG_OPEN)?;
+            if try_put(writer) {
                 break;
             }
             let next_only = true;
-            if let Some(error) = self.prepare_segments(disk, wal.allocator(), next_only)? {
+            if let Some(error) = self.prepare_segments(disk, writer.allocator(), next_only)? {
                 let dir = self.options.dir.clone();
                 let segment_bytes = self.options.segment_bytes;
                 return Err(OpenError::NoSpace { dir, segment_bytes, error });
             }
-            wal.roll_segment()
+            writer
+                .roll_segment()
                 .map_err(|lsn| OpenError::SegmentMissing { dir: self.options.dir.clone(), lsn })?;
         }
-        Ok(())
-    }
-
-    /// Finishes the current batch with `flags`, and waits until it is durable.
-    fn write_batch(
-        &mut self,
-        disk: &mut BlockingDisk<'_>,
-        wal: &mut Wal,
-        flags: u32,
-    ) -> Result<(), OpenError> {
-        let (frozen, op) = wal.freeze(flags);
-        disk.run(op)?;
-        wal.on_recovery_batch_durable(&frozen);
         Ok(())
     }
 }

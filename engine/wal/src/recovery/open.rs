@@ -38,6 +38,7 @@ use crate::batch::frozen::BatchPointer;
 use crate::error::{Classification, Finding, OpenError};
 use crate::format::BatchHeader;
 use crate::options::{Options, SHORT_EPOCH_BYTES_MAX};
+use crate::recovery::epoch_writer::EpochWriter;
 use crate::recovery::find_checkpoint::{self, CheckpointSearch, LoadedCheckpoint};
 use crate::recovery::quarantine;
 use crate::recovery::torn_writes::TornWrites;
@@ -304,17 +305,18 @@ impl WalOpener<'_, '_> {
         let mut state = std::mem::take(&mut scan_result.state);
         let mut salvaged_partitions = std::mem::take(&mut state.salvaged_partitions);
         let mut wal = self.begin_epoch(disk, &directory.spares, &sources, &scan_result, &state)?;
-        wal.adopt_end_mark(end_mark);
+        let mut writer = EpochWriter::new(&mut wal);
+        writer.adopt_end_mark(end_mark);
         let checkpoints = state.retained_checkpoints(|batch| corrupt_checkpoints.contains(&batch));
-        let rewritten_segments = wal.adopt(state, checkpoints, scan_result.end, scan_result.bytes);
+        let rewritten_segments = writer.adopt(state, checkpoints, scan_result.end, scan_result.bytes);
         scan_result.salvaged_partitions = std::mem::take(&mut salvaged_partitions);
-        self.rewrite_tail(disk, &mut wal, &mut scan_result)?;
+        self.rewrite_tail(disk, &mut writer, &mut scan_result)?;
         let removed_count_before = self.report.removed;
         for source in truncated_tails {
             self.remove(disk, &source.path)?;
         }
         for base in rewritten_segments {
-            if let Some(path) = wal.drop_segment(base)
+            if let Some(path) = writer.drop_segment(base)
                 && !scan_result.unwritten_segments.contains(&path)
             {
                 self.remove(disk, &path)?;
@@ -325,8 +327,8 @@ impl WalOpener<'_, '_> {
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
         let next_only = false; // prepare the spares as well as the next segment
-        let no_space_error = self.prepare_segments(disk, wal.allocator(), next_only)?;
-        wal.allocator().finish_recovery(self.options.segment_bytes);
+        let no_space_error = self.prepare_segments(disk, writer.allocator(), next_only)?;
+        writer.allocator().finish_recovery(self.options.segment_bytes);
         wal.add_bad_files(&self.report.bad_files);
         if let Some(error) = no_space_error {
             tracing::warn!(%error, "not enough disk space to create all spare segments");

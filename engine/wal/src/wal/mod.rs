@@ -21,7 +21,6 @@ pub(crate) mod background;
 mod bad_files;
 mod disk_api;
 pub(crate) mod disk_pressure;
-pub(crate) mod epoch;
 pub(crate) mod hints;
 mod housekeeping;
 mod idle_limits;
@@ -74,17 +73,18 @@ const NO_FLAGS: u32 = 0;
 type SaveCallback<'s> = dyn FnMut(PartitionId, &mut Vec<u8>) + 's;
 
 /// One shard's write-ahead log.
+// Outside this module, only recovery's `EpochWriter` uses the fields that are visible to the crate.
 #[derive(Debug)]
 pub struct Wal {
-    shared: SharedState,
+    pub(crate) shared: SharedState,
     hints: Hints,
     reader: WalReader,
-    checkpoints: Checkpoints,
+    pub(crate) checkpoints: Checkpoints,
     summaries: Summaries,
     rewriter: Rewriter,
     scrubber: Scrubber,
     /// Whether the WAL already records that all its data is durable, so that no sync marker is needed.
-    is_tail_confirmed: bool,
+    pub(crate) is_tail_confirmed: bool,
     /// The time at which an idle WAL writes a sync marker.
     marker_at: Monotonic,
 }
@@ -572,6 +572,16 @@ impl Wal {
                 outcome.other_completions.push(completion);
             }
         }
+    }
+
+    /// Whether this WAL has any state for the partition.
+    pub(crate) fn has_partition(&self, partition: PartitionId) -> bool {
+        self.shared.partitions.get(partition).is_some()
+    }
+
+    /// The files that the WAL has open.
+    pub(crate) fn open_files(&self) -> impl Iterator<Item = FileId> {
+        self.shared.allocator.files().chain(self.shared.open_files.files())
     }
 
     /// Finishes the growing batch during recovery, and returns it with the operation that writes it.

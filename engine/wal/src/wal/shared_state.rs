@@ -47,29 +47,29 @@ pub(crate) struct SharedState {
     pub(super) epoch: u64,
     pub(super) clock: Clock,
     /// The index of each partition.
-    pub(super) partitions: PartitionIndexes,
+    pub(crate) partitions: PartitionIndexes,
     /// The last record of how far the shard has followed the catalog of logs and partitions.
-    pub(super) catalog_mark: Position,
+    pub(crate) catalog_mark: Position,
     /// All segments and sorted segments of the WAL.
-    pub(super) files: SegmentTable,
+    pub(crate) files: SegmentTable,
     pub(super) open_files: OpenFiles,
     pub(super) bad_files: BadFiles,
     /// The segment to which batches are written.
-    pub(super) active: Segment,
+    pub(crate) active: Segment,
     /// The payload bytes written in this epoch before the active segment.
     payload_bytes_at_roll: u64,
     /// Prepares the next segment and the spares.
-    pub(super) allocator: SegmentAllocator,
-    pub(super) growing: GrowingBatch,
+    pub(crate) allocator: SegmentAllocator,
+    pub(crate) growing: GrowingBatch,
     /// Identifies the last finished batch, to which the header of the next batch points.
     pub(super) pointer: BatchPointer,
     /// Everything before this LSN is durable.
-    pub(super) durable: Lsn,
+    pub(crate) durable: Lsn,
     /// The sequence number of the last batch before `durable`.
-    pub(super) durable_seq: u64,
+    pub(crate) durable_seq: u64,
     /// The sequence number of the last durable batch whose tickets (the callers' IDs of writes) were reported.
     pub(super) reported_seq: u64,
-    pub(super) end_mark: EndMarkWriter,
+    pub(crate) end_mark: EndMarkWriter,
     pub(super) writes: BatchWrites,
     pub(super) operations: Operations,
     pub(super) space: SpaceState,
@@ -334,7 +334,7 @@ impl SharedState {
     }
 
     /// Rolls to the next segment. Returns `false` if that is not ready.
-    pub(super) fn roll(&mut self) -> bool {
+    pub(crate) fn roll(&mut self) -> bool {
         self.idle_limits.expire();
         let Some(next) = self.allocator.roll() else { return false };
         let stored_payload_bytes = self.stats.payload_bytes
@@ -413,7 +413,7 @@ impl SharedState {
     }
 
     /// The path of the segment, summary or sorted segment whose base LSN is `base`.
-    pub(super) fn path_of(&self, base: Lsn) -> PathBuf {
+    pub(crate) fn path_of(&self, base: Lsn) -> PathBuf {
         self.options.dir.join(name::file(base))
     }
 
@@ -523,7 +523,7 @@ impl SharedState {
     }
 
     /// The `Moved` marker, which tells replay that the next `count` records are copies of existing entries.
-    pub(super) fn moved_marker(&self, count: usize) -> RecordHeader {
+    pub(crate) fn moved_marker(&self, count: usize) -> RecordHeader {
         RecordHeader {
             index: Index(count as u64),
             cluster: self.options.cluster_tag,
@@ -532,7 +532,7 @@ impl SharedState {
     }
 
     /// Puts one copy into the growing batch. Its marker must be there already.
-    pub(super) fn put_moved(&mut self, header: &RecordHeader, encoded: &[u8]) {
+    pub(crate) fn put_moved(&mut self, header: &RecordHeader, encoded: &[u8]) {
         let offset = self.growing.put_encoded(encoded, RecordShape::of(header));
         self.growing.exclude_from_payload(header.payload_len as usize);
         let lsn = self.growing.lsn;
@@ -550,7 +550,7 @@ impl SharedState {
     }
 
     /// Control records that repeat a partition's hard state, snapshot mark and low-water mark.
-    pub(super) fn state_records(&self, partition: PartitionId) -> Vec<RecordHeader> {
+    pub(crate) fn state_records(&self, partition: PartitionId) -> Vec<RecordHeader> {
         let Some(log) = self.partitions.get(partition) else { return Vec::new() };
         let mut records = Vec::new();
         if log.generation > Generation::ZERO {
