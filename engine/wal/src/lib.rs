@@ -62,9 +62,10 @@
 //! 1. [`recovery::open`] coordinates recovery, and [`scan::directory`] lists the files.
 //! 2. [`recovery::find_checkpoint`] finds where to start, and [`scan::epochs`] finds the segments that belong to the
 //!    WAL.
-//! 3. [`scan::scanner`] iterates over the batches, and [`state::log_state`] replays them.
+//! 3. [`recovery::epoch_replay`] takes the batches from [`scan::scanner`], and [`state::log_state`] replays them.
 //! 4. [`scan::classify`] classifies invalid batches, and [`scan::salvage`] recovers what is left of them.
-//! 5. [`recovery::new_epoch`] rewrites the tail that is not known to be durable, through
+//! 5. [`recovery::epoch_tail`] decides which batches stay in place.
+//! 6. [`recovery::new_epoch`] rewrites the tail that is not known to be durable, through
 //!    [`recovery::epoch_writer`]. This begins a new WAL epoch, which writes to new segments only.
 //!
 //! **Scrubbing and repair**
@@ -179,7 +180,7 @@ pub use error::{BatchDefect, Busy, Classification, Finding, OpenError, ReadError
 pub use event::{CloseOutcome, ReadId, ReadLocality, RecordRange, Stats, WalEvent};
 pub use index::seek::Seek;
 pub use options::{BATCH_BYTES_MIN, CHECKPOINT_SHARE, IN_FLIGHT_LIMIT, Options, SPARES_LIMIT};
-pub use recovery::open::RecoveryReport;
+pub use recovery::report::RecoveryReport;
 pub use scan::salvage::LostEntries;
 pub use segment::allocator::RESERVED_SEGMENTS;
 pub use state::replay::Replay;

@@ -2,14 +2,17 @@
 
 use crate::batch::builder::GrowingBatch;
 use crate::batch::frozen::BatchPointer;
-use crate::format::SegmentHeader;
+use crate::format::{BatchHeader, SegmentHeader};
 use crate::options::{BATCH_BYTES_MIN, Options};
 use crate::scan::disk::BlockingDisk;
 use crate::segment::allocator::SegmentAllocator;
 use crate::wal::Wal;
 use std::collections::VecDeque;
 use tidelog_io::Op;
-use tidelog_types::{Generation, Incarnation, Index, NodeId, PartitionId, RecordHeader, RecordKind, ShardId};
+use tidelog_types::limits::PAGE_BYTES;
+use tidelog_types::{
+    Generation, Incarnation, Index, Lsn, NodeId, PartitionId, RecordHeader, RecordKind, ShardId, WallMs,
+};
 
 /// The partition of all records.
 pub(super) const PARTITION: PartitionId = PartitionId(1);
@@ -55,4 +58,27 @@ pub(super) fn control(kind: RecordKind, index: u64) -> (RecordHeader, Vec<u8>) {
 fn encode(header: RecordHeader, payload: &[u8]) -> (RecordHeader, Vec<u8>) {
     let encoded = header.with_payload(payload);
     (RecordHeader::decode(&encoded).unwrap(), encoded)
+}
+
+/// The header of a batch of one page at `lsn`, which has one record and proves nothing durable.
+pub(super) fn batch_header(lsn: Lsn) -> BatchHeader {
+    BatchHeader {
+        crc: 0,
+        flags: 0,
+        incarnation: Incarnation(1),
+        segment_seq: 1,
+        epoch: 1,
+        lsn,
+        batch_seq: 1,
+        prev: Lsn(0),
+        durable: Lsn(0),
+        checkpoint: Lsn(0),
+        older_checkpoint: Lsn(0),
+        total_len: PAGE_BYTES as u32,
+        footer_offset: 1024,
+        record_count: 1,
+        records_crc: 0,
+        prev_crc: 0,
+        wall: WallMs(0),
+    }
 }

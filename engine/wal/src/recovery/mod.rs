@@ -2,6 +2,8 @@
 //!
 //! Every successful open starts a new *epoch*, a numbered period that writes only to new segments.
 
+pub(crate) mod epoch_replay;
+pub(crate) mod epoch_tail;
 pub(crate) mod epoch_writer;
 pub(crate) mod find_checkpoint;
 #[cfg(test)]
@@ -10,4 +12,6 @@ pub(crate) mod new_epoch;
 pub(crate) mod old_files;
 pub(crate) mod open;
 pub(crate) mod quarantine;
+pub(crate) mod report;
+pub(crate) mod scan_result;
 mod torn_writes;

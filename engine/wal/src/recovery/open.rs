@@ -14,151 +14,38 @@
 //! chain. Each batch footer lists the batch's contents as *spans*, and repeats the previous batch's spans (the *echo*).
 //! That is how recovery can know what a batch contained even if the batch cannot be read.
 //!
-//! The classification of an invalid batch decides how recovery continues:
-//! - *torn* (the write never completed): the WAL is truncated there.
-//! - *superseded* (it held nothing that is needed): the batch is skipped, but remains part of the chain of batches.
-//! - *corrupt* (known durable, with known contents): the WAL continues after it. Its intact entries are salvaged, its
-//!   control records are rebuilt from the spans in its footer, and its other entries are reported as corrupt.
-//! - *suspect* (known contents, but either torn or corrupt): it is treated as corrupt, a copy is quarantined, and
-//!   everything that it held is rewritten. Each partition then decides the outcome of these entries according to its
-//!   own voters.
-//! - *unknown* (contents unknown): recovery fails, and the files are left unchanged.
+//! [`super::epoch_replay`] says how recovery continues at an invalid batch.
 //!
 //! A clean close leaves an [end mark](crate::segment::end_mark). The batches before it are known durable, and recovery
 //! fails if it cannot reach the mark.
-//!
-//! Whatever one recovery accepts, the next must accept too (invariant 51 in `docs/internals/invariants.md`). So every
-//! invalid batch that the WAL continues after goes through the same queue of unconfirmed batches as the valid batches.
-//! It stays in place only if the footer that describes it stays too, because the next recovery would otherwise not know
-//! its contents.
-//!
-//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
-use crate::batch::frozen::BatchPointer;
-use crate::error::{Classification, Finding, OpenError};
-use crate::format::BatchHeader;
-use crate::options::{Options, SHORT_EPOCH_BYTES_MAX};
+use crate::error::OpenError;
+use crate::options::Options;
+use crate::recovery::epoch_replay::{EpochReplay, ReplayContext};
 use crate::recovery::epoch_writer::EpochWriter;
 use crate::recovery::find_checkpoint::{self, CheckpointSearch, LoadedCheckpoint};
-use crate::recovery::quarantine;
+use crate::recovery::report::RecoveryReport;
+use crate::recovery::scan_result::ScanResult;
 use crate::recovery::torn_writes::TornWrites;
-use crate::scan::classify::classify;
 use crate::scan::directory::{
-    SegmentPath, WalDirectory, build_epoch_chain, build_finding, foreign_file_error, list_directory,
-    newest_epoch_in_use, read_sources,
+    SegmentPath, WalDirectory, build_epoch_chain, foreign_file_error, list_directory, newest_epoch_in_use,
+    read_sources,
 };
 use crate::scan::disk::BlockingDisk;
 use crate::scan::epochs::{EpochChain, ScanStart};
-use crate::scan::salvage::{self, SalvagedItem};
-use crate::scan::scanner::{ScanEvent, Scanner, SegmentSource};
+use crate::scan::salvage;
+use crate::scan::scanner::SegmentSource;
 use crate::segment::allocator::RESERVED_SEGMENTS;
 use crate::segment::end_mark::EndMark;
 use crate::segment::name::is_sorted;
 use crate::segment::owner::Owner;
 use crate::segment::table::SegmentFile;
-use crate::state::log_state::{InvalidBatch, ReplayedState};
 use crate::state::replay::Replay;
 use crate::wal::{BadFile, Wal};
-use core::time::Duration;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Foreground, Io, IoError, IoErrorKind, Op, Output};
-use tidelog_types::{Lsn, PartitionId, RecordHeader};
-
-/// What recovery found and did when the WAL was opened.
-#[derive(Clone, Debug, Default)]
-pub struct RecoveryReport {
-    /// Whether the WAL is new, because no earlier recovery had completed. If the directory should have had a WAL, that
-    /// WAL was lost.
-    pub fresh: bool,
-    /// The WAL epoch that this recovery started.
-    pub epoch: u64,
-    /// The previous completed epoch, and the sequence number of its last batch that this recovery accepted. Both are 0
-    /// if there is none.
-    pub last_recovered_batch: (u64, u64),
-    /// The number of segments that make up the log.
-    pub segments: usize,
-    /// The number of valid batches read.
-    pub batches: u64,
-    /// The number of records read, including padding records.
-    pub records: u64,
-    /// Bytes read.
-    pub bytes: u64,
-    /// The total duration of recovery.
-    pub duration: Duration,
-    /// The part of `duration` spent reading and validating `bytes`. The rest went to finding the checkpoint, preparing
-    /// segments, and starting the new epoch.
-    pub read_duration: Duration,
-    /// The invalid batches and their classifications.
-    pub findings: Vec<Finding>,
-    /// The number of records that were rewritten from the previous epoch's tail, because they were not known to be
-    /// durable.
-    pub rewritten: u64,
-    /// The number of hard states and marks (such as low-water marks) that were known only from the footer spans of
-    /// invalid batches, and were rewritten.
-    pub salvaged_state_records: u64,
-    /// The number of leftover files of earlier epochs that were removed.
-    pub removed: usize,
-    /// Files that could not be opened or deleted, and that recovery did not need.
-    pub bad_files: Vec<BadFile>,
-    /// Whether the disk was too full to create all spare segments (preallocated files for future segments).
-    pub no_space: bool,
-    /// The LSN of the checkpoint from which recovery started. Nothing before it was replayed.
-    pub checkpoint: Option<Lsn>,
-    /// The corrupt checkpoints: the LSN at which each ends, and what is wrong with it.
-    pub bad_checkpoints: Vec<(Lsn, String)>,
-}
-
-/// The result of reading the WAL.
-#[derive(Default)]
-pub(crate) struct ScanResult {
-    pub(crate) state: ReplayedState,
-    /// The LSN at which the earlier epochs end, as the new epoch will record it.
-    pub(crate) end: Lsn,
-    /// The last batch before `end`.
-    pub(crate) pointer: BatchPointer,
-    /// The unconfirmed tail: the batches after `end`, which are rewritten into the new epoch.
-    pub(crate) tail: Vec<UnconfirmedBatch>,
-    /// Partitions whose hard state or marks are known only from the footer spans of an invalid batch.
-    pub(crate) salvaged_partitions: BTreeSet<PartitionId>,
-    /// The `Torn` records that the new epoch writes after the tail.
-    pub(crate) torn_records: Vec<RecordHeader>,
-    /// Trailing segments to which nothing was ever written.
-    pub(crate) unwritten_segments: Vec<PathBuf>,
-    /// Whether the disk was full in the previous run. If so, even the first epoch is rewritten in full if it is small.
-    pub(crate) disk_was_full: bool,
-    /// The total size of the valid batches, in bytes.
-    pub(crate) bytes: u64,
-}
-
-/// A batch of the newest epoch that is not yet known to be durable.
-pub(crate) struct UnconfirmedBatch {
-    /// The batch may stay in place once everything before this LSN is known to be durable. That covers the batch itself
-    /// and, if its contents are known only from the echo in the next batch's footer, that next batch too, because the
-    /// next recovery cannot see an echo after the end of the epoch.
-    required_durable_lsn: Lsn,
-    pointer: BatchPointer,
-    /// Whether the batch has any records.
-    has_records: bool,
-    pub(crate) contents: TailBatch,
-}
-
-/// The contents of an [`UnconfirmedBatch`].
-pub(crate) enum TailBatch {
-    /// A valid batch, which is read again when the tail is rewritten.
-    Valid(SegmentSource, BatchHeader),
-    /// An invalid batch: its bytes as they were found, and the items salvaged from it.
-    Invalid { lsn: Lsn, bytes: Vec<u8>, items: Vec<SalvagedItem> },
-}
-
-impl TailBatch {
-    fn lsn(&self) -> Lsn {
-        match self {
-            TailBatch::Valid(_, header) => header.lsn,
-            TailBatch::Invalid { lsn, .. } => *lsn,
-        }
-    }
-}
+use tidelog_types::Lsn;
 
 /// The state of one WAL recovery.
 pub(crate) struct WalOpener<'o, 'r> {
@@ -408,225 +295,22 @@ impl WalOpener<'_, '_> {
         marked_end: Lsn,
         scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
-        // The pointer to the previous batch is known unless that batch is invalid. It carries over from the scanner of
-        // one epoch to that of the next.
-        let mut pointer = Some(scan_result.pointer);
-        // The batches before a checkpoint are known to have been durable.
-        let checkpoint_lsn = scan_result.end;
         let mut torn_writes = TornWrites::default();
-        // Each part is one epoch. Only the newest epoch has no recorded end (`part.end` is `None`).
+        // The pointer to the previous batch is known unless that batch is invalid. It carries over from one epoch to
+        // the next.
+        let mut pointer = Some(scan_result.pointer);
+        let mut cx = ReplayContext {
+            options: self.options,
+            dry_run: self.dry_run,
+            checkpoint_lsn: scan_result.end,
+            marked_end,
+            replay: self.replay,
+            report: &mut self.report,
+            scan_result,
+            torn_writes: &mut torn_writes,
+        };
         for part in &chain.parts {
-            let pointer_before_epoch = pointer.unwrap_or(scan_result.pointer);
-            let mut scanner = Scanner::new(sources, part, pointer);
-            let mut known_durable_lsn = part.start;
-            let mut unconfirmed_batches: VecDeque<UnconfirmedBatch> = VecDeque::new();
-            let mut last_durable_pointer = None;
-            let mut durable_nonempty_batches = 0;
-            let mut epoch_batches = Vec::new();
-            // A short newest epoch is rewritten in full, so that its segment can be freed and restarts do not use up
-            // the disk. The WAL's first epoch, which has no predecessor, is rewritten only if the disk was full.
-            let is_worth_rewriting = part.prev_epoch_end > Lsn(0) || scan_result.disk_was_full;
-            let mut rewrite_whole_epoch =
-                is_worth_rewriting && part.end.is_none() && part.start > checkpoint_lsn;
-            let rewrite_bytes_max = SHORT_EPOCH_BYTES_MAX
-                + if scan_result.disk_was_full { self.options.batch_bytes_max as u64 } else { 0 };
-            let mut epoch_bytes = 0;
-            // In a dry run, the LSN of the last invalid batch that was read a second time.
-            let mut reread_lsn = None;
-            loop {
-                match scanner.next(disk)? {
-                    ScanEvent::Valid(header) => {
-                        let Some(source) = scanner.current_source().cloned() else { break };
-                        let bytes = scanner.batch_bytes(disk, &header)?;
-                        self.report.batches += 1;
-                        self.report.records +=
-                            scan_result.state.apply(&source, &header, bytes, self.replay)?;
-                        epoch_bytes += u64::from(header.total_len);
-                        scan_result.bytes += u64::from(header.total_len);
-                        rewrite_whole_epoch &=
-                            epoch_bytes <= rewrite_bytes_max && header.checkpoint < part.start;
-                        if rewrite_whole_epoch {
-                            let pointer =
-                                BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
-                            let contents = TailBatch::Valid(source.clone(), header);
-                            epoch_batches.push(UnconfirmedBatch {
-                                required_durable_lsn: header.end(),
-                                pointer,
-                                has_records: true,
-                                contents,
-                            });
-                        }
-                        known_durable_lsn = known_durable_lsn.max(header.durable);
-                        let pointer =
-                            BatchPointer { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
-                        let required_durable_lsn = header.end();
-                        let has_records = header.record_count > 0;
-                        unconfirmed_batches.push_back(UnconfirmedBatch {
-                            required_durable_lsn,
-                            pointer,
-                            has_records,
-                            contents: TailBatch::Valid(source, header),
-                        });
-                        while unconfirmed_batches.front().is_some_and(|oldest_batch| {
-                            oldest_batch.required_durable_lsn <= known_durable_lsn || part.end.is_some()
-                        }) && let Some(confirmed_batch) = unconfirmed_batches.pop_front()
-                        {
-                            durable_nonempty_batches += u64::from(confirmed_batch.has_records);
-                            last_durable_pointer = Some(confirmed_batch.pointer);
-                        }
-                    }
-                    ScanEvent::Invalid(invalid_batch) => {
-                        let mut evidence = scanner.gather_evidence(disk, &invalid_batch)?;
-                        let is_before_mark = invalid_batch.lsn < marked_end;
-                        // If the contents are unknown too, the scan ends here, and the check after it reports the loss.
-                        evidence.known_durable |= is_before_mark && evidence.spans.is_some();
-                        let looks_corrupt =
-                            matches!(classify(&evidence), Classification::Corrupt | Classification::Unknown);
-                        if self.dry_run
-                            && looks_corrupt
-                            && reread_lsn
-                                .replace(invalid_batch.lsn)
-                                .is_none_or(|previous_lsn| previous_lsn != invalid_batch.lsn)
-                        {
-                            // The batch was already durable, so read it again. If it is still invalid, it is corrupt
-                            // and not a write in progress. `finish` drops the buffered bytes but keeps the position.
-                            scanner.finish(disk)?;
-                            continue;
-                        }
-                        let Some(mut finding) =
-                            build_finding(&scanner, &invalid_batch, &evidence, part.epoch)
-                        else {
-                            break;
-                        };
-                        // A batch that cannot be distinguished from a torn write is treated as corrupt: its entries
-                        // keep their positions in the log, but cannot be read.
-                        let is_salvageable = finding.classification == Classification::Suspect
-                            || finding.classification == Classification::Corrupt;
-                        if let Some((end, _)) =
-                            evidence.end.filter(|_| finding.classification != Classification::Torn)
-                        {
-                            scan_result.state.files.set_written_end(end);
-                        }
-                        if let (true, Some((end, pointer))) = (is_salvageable, evidence.end) {
-                            rewrite_whole_epoch = false;
-                            let suspect = finding.classification == Classification::Suspect;
-                            if suspect && !self.dry_run {
-                                finding.quarantined = quarantine::save_copy(
-                                    disk,
-                                    self.options,
-                                    &scanner,
-                                    &invalid_batch,
-                                    &evidence,
-                                )?;
-                            }
-                            if !self.dry_run {
-                                tracing::error!(%finding, "invalid batch in the WAL; recovery continues after it");
-                            }
-                            let bytes = scanner.invalid_bytes(disk, &invalid_batch, end)?.to_vec();
-                            let items = salvage::salvage_batch(
-                                &bytes,
-                                &finding.spans,
-                                Some(self.options.cluster_tag),
-                            );
-                            if suspect {
-                                let has_read_error = scanner.has_read_error_from(disk, &invalid_batch)?;
-                                torn_writes.add(&items, has_read_error || evidence.may_hide_batch);
-                            }
-                            let file = &finding.file;
-                            let offset = finding.offset;
-                            let batch =
-                                InvalidBatch { file, offset, lsn: invalid_batch.lsn, bytes: &bytes, suspect };
-                            scan_result.state.apply_invalid(&batch, &items, self.replay)?;
-                            let required_durable_lsn = evidence.evidence_end;
-                            let contents = TailBatch::Invalid { lsn: invalid_batch.lsn, bytes, items };
-                            unconfirmed_batches.push_back(UnconfirmedBatch {
-                                required_durable_lsn,
-                                pointer,
-                                has_records: true,
-                                contents,
-                            });
-                            self.report.findings.push(finding);
-                            scanner.step_over(end, pointer, evidence.next_header);
-                            continue;
-                        }
-                        // Recovery fails at a corrupt or suspect batch that could not be salvaged above.
-                        match finding.classification {
-                            Classification::Corrupt | Classification::Suspect | Classification::Unknown => {
-                                return Err(OpenError::Corrupt(Box::new(finding)));
-                            }
-                            Classification::Superseded => {
-                                rewrite_whole_epoch = false;
-                                let Some((end, pointer)) = evidence.end else {
-                                    return Err(OpenError::Corrupt(Box::new(finding)));
-                                };
-                                // The batch has nothing to rewrite, but it keeps its position in the chain. If it is
-                                // the last batch that stays in place, the new epoch must point to it.
-                                let lsn = invalid_batch.lsn;
-                                let required_durable_lsn = evidence.evidence_end;
-                                let contents =
-                                    TailBatch::Invalid { lsn, bytes: Vec::new(), items: Vec::new() };
-                                unconfirmed_batches.push_back(UnconfirmedBatch {
-                                    required_durable_lsn,
-                                    pointer,
-                                    has_records: false,
-                                    contents,
-                                });
-                                scanner.step_over(end, pointer, evidence.next_header);
-                                self.report.findings.push(finding);
-                                continue;
-                            }
-                            Classification::Torn if is_before_mark || evidence.written_ranges.is_empty() => {}
-                            Classification::Torn => self.report.findings.push(finding),
-                        }
-                        // The batch is torn, so the WAL ends here. The later segments that hold no data can be removed.
-                        scan_result.unwritten_segments = scanner
-                            .later_sources()
-                            .filter(|(segment_index, _)| {
-                                evidence
-                                    .written_ranges
-                                    .iter()
-                                    .all(|(written_index, ..)| written_index != segment_index)
-                            })
-                            .map(|(_, s)| s.path.clone())
-                            .collect();
-                        break;
-                    }
-                    ScanEvent::End => break,
-                }
-            }
-            scanner.finish(disk)?;
-            self.report.bytes += scanner.bytes_read();
-            if part.end.is_none() && scanner.lsn < marked_end {
-                let dir = self.options.dir.clone();
-                return Err(OpenError::EndLost { dir, found: scanner.lsn, known: marked_end });
-            }
-            pointer = scanner.pointer;
-            if part.end.is_some()
-                && let Some(last) = unconfirmed_batches.drain(..).next_back()
-            {
-                // The epoch ends with an invalid batch, which the next epoch points to.
-                last_durable_pointer = Some(last.pointer);
-            }
-            if part.end.is_none() {
-                // An epoch without any record that is known to be durable is dropped entirely. The previous epoch then
-                // keeps the end that it already had.
-                if durable_nonempty_batches > 0 || checkpoint_lsn > part.prev_epoch_end {
-                    scan_result.end = unconfirmed_batches
-                        .front()
-                        .map_or(known_durable_lsn, |oldest| known_durable_lsn.min(oldest.contents.lsn()));
-                    scan_result.pointer = last_durable_pointer.unwrap_or(pointer_before_epoch);
-                } else {
-                    scan_result.end = part.prev_epoch_end;
-                    scan_result.pointer = pointer_before_epoch;
-                }
-                scan_result.tail = unconfirmed_batches.into();
-                if rewrite_whole_epoch && durable_nonempty_batches > 0 {
-                    (scan_result.end, scan_result.pointer) = (part.prev_epoch_end, pointer_before_epoch);
-                    scan_result.tail = epoch_batches;
-                }
-            } else {
-                scan_result.pointer = pointer.unwrap_or(last_durable_pointer.unwrap_or(pointer_before_epoch));
-            }
+            pointer = EpochReplay::new(&mut cx, sources, part, pointer).run(disk)?;
         }
         scan_result.torn_records = torn_writes.into_records(&scan_result.state.partitions);
         for record in &scan_result.torn_records {
