@@ -14,4 +14,5 @@ pub(crate) mod open;
 pub(crate) mod quarantine;
 pub(crate) mod report;
 pub(crate) mod scan_result;
+mod tail_records;
 mod torn_writes;

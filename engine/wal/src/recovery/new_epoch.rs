@@ -1,86 +1,30 @@
-//! The last step of recovery: starting a new WAL epoch. An epoch lasts from one open of the WAL to the next, and writes
-//! only to segments of its own.
+//! The last step of recovery: starting a new WAL epoch.
 //!
-//! This creates the epoch's first segment and rewrites the previous epoch's *unconfirmed tail* into it. That tail
-//! consists of the batches that are readable but not known to be durable, so they may exist only in the device's
-//! volatile cache.
-//!
-//! *Salvaged* items are what recovery could still read or infer from an invalid batch. *Moved* entries are copies of
-//! older entries that a repair or scrubbing wrote to the end of the WAL; a `Moved` record announces how many follow.
-//! *Spares* are segment files that were prepared but not yet used.
+//! This creates the epoch's first segment and rewrites the previous epoch's unconfirmed tail into it, because those
+//! batches may exist only in the device's volatile cache. [`TailRecords`] chooses the records, and [`EpochWriter`] puts
+//! them into batches.
 
 use crate::batch::builder::GrowingBatch;
 use crate::error::{Classification, Finding, OpenError};
-use crate::format::{BatchHeader, FLAG_DONE, FLAG_OPEN, SegmentHeader};
+use crate::format::{FLAG_DONE, FLAG_OPEN, SegmentHeader};
 use crate::options::Options;
 use crate::recovery::epoch_tail::TailBatch;
 use crate::recovery::epoch_writer::EpochWriter;
 use crate::recovery::open::WalOpener;
 use crate::recovery::scan_result::ScanResult;
+use crate::recovery::tail_records::{LoadedBatch, RewindPoint, TailRecord, TailRecords};
 use crate::scan::disk::BlockingDisk;
 use crate::scan::read_ahead::ReadAhead;
 use crate::scan::salvage::{SalvagedContent, SalvagedItem, lost_entries_record};
-use crate::scan::scanner::{SegmentSource, records_of};
+use crate::scan::scanner::{SegmentSource, check_records};
 use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator, Spare};
 use crate::segment::name;
 use crate::state::log_state::{ReplayedState, is_checkpoint_record};
 use crate::wal::{BadFile, Wal};
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use tidelog_io::{IoError, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, RecordHeader, RecordKind};
-
-/// The kinds of records that discard a partition's entries.
-const RESET_KINDS: [RecordKind; 4] =
-    [RecordKind::Joined, RecordKind::Left, RecordKind::SnapshotPoint, RecordKind::Forget];
-
-/// A batch of the unconfirmed tail whose records are rewritten into the new epoch.
-enum BatchToRewrite {
-    Valid(BatchHeader),
-    Invalid(Vec<SalvagedItem>),
-}
-
-/// For each partition, the location of its last record of one of `kinds`, as (batch index, record index).
-fn last_records_of_kinds(
-    batches: &[(Vec<u8>, BatchToRewrite)],
-    kinds: &[RecordKind],
-) -> BTreeMap<PartitionId, (usize, usize)> {
-    let is_match = |kind| kinds.contains(&kind);
-    let mut locations = BTreeMap::new();
-    for (batch_index, (bytes, batch)) in batches.iter().enumerate() {
-        match batch {
-            BatchToRewrite::Valid(header) => {
-                let records = records_of(bytes, header).enumerate();
-                let matching = records.filter(|(_, (_, record, _, _))| is_match(record.kind));
-                locations.extend(matching.map(|(record_index, (_, record, _, _))| {
-                    (record.partition, (batch_index, record_index))
-                }));
-            }
-            BatchToRewrite::Invalid(items) => {
-                let matching = items.iter().enumerate().filter(|(_, item)| {
-                    matches!(&item.content, SalvagedContent::Control(record) | SalvagedContent::ControlWithPayload { record, .. } if is_match(record.kind))
-                });
-                locations.extend(
-                    matching.map(|(record_index, item)| (item.partition, (batch_index, record_index))),
-                );
-            }
-        }
-    }
-    locations
-}
-
-/// The index of the last entry that `record` leaves unchanged, with its generation if the record states it. Returns
-/// `None` if the record affects no entry.
-fn last_unaffected(record: &RecordHeader) -> Option<(Index, Option<Generation>)> {
-    match record.kind {
-        kind if RESET_KINDS.contains(&kind) => Some((Index::ZERO, Some(Generation::ZERO))),
-        RecordKind::Truncate => Some((record.index, Some(record.generation))),
-        RecordKind::Lost | RecordKind::LostConfiguration => Some((record.index.prev(), None)),
-        kind if kind.is_entry() => Some((record.index.prev(), Some(record.prev_generation))),
-        _ => None,
-    }
-}
+use tidelog_types::{Index, Lsn, NodeId, PartitionId, RecordHeader, RecordKind};
 
 impl WalOpener<'_, '_> {
     /// Creates the new epoch's first segment, and returns a WAL that writes to it.
@@ -192,180 +136,14 @@ impl WalOpener<'_, '_> {
         writer: &mut EpochWriter<'_>,
         scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
-        let mut batches = Vec::new();
-        for unconfirmed in std::mem::take(&mut scan_result.tail) {
-            let (source, header) = match unconfirmed.contents {
-                TailBatch::Invalid { bytes, items, .. } => {
-                    batches.push((bytes, BatchToRewrite::Invalid(items)));
-                    continue;
-                }
-                TailBatch::Valid(source, header) => (source, header),
-            };
-            let (file, bytes) = disk.open(&source.path, OpenMode::Read)?;
-            let mut reader = ReadAhead::new(file, bytes);
-            let view = reader.view(disk, source.offset(header.lsn), header.total_len as usize)?;
-            let bytes = view.to_vec();
-            disk.close(file)?;
-            if let Err(reason) = crate::scan::scanner::check_records(&bytes, &header) {
-                return Err(OpenError::Corrupt(Box::new(Finding {
-                    classification: Classification::Suspect,
-                    file: source.path.clone(),
-                    offset: source.offset(header.lsn),
-                    lsn: header.lsn,
-                    epoch: header.epoch,
-                    bytes: u64::from(header.total_len),
-                    reason,
-                    spans: Vec::new(),
-                    quarantined: None,
-                })));
-            }
-            batches.push((bytes, BatchToRewrite::Valid(header)));
-        }
-        // A reset discards a partition's entries, so the records before the partition's last reset need no rewrite,
-        // except for its hard state. A snapshot point is a reset too, but the replica is still the one that joined, so
-        // its membership record is preserved. A snapshot point is the last entry before the retained log, together with
-        // the log's state at that entry.
-        let resets = last_records_of_kinds(&batches, &RESET_KINDS);
-        let membership_changes = last_records_of_kinds(&batches, &[RecordKind::Joined, RecordKind::Left]);
-        // Preserve the last `Joined` record, so that the WAL still says which replica has left.
-        let joins = last_records_of_kinds(&batches, &[RecordKind::Joined]);
-        let is_before_reset = |batch: usize, record: usize, partition: PartitionId| {
-            resets.get(&partition).is_some_and(|reset| (batch, record) < *reset)
-                && [&membership_changes, &joins]
-                    .iter()
-                    .all(|locations| locations.get(&partition) != Some(&(batch, record)))
-        };
-        // A `Forget` record deletes a partition, so all of the partition's earlier records are obsolete, even its hard
-        // state. A `CatalogMark` record belongs to no partition, so it is never obsolete.
-        let forgets = last_records_of_kinds(&batches, &[RecordKind::Forget]);
-        let is_obsolete = |batch: usize, record: usize, partition: PartitionId, kind: Option<RecordKind>| {
-            let order_to_forget = forgets.get(&partition).map(|forget| (batch, record).cmp(forget));
-            match (kind, order_to_forget) {
-                (Some(RecordKind::CatalogMark), _) | (_, Some(Ordering::Equal)) => false,
-                (_, Some(Ordering::Less)) => true,
-                (Some(RecordKind::HardState | RecordKind::Created), _) => false,
-                _ => is_before_reset(batch, record, partition),
-            }
-        };
-        // Rewind each partition's index to just before the first entry that the tail affects, because the rewrite
-        // indexes these entries again at their new locations.
-        let mut last_entries_before_rewind = Vec::new();
-        let mut rewound_partitions = BTreeSet::new();
-        for (batch_index, (bytes, tail_batch)) in batches.iter().enumerate() {
-            let mut rewind =
-                |record_index: usize,
-                 partition: PartitionId,
-                 last_retained: Option<(Index, Option<Generation>)>| {
-                    if let Some((index, generation)) = last_retained
-                        && !is_before_reset(batch_index, record_index, partition)
-                        && writer.wal().has_partition(partition)
-                        && rewound_partitions.insert(partition)
-                    {
-                        last_entries_before_rewind.push((partition, writer.wal().last(partition)));
-                        writer.rewind_index(partition, index, generation);
-                    }
-                };
-            match tail_batch {
-                BatchToRewrite::Valid(header) => {
-                    // Moved entries are only copies and do not change the log, so they cause no rewind.
-                    let mut moved_remaining = 0;
-                    for (record_index, (_, record, _, _)) in records_of(bytes, header).enumerate() {
-                        match record.kind {
-                            RecordKind::Moved => moved_remaining = record.index.0,
-                            kind if kind.is_entry() && moved_remaining > 0 => moved_remaining -= 1,
-                            _ => rewind(record_index, record.partition, last_unaffected(&record)),
-                        }
-                    }
-                }
-                BatchToRewrite::Invalid(items) => {
-                    for (record_index, item) in items.iter().enumerate() {
-                        let last_retained = match &item.content {
-                            SalvagedContent::Control(record)
-                            | SalvagedContent::ControlWithPayload { record, .. } => last_unaffected(record),
-                            SalvagedContent::Entry { record, moved, .. } => {
-                                last_unaffected(record).filter(|_| !moved)
-                            }
-                            SalvagedContent::Corrupt { first, moved, .. } => {
-                                (!moved).then(|| (first.prev(), None))
-                            }
-                        };
-                        rewind(record_index, item.partition, last_retained);
-                    }
-                }
-            }
-        }
-        // Copy the records that are not obsolete into the new epoch, in their original order.
-        for (batch_index, (bytes, tail_batch)) in batches.iter().enumerate() {
-            let header = match tail_batch {
-                BatchToRewrite::Invalid(items) => {
-                    for (record_index, item) in items.iter().enumerate() {
-                        let kind = match &item.content {
-                            SalvagedContent::Control(record)
-                            | SalvagedContent::ControlWithPayload { record, .. } => Some(record.kind),
-                            SalvagedContent::Entry { .. } | SalvagedContent::Corrupt { .. } => None,
-                        };
-                        if is_obsolete(batch_index, record_index, item.partition, kind) {
-                            continue;
-                        }
-                        self.rewrite_salvaged(disk, writer, bytes, item)?;
-                        self.report.rewritten += 1;
-                    }
-                    continue;
-                }
-                BatchToRewrite::Valid(header) => header,
-            };
-            let mut moved_entries = Vec::new();
-            let mut moved_remaining = 0;
-            for (record_index, (_, record, _, encoded)) in records_of(bytes, header).enumerate() {
-                let is_record_obsolete =
-                    is_obsolete(batch_index, record_index, record.partition, Some(record.kind));
-                match record.kind {
-                    // Padding and checkpoint records are not copied, because new ones are written when they are needed.
-                    kind if kind == RecordKind::Pad || is_checkpoint_record(kind) => {}
-                    RecordKind::Moved => moved_remaining = record.index.0,
-                    kind if kind.is_entry() && moved_remaining > 0 => {
-                        moved_remaining -= 1;
-                        if !is_record_obsolete {
-                            moved_entries.push((record, encoded));
-                        }
-                    }
-                    _ if is_record_obsolete => {}
-                    _ => {
-                        self.rewrite_record(disk, writer, &record, encoded)?;
-                        self.report.rewritten += 1;
-                    }
-                }
-                if moved_remaining == 0 && !moved_entries.is_empty() {
-                    self.report.rewritten += moved_entries.len() as u64;
-                    self.rewrite_moved(disk, writer, &std::mem::take(&mut moved_entries))?;
-                }
-            }
-        }
-        for (partition, last) in last_entries_before_rewind.into_iter().rev() {
-            assert_eq!(
-                writer.wal().last(partition),
-                last,
-                "rewriting the tail must move entries without adding or removing any"
-            );
-        }
+        let tail = std::mem::take(&mut scan_result.tail);
+        let batches =
+            tail.into_iter().map(|batch| load_batch(disk, batch.contents)).collect::<Result<_, _>>()?;
+        self.rewrite_records(disk, writer, &TailRecords::new(batches))?;
         for record in std::mem::take(&mut scan_result.torn_records) {
             self.rewrite_control(disk, writer, &record)?;
         }
-        // A log that may have lost acknowledged entries starts a new recovery epoch by skipping generations, so that
-        // fencing tokens and session IDs never repeat. This becomes durable together with the new WAL epoch.
-        let recovery_epochs = self.options.skip_recovery_epochs;
-        let partitions_to_advance =
-            if recovery_epochs == 0 { BTreeSet::new() } else { writer.partitions_with_entries() };
-        for partition in partitions_to_advance {
-            let (generation, vote) = writer.wal().hard_state(partition);
-            // A vote does not carry over to the new generation, except for `NOBODY`, which records that the replica is
-            // waiting for an operator to recover a lost quorum.
-            let generation = generation.plus_recovery_epochs(recovery_epochs);
-            let vote = vote.filter(|vote| *vote == NodeId::NOBODY);
-            writer.set_hard_state(partition, generation, vote);
-            self.replay.hard_state(partition, generation, vote);
-            scan_result.salvaged_partitions.insert(partition);
-        }
+        self.skip_recovery_epochs(writer, &mut scan_result.salvaged_partitions);
         // Persist the state that was known only from the footer spans of an invalid batch.
         for partition in std::mem::take(&mut scan_result.salvaged_partitions) {
             for record in writer.state_records(partition) {
@@ -376,6 +154,66 @@ impl WalOpener<'_, '_> {
         writer.write_batch(disk, FLAG_OPEN | FLAG_DONE)?;
         writer.finish_recovery(self.report.rewritten + self.report.salvaged_state_records == 0);
         Ok(())
+    }
+
+    /// Copies the records that are not obsolete into the new epoch, and points the index at the copies.
+    fn rewrite_records(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        writer: &mut EpochWriter<'_>,
+        records: &TailRecords,
+    ) -> Result<(), OpenError> {
+        // Rewind each partition's index to just before the first entry that the tail affects, because the rewrite
+        // indexes these entries again at their new locations.
+        let mut last_entries_before_rewind = Vec::new();
+        for RewindPoint { partition, index, generation } in records.rewind_points() {
+            if writer.wal().has_partition(partition) {
+                last_entries_before_rewind.push((partition, writer.wal().last(partition)));
+                writer.rewind_index(partition, index, generation);
+            }
+        }
+        for record in records.needed() {
+            match record {
+                TailRecord::Intact(record, encoded) => self.rewrite_record(disk, writer, &record, encoded)?,
+                TailRecord::Moved(record, encoded) => self.rewrite_moved(disk, writer, &record, encoded)?,
+                TailRecord::Salvaged { batch_bytes, item } => {
+                    self.rewrite_salvaged(disk, writer, batch_bytes, item)?
+                }
+            }
+            self.report.rewritten += 1;
+        }
+        for (partition, last) in last_entries_before_rewind.into_iter().rev() {
+            assert_eq!(
+                writer.wal().last(partition),
+                last,
+                "rewriting the tail must move entries without adding or removing any"
+            );
+        }
+        Ok(())
+    }
+
+    /// Skips generations in every log, if the options say that acknowledged entries may have been lost, so that fencing
+    /// tokens and session IDs never repeat. The partitions are added to `unwritten_states`, so that their new hard
+    /// states become durable together with the new WAL epoch.
+    fn skip_recovery_epochs(
+        &mut self,
+        writer: &mut EpochWriter<'_>,
+        unwritten_states: &mut BTreeSet<PartitionId>,
+    ) {
+        let recovery_epochs = self.options.skip_recovery_epochs;
+        if recovery_epochs == 0 {
+            return;
+        }
+        for partition in writer.partitions_with_entries() {
+            let (generation, vote) = writer.wal().hard_state(partition);
+            let generation = generation.plus_recovery_epochs(recovery_epochs);
+            // A vote does not carry over to the new generation, except for `NOBODY`, which records that the replica is
+            // waiting for an operator to recover a lost quorum.
+            let vote = vote.filter(|vote| *vote == NodeId::NOBODY);
+            writer.set_hard_state(partition, generation, vote);
+            self.replay.hard_state(partition, generation, vote);
+            unwritten_states.insert(partition);
+        }
     }
 
     /// Rewrites one item that was salvaged from an invalid batch.
@@ -404,7 +242,7 @@ impl WalOpener<'_, '_> {
             SalvagedContent::Entry { offset, record, moved } => {
                 let encoded = bytes.get(*offset..offset + record.record_bytes()).unwrap_or_default();
                 match moved {
-                    true => self.rewrite_moved(disk, writer, &[(*record, encoded)]),
+                    true => self.rewrite_moved(disk, writer, record, encoded),
                     false => self.rewrite_record(disk, writer, record, encoded),
                 }
             }
@@ -460,17 +298,15 @@ impl WalOpener<'_, '_> {
         self.put_with_retry(disk, writer, |writer| writer.rewrite_record(record, encoded))
     }
 
-    /// Rewrites copies of moved entries from the tail, and marks them as moved again.
+    /// Rewrites the copy of a moved entry, and marks it as moved again.
     fn rewrite_moved(
         &mut self,
         disk: &mut BlockingDisk<'_>,
         writer: &mut EpochWriter<'_>,
-        records: &[(RecordHeader, &[u8])],
+        record: &RecordHeader,
+        encoded: &[u8],
     ) -> Result<(), OpenError> {
-        for (record, encoded) in records {
-            self.put_with_retry(disk, writer, |writer| writer.rewrite_moved(record, encoded))?;
-        }
-        Ok(())
+        self.put_with_retry(disk, writer, |writer| writer.rewrite_moved(record, encoded))
     }
 
     /// Calls `try_put` until the record fits: in the current batch, in the next batch, or in the next segment.
@@ -497,4 +333,32 @@ impl WalOpener<'_, '_> {
         }
         Ok(())
     }
+}
+
+/// Returns the contents of a batch of the tail. A valid batch is read and verified again, because the scan did not
+/// retain its bytes.
+fn load_batch(disk: &mut BlockingDisk<'_>, batch: TailBatch) -> Result<LoadedBatch, OpenError> {
+    let (source, header) = match batch {
+        TailBatch::Invalid { bytes, items, .. } => return Ok(LoadedBatch::Invalid { bytes, items }),
+        TailBatch::Valid(source, header) => (source, header),
+    };
+    let offset = source.offset(header.lsn);
+    let (file, file_bytes) = disk.open(&source.path, OpenMode::Read)?;
+    let mut reader = ReadAhead::new(file, file_bytes);
+    let bytes = reader.view(disk, offset, header.total_len as usize)?.to_vec();
+    disk.close(file)?;
+    if let Err(reason) = check_records(&bytes, &header) {
+        return Err(OpenError::Corrupt(Box::new(Finding {
+            classification: Classification::Suspect,
+            file: source.path,
+            offset,
+            lsn: header.lsn,
+            epoch: header.epoch,
+            bytes: u64::from(header.total_len),
+            reason,
+            spans: Vec::new(),
+            quarantined: None,
+        })));
+    }
+    Ok(LoadedBatch::Valid { bytes, header })
 }
