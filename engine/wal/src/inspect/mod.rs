@@ -370,78 +370,7 @@ impl Inspector<'_> {
         for (range_index, segment_range) in ranges.iter().enumerate() {
             // The batch before this range may have been reclaimed, so there is no pointer to check.
             let mut scanner = Scanner::new(sources, segment_range, None);
-            let (mut current_segment, mut reread_lsn) = (None, None);
-            loop {
-                let event = match scanner.next(disk) {
-                    Ok(event) => event,
-                    Err(OpenError::BatchesLost { file, offset }) => {
-                        // Batches are missing, so restart the chain at the next batch.
-                        scanner.pointer = None;
-                        let lsn = scanner.lsn;
-                        findings.push(Finding {
-                            classification: Classification::Unknown,
-                            file,
-                            offset,
-                            lsn,
-                            epoch: segment_range.epoch,
-                            bytes: 0,
-                            reason: BatchDefect::Length,
-                            spans: Vec::new(),
-                            quarantined: None,
-                        });
-                        continue;
-                    }
-                    // Recovery reports this error if it gets this far.
-                    Err(OpenError::NewerVersion { .. }) => break,
-                    Err(error) => return Err(error),
-                };
-                if let Some(source) = scanner.current_source()
-                    && current_segment != Some(source.header.base)
-                    && !matches!(event, ScanEvent::End)
-                {
-                    current_segment = Some(source.header.base);
-                    self.report.segments += 1;
-                    (self.visit)(Item::Segment { file: &source.path, header: &source.header });
-                }
-                match event {
-                    ScanEvent::End => break,
-                    ScanEvent::Valid(header) => self.visit_batch(disk, &mut scanner, &header)?,
-                    ScanEvent::Invalid(invalid) => {
-                        let evidence = scanner.gather_evidence(disk, &invalid)?;
-                        let looks_corrupt =
-                            matches!(classify(&evidence), Classification::Corrupt | Classification::Unknown);
-                        if looks_corrupt
-                            && reread_lsn
-                                .replace(invalid.lsn)
-                                .is_none_or(|previous_lsn| previous_lsn != invalid.lsn)
-                        {
-                            // A running node may have been writing this batch. Close the segment, so that the scanner
-                            // reads the batch from the disk once more.
-                            scanner.finish(disk)?;
-                            continue;
-                        }
-                        let Some(finding) = build_finding(&scanner, &invalid, &evidence, segment_range.epoch)
-                        else {
-                            break;
-                        };
-                        // If nothing was written here, this is simply the end of the log.
-                        if finding.classification == Classification::Torn
-                            && evidence.written_ranges.is_empty()
-                        {
-                            break;
-                        }
-                        (self.visit)(Item::Invalid(&finding));
-                        let is_end_of_log =
-                            matches!(finding.classification, Classification::Torn | Classification::Suspect);
-                        findings.push(finding);
-                        match evidence.end {
-                            _ if is_end_of_log => break,
-                            Some((end, pointer)) => scanner.step_over(end, pointer, evidence.next_header),
-                            None => scanner.skip(evidence.next_header),
-                        }
-                    }
-                }
-            }
+            self.visit_range(disk, &mut scanner, &mut findings)?;
             if segment_range.end.is_none()
                 && range_index + 1 < ranges.len()
                 && let Some(source) = scanner.current_source()
@@ -462,6 +391,87 @@ impl Inspector<'_> {
             self.report.bytes += scanner.bytes_read();
         }
         Ok(findings)
+    }
+
+    /// Visits one contiguous range of segments up to the end of its batches, and adds a finding for each invalid batch.
+    fn visit_range(
+        &mut self,
+        disk: &mut BlockingDisk<'_>,
+        scanner: &mut Scanner<'_>,
+        findings: &mut Vec<Finding>,
+    ) -> Result<(), OpenError> {
+        let epoch = scanner.part.epoch;
+        let mut current_segment = None;
+        let mut reread_lsn = None;
+        loop {
+            let event = match scanner.next(disk) {
+                Ok(event) => event,
+                Err(OpenError::BatchesLost { file, offset }) => {
+                    // Batches are missing, so restart the chain at the next batch.
+                    scanner.pointer = None;
+                    let lsn = scanner.lsn;
+                    findings.push(Finding {
+                        classification: Classification::Unknown,
+                        file,
+                        offset,
+                        lsn,
+                        epoch,
+                        bytes: 0,
+                        reason: BatchDefect::Length,
+                        spans: Vec::new(),
+                        quarantined: None,
+                    });
+                    continue;
+                }
+                // Recovery reports this error if it gets this far.
+                Err(OpenError::NewerVersion { .. }) => break,
+                Err(error) => return Err(error),
+            };
+            if let Some(source) = scanner.current_source()
+                && current_segment != Some(source.header.base)
+                && !matches!(event, ScanEvent::End)
+            {
+                current_segment = Some(source.header.base);
+                self.report.segments += 1;
+                (self.visit)(Item::Segment { file: &source.path, header: &source.header });
+            }
+            match event {
+                ScanEvent::End => break,
+                ScanEvent::Valid(header) => self.visit_batch(disk, scanner, &header)?,
+                ScanEvent::Invalid(invalid) => {
+                    let evidence = scanner.gather_evidence(disk, &invalid)?;
+                    let looks_corrupt =
+                        matches!(classify(&evidence), Classification::Corrupt | Classification::Unknown);
+                    if looks_corrupt
+                        && reread_lsn
+                            .replace(invalid.lsn)
+                            .is_none_or(|previous_lsn| previous_lsn != invalid.lsn)
+                    {
+                        // A running node may have been writing this batch. Close the segment, so that the scanner
+                        // reads the batch from the disk once more.
+                        scanner.finish(disk)?;
+                        continue;
+                    }
+                    let Some(finding) = build_finding(scanner, &invalid, &evidence, epoch) else {
+                        break;
+                    };
+                    // If nothing was written here, this is simply the end of the log.
+                    if finding.classification == Classification::Torn && evidence.written_ranges.is_empty() {
+                        break;
+                    }
+                    (self.visit)(Item::Invalid(&finding));
+                    let is_end_of_log =
+                        matches!(finding.classification, Classification::Torn | Classification::Suspect);
+                    findings.push(finding);
+                    match evidence.end {
+                        _ if is_end_of_log => break,
+                        Some((end, pointer)) => scanner.step_over(end, pointer, evidence.next_header),
+                        None => scanner.skip(evidence.next_header),
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     fn visit_batch(

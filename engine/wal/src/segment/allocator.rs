@@ -662,37 +662,7 @@ impl SegmentAllocator {
         let Some(job) = self.job.take() else { return JobOutcome::Continue };
         let output = match result {
             Ok(output) => output,
-            Err(short_write) if short_write.kind == IoErrorKind::ShortWrite => match job {
-                // The cause may be the disk, a quota or the file size limit. A further write reports which.
-                AllocatorJob::Fill { spare_number, file, written_bytes } => {
-                    let end = written_bytes + FILL_BYTES.min(self.next_header.bytes - written_bytes);
-                    self.job = Some(AllocatorJob::Probe {
-                        spare_number,
-                        file,
-                        offset: end - PAGE_BYTES as u64,
-                        short_write,
-                    });
-                    return JobOutcome::Continue;
-                }
-                job => return self.on_error(&job, short_write, now),
-            },
-            Err(error) => match job {
-                AllocatorJob::Allocate { spare_number, file, method }
-                    if error.kind == IoErrorKind::Unsupported =>
-                {
-                    tracing::debug!(dir = %self.dir.display(), ?method, "this segment allocation method is not supported");
-                    self.allocation_policy.mark_unsupported(method);
-                    self.job = Some(self.allocation_job(spare_number, file));
-                    return JobOutcome::Continue;
-                }
-                AllocatorJob::RemoveReclaimed { path } | AllocatorJob::RemoveDiscarded { path } => {
-                    return match error.kind {
-                        IoErrorKind::NotFound => JobOutcome::Continue,
-                        _ => JobOutcome::Undeletable(path, error),
-                    };
-                }
-                job => return self.on_error(&job, error, now),
-            },
+            Err(error) => return self.on_operation_failed(job, error, now),
         };
         self.job = match job {
             AllocatorJob::Create { spare_number } => match output {
@@ -773,6 +743,37 @@ impl SegmentAllocator {
             AllocatorJob::RemoveDiscarded { .. } => None,
         };
         JobOutcome::Continue
+    }
+
+    /// Handles the failures that a step expects, and passes all others to [`Self::on_error`].
+    fn on_operation_failed(&mut self, job: AllocatorJob, error: IoError, now: Monotonic) -> JobOutcome {
+        match job {
+            // The cause may be the disk, a quota or the file size limit. A further write reports which.
+            AllocatorJob::Fill { spare_number, file, written_bytes }
+                if error.kind == IoErrorKind::ShortWrite =>
+            {
+                let end = written_bytes + FILL_BYTES.min(self.next_header.bytes - written_bytes);
+                let offset = end - PAGE_BYTES as u64;
+                self.job = Some(AllocatorJob::Probe { spare_number, file, offset, short_write: error });
+                JobOutcome::Continue
+            }
+            job if error.kind == IoErrorKind::ShortWrite => self.on_error(&job, error, now),
+            AllocatorJob::Allocate { spare_number, file, method }
+                if error.kind == IoErrorKind::Unsupported =>
+            {
+                tracing::debug!(dir = %self.dir.display(), ?method, "this segment allocation method is not supported");
+                self.allocation_policy.mark_unsupported(method);
+                self.job = Some(self.allocation_job(spare_number, file));
+                JobOutcome::Continue
+            }
+            AllocatorJob::RemoveReclaimed { path } | AllocatorJob::RemoveDiscarded { path } => {
+                match error.kind {
+                    IoErrorKind::NotFound => JobOutcome::Continue,
+                    _ => JobOutcome::Undeletable(path, error),
+                }
+            }
+            job => self.on_error(&job, error, now),
+        }
     }
 
     /// Passes the LSN range of a segment that `job` failed to create on to the next segment, because an epoch's

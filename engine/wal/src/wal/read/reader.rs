@@ -632,43 +632,16 @@ impl WalReader {
             }
             return;
         }
-        let is_lookup = !matches!(job.stage, ReadStage::Entries);
         let (buffer, bytes) = match result {
             Ok(Output::Read { buffer, bytes }) => (buffer, bytes),
             Ok(_) => return self.end_read(cx, job, Err(ReadError::Closed)),
-            // An unreadable summary is treated as corrupt.
-            Err(e) if is_lookup && e.kind == IoErrorKind::Device => {
-                return self.on_lookup_read(cx, job, &Bytes::new());
-            }
-            // Retry with one span, which `bytes_max = 1` enforces, because the unreadable page may lie between the
-            // spans or affect only some of them.
-            Err(e)
-                if e.kind == IoErrorKind::Device
-                    && !cx.shared.failed
-                    && (job.is_shared || job.has_several_spans()) =>
-            {
-                self.release(cx, &job);
-                job.bytes_max = 1;
-                return self.plan_read(cx, job);
-            }
-            Err(e) if e.kind == IoErrorKind::Device && !cx.shared.failed => {
-                // Unreadable bytes count as corruption.
-                let error = ReadError::Corrupt {
-                    file: cx.shared.path_of(job.base),
-                    offset: job.extent.0 - job.base.0,
-                    partition: job.partition,
-                    index: job.first,
-                    through: job.last_planned_index().max(job.first),
-                    reason: e.to_string(),
-                };
-                return self.end_read(cx, job, Err(error));
-            }
-            Err(e) => return self.end_read(cx, job, Err(ReadError::Io(e))),
+            Err(error) => return self.on_read_error(cx, job, error),
         };
         if cx.shared.failed {
             return self.end_read(cx, job, Err(ReadError::Closed));
         }
         let data = buffer.freeze().slice(..bytes);
+        let is_lookup = !matches!(job.stage, ReadStage::Entries);
         if is_lookup {
             return self.on_lookup_read(cx, job, &data);
         }
@@ -714,6 +687,36 @@ impl WalReader {
             Ok(range) => self.finish_or_continue(cx, job, range),
             Err(error) => cx.deliver(&job, Err(error)),
         }
+    }
+
+    /// Continues or ends a read whose disk operation has failed.
+    fn on_read_error(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob, error: IoError) {
+        let is_device_error = error.kind == IoErrorKind::Device;
+        let is_lookup = !matches!(job.stage, ReadStage::Entries);
+        if is_device_error && is_lookup {
+            // An unreadable summary is treated as corrupt.
+            return self.on_lookup_read(cx, job, &Bytes::new());
+        }
+        if !is_device_error || cx.shared.failed {
+            return self.end_read(cx, job, Err(ReadError::Io(error)));
+        }
+        if job.is_shared || job.has_several_spans() {
+            // Retry with one span, which `bytes_max = 1` enforces, because the unreadable page may lie between the
+            // spans or affect only some of them.
+            self.release(cx, &job);
+            job.bytes_max = 1;
+            return self.plan_read(cx, job);
+        }
+        // Unreadable bytes count as corruption.
+        let corruption = ReadError::Corrupt {
+            file: cx.shared.path_of(job.base),
+            offset: job.extent.0 - job.base.0,
+            partition: job.partition,
+            index: job.first,
+            through: job.last_planned_index().max(job.first),
+            reason: error.to_string(),
+        };
+        self.end_read(cx, job, Err(corruption));
     }
 
     /// Continues a read with the summary chunk or the scanned segment bytes that locate its entries.
