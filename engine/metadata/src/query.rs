@@ -388,7 +388,6 @@ pub(crate) fn evaluate(
     leases: &Leases,
     query: &Query,
 ) -> Option<QueryResponse> {
-    let version = map.version();
     let view = |(key, value): (&[u8], &Value)| KeyView {
         key: key.to_vec(),
         value: value.bytes.clone(),
@@ -461,41 +460,47 @@ pub(crate) fn evaluate(
         }
         Query::LastGrowthVersion => QueryResponse::LastGrowthVersion(map.last_growth_version()),
         Query::FullNodes => QueryResponse::FullNodes(map.nodes().full_nodes().collect()),
-        &Query::Partitions(first) => {
-            let views = map.entries_from(first).map(|(partition, entry)| PartitionView {
-                partition,
-                log: entry.log,
-                number: entry.number,
-                replicas: entry.replicas,
-                members: entry.members.clone(),
-                reported: entry.reported,
-                move_request: map.move_request(partition).cloned(),
-                state_machines: entry.state_machines.clone(),
-                preferred_leader: entry.preferred_leader,
-                bytes: entry.bytes,
-            });
-            let (partitions, next) = fill_page(views);
-            let next = next.map(|view| view.partition);
-            QueryResponse::Partitions { version, partitions, next, frozen: map.is_frozen() }
-        }
-        &Query::Nodes(first) => {
-            let views = map.nodes().iter().filter(|(node, _)| *node >= first).map(|(node, entry)| NodeView {
-                node,
-                topology: entry.topology.clone(),
-                drained: entry.drained,
-                leaving: entry.leaving,
-                rereplication: entry.rereplication,
-                disk: entry.disk,
-            });
-            let (nodes, next) = fill_page(views);
-            QueryResponse::Nodes {
-                version,
-                nodes,
-                next: next.map(|view| view.node),
-                settings: map.settings(),
-            }
-        }
+        &Query::Partitions(first) => partitions_page(map, first),
+        &Query::Nodes(first) => nodes_page(map, first),
     })
+}
+
+/// Returns one page of the partitions, from `first` on.
+fn partitions_page(map: &PartitionMap, first: PartitionId) -> QueryResponse {
+    let views = map.entries_from(first).map(|(partition, entry)| PartitionView {
+        partition,
+        log: entry.log,
+        number: entry.number,
+        replicas: entry.replicas,
+        members: entry.members.clone(),
+        reported: entry.reported,
+        move_request: map.move_request(partition).cloned(),
+        state_machines: entry.state_machines.clone(),
+        preferred_leader: entry.preferred_leader,
+        bytes: entry.bytes,
+    });
+    let (partitions, next) = fill_page(views);
+    let next = next.map(|view| view.partition);
+    QueryResponse::Partitions { version: map.version(), partitions, next, frozen: map.is_frozen() }
+}
+
+/// Returns one page of the nodes, from `first` on.
+fn nodes_page(map: &PartitionMap, first: NodeId) -> QueryResponse {
+    let views = map.nodes().iter().filter(|(node, _)| *node >= first).map(|(node, entry)| NodeView {
+        node,
+        topology: entry.topology.clone(),
+        drained: entry.drained,
+        leaving: entry.leaving,
+        rereplication: entry.rereplication,
+        disk: entry.disk,
+    });
+    let (nodes, next) = fill_page(views);
+    QueryResponse::Nodes {
+        version: map.version(),
+        nodes,
+        next: next.map(|view| view.node),
+        settings: map.settings(),
+    }
 }
 
 #[cfg(test)]
