@@ -7,8 +7,6 @@
 //! that name.
 //!
 //! The order of fields and variants is part of the serialization format.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::claim::Claim;
 use crate::users::{UserChange, Users};

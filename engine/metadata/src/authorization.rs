@@ -2,8 +2,6 @@
 //!
 //! A client is bound by the ownership of leases and logs, and by its quotas and [fair shares](FairShare) of logs, keys
 //! and leases. A node may report only about itself and its own replicas.
-//!
-//! *The core* is the consistent core, the Raft group that stores the cluster's metadata.
 
 use crate::access::{PermissionKind, Quota};
 use crate::catalog::LogInfo;

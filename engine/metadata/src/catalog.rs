@@ -18,7 +18,7 @@ use tidelog_types::{
 const DELETED_MAX: usize = 1024;
 
 /// The cursors that newly added partitions start with, each with its lifetime in milliseconds, or 0 if it never
-/// expires. A cursor is a named offset in a partition; records at or after it are never trimmed or expired.
+/// expires.
 pub type InitialCursors = BTreeMap<CursorName, u64>;
 
 /// Named string properties that a log stores for the Kafka gateway. Their total size is at most 4 KiB.
@@ -73,8 +73,7 @@ pub struct LogInfo {
     /// The lifecycle stage.
     pub state: LogState,
     /// The version of the settings. It increases with each alteration, even across forced recoveries of the consistent
-    /// core. A forced recovery is an operator's restart of a partition that has lost its quorum, which may lose the
-    /// tail of its log.
+    /// core.
     pub version: u64,
     /// The settings.
     pub settings: LogSettings,

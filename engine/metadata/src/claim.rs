@@ -24,8 +24,7 @@ pub enum Claim {
 /// bit set.
 ///
 /// A resource that is created again after the core has lost the tail of its log gets its old id, so partitions still
-/// reject its earlier holders. It is infeasible to find a name whose id collides with that of another name. The core is
-/// the consistent core, the Raft group that stores the cluster's metadata.
+/// reject its earlier holders. It is infeasible to find a name whose id collides with that of another name.
 pub fn resource_id(name: &str) -> ResourceId {
     let hash = Sha256::digest(name);
     ResourceId::named(hash.iter().take(16).fold(0, |number, byte| number << 8 | u128::from(*byte)))

@@ -1,8 +1,6 @@
 //! The commands in the consistent core's log.
 //!
 //! The order of the variants is part of the serialization format, so new variants must be added at the end.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::access::AccountChange;
 use crate::catalog::{DesiredState, InitialCursors, LogSpec, OrphanPartition, Properties};
@@ -133,8 +131,8 @@ pub enum Command {
     Admit {
         /// The node, its data directory and its registration.
         registration: DirectoryRegistration,
-        /// The incarnation (random id) of the data directory that the sender's copy of the node registry lists for the
-        /// node. If the registry lists another directory by now, nothing changes.
+        /// The incarnation of the data directory that the sender's copy of the node registry lists for the node. If the
+        /// registry lists another directory by now, nothing changes.
         replaces: Option<Incarnation>,
     },
     /// Confirms the final steps of the move requests with these numbers, at the request of the partitions' leaders.
@@ -192,7 +190,7 @@ pub enum Command {
         spec: LogSpec,
         /// The nodes of the cluster. The core's leader fills them in.
         placement_nodes: BTreeMap<NodeId, PlacementNode>,
-        /// The cursors (named offsets that keep records from being removed) that the added partitions start with.
+        /// The cursors that the added partitions start with.
         cursors: InitialCursors,
     },
     /// Creates the cluster's initial log (named `default`). Only the first such command has an effect. Only the core's
@@ -205,8 +203,8 @@ pub enum Command {
         /// The nodes of the cluster.
         nodes: Vec<NodeId>,
     },
-    /// Adds orphans (partitions whose creation the core has lost) to the catalog: as the partitions of a new log, or as
-    /// the next partitions of the existing log with this name.
+    /// Adds orphans to the catalog: as the partitions of a new log, or as the next partitions of the existing log with
+    /// this name.
     NameOrphans {
         /// The id of the log, if it is new.
         log: LogId,
@@ -223,8 +221,7 @@ pub enum Command {
         /// The log.
         log: LogId,
     },
-    /// Gives the partition id counter a random starting point in a new recovery epoch, that is, after the core may have
-    /// lost the tail of its log. Only the core's leader sends it.
+    /// Gives the partition id counter a random starting point in a new recovery epoch. Only the core's leader sends it.
     SeedPartitionIds(u64),
     /// Reports for which partitions a node runs a state machine. Only nodes send it.
     ReportStateMachines {

@@ -2,7 +2,7 @@
 //!
 //! The highest 16 bits of each number are the consistent core's *recovery epoch*, which advances whenever the core may
 //! have lost the tail of its log. So the numbers keep increasing even after such a loss. The recovery epoch is the
-//! generation (Raft's term) divided by 65,536.
+//! generation divided by 65,536.
 
 use tidelog_types::{Generation, Position, RecoveryEpoch};
 

@@ -6,8 +6,6 @@
 //! A group with a single task acts as a leader election.
 //!
 //! Every task is a resource with its own fencing tokens: see [`crate::leases`].
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,8 +60,7 @@ pub struct Assignment {
 
 /// Assigns free tasks to the members that have the fewest, and requests releases while one member has at least two more
 /// tasks than another. Members whose lease ids are below `min_valid_token` get nothing, because a forced recovery of
-/// the core has invalidated their leases. A forced recovery is an operator's restart of a partition that has lost its
-/// quorum, which may lose the tail of its log.
+/// the core has invalidated their leases.
 pub(crate) fn balance_tasks(name: &str, group: &TaskGroup, min_valid_token: u64) -> Vec<Assignment> {
     let members = group.members.iter().filter(|member| **member >= min_valid_token);
     let mut tasks_by_member: BTreeMap<u64, Vec<(u32, &Task)>> =

@@ -6,8 +6,6 @@
 //! Changes that were dropped from the history are summarized as key ranges, each with the version of its last dropped
 //! change. A watch whose prefix overlaps no range with a later version has missed nothing, however many other keys have
 //! changed.
-//!
-//! *The core* is the consistent core, the Raft group that stores the cluster's metadata.
 
 use crate::encoding::encode;
 use serde::{Deserialize, Serialize};

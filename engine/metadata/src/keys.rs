@@ -3,8 +3,7 @@
 //!
 //! Every change has a number, its *version*. All keys share one sequence of versions, so of two values the one with the
 //! higher version was written later. A change may name the version that the key must have, and is rejected otherwise
-//! (compare-and-swap), so two applications that change the same key detect the conflict. *The core* is the consistent
-//! core, the Raft group that stores the cluster's metadata.
+//! (compare-and-swap), so two applications that change the same key detect the conflict.
 
 use crate::fair_share::OwnershipCounts;
 use crate::history::{Change, ChangeHistory};

@@ -13,8 +13,7 @@
 //! know that its lease has ended cannot write after the next holder has.
 //!
 //! A lease is for a [`Claim`]: either a resource, or the membership of a [task group](crate::groups). The *holder* is
-//! the name that the application chose for itself, and the *owner* is the authenticated client that sent the command. A
-//! *resource* is anything that applications lock, such as a device or a role.
+//! the name that the application chose for itself, and the *owner* is the authenticated client that sent the command.
 
 mod tasks;
 

@@ -212,7 +212,7 @@ impl Core {
     }
 
     /// Returns the leases that have expired according to the seconds counted in the log, with their renewal counts.
-    /// Each item is a lease id and a count. `generation` (Raft's term) is that of the calling leader.
+    /// Each item is a lease id and a count. `generation` is that of the calling leader.
     pub fn overdue(&self, generation: Generation) -> impl Iterator<Item = (u64, u64)> {
         self.leases.overdue(generation)
     }

@@ -70,7 +70,7 @@ impl Members {
 }
 
 /// Returns a number that distinguishes the data directories of a node, or 0 for the directory that it had at bootstrap.
-/// The tag is only part of the incarnation (the directory's random id), because clients can see it.
+/// The tag is only part of the incarnation, because clients can see it.
 pub fn directory_tag(directory: Option<Incarnation>) -> u32 {
     // The truncation is intended. The tag is at least 1, because 0 stands for the directory from bootstrap.
     directory.map_or(0, |directory| (directory.0 as u32).max(1))

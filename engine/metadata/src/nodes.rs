@@ -32,8 +32,7 @@ pub struct NodeEntry {
     pub disk: Option<Disk>,
 }
 
-/// A node of the cluster, as the core's leader sees it. The core is the consistent core, the Raft group that stores the
-/// cluster's metadata.
+/// A node of the cluster, as the core's leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlacementNode {
     /// Whether the node is connected, or was a moment ago, and its disk has not been stalled for long.

@@ -1,8 +1,6 @@
 //! The outcomes of the commands in the consistent core's log.
 //!
 //! The order of the variants is part of the serialization format, so new variants must be added at the end.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::catalog::LogRejection;
 use crate::log_view::LogView;

@@ -1,8 +1,7 @@
 //! Read-only queries of the consistent core's state. Every node serves them from its own replica of that state.
 //!
 //! Besides the partition map, the core stores a *key space* (a small key-value store) and leases. A lease is for a
-//! *resource*, which is a named lock, or for membership of a *task group*, whose tasks the core distributes over its
-//! members.
+//! resource, or for membership of a task group.
 
 use crate::access::Account;
 use crate::catalog::LogInfo;

@@ -122,8 +122,7 @@ impl NodeRegistry {
         }
     }
 
-    /// Whether registrations from this directory are accepted. An initial member (a node that took part in the
-    /// cluster's bootstrap) needs no admission.
+    /// Whether registrations from this directory are accepted. An initial member needs no admission.
     pub(crate) fn accepts(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
         match self.get(node) {
             Some(registered) => registered.incarnation == incarnation && !registered.has_left,

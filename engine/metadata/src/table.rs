@@ -1,7 +1,4 @@
 //! The table of live partitions, and the load that they put on each node.
-//!
-//! An *incarnation* is the random id of a data directory. A *recovery epoch* is a number that rises whenever a log may
-//! have lost committed entries.
 
 use crate::epoch::recovery_epoch_of;
 use crate::loads::ShardCounts;
@@ -20,8 +17,7 @@ pub struct PartitionEntry {
     /// The partition's number in that log.
     pub number: u32,
     /// The version of the map that created the partition, or 0 if its creation was lost in a forced recovery of the
-    /// core. A forced recovery is an operator's restart of a partition that has lost its quorum, which may lose the
-    /// tail of its log.
+    /// core.
     pub created_version: u64,
     /// The data directories of the initial replicas, starting with the first leader. Incarnation 0 stands for the
     /// directory that a node had at bootstrap.
@@ -67,8 +63,7 @@ impl RecoveryEpochs {
 
     /// Whether both logs may have lost an acknowledged change of the settings since `earlier`. An advance of exactly
     /// one epoch loses no such change: it means that a data directory was moved or that one suspect WAL batch was
-    /// removed, and the core writes two batches before it acknowledges. Suspect data is unreadable, and may be either a
-    /// torn write or durable data that was corrupted later.
+    /// removed, and the core writes two batches before it acknowledges.
     pub fn both_recovered(self, earlier: RecoveryEpochs) -> bool {
         let is_recovered =
             |current: RecoveryEpoch, earlier: RecoveryEpoch| current.get().saturating_sub(earlier.get()) > 1;

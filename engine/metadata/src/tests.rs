@@ -3,8 +3,6 @@
 //!
 //! A lease's id is also its fencing token, and is derived from the position of the entry that granted it. In a command,
 //! `lease: 0` means no lease.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 mod watches;
 
@@ -261,8 +259,7 @@ fn versions_lost_in_recovery_are_not_reused() {
     // Versions 2 to 4 are lost.
     let (outcome, recovered_core) = put(1 + RECOVERY_GENERATIONS, "a", Some(1));
     let Outcome::Done { version } = outcome else { panic!("{outcome:?}") };
-    // The recovery epoch is in the high bits of a version, so the versions have jumped past any that were lost. A
-    // recovery epoch is a number that rises whenever a log may have lost committed entries.
+    // The recovery epoch is in the high bits of a version, so the versions have jumped past any that were lost.
     assert!(version > 1 << 40 && recovered_core.map().version() > 1 << 40);
     put(1 + RECOVERY_GENERATIONS, "b", Some(version));
     assert_eq!(put(1 + RECOVERY_GENERATIONS, "late", Some(4)).0, Outcome::Conflict { version: version + 1 });
@@ -764,7 +761,7 @@ proptest! {
         }
     }
 
-    /// The catalog (the list of logs) and the partition table agree after any commands.
+    /// The catalog and the partition table agree after any commands.
     #[test]
     fn catalog_pending_counts_match_partition_table(commands in proptest::collection::vec(log_commands(), 1..40)) {
         let mut harness = Harness::new();

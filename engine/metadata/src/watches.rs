@@ -8,8 +8,8 @@
 //! Nothing here is replicated or stored. If the index cannot tell what has changed, for example after a snapshot was
 //! installed, it returns every query, because a needless evaluation only costs time.
 //!
-//! A *resource* is a named lock, a *task group* is a set of tasks that the core distributes over applications, and a
-//! *claim* names either of them. A partition is *pending* until it has committed its log's latest settings.
+//! A *claim* names a resource or a task group. A partition is *pending* until it has committed its log's latest
+//! settings.
 
 use crate::claim::{Claim, NAME_BYTES_MAX};
 use crate::leases;
@@ -44,8 +44,7 @@ impl ClaimHistory {
         let claim_of = |id: u64| Some(core.leases.leases.get(&leases::lease_key(id))?.claim.clone());
         let claims = match Command::decode_with_author(command).map(|(command, _)| command.truncated()) {
             // Even a grant that fails can free the resource, because it first ends a lease that a forced recovery has
-            // invalidated. A forced recovery is an operator's restart of a partition that has lost its quorum, which
-            // may lose the tail of its log.
+            // invalidated.
             Some(Command::Grant { resource, .. }) => vec![Claim::Resource(resource)],
             Some(Command::Join { group, .. } | Command::ReleaseTask { group, .. }) => {
                 vec![Claim::Group(group)]

@@ -1,7 +1,4 @@
 //! The WAL's errors, distinguished by what the caller should do next.
-//!
-//! A *WAL epoch* lasts from one open of the WAL to the next. A *sorted segment* is a file of entries that garbage
-//! collection has ordered by partition, and a *summary* is the on-disk index of a segment.
 
 use crate::format::{FormatError, Span};
 use std::path::PathBuf;
@@ -33,8 +30,7 @@ pub enum WalBusyReason {
     BatchFull,
     /// The next segment is not prepared yet. Retry after a few I/O completions.
     SegmentNotReady,
-    /// Backpressure: the segment rewrite (garbage collection) lags far behind the appends. Retry after a few I/O
-    /// completions.
+    /// Backpressure: the segment rewrite lags far behind the appends. Retry after a few I/O completions.
     RewriteLagging,
     /// The disk is full. Retry after `WalEvent::SpaceAvailable`. Control records, such as hard state and truncations,
     /// are still accepted.
@@ -110,7 +106,7 @@ pub enum ReadError {
     Closed,
 }
 
-/// How recovery classifies an invalid batch. A batch is *known durable* if a later batch records that it was fsynced.
+/// How recovery classifies an invalid batch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Classification {
     /// The write never completed, so nothing in it was acknowledged. The batch is truncated.
@@ -145,8 +141,7 @@ pub enum BatchDefect {
     /// The batch header is not valid.
     #[error("batch header: {0}")]
     Header(FormatError),
-    /// The header is valid, but belongs to another position, incarnation, segment or WAL epoch. An incarnation is the
-    /// random id of a data directory.
+    /// The header is valid, but belongs to another position, incarnation, segment or WAL epoch.
     #[error("found a stale or misplaced batch ({field} is {found}, expected {expected})")]
     Misplaced {
         /// The field that does not match.
@@ -268,7 +263,7 @@ pub enum OpenError {
     /// The I/O backend failed. Nothing is known about the state of the WAL, and the caller may try to open it again.
     #[error("{0}")]
     Io(#[from] IoError),
-    /// There is no disk space for a new segment, and no spare (already prepared) segment.
+    /// There is no disk space for a new segment, and no spare.
     #[error(
         "no space for a segment of {segment_bytes} bytes in {}: {error}. Free space on that disk; the WAL was not \
          modified",

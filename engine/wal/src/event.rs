@@ -1,8 +1,4 @@
 //! What the WAL reports to its shard: events, read results, statistics, and the result of closing.
-//!
-//! A *ticket* is the sequence number that a replica gives each of its writes. *Scrubbing* reads old segments in the
-//! background to find corruption. A *segment rewrite* is the WAL's garbage collection: it copies the live entries of
-//! old segments into *sorted segments*, which are ordered by partition.
 
 use crate::error::{ReadError, WalError};
 use bytes::Bytes;
@@ -128,7 +124,7 @@ pub struct Stats {
     pub disk_read_bytes: u64,
     /// Reads in flight.
     pub reads: usize,
-    /// Memory held by the cache of recent batches (the tail cache).
+    /// Memory held by the tail cache.
     pub cache_bytes: usize,
     /// Checkpoints that were written, read back and referenced by a batch header.
     pub checkpoints: u64,
@@ -138,7 +134,7 @@ pub struct Stats {
     pub checkpoint_first_tick_bytes: u64,
     /// Bytes of all checkpoints that were put into batches.
     pub checkpoint_written_bytes: u64,
-    /// Segment summaries (on-disk indexes) written.
+    /// Segment summaries written.
     pub summaries: u64,
     /// Bytes of these summaries.
     pub summary_bytes: u64,

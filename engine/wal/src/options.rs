@@ -1,6 +1,4 @@
 //! The configuration of one shard's WAL.
-//!
-//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
 use crate::error::OpenError;
 use crate::format::BATCHES_START;
@@ -9,7 +7,7 @@ use std::path::PathBuf;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES, SEGMENT_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, ShardId};
 
-/// Each time a WAL is opened it begins a new *WAL epoch* in a new segment. If the previous epoch has at most this many
+/// Each time a WAL is opened it begins a new WAL epoch in a new segment. If the previous epoch has at most this many
 /// bytes, recovery rewrites all of it so that its segment can be reclaimed, and a restart after few writes then uses up
 /// no segment. On a full disk the epoch may be one batch larger, because it began with the tail of its predecessor,
 /// which can be too much for a segment rewrite.
@@ -32,7 +30,7 @@ pub struct Options {
     pub node: NodeId,
     /// This shard's id. Another shard's files are rejected.
     pub shard: ShardId,
-    /// The incarnation (unique ID) of the data directory. Files of another incarnation are rejected.
+    /// The incarnation of the data directory. Files of another incarnation are rejected.
     pub incarnation: Incarnation,
     /// The [`tidelog_types::ClusterId::tag`] that control records, such as hard state and truncations, carry.
     pub cluster_tag: u32,
@@ -52,8 +50,7 @@ pub struct Options {
     pub in_flight_max: usize,
     /// The number of spare segments kept ready in addition to the next segment, at least 1.
     pub spares: usize,
-    /// The idle time after which the WAL writes a *sync marker*: a batch without entries, which records that the last
-    /// batch is durable.
+    /// The idle time after which the WAL writes a sync marker.
     pub marker_after: Duration,
     /// The maximum bytes of recent batches that are cached in memory for readers and peers. Batches in flight are
     /// retained even above this limit.
@@ -76,8 +73,8 @@ pub struct Options {
     /// epochs](tidelog_types::Generation::PER_RECOVERY_EPOCH). The value is 0 unless this WAL may have been replaced
     /// by an older copy, in which case the skip keeps fencing tokens and session IDs from being issued twice.
     pub skip_recovery_epochs: u64,
-    /// A WAL epoch (one per open) that the WAL is known to have begun, or 0 if there may be none yet. A WAL without
-    /// that epoch is rejected, because it has lost the epoch or was replaced by an older copy.
+    /// A WAL epoch that the WAL is known to have begun, or 0 if there may be none yet. A WAL without that epoch is
+    /// rejected, because it has lost the epoch or was replaced by an older copy.
     pub epoch_min: u64,
 }
 

@@ -5,9 +5,7 @@
 //! part of the format: every version must choose the same replicas.
 //!
 //! The [catalog](crate::catalog) holds the desired state of each log. A partition is *pending* until it has reported
-//! that it has committed that state to its own Raft log. *The core* is the consistent core, the Raft group that stores
-//! the cluster's metadata. A *forced recovery* is an operator's restart of a partition that has lost its quorum, which
-//! may lose the tail of its log.
+//! that it has committed that state to its own Raft log.
 
 use super::PartitionMap;
 use crate::catalog::{

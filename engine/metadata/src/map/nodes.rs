@@ -1,8 +1,7 @@
 //! The commands that change the nodes in the partition map, and the predicates that say which roles a node may take.
 //!
-//! A node's data directory is identified by its *incarnation*, a random id that changes when the directory is wiped.
-//! The [registry](crate::registry) records which directory is *admitted* for each node, that is, may act as that node.
-//! *The core* is the consistent core, the Raft group that stores the cluster's metadata.
+//! A node's data directory is identified by its incarnation, which changes when the directory is wiped. The
+//! [registry](crate::registry) records which directory is *admitted* for each node, that is, may act as that node.
 
 use super::PartitionMap;
 use crate::disk_forecast::DiskForecast;
@@ -119,8 +118,7 @@ impl PartitionMap {
         let change = |entry: &mut NodeEntry| {
             let disk = entry.disk.get_or_insert_default();
             disk.report = report;
-            // The node may know of moves that were lost in a forced recovery of the core. A forced recovery is an
-            // operator's restart of a partition that has lost its quorum, which may lose the tail of its log.
+            // The node may know of moves that were lost in a forced recovery of the core.
             disk.moved.added = disk.moved.added.max(report.included_moves.added);
             disk.moved.removed = disk.moved.removed.max(report.included_moves.removed);
             disk.update_pressure(high_percent);

@@ -1,7 +1,7 @@
 //! The catalog after a recovery in which logs have lost their tails: settings that may be stale, and orphans, which are
 //! partitions whose creation the core has lost.
 //!
-//! The consistent core and each partition have their own *recovery epoch*, which advances whenever their Raft log may
+//! The consistent core and each partition have their own recovery epoch, which advances whenever their Raft log may
 //! have lost its tail.
 
 use super::PartitionMap;
@@ -132,8 +132,8 @@ impl PartitionMap {
         Ok(log)
     }
 
-    /// Returns the incarnation (random id) of the node's data directory with this [tag](directory_tag). For a tag that
-    /// the registry does not know, returns an incarnation that no node has.
+    /// Returns the incarnation of the node's data directory with this [tag](directory_tag). For a tag that the registry
+    /// does not know, returns an incarnation that no node has.
     fn directory_of(&self, node: NodeId, tag: u32) -> Incarnation {
         self.directory(node)
             .filter(|directory| directory_tag(Some(*directory)) == tag)

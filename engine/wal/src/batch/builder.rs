@@ -4,10 +4,9 @@
 //! *borrowed* instead, which means that they are written from the caller's memory (see `chunk`). A record never crosses
 //! a chunk boundary. If a record does not fit, a padding record fills the chunk up to the next page boundary, where the
 //! chunk then ends. The first chunk is as large as recent batches were, and later chunks double in size. `spans` builds
-//! the footer's list of the records, whose items are called *spans*.
+//! the footer's list of the records.
 //!
-//! *Control records* are the records that are not log entries, such as hard state and truncations. A part of each batch
-//! is reserved for them, so that they still fit when entries have filled the batch.
+//! A part of each batch is reserved for control records, so that they still fit when entries have filled the batch.
 
 use crate::batch::chunk::Chunk;
 use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchPointer, FrozenBatch, OffsetBuffers};
@@ -54,8 +53,7 @@ pub(crate) struct GrowingBatch {
     records_crc: HeadersChecksum,
     payload_bytes: u64,
     spans: BatchSpans,
-    /// The newest ticket (a replica's sequence number for a write) of each partition in this batch. The tickets are
-    /// reported when the batch is durable.
+    /// The newest ticket of each partition in this batch. The tickets are reported when the batch is durable.
     tickets: Vec<(PartitionId, Ticket)>,
     /// Empty ticket lists of earlier batches, retained for reuse.
     spare_ticket_lists: Vec<Vec<(PartitionId, Ticket)>>,

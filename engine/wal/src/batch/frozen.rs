@@ -53,7 +53,6 @@ pub(crate) struct FrozenBatch {
     pub(crate) pages: Vec<Bytes>,
     /// The batch for readers. A buffer ends between records, or before or after a payload.
     pub(crate) buffers: OffsetBuffers,
-    /// The newest ticket (a replica's sequence number for a write) of each partition, to report once the batch is
-    /// durable.
+    /// The newest ticket of each partition, to report once the batch is durable.
     pub(crate) tickets: Vec<(PartitionId, Ticket)>,
 }

@@ -1,7 +1,7 @@
 //! The batch header, as specified in `docs/internals/formats/batch.md`.
 //!
-//! A *WAL epoch* lasts from one open of the WAL to the next. Like the other structures of the WAL, the header begins
-//! with four bytes of magic and a four-byte checksum, which covers everything from byte 8 on.
+//! Like the other structures of the WAL, the header begins with four bytes of magic and a four-byte checksum, which
+//! covers everything from byte 8 on.
 
 use super::{FieldReader, FormatError, check_magic_and_crc};
 use bytes::BufMut;
@@ -35,7 +35,7 @@ pub struct BatchHeader {
     pub crc: u32,
     /// `FLAG_*`.
     pub flags: u32,
-    /// The incarnation (unique ID) of the data directory.
+    /// The incarnation of the data directory.
     pub incarnation: Incarnation,
     /// The segment that holds the batch.
     pub segment_seq: u64,

@@ -1,5 +1,5 @@
 //! The record offset and the timestamp at a boundary between two entries, as the WAL's index stores them in summaries
-//! (the on-disk indexes of segments) and checkpoints.
+//! and checkpoints.
 
 use super::{FieldReader, FormatError, varint};
 use tidelog_types::{Offset, RecordHeader, ReplicatedMs};

@@ -26,7 +26,7 @@ pub struct ChunkLocation {
 /// The payload of the record that ends a checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckpointEnd {
-    /// The incarnation (unique ID) of the data directory.
+    /// The incarnation of the data directory.
     pub incarnation: Incarnation,
     /// The WAL epoch that wrote the checkpoint. A new epoch begins each time the WAL is opened.
     pub epoch: u64,

@@ -87,7 +87,7 @@ impl Span {
 /// A decoded footer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Footer {
-    /// The incarnation (unique ID) of the data directory.
+    /// The incarnation of the data directory.
     pub incarnation: Incarnation,
     /// The segment that holds the batch.
     pub segment_seq: u64,

@@ -3,8 +3,7 @@
 //!
 //! `docs/internals/formats` specifies each field, and a test compares these encoders with the worked examples there.
 //! Decoders accept arbitrary bytes and return a typed error. Nothing here performs I/O or knows where the bytes came
-//! from, so the caller must verify their identity: the incarnation (the unique ID of the data directory), the segment,
-//! the WAL epoch (one for each open of the WAL) and the LSN (the byte position in the WAL).
+//! from, so the caller must verify their identity: the incarnation, the segment, the WAL epoch and the LSN.
 
 mod batch;
 mod boundary;

@@ -16,7 +16,7 @@ pub const BATCHES_START: u64 = 2 * PAGE_BYTES as u64;
 pub struct SegmentHeader {
     /// The shard that owns the WAL.
     pub shard: ShardId,
-    /// The incarnation (unique ID) of the data directory.
+    /// The incarnation of the data directory.
     pub incarnation: Incarnation,
     /// The node.
     pub node: NodeId,

@@ -1,7 +1,6 @@
 //! A *summary* is the on-disk index of a segment or a sorted segment: it lists where the entries are, partition by
 //! partition. It is stored in chunks that can be read separately, and each chunk has one *group* of spans per
-//! partition. A *span* locates consecutive entries, and a *sorted segment* is a file of entries that garbage collection
-//! has ordered by partition. See `docs/internals/formats/summary.md`.
+//! partition. A *span* locates consecutive entries. See `docs/internals/formats/summary.md`.
 
 use super::{Boundary, FieldReader, FormatError, varint};
 use tidelog_types::limits::RECORD_ALIGN;
@@ -58,7 +57,7 @@ impl ChunkStart {
 /// The header of a summary chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SummaryHeader {
-    /// The incarnation (unique ID) of the data directory.
+    /// The incarnation of the data directory.
     pub incarnation: Incarnation,
     /// The sequence number of the summarised segment, or 0 for a sorted segment.
     pub segment_seq: u64,

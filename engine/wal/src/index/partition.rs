@@ -5,11 +5,10 @@
 //! bounded range. Records of other partitions may lie between a span's entries. A contiguous span has no such records,
 //! and is read as a whole without a scan.
 //!
-//! For older segments and sorted segments (which garbage collection writes), only *refs* stay in memory. A ref says
-//! that the entries from some index on are in a file, whose summary (on-disk index) has the spans. A ref extends up to
-//! the next ref or span, so every range of old entries begins with a ref of its own. Spans and refs together therefore
-//! cover the log without gaps, and each has the [`Boundary`] (record offset and timestamp) at its start, for searches
-//! by offset and time.
+//! For older segments and sorted segments, only *refs* stay in memory. A ref says that the entries from some index on
+//! are in a file, whose summary has the spans. A ref extends up to the next ref or span, so every range of old entries
+//! begins with a ref of its own. Spans and refs together therefore cover the log without gaps, and each has the
+//! [`Boundary`] (record offset and timestamp) at its start, for searches by offset and time.
 //!
 //! Every span and every ref holds a reference to its segment, which [`SegmentRefCounts`] counts. A segment without
 //! references has no live entries. The index reflects what was added to a batch, and says nothing about durability.
@@ -61,14 +60,14 @@ pub(crate) struct PartitionLog {
     pub(crate) high_water_dirty: bool,
     /// Whether the last span must not grow, because a truncation may have left dead records after its range.
     pub(crate) is_span_closed: bool,
-    /// The generation (Raft's term) of the hard state, which `vote` belongs to.
+    /// The generation of the hard state, which `vote` belongs to.
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
     /// The first retained index. Both 0 and 1 mean that everything is retained.
     pub(crate) low_water: Index,
     /// The last entry that a durable snapshot covers.
     pub(crate) snapshot: Position,
-    /// The newest ticket, which is the sequence number that the replica gave its last write.
+    /// The newest ticket, which is that of the replica's last write.
     pub(crate) ticket: Ticket,
     /// The footer span that the next entry may extend, as the batch's sequence number and a position in its list of
     /// spans.

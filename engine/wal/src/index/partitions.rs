@@ -1,8 +1,8 @@
 //! The indexes of all partitions of a shard, by id.
 //!
 //! Ids are sparse, and partitions come and go. A table looks each one up directly, because with thousands of partitions
-//! a search would cost more than the work that follows it. Checkpoints and summaries (the on-disk indexes of segments)
-//! need the partitions in order, which a separate set provides.
+//! a search would cost more than the work that follows it. Checkpoints and summaries need the partitions in order,
+//! which a separate set provides.
 
 use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use std::collections::BTreeSet;

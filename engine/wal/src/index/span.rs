@@ -1,8 +1,7 @@
 //! The elements of a partition's index: a span of entries in memory, a ref to an old file, and the start of a
 //! generation.
 //!
-//! These are simple values. `partition` keeps them consistent and counts their references to segments. A *sorted
-//! segment* is a file of entries that a segment rewrite (garbage collection) has ordered by partition.
+//! These are simple values. `partition` keeps them consistent and counts their references to segments.
 
 use crate::format::{Boundary, SummarySpan};
 use tidelog_types::limits::RECORD_ALIGN;
@@ -27,7 +26,7 @@ pub(crate) struct LookupSpan {
 }
 
 impl LookupSpan {
-    /// Converts a span from the summary (on-disk index) of the segment at `base`.
+    /// Converts a span from the summary of the segment at `base`.
     pub(crate) fn from_summary(span: &SummarySpan, base: Lsn) -> LookupSpan {
         let SummarySpan { first, generation, offset, count, bytes, record_bytes, is_contiguous, before } =
             *span;

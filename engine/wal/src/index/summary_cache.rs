@@ -1,7 +1,7 @@
-//! An LRU cache of the entry locations (spans) of old segments.
+//! An LRU cache of the spans of old segments.
 //!
 //! The in-memory index has spans only for the newest segments. For older segments, the spans are read on demand from
-//! the segment's summary (its on-disk index), one chunk at a time, or are rebuilt by scanning the segment.
+//! the segment's summary, one chunk at a time, or are rebuilt by scanning the segment.
 
 use bytes::Bytes;
 use std::collections::VecDeque;

@@ -1,9 +1,9 @@
 //! Classifies corruption before the checkpoint from which recovery starts.
 //!
 //! Recovery does not read this part of the WAL, so the replayed index has to say which entries are live in a segment. A
-//! segment with an invalid batch is scanned in full, as a reader would scan it without a summary (on-disk index), and
-//! the live entries that the scan does not find are corrupt. An entry therefore counts as present exactly if a reader
-//! would find it, and an invalid batch without live entries is harmless.
+//! segment with an invalid batch is scanned in full, as a reader would scan it without a summary, and the live entries
+//! that the scan does not find are corrupt. An entry therefore counts as present exactly if a reader would find it, and
+//! an invalid batch without live entries is harmless.
 
 use crate::error::{BatchDefect, Classification, Finding, OpenError};
 use crate::format::Span;

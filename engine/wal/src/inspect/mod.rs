@@ -3,13 +3,10 @@
 //! [`walk`] visits segments, batches and records in order, including those before the newest checkpoint, and continues
 //! past corrupt ranges. Its report agrees with what recovery would find, because the same code reads the log from the
 //! checkpoint on ([`WalOpener::read`]). For segments before the checkpoint, the index decides whether corruption
-//! affects live entries (see `before_checkpoint`). Summaries (the on-disk indexes of old segments) and sorted segments
-//! (the output of segment rewrites) are visited last (see `record_files`).
+//! affects live entries (see `before_checkpoint`). Summaries and sorted segments are visited last (see `record_files`).
 //!
 //! On a running node, the end of the log moves during the walk. A batch that is being written looks torn or suspect
 //! (see [`Classification`]), and a batch that looks corrupt is read a second time before it is reported.
-//!
-//! *Suspect* data is unreadable, and may be either a torn write or durable data that was corrupted later.
 
 mod before_checkpoint;
 mod record_files;
@@ -105,11 +102,11 @@ pub struct PartitionEnd {
     pub first: Index,
     /// The last entry.
     pub last: Position,
-    /// The generation (Raft's term) in the hard state.
+    /// The generation in the hard state.
     pub generation: Generation,
     /// The vote in the hard state.
     pub vote: Option<NodeId>,
-    /// The last recorded high-water mark (commit index). It is only a hint, so the true mark may be higher.
+    /// The last recorded high-water mark. It is only a hint, so the true mark may be higher.
     pub high_water: Index,
     /// The low-water mark: the first index that is still retained. 0 means that nothing was trimmed.
     pub low_water: Index,

@@ -1,5 +1,4 @@
-//! Visits the files that consist of bare records without batches: sorted segments (the output of segment rewrites) and
-//! summaries (the on-disk indexes of old segments).
+//! Visits the files that consist of bare records without batches: sorted segments and summaries.
 //!
 //! Only the index knows which of these files are part of the WAL, and which of their entries are live. Each corrupt
 //! file yields one finding, which `before_checkpoint` classifies.

@@ -53,8 +53,8 @@ pub struct FoundEntry {
 struct BatchReferences {
     /// The LSNs of the batches that end a checkpoint.
     checkpoints: BTreeSet<Lsn>,
-    /// The contents of invalid batches by LSN, taken from their own footers or from the *echo*, which is the copy of
-    /// that list in the next batch's footer.
+    /// The contents of invalid batches by LSN, taken from their own footers or from the echo in the next batch's
+    /// footer.
     invalid_batches: BTreeMap<Lsn, Vec<Span>>,
     last_valid_batch: Lsn,
 }
@@ -154,7 +154,7 @@ impl SurvivingEntries {
         }
         for &base in &directory.sorted_segments {
             let records_end = self.collect_records(disk, base, base)?;
-            // The file's summary (on-disk index) may locate further records after a corrupt record header.
+            // The file's summary may locate further records after a corrupt record header.
             if let Some(sorted_segment) =
                 checkpoint_files.get(&base).filter(|sorted_segment| records_end < sorted_segment.written_end)
             {

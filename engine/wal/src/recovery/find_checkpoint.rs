@@ -1,5 +1,5 @@
-//! Finds the checkpoint from which recovery starts. A checkpoint is stored in the WAL as *chunk* records, followed by
-//! an *end record* that lists them. It is referenced by the LSN of the batch that holds its end record.
+//! Finds the checkpoint from which recovery starts. A checkpoint is stored in the WAL as chunk records, followed by an
+//! *end record* that lists them. It is referenced by the LSN of the batch that holds its end record.
 //!
 //! Every batch header references the two newest checkpoints that had been read back and verified when the batch was
 //! written. The search first reads the batch headers of the newest written segment, up to the first large gap. One

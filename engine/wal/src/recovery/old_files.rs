@@ -1,7 +1,6 @@
 //! Reconciles the files that recovery does not read: old segments, their summaries, and sorted segments.
 //!
-//! A *summary* is the on-disk index of a segment. A *sorted segment* is the output of a segment rewrite, which copies
-//! the live entries out of old files. Each file is identified by its *base*, the LSN (WAL position) of its first byte.
+//! Each file is identified by its base, the LSN of its first byte.
 //!
 //! The checkpoint lists these files, but the directory may differ from that list:
 //! - A listed file that is missing and has no live entries was reclaimed after the checkpoint.

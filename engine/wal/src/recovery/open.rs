@@ -1,8 +1,7 @@
 //! WAL recovery: determines which segments belong to the WAL, replays them, and decides what happens to the tail.
 //!
-//! Each successful open starts a new *epoch*, which writes only to new segments. A batch is *known durable* if a later
-//! header records that it was fsynced. The WAL is read in order and passed to a [`Replay`], and the known-durable part
-//! of the newest epoch stays in place.
+//! Each successful open starts a new epoch, which writes only to new segments. The WAL is read in order and passed to a
+//! [`Replay`], and the known-durable part of the newest epoch stays in place.
 //!
 //! Valid batches after that part (the *unconfirmed tail*) are accepted but not trusted in place, because their fsync
 //! may never have happened, and a delayed write of the previous process may still overwrite them. They are rewritten to
@@ -11,8 +10,8 @@
 //! next recovery discards before it examines the same tail again.
 //!
 //! Each batch header *points* to the previous batch by its LSN, checksum and sequence number, so the batches form a
-//! chain. Each batch footer lists the batch's contents as *spans*, and repeats the previous batch's spans (the *echo*).
-//! That is how recovery can know what a batch contained even if the batch cannot be read.
+//! chain. Each batch footer holds the batch's spans and the echo of the previous batch, which is how recovery can know
+//! what a batch contained even if the batch cannot be read.
 //!
 //! [`super::epoch_replay`] says how recovery continues at an invalid batch.
 //!

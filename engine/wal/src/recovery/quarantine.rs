@@ -1,6 +1,4 @@
 //! Saves copies of suspect batches before the WAL is truncated, because an operator may still need the bytes.
-//!
-//! A batch is *suspect* if recovery cannot tell whether it is a torn write or was corrupted after it became durable.
 
 use crate::error::OpenError;
 use crate::options::Options;
@@ -51,8 +49,7 @@ fn create_copy(
     disk.run(Op::SyncDir { path: options.dir.clone() })?;
     let epoch = scanner.current_source().map_or(0, |s| s.header.epoch);
     let path = dir.join(format!("{epoch:016x}-{:016x}.bytes", invalid_batch.lsn.0));
-    // Make room for the new file. The names begin with the WAL epoch and the LSN, so the oldest files sort first. A WAL
-    // epoch lasts from one open of the WAL to the next.
+    // Make room for the new file. The names begin with the WAL epoch and the LSN, so the oldest files sort first.
     let names = disk.list(&dir)?;
     for name in names.iter().take((names.len() + 1).saturating_sub(FILES_MAX)) {
         disk.run(Op::Remove { path: dir.join(name) })?;

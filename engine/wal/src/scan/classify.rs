@@ -10,9 +10,6 @@
 //! - *Superseded*: the batch was durable, but held nothing that is needed.
 //! - *Corrupt*: the batch was durable, and its contents are known.
 //! - *Unknown*: the batch was or may have been durable, and its contents are not known.
-//!
-//! A batch footer lists the batch's contents as *spans*, and repeats the previous batch's spans (the *echo*). An
-//! *epoch* is the part of the WAL that was written between one open and the next.
 
 use crate::batch::frozen::BatchPointer;
 use crate::error::{BatchDefect, Classification, OpenError};

@@ -1,6 +1,5 @@
 //! Reads the structure of a WAL directory: its files, the headers of its segments, the newest epoch in use, and the
-//! segments that make up the log. (Each open of the WAL starts a new *epoch*, which is in use once its recovery has
-//! completed.)
+//! segments that make up the log.
 //!
 //! Both recovery and inspection start here. Nothing is modified.
 
@@ -35,9 +34,9 @@ pub(crate) struct SegmentPath {
 pub(crate) struct WalDirectory {
     /// The segment files, sorted by base LSN.
     pub(crate) segments: Vec<SegmentPath>,
-    /// The base LSNs of the sorted segments (the output of segment rewrites).
+    /// The base LSNs of the sorted segments.
     pub(crate) sorted_segments: BTreeSet<Lsn>,
-    /// The base LSNs of the segments that have a summary file (an on-disk index).
+    /// The base LSNs of the segments that have a summary file.
     pub(crate) summaries: BTreeSet<Lsn>,
     /// The numbers in the file names of the spares, which are preallocated files for future segments.
     pub(crate) spares: Vec<u64>,

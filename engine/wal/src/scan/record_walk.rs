@@ -1,5 +1,4 @@
-//! Walks over records that lie back to back without batches, as in a sorted segment (the output of a segment rewrite)
-//! or a summary (the on-disk index of a segment).
+//! Walks over records that lie back to back without batches, as in a sorted segment or a summary.
 //!
 //! A corrupt payload loses one record. A corrupt header ends the walk, because a search for the next header could find
 //! bytes inside a payload that merely look like a record.

@@ -1,15 +1,13 @@
 //! Salvages the intact records of an invalid batch.
 //!
-//! The batch's *spans* list its contents. They come from its footer, or from their copy (the *echo*) in the next
-//! batch's footer. The span of a control record repeats that record in full. An entry is salvaged if a valid record
-//! with its partition, index and generation is found. Otherwise the entry is corrupt, but its header is retained if
-//! that is intact. Records are read only from known offsets: that of the batch's first record, and those that the spans
-//! point to. They are never searched for, because a payload may contain bytes that look like a record.
+//! The batch's spans list its contents. They come from its footer, or from the echo in the next batch's footer. The
+//! span of a control record repeats that record in full. An entry is salvaged if a valid record with its partition,
+//! index and generation is found. Otherwise the entry is corrupt, but its header is retained if that is intact. Records
+//! are read only from known offsets: that of the batch's first record, and those that the spans point to. They are
+//! never searched for, because a payload may contain bytes that look like a record.
 //!
 //! The salvaged items are in the order of the spans. A partition's log can be replayed in that order, because a span of
 //! entries never extends across a truncation.
-//!
-//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
 use crate::format::{BATCH_HEADER_BYTES, Span};
 use std::collections::BTreeMap;
@@ -28,8 +26,7 @@ pub struct LostEntries {
     /// Whether their write is not known to have become durable, and so may have been incomplete.
     pub suspect: bool,
     /// The kind of a single entry that has [a span of its own](Span::kind), and otherwise `Data`. Among suspect
-    /// entries, only a membership change is guaranteed to keep its kind. Suspect data is unreadable, and may be either
-    /// a torn write or durable data that was corrupted later.
+    /// entries, only a membership change is guaranteed to keep its kind.
     pub kind: RecordKind,
 }
 
@@ -46,8 +43,7 @@ pub(crate) enum SalvagedContent {
     /// A control record, rebuilt from its span.
     Control(RecordHeader),
     /// A control record with a payload, at `offset` in the batch: a snapshot point, or the `Created` record of a
-    /// partition. If the payload is corrupt, `record` has none. A snapshot point is the last entry before the retained
-    /// log, together with the log's state at that entry.
+    /// partition. If the payload is corrupt, `record` has none.
     ControlWithPayload { offset: usize, record: RecordHeader },
     /// An entry at `offset` in the batch. If `moved`, it is the newest copy of an entry that is already in the log.
     Entry { offset: usize, record: RecordHeader, moved: bool },
@@ -74,8 +70,7 @@ impl SalvagedContent {
 }
 
 /// Salvages the items of an invalid batch whose contents are known to be `spans`. If `cluster` is `None`, entries of
-/// any cluster are accepted, which is for tools that do not know the cluster tag (the short form of the cluster ID that
-/// every record carries).
+/// any cluster are accepted, which is for tools that do not know the cluster tag.
 pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Vec<SalvagedItem> {
     let found_headers = entry_headers(bytes, spans, cluster);
     let mut items: Vec<SalvagedItem> = Vec::new();

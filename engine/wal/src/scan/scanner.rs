@@ -1,4 +1,4 @@
-//! Scans the batches of one WAL epoch (the part of the WAL written between one open and the next) in order.
+//! Scans the batches of one WAL epoch in order.
 //!
 //! A batch is valid if its header belongs at its LSN, and its records are intact and match the header's checksum.
 //! `docs/internals/formats/batch.md` describes the algorithm, and the `classify` module decides what an invalid batch

@@ -1,12 +1,11 @@
-//! Scans an entire segment or sorted segment for its entries. This is the fallback when its summary (the on-disk index)
-//! is corrupt or unavailable.
+//! Scans an entire segment or sorted segment for its entries. This is the fallback when its summary is corrupt or
+//! unavailable.
 //!
 //! The segment is read batch by batch, or page by page after a read error. From an invalid batch, the entries that its
 //! footer lists are salvaged as in recovery. Pages that hold no batch of this segment are skipped, so their entries are
 //! not found, which is how the caller notices corruption. The scan does not know which entries are still live.
 //!
-//! The result is a list of *spans* for each partition, each of which locates a range of consecutive entries. A *sorted
-//! segment* is the output of a segment rewrite, and holds records back to back without batches.
+//! The result is a list of spans for each partition. A sorted segment holds records back to back without batches.
 
 use crate::format::{BATCHES_START, BatchHeader, Boundary};
 use crate::index::partition::{PartitionLog, SegmentRefCounts};

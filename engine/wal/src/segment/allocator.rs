@@ -419,8 +419,8 @@ impl SegmentAllocator {
         self.demand = demand;
     }
 
-    /// Whether housekeeping (the WAL's background work in each tick) may skip the allocator: no job is waiting to
-    /// submit its next operation, and `demand` is what [`Self::set_demand`] last received.
+    /// Whether housekeeping may skip the allocator: no job is waiting to submit its next operation, and `demand` is
+    /// what [`Self::set_demand`] last received.
     pub(crate) fn may_idle(&self, demand: SpareDemand) -> bool {
         (self.in_flight || self.job.is_none()) && self.demand == demand
     }

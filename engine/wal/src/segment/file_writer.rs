@@ -1,5 +1,4 @@
-//! Writes the WAL's immutable files: summaries (the on-disk indexes of old segments) and sorted segments (the output of
-//! segment rewrites).
+//! Writes the WAL's immutable files: summaries and sorted segments.
 //!
 //! A file is written sequentially under a temporary name, fsynced, and then renamed. One operation runs at a time, in
 //! the order of the calls. After an error, the writer removes all files created since the last [`FileWriter::commit`].
@@ -68,8 +67,8 @@ impl FileWriter {
         self.steps.push_back(Step::Create(base));
     }
 
-    /// Starts a new file that reuses the space of a spare (a preallocated segment file). The spare is renamed durably
-    /// before it is written, because a file named like a spare must contain zeros or a segment header.
+    /// Starts a new file that reuses the space of a spare. The spare is renamed durably before it is written, because a
+    /// file named like a spare must contain zeros or a segment header.
     pub(crate) fn overwrite(&mut self, base: Lsn, Spare { file, path, .. }: Spare) {
         self.files
             .insert(base, NewFile { path, file: Some(file), queued_bytes: 0, partial_page: Vec::new() });

@@ -1,9 +1,8 @@
 //! The names and LSN ranges of the files in a WAL directory.
 //!
-//! A single LSN identifies any byte of any file. Segments use the lowest range of LSNs, their summaries (on-disk
-//! indexes) the next one, and sorted segments (the output of segment rewrites) the highest. These files are named after
-//! their *base*, the LSN of their first byte. A *spare* is a preallocated file for a future segment; it has no LSN yet,
-//! so it is named after a counter.
+//! A single LSN identifies any byte of any file. Segments use the lowest range of LSNs, their summaries the next one,
+//! and sorted segments the highest. These files are named after their *base*, the LSN of their first byte. A spare has
+//! no LSN yet, so it is named after a counter.
 
 use super::end_mark::EndMark;
 use tidelog_types::Lsn;

@@ -10,8 +10,7 @@
 //! | a summary, including the one at the end of a sorted segment | the data directory |
 //! | an entry | the cluster tag |
 //!
-//! A data directory is identified by its [`Incarnation`]. The *cluster tag* is a 32-bit short form of the cluster ID. A
-//! *summary* is the on-disk index of a file, and a *sorted segment* is the output of a segment rewrite.
+//! A data directory is identified by its [`Incarnation`]. The *cluster tag* is a 32-bit short form of the cluster ID.
 //!
 //! Within one cluster, the partition, index and generation determine the bytes of an entry (invariant 3 in
 //! `docs/internals/invariants.md`), so checking the cluster tag of each record that is read is enough. A `LocalLog`

@@ -1,11 +1,8 @@
 //! Per-file statistics from which a segment rewrite chooses its inputs: how much of a file is live, and how its entries
 //! are arranged.
 //!
-//! A segment rewrite is the background job that copies the live entries out of old files into *sorted segments*, where
-//! they are grouped by partition, so that the old files can be reclaimed.
-//!
-//! An old file has a *summary* (an on-disk index). The in-memory index then holds only *refs* to the file, each of
-//! which says that a range of one partition's entries is there, and roughly how many bytes they take.
+//! Once a file has a summary, the in-memory index holds only refs to the file, each of which says that a range of one
+//! partition's entries is there, and roughly how many bytes they take.
 
 use tidelog_types::PartitionId;
 
@@ -28,7 +25,7 @@ pub(crate) enum Layout {
 pub(crate) struct SegmentStats {
     pub(crate) layout: Layout,
     /// The total size of the entries that were written to the file, in bytes. For a segment of an earlier WAL epoch,
-    /// some entries may not be counted. A WAL epoch lasts from one open of the WAL to the next.
+    /// some entries may not be counted.
     pub(crate) stored_bytes: u64,
     /// The bytes that would be live if the file had no garbage.
     pub(crate) capacity_bytes: u64,

@@ -1,9 +1,9 @@
-//! The table of the WAL's segments and sorted segments (the output of segment rewrites). It records how much of each
-//! file is live, and where its summary (the on-disk index) is.
+//! The table of the WAL's segments and sorted segments. It records how much of each file is live, and where its summary
+//! is.
 //!
 //! The table is ordered by LSN, and has gaps where files were reclaimed. The partition indexes point into a file with
-//! *spans* (exact locations, for recent segments) and *refs* (which only name the file, for older ones). A file's
-//! `ref_count` counts both kinds, but the table does not know which ones they are.
+//! spans if it is recent, and otherwise with refs. A file's `ref_count` counts both kinds, but the table does not know
+//! which ones they are.
 
 use crate::format::{ChunkStart, SegmentHeader, visit_summary};
 use crate::index::partition::SegmentRefCounts;
@@ -75,7 +75,7 @@ pub(crate) struct SegmentFile {
     pub(crate) written_end: Lsn,
     /// The sequence number of a segment, or 0 for a sorted segment.
     pub(crate) seq: u64,
-    /// The WAL epoch (one per open of the WAL) in which the file was written.
+    /// The WAL epoch in which the file was written.
     pub(crate) epoch: u64,
     /// The number of index spans and refs that point into the file.
     pub(crate) ref_count: u64,

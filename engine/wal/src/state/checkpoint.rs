@@ -5,10 +5,9 @@
 //! everything. This module does no I/O, and the state of the replicas is opaque to it. [`crate::format::CheckpointEnd`]
 //! records where the bytes are stored, and `recovery::find_checkpoint` finds them.
 //!
-//! The content is mostly the WAL's index. *Spans* give the exact location of ranges of recent entries. *Refs* only name
-//! the file that holds a range of older entries, whose *summary* (on-disk index) has the details. Both carry a
-//! [`Boundary`], the record offset and the time at which the range begins. A *sorted segment* is the output of a
-//! segment rewrite.
+//! The content is mostly the WAL's index. Spans give the exact location of ranges of recent entries. Refs only name the
+//! file that holds a range of older entries, whose summary has the details. Both carry a [`Boundary`], the record
+//! offset and the time at which the range begins.
 
 use crate::batch::frozen::BatchPointer;
 use crate::format::{Boundary, ChunkStart, FieldReader, FormatError, varint};
@@ -47,7 +46,7 @@ pub(crate) struct CheckpointContent {
     pub(crate) pointer: BatchPointer,
     /// The newest retained checkpoint at the time when this one was started.
     pub(crate) older: Option<StoredCheckpoint>,
-    /// How far the shard has followed the catalog, which is the cluster's list of logs and partitions.
+    /// How far the shard has followed the catalog.
     pub(crate) catalog_mark: Position,
     /// The base LSN of the next sorted segment.
     pub(crate) next_sorted: Lsn,

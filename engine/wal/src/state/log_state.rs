@@ -3,10 +3,10 @@
 //! Replay starts either empty or from a checkpoint, and both lead to the same state. A record that contradicts the
 //! records before it is an error and is never repaired. Batches are validated and classified before they are replayed.
 //!
-//! Besides entries, batches hold *control records*, which are local to this WAL: hard states, truncations, *marks*
+//! Besides entries, batches hold control records, which are local to this WAL: hard states, truncations, *marks*
 //! (low-water, high-water and snapshot marks) and so on. A *moved* entry is a newer copy of an entry that is already in
 //! the log. An invalid batch is replayed from the items that [`crate::scan::salvage`] recovers with the help of the
-//! *spans* (the list of contents) in its footer.
+//! spans in its footer.
 
 use crate::error::OpenError;
 use crate::format::{BatchHeader, Boundary, CheckpointEnd, FormatError};
@@ -36,7 +36,7 @@ pub(crate) struct InvalidBatch<'b> {
 }
 
 /// The payload of a snapshot point or a `Created` record, or `None` if it is corrupt, in which case salvage leaves it
-/// empty. A snapshot point is the last entry before the retained log, together with the log's state at that entry.
+/// empty.
 fn intact_payload(payload: &[u8]) -> Option<&[u8]> {
     (!payload.is_empty()).then_some(payload)
 }
@@ -51,7 +51,7 @@ pub(crate) fn is_checkpoint_record(kind: RecordKind) -> bool {
 pub(crate) struct ReplayedState {
     pub(crate) partitions: PartitionIndexes,
     pub(crate) files: SegmentTable,
-    /// The last record of how far the shard has followed the catalog, the cluster's list of logs and partitions.
+    /// The last record of how far the shard has followed the catalog.
     pub(crate) catalog_mark: Position,
     /// The two checkpoints that batch headers referenced last, as the LSNs of their end batches, newest first.
     pub(crate) referenced_checkpoints: (Lsn, Lsn),

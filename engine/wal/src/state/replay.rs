@@ -12,7 +12,7 @@ pub trait Replay {
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
     /// A truncation, which removes every entry above `last_retained`.
     fn truncate(&mut self, partition: PartitionId, last_retained: Position);
-    /// A hard state: the generation (Raft's term) and the vote.
+    /// A hard state: the generation and the vote.
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>);
     /// A range of corrupt entries. Either they follow the partition's last entry, or they are already in the log and
     /// only their newest copies are corrupt.
@@ -32,7 +32,7 @@ pub trait Replay {
     }
     /// An intact copy of an entry that is already in the log. It repairs the entry if that was corrupt.
     fn moved(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
-    /// A lower bound on the high-water mark (the commit index).
+    /// A lower bound on the high-water mark.
     fn high_water(&mut self, partition: PartitionId, mark: Index);
     /// The state of a partition, as the caller of [`crate::Wal::flush_with_checkpoint`] saved it in a checkpoint. All
     /// partitions of the checkpoint are reported first, followed by only the records after it.
@@ -89,10 +89,9 @@ pub trait Replay {
     }
     /// Whether recovery may continue. This is called once, after the last record and before the WAL is modified.
     ///
-    /// Recovery then rewrites the WAL's tail (the last batches, which are not known to be durable) into a new segment.
-    /// An entry that is reported as certainly corrupt now may afterwards be only *suspect*, which means that it could
-    /// be a torn write that was never acknowledged. The loss would then go unnoticed, so a caller that needs such an
-    /// entry and has no peer to repair it from must return `false` here.
+    /// Recovery then rewrites the WAL's tail into a new segment. An entry that is reported as certainly corrupt now may
+    /// afterwards be only suspect. The loss would then go unnoticed, so a caller that needs such an entry and has no
+    /// peer to repair it from must return `false` here.
     fn allows_recovery(&mut self) -> bool {
         true
     }

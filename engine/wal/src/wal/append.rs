@@ -1,9 +1,9 @@
-//! The WAL's append API, which adds records to the growing batch (the next batch to be written).
+//! The WAL's append API, which adds records to the growing batch.
 //!
-//! Most appends take a *ticket*, a sequence number that must increase within each partition, and that the WAL reports
-//! back once the write is durable. Besides log entries, the WAL stores *control records*, such as hard states,
-//! truncations and low-water marks. Space is reserved for these in every batch and on a full disk. A batch's footer
-//! lists its contents as *spans*, so each append also plans room for its spans.
+//! Most appends take a ticket, which must increase within each partition, and which the WAL reports back once the write
+//! is durable. Besides log entries, the WAL stores control records, such as hard states, truncations and low-water
+//! marks. Space is reserved for these in every batch and on a full disk. A batch's footer lists its contents as spans,
+//! so each append also plans room for its spans.
 //!
 //! The assertions here prevent a bug in the caller from putting wrong data on disk, so they stay enabled in release
 //! builds.
@@ -158,9 +158,8 @@ impl Wal {
         self.append_records_in_class(ticket, partition, records, metas, RecordClass::Bulk)
     }
 
-    /// Like `append_records`, for entries that lead up to a trim (an entry that moves the log start). On a full disk
-    /// they may use the space reserved for work that frees space, because a full follower would otherwise never receive
-    /// the trim.
+    /// Like `append_records`, for entries that lead up to a trim. On a full disk they may use the space reserved for
+    /// work that frees space, because a full follower would otherwise never receive the trim.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the entries now. The WAL is then unchanged.
@@ -239,8 +238,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Appends a hard state (generation and vote). A batch reserves room for it regardless of how much entry data it
-    /// holds.
+    /// Appends a hard state. A batch reserves room for it regardless of how much entry data it holds.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
@@ -458,9 +456,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Records how far the shard has followed the catalog, which is the cluster's list of logs and partitions. The WAL
-    /// retains the last mark and does not interpret it. The mark becomes durable with the growing batch
-    /// ([`Self::growing_batch`]).
+    /// Records how far the shard has followed the catalog. The WAL retains the last mark and does not interpret it. The
+    /// mark becomes durable with the growing batch ([`Self::growing_batch`]).
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.

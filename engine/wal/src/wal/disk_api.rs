@@ -1,8 +1,5 @@
 //! The WAL's interface for the state of its disk: the caller reports the free space, and learns how much of it the WAL
 //! uses, whether the disk is full, and which files cannot be accessed. [`super::space`] has the rules for a full disk.
-//!
-//! A *prepared* segment is preallocated but not yet in use: either the next segment or a *spare*. A *sorted segment* is
-//! the output of a segment rewrite, which copies the live entries out of old segments.
 
 use super::Wal;
 use super::background::checkpoint::bytes_on_disk;

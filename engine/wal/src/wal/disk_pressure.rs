@@ -6,7 +6,7 @@
 //! [`super::space`] collects the inputs.
 //!
 //! *Garbage* is the space of dead entries in files that still have live entries. A segment rewrite frees it by copying
-//! the live entries elsewhere. *Prepared* segments are preallocated, but not yet in use.
+//! the live entries elsewhere.
 
 /// The number of bytes that a segment rewrite may copy to free one byte: on a disk with room, and on a full disk.
 const COPY_RATIO_MIN: u64 = 4;

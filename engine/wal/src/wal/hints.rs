@@ -1,6 +1,6 @@
-//! Periodically writes the high-water marks (commit indexes) of the partitions, as hints for the next recovery.
+//! Periodically writes the high-water marks of the partitions, as hints for the next recovery.
 //!
-//! Each hint is one record in the growing batch (the next batch to be written).
+//! Each hint is one record in the growing batch.
 
 use super::shared_state::SharedState;
 use crate::Busy;

@@ -5,8 +5,8 @@
 //! the WAL was durable, so that recovery can tell corruption from a torn write. An idle WAL writes a *sync marker*, a
 //! batch without entries, to record this for its last batch.
 //!
-//! A caller tags each append with a *ticket* (a sequence number), which the WAL reports back once the batch is durable.
-//! *Hints* are records of the partitions' high-water marks, which are added to batches periodically.
+//! A caller tags each append with a ticket, which the WAL reports back once the batch is durable. *Hints* are records
+//! of the partitions' high-water marks, which are added to batches periodically.
 //!
 //! An error in a batch's write, or a device error while segments are prepared, fails the WAL: nothing more is reported
 //! until it is reopened.

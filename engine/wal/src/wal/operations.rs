@@ -16,11 +16,11 @@ pub(super) enum PendingOp {
     Read(Box<ReadJob>),
     /// Opening the file that a read needs.
     OpenForRead(Box<ReadJob>),
-    /// One of several extents (page-aligned byte ranges) of a read, given as the read's ID and the extent's start.
+    /// One of several extents of a read, given as the read's ID and the extent's start.
     ReadExtent(u64, Lsn),
-    /// A step of writing a segment's summary (its on-disk index).
+    /// A step of writing a segment's summary.
     WriteSummary,
-    /// A step of writing sorted segments (the output of a segment rewrite).
+    /// A step of writing sorted segments.
     WriteSorted,
     /// Reading back part of a checkpoint to verify it.
     VerifyCheckpoint,

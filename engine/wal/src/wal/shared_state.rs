@@ -1,14 +1,12 @@
 //! The state that all components of a shard's WAL share.
 //!
-//! The shared state holds the growing batch (the next batch to be written), the segment table, the index, and the LSN
-//! up to which everything is durable. It places records in batches, rolls to the next segment, and finishes batches.
-//! Reads, checkpoints, summaries, segment rewrites and scrubbing keep their own state and are passed the shared state,
-//! which does not depend on them.
+//! The shared state holds the growing batch, the segment table, the index, and the LSN up to which everything is
+//! durable. It places records in batches, rolls to the next segment, and finishes batches. Reads, checkpoints,
+//! summaries, segment rewrites and scrubbing keep their own state and are passed the shared state, which does not
+//! depend on them.
 //!
-//! A *prepared* segment is preallocated but not yet in use: either the next segment or a *spare*. Disk space is *tight*
-//! when a full set of prepared segments would no longer fit. A record's [`RecordClass`] decides whether it may use the
-//! space that is reserved in each batch and among the prepared segments. A *control record* is a WAL record that is not
-//! a log entry, such as a vote or a truncation.
+//! A record's [`RecordClass`] decides whether it may use the space that is reserved in each batch and among the
+//! prepared segments.
 
 use super::bad_files::{BadFile, BadFiles, is_access_error};
 use super::disk_pressure::DiskPressure;
@@ -67,7 +65,7 @@ pub(crate) struct SharedState {
     pub(crate) durable: Lsn,
     /// The sequence number of the last batch before `durable`.
     pub(crate) durable_seq: u64,
-    /// The sequence number of the last durable batch whose tickets (the callers' IDs of writes) were reported.
+    /// The sequence number of the last durable batch whose tickets were reported.
     pub(super) reported_seq: u64,
     pub(crate) end_mark: EndMarkWriter,
     pub(super) writes: BatchWrites,

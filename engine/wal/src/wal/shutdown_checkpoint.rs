@@ -37,7 +37,7 @@ impl Wal {
                 &mut outcome,
             );
         }
-        // Closing writes a last batch without entries (a sync marker), whose header points recovery to the checkpoint.
+        // Closing writes a sync marker, whose header points recovery to the checkpoint.
         let close_outcome = self.close_until(io, until);
         outcome.events.extend(close_outcome.events);
         outcome.other_completions.extend(close_outcome.other_completions);

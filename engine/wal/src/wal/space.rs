@@ -1,15 +1,12 @@
 //! Disk space management: which segments the WAL reserves for control records, and when it rejects entries.
 //!
-//! *Control records* are records other than entries, such as votes and truncations. A *prepared* segment is
-//! preallocated but not yet in use: either the next segment or a *spare*.
-//!
 //! A disk counts as full when no further segment can be created and only the *reserve* of prepared segments is left:
 //! - one for control records or the next recovery, and one for the recovery after that;
 //! - up to two for segment rewrites, which fill them in order to free other segments;
 //! - room for the checkpoints that free space, if they exceed the rest of the active segment.
 //!
 //! Until then, entries go into the rest of the active segment. [`DiskPressure`] defines the levels before the disk is
-//! full. When space is *tight*, an entry may roll to another segment only if that leaves the reserve intact.
+//! full. When space is tight, an entry may roll to another segment only if that leaves the reserve intact.
 //!
 //! The WAL does not query the file system itself. The caller does, and reports the result
 //! ([`crate::Wal::record_space`]).

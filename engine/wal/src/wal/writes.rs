@@ -36,7 +36,7 @@ pub(super) struct BatchWrite {
 #[derive(Debug, Default)]
 pub(super) struct BatchWrites {
     in_flight: VecDeque<BatchWrite>,
-    /// The time of the event-loop tick in which the growing batch (the next one to be written) got its first record.
+    /// The time of the event-loop tick in which the growing batch got its first record.
     growing_since: Option<Monotonic>,
     /// The duration of the write that completed last, in nanoseconds.
     last_duration_nanos: u64,
@@ -95,8 +95,7 @@ impl BatchWrites {
         self.growing_since.get_or_insert(now);
     }
 
-    /// Registers a submitted batch. Returns whether it carries a ticket. A ticket is the sequence number of a WAL
-    /// write, by which the WAL reports the write as durable.
+    /// Registers a submitted batch. Returns whether it carries a ticket.
     #[inline]
     pub(super) fn register(
         &mut self,

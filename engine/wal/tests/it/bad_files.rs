@@ -2,10 +2,10 @@
 //!
 //! A WAL directory has four kinds of files:
 //! - segments (`.wal`);
-//! - *summaries* (`.summary`), the on-disk indexes of old segments;
-//! - *sorted segments* (`.sorted`), into which a *segment rewrite* copies live entries so that it can free their old
+//! - summaries (`.summary`), the on-disk indexes of old segments;
+//! - sorted segments (`.sorted`), into which a segment rewrite copies live entries so that it can free their old
 //!   segments;
-//! - *spares* (`free-*`), which are kept ready to become new segments.
+//! - spares (`free-*`), which are kept ready to become new segments.
 
 use crate::common::{NODE, SyntheticHarness};
 use tidelog_sim::FileAccess;

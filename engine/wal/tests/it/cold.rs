@@ -1,8 +1,8 @@
 //! An idle log next to a busy log. Segments are reclaimed out of order, and the idle log is copied at most once.
 //!
 //! A *cold* segment is an old segment that the idle log keeps alive. The reclaimed segments after it leave a *gap* in
-//! the WAL. If the logs are interleaved, a *segment rewrite* copies the idle log's entries, so that their segments can
-//! be freed. The *scrubber* reads the WAL in the background to find corruption, and `verify` does so offline.
+//! the WAL. If the logs are interleaved, a segment rewrite copies the idle log's entries, so that their segments can be
+//! freed. The scrubber reads the WAL in the background to find corruption, and `verify` does so offline.
 
 use crate::common::{
     DIR, ModelHarness, NODE, SeedGuard, SyntheticHarness, batches, seeds, segments, tiny_options,
@@ -94,7 +94,7 @@ fn wal_with_gap(options: Options) -> ModelHarness {
     harness
 }
 
-/// A read needs only the segment's summary (its on-disk index) and the entry, and the summary is never replaced.
+/// A read needs only the segment's summary and the entry, and the summary is never replaced.
 #[test]
 fn summary_of_cold_segment_is_retained() {
     let mut harness = wal_with_gap(Options { cache_bytes_max: 0, ..tiny_options() });

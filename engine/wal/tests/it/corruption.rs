@@ -3,17 +3,14 @@
 //!
 //! A segment begins with two copies of its header, one in each page of 4096 bytes, and then has batches. A batch is one
 //! durable write: a header of 128 bytes, the records, and a footer in a later page. The footer lists the batch's
-//! contents as *spans* (ranges of one partition's entries, or single control records), and repeats the spans of the
-//! previous batch as an *echo*.
+//! contents as spans, and repeats the spans of the previous batch as an echo.
 //!
-//! A batch is *known durable* if a later batch records that it was fsynced. If such a batch is invalid, it is
-//! *corrupt*, or *superseded* if it held nothing that is needed. An invalid batch that is not known durable but whose
-//! spans survive is *suspect*, because it may be a torn write. If the contents of a batch that may have been durable
-//! are *unknown*, recovery fails. The unreadable entries of corrupt and suspect batches are *lost*: they keep their
-//! positions in the log until a peer repairs them.
+//! If a batch that is known durable is invalid, it is corrupt, or superseded if it held nothing that is needed. An
+//! invalid batch that is not known durable but whose spans survive is suspect, because it may be a torn write. If the
+//! contents of a batch that may have been durable are unknown, recovery fails. The unreadable entries of corrupt and
+//! suspect batches are lost: they keep their positions in the log until a peer repairs them.
 //!
-//! Each recovery begins a new *WAL epoch* in a new segment. `verify` predicts the result of recovery offline. A
-//! *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
+//! Each recovery begins a new WAL epoch in a new segment. `verify` predicts the result of recovery offline.
 
 use crate::common;
 use crate::common::{ModelHarness, NODE, no_checkpoint_options, segments};
@@ -30,7 +27,7 @@ const FIRST_PAYLOAD_BYTE: u64 = 230;
 /// The values of `ModelHarness::lost`, whose keys are (partition, index).
 const SUSPECT: bool = true;
 const CORRUPT: bool = false;
-/// A generation (Raft term) and a vote that partition 1 stores in the last batch.
+/// A generation and a vote that partition 1 stores in the last batch.
 const LAST_HARD_STATE: (u64, u64) = (9, 2);
 
 /// A closed WAL with several batches of two partitions, a truncation, and a restart (a second WAL epoch).
@@ -44,7 +41,7 @@ fn closed_wal(seed: u64) -> ModelHarness {
     harness.truncate(1, 4).unwrap();
     harness.wait_until_durable();
     harness.set_high_water(0, 3);
-    // Wait until the high-water mark (the commit index) is written, which happens every 100 ms.
+    // Wait until the high-water mark is written, which happens every 100 ms.
     harness.idle_for(Duration::from_millis(130));
     harness.reopen();
     for i in 0..3u8 {
@@ -615,9 +612,8 @@ fn walk_reports_all_segments_batches_and_records() {
     assert!(batch_ends[0] > Lsn(0));
 }
 
-/// A snapshot point is the last entry before the retained log, with the replica's state as its payload. Here that
-/// payload is lost, but the spans of its batch still record where the log begins. Later entries survive this recovery
-/// and the next.
+/// The payload of a snapshot point is lost, but the spans of its batch still record where the log begins. Later entries
+/// survive this recovery and the next.
 #[test]
 fn corrupt_snapshot_point_still_determines_log_start() {
     for keeps_entries in [false, true] {

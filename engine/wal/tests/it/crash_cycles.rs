@@ -1,9 +1,8 @@
 //! Cycles of crash and recovery. Everything acknowledged survives, and nothing appears that was not appended. The
 //! harness checks this at each `open`, by comparing the WAL with a model.
 //!
-//! A *crash point* is a power loss before, during or after one disk operation. A batch is *known durable* if a later
-//! batch records that it was fsynced. Each recovery begins a new *WAL epoch* in a new segment, and rewrites there the
-//! batches at the tail that are not known durable.
+//! A *crash point* is a power loss before, during or after one disk operation. Each recovery begins a new WAL epoch in
+//! a new segment, and rewrites there the batches at the tail that are not known durable.
 
 use crate::common;
 use crate::common::{
@@ -15,7 +14,7 @@ use tidelog_sim::{CrashPoint, DiskFault, DiskFaults, Random, Rate};
 use tidelog_wal::format::BATCHES_START;
 use tidelog_wal::{OpenError, Options};
 
-/// The index and generation (Raft term) of the configuration entry that added a replica. They identify the replica.
+/// The index and generation of the configuration entry that added a replica. They identify the replica.
 const ADDED_AT: (u64, u64) = (5, 1);
 
 #[test]
@@ -38,8 +37,7 @@ fn entries_are_read_back_after_clean_close() {
     harness.check_all_entries();
 }
 
-/// Regression test: ten times a second, a WAL under load wrote a batch that held only high-water marks (commit
-/// indexes).
+/// Regression test: ten times a second, a WAL under load wrote a batch that held only high-water marks.
 #[test]
 fn high_water_marks_get_no_separate_batch_under_load() {
     let mut harness = ModelHarness::opened(
@@ -89,9 +87,8 @@ fn high_water_marks_of_all_active_partitions_are_written() {
     }
 }
 
-/// Regression test (simulation seed 95012). Recovery rewrote the snapshot point (the record that moves the start of the
-/// log) but not the `Joined` record before it, so the next recovery mistook the replica for its predecessor, which had
-/// left.
+/// Regression test (simulation seed 95012). Recovery rewrote the snapshot point but not the `Joined` record before it,
+/// so the next recovery mistook the replica for its predecessor, which had left.
 #[test]
 fn joined_replica_with_snapshot_point_keeps_identity_across_restarts() {
     let mut harness = ModelHarness::opened(1, no_checkpoint_options());

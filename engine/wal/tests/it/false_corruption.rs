@@ -2,8 +2,7 @@
 //! which nothing acknowledged was lost.
 //!
 //! To *move* an entry is to append an unchanged copy of it at the end of the WAL, as a repair does. A batch's footer
-//! lists its contents as *spans* (ranges of one partition's entries). A batch is *known durable* if a later batch
-//! records that it was fsynced. `verify` checks a WAL offline, and the *scrubber* does so in the background.
+//! lists its contents as spans. `verify` checks a WAL offline, and the scrubber does so in the background.
 
 use crate::common;
 use crate::common::scripts::{append_and_trim, busy_options};

@@ -1,10 +1,9 @@
 //! Failing disks and full disks: nothing is acknowledged unless it is durable, and control records (such as Raft's hard
 //! state) can still be written.
 //!
-//! *Spares* are files that are kept ready to become new segments. On a full disk, the last spares are a *reserve* that
-//! ordinary entries may not use. Each recovery begins a new *WAL epoch* in a new segment. It rewrites there the batches
-//! that are not *known durable* (no later batch records their fsync), or the entire previous epoch if that is short,
-//! which frees its segment.
+//! On a full disk, the last spares are a reserve that ordinary entries may not use. Each recovery begins a new WAL
+//! epoch in a new segment. It rewrites there the batches that are not known durable, or the entire previous epoch if
+//! that is short, which frees its segment.
 
 use crate::common::{DIR, ModelHarness, NODE, allocating_options, no_checkpoint_options, tiny_options};
 use std::time::Duration;
@@ -138,7 +137,7 @@ fn fill_disk_and_vote(options: &Options) {
     assert!(report.no_space);
     harness.tick();
     assert!(harness.is_full);
-    // Generation (Raft term) 7, after six votes for node 1.
+    // Generation 7, after six votes for node 1.
     assert_eq!(harness.model[&1].hard_state, (7, 1));
     harness.append_hard_state(1, 50, 2).unwrap();
     harness.wait_until_durable();
@@ -156,8 +155,8 @@ fn resume_with_space(harness: &mut ModelHarness) {
     assert!(harness.check_all_entries());
 }
 
-/// A follower must receive the entries that lead up to a trim (a new log start), because the trim frees space. So they
-/// may use a part of the reserve, but must leave a segment for hard state.
+/// A follower must receive the entries that lead up to a trim, because the trim frees space. So they may use a part of
+/// the reserve, but must leave a segment for hard state.
 #[test]
 fn full_disk_accepts_entries_leading_to_log_start() {
     let mut harness = ModelHarness::opened(5, tiny_options());
@@ -247,7 +246,7 @@ fn active_segment_is_usable_when_little_space_is_freed() {
         harness.fill_disk(&[2; 20_000], 1000);
         let entries_before = harness.partition(0).entries.len();
         // The reserve is two segments, plus one for each 4 MiB of WAL, up to four. It is refilled before entries get
-        // any space. Garbage collection (a segment rewrite) may take one more segment, and the last one is for entries.
+        // any space. A segment rewrite may take one more segment, and the last one is for entries.
         let reserve_segments =
             |harness: &mut ModelHarness| 2 + (harness.wal().disk_bytes() as usize >> 22).min(2);
         let missing_segments = reserve_segments(&mut harness) + 2 - harness.wal().stats().spares;
@@ -386,8 +385,6 @@ fn segment_rolls_never_wait_in_steady_state() {
     assert!(spares >= 1, "no spare is ready");
 }
 
-/// A sync marker is a batch without entries, which records that the previous batch is durable. The high-water mark is
-/// the commit index.
 #[test]
 fn idle_wal_writes_sync_marker_and_then_nothing() {
     let mut harness = ModelHarness::opened(7, tiny_options());

@@ -1,8 +1,8 @@
 //! If an old file is replaced by a file of another WAL, it counts as corrupt and is never served.
 //!
-//! The old files are segments (`.wal`), their *summaries* (`.summary`, on-disk indexes), and *sorted segments*
-//! (`.sorted`), into which a *segment rewrite* copies the live entries of old segments. A WAL recognises its own files
-//! by the *cluster tag* in each record and by the *incarnation*, which is the id of its data directory.
+//! The old files are segments (`.wal`), their summaries (`.summary`, on-disk indexes), and sorted segments (`.sorted`),
+//! into which a segment rewrite copies the live entries of old segments. A WAL recognises its own files by the cluster
+//! tag in each record and by the incarnation of its data directory.
 
 use crate::common::{NODE, SyntheticHarness};
 use std::collections::BTreeSet;

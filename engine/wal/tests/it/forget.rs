@@ -31,7 +31,7 @@ fn checkpoints_and_segments_stay_bounded_under_partition_churn() {
         sizes.push((stats.checkpoint_bytes, stats.segments));
     }
     assert!(sizes.iter().all(|(bytes, segments)| *bytes < 8000 && *segments <= 5), "{sizes:?}");
-    // Wait until the unused segments and the surplus spares (files kept ready to become segments) have been removed.
+    // Wait until the unused segments and the surplus spares have been removed.
     harness.idle_for(Duration::from_secs(8));
     assert_eq!(harness.wal().deadline(), None, "no high-water mark is pending for a forgotten partition");
     assert!(harness.crash_and_reopen().checkpoint.is_some());

@@ -179,7 +179,7 @@ fn segment_header_matches_documented_example() {
     assert!(bytes[72..80].iter().chain(&bytes[88..]).all(|byte| *byte == 0));
 }
 
-/// A checkpoint is a copy of the WAL's state, stored as chunks. Its end record lists the chunks.
+/// A checkpoint is stored as chunks. Its end record lists the chunks.
 #[test]
 fn checkpoint_end_matches_documented_example() {
     let end = CheckpointEnd {
@@ -194,7 +194,7 @@ fn checkpoint_end_matches_documented_example() {
     assert_matches_example(CHECKPOINT, 0, &end.encode());
     assert_eq!(CheckpointEnd::decode(&example(CHECKPOINT, 0)), Ok(end));
     let bytes = example(CHECKPOINT, 0);
-    // The incarnation (the id of the data directory), epoch, LSN, end batch, length, and the first chunk's LSN.
+    // The incarnation, epoch, LSN, end batch, length, and the first chunk's LSN.
     let u64_fields: Vec<_> =
         [8, 16, 24, 32, 40, 56].iter().map(|offset| read_le(&bytes, *offset, 8)).collect();
     assert_eq!(u64_fields, [0x1122_3344_5566_7788, 2, 0x2000, 0x4000, 300, 0x2080]);
@@ -205,7 +205,6 @@ fn checkpoint_end_matches_documented_example() {
     );
 }
 
-/// A summary is the on-disk index of a segment. It lists *spans*, which are ranges of one partition's entries.
 #[test]
 fn summary_matches_documented_example() {
     let header = SummaryHeader {

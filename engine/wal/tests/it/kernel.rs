@@ -42,7 +42,7 @@ fn write_and_read_back(back_end: BackEnd, allocate_from: u64) {
     let initial_options = Options { allocate_from, ..options(dir.path()) };
     let (mut wal, report, _) = Wal::open(io, initial_options, &mut ReplayRecorder::default()).unwrap();
     assert!(report.fresh);
-    // A ticket is the sequence number of a write. The hard state takes ticket 1, so entry `n` has ticket `n + 1`.
+    // The hard state takes ticket 1, so entry `n` has ticket `n + 1`.
     wal.append_hard_state(Ticket(1), PARTITION, Generation(1), None).unwrap();
     let count = 600;
     let (mut appended, mut durable) = (0, 0);

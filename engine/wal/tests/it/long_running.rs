@@ -1,9 +1,7 @@
 //! Long-running WALs: checkpoints, summaries, recycled segments and segment rewrites, with crashes at every step.
 //!
-//! A *checkpoint* is a copy of the WAL's state inside the WAL, from which recovery starts. Each batch header references
-//! the two newest checkpoints. A *summary* is the on-disk index of an old segment. A *segment rewrite* copies the live
-//! entries of old segments into *sorted segments*, so that the old ones can be reclaimed. The *budget*
-//! (`interleaved_budget`) is the amount of old segments with interleaved partitions above which a rewrite must run.
+//! Each batch header references the two newest checkpoints. The *budget* (`interleaved_budget`) is the amount of old
+//! segments with interleaved partitions above which a rewrite must run.
 
 use crate::common::scripts::{append_and_trim, busy_options, busy_workload, complete_busy_workload};
 use crate::common::{

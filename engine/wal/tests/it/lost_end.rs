@@ -1,7 +1,7 @@
 //! A clean close records where the WAL ends, so that recovery cannot take the loss of the last batches for that end.
 //!
-//! The record is the *end mark*, an empty file. A close also writes a *sync marker*, an empty batch which records that
-//! the batch before it is durable. [`ModelHarness::open`] checks that the offline verifier agrees with each recovery.
+//! The record is the *end mark*, an empty file. A close also writes a sync marker. [`ModelHarness::open`] checks that
+//! the offline verifier agrees with each recovery.
 
 use crate::common::{
     CRASH_POINTS, DIR, ModelHarness, NODE, batches, no_checkpoint_options, seeds, tiny_options,

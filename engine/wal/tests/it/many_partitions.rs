@@ -58,8 +58,7 @@ fn ten_thousand_idle_partitions_use_little_memory() {
     assert!(report.records >= 2 * PARTITIONS, "a hard state and an entry each: {report:?}");
 
     // The busy partition's traffic makes the segment with the idle partitions' entries an old one. It exceeds the
-    // budget for old segments in which partitions are interleaved, so the WAL copies its entries into *sorted
-    // segments*, which are ordered by partition.
+    // budget for old segments in which partitions are interleaved, so the WAL copies its entries into sorted segments.
     for _ in 0..6 {
         append_and_trim(&mut harness, 300);
         harness.idle_for(Duration::from_secs(6));

@@ -1,6 +1,6 @@
 //! Recovery detects missing segments, including the loss of the newest written segment.
 //!
-//! Each recovery begins a *WAL epoch*, which writes to new segments only. The WAL prepares the next segment in advance,
+//! Each recovery begins a WAL epoch, which writes to new segments only. The WAL prepares the next segment in advance,
 //! so the last file is normally still empty.
 
 use crate::common::{DIR, ModelHarness, NODE, no_checkpoint_options, segments, tiny_options};

@@ -1,5 +1,5 @@
 //! Moved records: existing entries that the caller appends again, unchanged, at the end of the WAL, as it does to
-//! repair them. The *growing batch* is the batch that collects appends and has not been submitted yet.
+//! repair them.
 
 use crate::common::{ModelHarness, NODE, no_checkpoint_options, retained, tiny_options};
 use std::time::Duration;
@@ -59,8 +59,8 @@ fn write_ten_entries(harness: &mut ModelHarness) {
     }
 }
 
-/// Entries may be truncated, trimmed or replaced by entries of another generation (Raft term) between the read and the
-/// write. Only entries that the log still has with the same generation are written.
+/// Entries may be truncated, trimmed or replaced by entries of another generation between the read and the write. Only
+/// entries that the log still has with the same generation are written.
 #[test]
 fn copies_of_removed_entries_are_dropped() {
     let mut harness = ModelHarness::opened(1, no_checkpoint_options());

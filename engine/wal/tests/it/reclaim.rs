@@ -1,12 +1,8 @@
 //! Reclaiming segments on a full disk, and the choice of the checkpoint from which recovery starts.
 //!
-//! A *checkpoint* is the WAL's state at one LSN (a byte position in the WAL). It is stored in the WAL itself, as chunk
-//! records and an end record. Each batch header *references* the two newest checkpoints, and a segment may be reclaimed
-//! only if neither of them needs it. *Spares* are files that are kept ready to become segments. On a full disk, the
-//! last spares are a *reserve* for control records, checkpoints and recovery. The *scrubber* reads the WAL in the
-//! background to find corruption.
-//!
-//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
+//! A checkpoint is stored in the WAL itself, as chunk records and an end record. Each batch header *references* the two
+//! newest checkpoints, and a segment may be reclaimed only if neither of them needs it. On a full disk, the last spares
+//! are a reserve for control records, checkpoints and recovery.
 
 use crate::common::scripts::append_and_trim;
 use crate::common::{DIR, ModelHarness, NODE, batches, checkpoints, tiny_options};

@@ -1,15 +1,14 @@
 //! Whatever one recovery accepts, the following ones accept too (invariant 51).
 //!
-//! Each batch points to the batch before it. Each recovery begins a new *WAL epoch*, whose first batch points to the
-//! end of the previous epoch. A corrupt batch is *superseded* if it held nothing that recovery needs, for example only
-//! a checkpoint (a copy of the WAL's state that shortens recovery).
+//! Each batch points to the batch before it. Each recovery begins a new WAL epoch, whose first batch points to the end
+//! of the previous epoch. A corrupt batch is *superseded* if it held nothing that recovery needs, for example only a
+//! checkpoint.
 
 use crate::common::{NODE, SyntheticHarness};
 use tidelog_wal::format::{BATCH_HEADER_BYTES, BatchHeader};
 use tidelog_wal::{Classification, OpenError};
 
-/// A WAL that was closed cleanly, so that it ends with a checkpoint and a sync marker (an empty batch which records
-/// that the previous batch is durable).
+/// A WAL that was closed cleanly, so that it ends with a checkpoint and a sync marker.
 fn closed_with_checkpoint() -> SyntheticHarness {
     let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(256 << 10), |_, _| 3000);
     while harness.stats().checkpoints < 2 {

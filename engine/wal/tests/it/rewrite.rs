@@ -1,14 +1,11 @@
 //! Segment rewrites and sorted segments: their cost, their crash points, corruption, and full disks.
 //!
-//! All partitions append to the same segments. A *segment rewrite* is the WAL's garbage collection. It copies the live
-//! entries of old files (its *sources*) into *sorted segments*, which are ordered by partition, and then *switches* the
-//! index to the copies. It runs, for example, when the old segments with interleaved partitions exceed
-//! `interleaved_budget`.
+//! All partitions append to the same segments. A segment rewrite copies the live entries of old files (its *sources*)
+//! into sorted segments, and then *switches* the index to the copies. It runs, for example, when the old segments with
+//! interleaved partitions exceed `interleaved_budget`.
 //!
-//! A *checkpoint* is a copy of the WAL's state from which recovery starts, and it *lists* the files in use. The WAL
-//! retains two checkpoints, and reclaims a source when neither needs it. A *summary* is the on-disk index of an old
-//! segment or a sorted segment. *Spares* are files that are kept ready for future use, and on a full disk the last of
-//! them are a *reserve* for work that frees space. The *scrubber* reads all files in the background to find corruption.
+//! A checkpoint *lists* the files in use. The WAL retains two checkpoints, and reclaims a source when neither needs it.
+//! On a full disk, the last spares are a reserve for work that frees space.
 
 use crate::common::{CRASH_POINTS, NODE, SeedGuard, SyntheticHarness, seeds};
 use std::time::Duration;
@@ -559,7 +556,7 @@ fn lagging_rewrite_throttles_appends_but_not_votes() {
             .map(|busy| busy.reason);
         if reason == Some(WalBusyReason::RewriteLagging) {
             rejected += 1;
-            // The consistent core (the Raft group that stores the cluster's metadata) never waits for a rewrite.
+            // The consistent core never waits for a rewrite.
             assert_ne!(
                 harness.try_append(PartitionId::CORE.0).map_err(|busy| busy.reason),
                 Err(WalBusyReason::RewriteLagging)
@@ -575,7 +572,7 @@ fn lagging_rewrite_throttles_appends_but_not_votes() {
 }
 
 /// Regression test: a shard that delayed its batch to wait for more writers busy-looped. The WAL requested an immediate
-/// event-loop iteration (tick), because a rewrite or a summary had work that only a flush performs.
+/// tick, because a rewrite or a summary had work that only a flush performs.
 #[test]
 fn rewrite_requests_no_tick_while_caller_delays_batch() {
     let mut harness = before_first_rewrite(1);

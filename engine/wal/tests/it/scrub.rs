@@ -6,8 +6,7 @@
 //! - `rewritten`: corrupt copies of segment headers, and files, that were replaced.
 //!
 //! A segment begins with two copies of its header, one in each page of 4096 bytes. A batch has a header of 128 bytes,
-//! records with headers of 64 bytes, and a footer that lists the records. A *summary* is the on-disk index of an old
-//! segment, and a *checkpoint* is a copy of the WAL's state from which recovery starts.
+//! records with headers of 64 bytes, and a footer that lists the records.
 
 use crate::common::{ModelHarness, NODE, summaries, tiny_options};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Reads by offset and by time (*seeks*) find their entry with a single summary read, whatever has happened to the log.
 //!
-//! A *summary* is the on-disk index of an old segment. It is read in chunks, and lists *spans*: ranges of one
-//! partition's entries with the same generation (Raft term). The harness gives entry `i` of generation `g` three
-//! records from offset `1000 * g + 3 * i` on, and the timestamp `1000 * g + i / 2`.
+//! A summary is read in chunks, and lists spans, each of which covers entries of one partition and one generation. The
+//! harness gives entry `i` of generation `g` three records from offset `1000 * g + 3 * i` on, and the timestamp `1000 *
+//! g + i / 2`.
 
 use crate::common::{
     ModelHarness, NODE, batches, no_checkpoint_options, offset_and_time, scripts, tiny_options,
@@ -62,7 +62,7 @@ fn seek_by_offset_or_time_takes_one_extra_read() {
     assert!(matches!(past_end, Err(ReadError::NotInLog { .. })), "{past_end:?}");
 }
 
-/// A segment rewrite copies the live entries of partition 7 into a *sorted segment*, which has a summary of its own.
+/// A segment rewrite copies the live entries of partition 7 into a sorted segment, which has a summary of its own.
 #[test]
 fn seek_finds_entries_after_rewrite_and_trim() {
     let mut harness =

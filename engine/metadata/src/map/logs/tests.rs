@@ -70,8 +70,7 @@ impl Cluster {
     }
 
     /// Continues in the next recovery epoch, as after a recovery in which the core may have lost the tail of its log.
-    /// Tests model the lost entries by applying them only to a clone of the cluster. The core is the consistent core,
-    /// the Raft group that stores the cluster's metadata.
+    /// Tests model the lost entries by applying them only to a clone of the cluster.
     fn recover(&mut self) {
         self.position.generation = self.position.generation.plus_recovery_epochs(1);
         self.apply(Command::SeedPartitionIds(0));
@@ -319,8 +318,7 @@ fn new_partitions_are_placed_by_health_zone_and_load() {
     assert_eq!(cluster.initial_replicas(&log.unwrap()), [[2, 3, 5, 1]]);
 }
 
-/// Node 2 replaces its data directory from bootstrap (incarnation 0) with directory 77, between two creations. An
-/// incarnation is the random id of a data directory.
+/// Node 2 replaces its data directory from bootstrap (incarnation 0) with directory 77, between two creations.
 #[test]
 fn replica_starts_only_on_directory_named_at_creation() {
     let mut cluster = Cluster::new(3);

@@ -11,9 +11,8 @@
 //! written later.
 //!
 //! Because files are freed only through checkpoints, checkpoints must still be possible on a full disk. They may then
-//! use the *reserve*: the preallocated segments that ordinary entries may not use. Disk space is *tight* when less is
-//! free than a full set of preallocated segments takes, and the disk is *full* once entries are rejected. A *WAL epoch*
-//! lasts from one open of the WAL to the next.
+//! use the reserve: the preallocated segments that ordinary entries may not use. Disk space is tight when less is free
+//! than a full set of preallocated segments takes, and the disk is *full* once entries are rejected.
 
 use crate::batch::frozen::BatchPointer;
 use crate::batch::layout::{RecordClass, RecordShape};

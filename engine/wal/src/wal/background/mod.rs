@@ -1,13 +1,9 @@
-//! The WAL's background work: writing summaries (on-disk indexes) of full segments, checkpoints, segment rewrites, and
-//! reclaiming files.
+//! The WAL's background work: writing summaries of full segments, checkpoints, segment rewrites, and reclaiming files.
 //!
 //! Work that writes records to the WAL goes to the front of a batch, one unit at a time. That bounds how long a writer
 //! waits, and lets the work make progress under any load. Summaries and segment rewrites write files of their own, and
 //! do a bounded amount of work in each event-loop tick. All work can be abandoned at any moment and restarted, because
 //! it takes effect only with a durable checkpoint.
-//!
-//! The *growing batch* is the next batch to be written. Disk space is *tight* when a full set of preallocated segments
-//! would no longer fit (see `disk_pressure`).
 
 pub(crate) mod checkpoint;
 pub(crate) mod reclaim;
@@ -43,9 +39,8 @@ impl Wal {
     }
 
     pub(super) fn checkpoint_is_due(&self) -> bool {
-        // Once a segment has a summary, the index replaces its spans (exact locations of entries) with refs (which only
-        // name the file). Wait until that is finished, because a recovery from the checkpoint would not convert the
-        // remaining spans.
+        // Once a segment has a summary, the index replaces its spans with refs. Wait until that is finished, because a
+        // recovery from the checkpoint would not convert the remaining spans.
         !self.summaries.is_evicting()
             && self
                 .checkpoints

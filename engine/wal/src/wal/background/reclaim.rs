@@ -10,8 +10,7 @@
 //!   checkpoints, which is how recovery finds them.
 //! - No read is using it.
 //!
-//! The file is then deleted, or renamed to a *spare* (a preallocated file that later becomes a new segment). Once
-//! renamed, it is no longer part of the WAL.
+//! The file is then deleted, or renamed to a spare. Once renamed, it is no longer part of the WAL.
 
 use super::checkpoint::Checkpoints;
 use crate::segment::allocator::ReclaimedSegment;

@@ -1,10 +1,9 @@
 //! Writes the summaries of segments, and evicts the in-memory spans that they replace.
 //!
-//! A *span* locates consecutive entries of one partition in a segment. When a segment is no longer among the newest,
-//! its spans are written to a summary file next to it. Once the summary is durable, the spans are replaced in memory by
-//! one *ref* per partition, which only points to the segment, and reads look the spans up in the summary. A summary is
-//! not authoritative, because entries may have been truncated or moved since it was written, and only the refs reflect
-//! that. Recovery uses only the summaries that its checkpoint lists.
+//! When a segment is no longer among the newest, its spans are written to a summary file next to it. Once the summary
+//! is durable, the spans are replaced in memory by one ref per partition, which only points to the segment, and reads
+//! look the spans up in the summary. A summary is not authoritative, because entries may have been truncated or moved
+//! since it was written, and only the refs reflect that. Recovery uses only the summaries that its checkpoint lists.
 //!
 //! Entries that recovery found corrupt are left out, and their spans stay in memory. A failed write is retried.
 //! However, if the disk is full or an inaccessible file occupies the summary's path, the segment gets no summary, so
@@ -60,8 +59,8 @@ impl PartitionSpans {
         self.ranges.iter().map(|(partition, range)| (*partition, &self.spans[range.clone()]))
     }
 
-    /// Encodes the summary of the file at `base`, as one record for each *chunk* (a part that can be read on its own).
-    /// Returns the encoded records, and the location of each chunk, given that the summary is written at `start`.
+    /// Encodes the summary of the file at `base`, as one record for each chunk. Returns the encoded records, and the
+    /// location of each chunk, given that the summary is written at `start`.
     pub(super) fn encode(
         &self,
         options: &Options,

@@ -13,7 +13,7 @@ use tidelog_types::{Index, Lsn, PartitionId};
 
 impl Wal {
     /// Returns records `first ..= last` from memory, up to `bytes_max` but at least one. Returns `None` if the first is
-    /// not in the tail cache (the recent batches in memory) or not in a submitted batch.
+    /// not in the tail cache or not in a submitted batch.
     pub fn cached(
         &self,
         partition: PartitionId,
@@ -90,14 +90,14 @@ impl Wal {
     }
 
     /// An index at or before the entry that `seek` selects, but not below the first retained entry. The index is found
-    /// without I/O, so it may be up to one span (a range of consecutive entries that the index stores as a unit) too
-    /// early in the newest segments, and up to one segment too early in old segments.
+    /// without I/O, so it may be up to one span too early in the newest segments, and up to one segment too early in
+    /// old segments.
     pub fn floor(&self, partition: PartitionId, seek: Seek) -> Index {
         self.shared.partitions.get(partition).map_or(Index(1), |log| log.search_start(seek))
     }
 
     /// The closest LSN at or before an entry that is known without reading the disk. It is 0 for an entry in a sorted
-    /// segment (the output of a segment rewrite), because those entries are the oldest.
+    /// segment, because those entries are the oldest.
     pub fn position_of(&mut self, partition: PartitionId, index: Index) -> Option<Lsn> {
         let log = self.shared.partitions.get(partition)?;
         match log.find(index)? {

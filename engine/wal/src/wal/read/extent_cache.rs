@@ -1,5 +1,4 @@
-//! A cache of extents (page-aligned byte ranges of a segment) that were read from disk for one partition, but contain
-//! entries of many partitions.
+//! A cache of extents that were read from disk for one partition, but contain entries of many partitions.
 //!
 //! A node that catches up after being offline needs the same part of the WAL for each of its partitions, because their
 //! entries are interleaved. Without this cache, that part would be read once per partition.

@@ -1,5 +1,5 @@
-//! Tracks *gathers*: reads that cover several extents (contiguous ranges of pages), with one disk operation for each
-//! extent. These operations are in flight concurrently.
+//! Tracks *gathers*: reads that cover several extents, with one disk operation for each extent. These operations are in
+//! flight concurrently.
 
 use crate::wal::read::job::{EXTENTS_MAX, ReadJob};
 use std::collections::BTreeMap;

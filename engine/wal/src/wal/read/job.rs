@@ -1,10 +1,9 @@
 //! A read of older entries from disk: which bytes to read, and which records to extract from them.
 //!
-//! The index locates entries by *spans*, each of which covers consecutive entries of one partition. A read fetches the
-//! pages of its spans from one file, with one disk operation per extent (a contiguous range of pages). It may return
-//! fewer entries than requested, but returns at least one. Each record is verified (both checksums, cluster, partition,
-//! index and generation) and compared with the index as it is when the bytes arrive, so entries that were truncated
-//! meanwhile are not returned.
+//! The index locates entries by spans. A read fetches the pages of its spans from one file, with one disk operation per
+//! extent (a contiguous range of pages). It may return fewer entries than requested, but returns at least one. Each
+//! record is verified (both checksums, cluster, partition, index and generation) and compared with the index as it is
+//! when the bytes arrive, so entries that were truncated meanwhile are not returned.
 
 use crate::error::FOREIGN_FILE;
 use crate::event::{ReadId, ReadLocality, RecordRange};
@@ -34,7 +33,7 @@ pub(crate) enum ReadStage {
     /// The entries.
     #[default]
     Entries,
-    /// A chunk of the file's summary (its on-disk index), which locates the entries.
+    /// A chunk of the file's summary, which locates the entries.
     Summary(SummaryChunk),
     /// An entire segment, because its summary does not locate the entries.
     Segment(Box<SegmentScan>),

@@ -1,8 +1,7 @@
 //! Reading entries, from recent batches in memory or from the disk.
 //!
-//! A read of an old segment or a sorted segment (the output of a segment rewrite) takes up to three steps:
-//! 1. Read the chunk of the file's summary (its on-disk index) that holds the partition's spans (the locations of its
-//!    entries), unless that chunk is cached.
+//! A read of an old segment or a sorted segment takes up to three steps:
+//! 1. Read the chunk of the file's summary that holds the partition's spans, unless that chunk is cached.
 //! 2. If the summary is corrupt, scan the entire file instead. A segment rewrite later replaces the file.
 //! 3. Read the entries.
 //!
@@ -48,8 +47,8 @@ pub(crate) struct WalReader {
     tail: TailCache,
     /// Spans of old segments.
     summaries: SummaryCache,
-    /// Extents (page-aligned byte ranges) that were read for one partition but contain entries of others. The tail
-    /// cache shrinks to make room for them.
+    /// Extents that were read for one partition but contain entries of others. The tail cache shrinks to make room for
+    /// them.
     extents: ExtentCache,
     /// Extents that were read for clients. The tail cache makes room for these too.
     recent: RecentReads,

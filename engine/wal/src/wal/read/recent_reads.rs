@@ -1,4 +1,4 @@
-//! [`RecentReads`]: the extents (page-aligned byte ranges) that were recently read from disk for clients.
+//! [`RecentReads`]: the extents that were recently read from disk for clients.
 //!
 //! The lagging consumers of a log need the same bytes at about the same time. The first of them reads the disk, and the
 //! others wait for that read or find its bytes here. They are faster than the first, so the group stays together.

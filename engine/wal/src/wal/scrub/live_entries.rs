@@ -1,14 +1,13 @@
 //! Handles the live entries of a corrupt range. Each entry is read again, and then either reported as corrupt or
 //! rewritten.
 //!
-//! The scrubber finds the ranges, and the index tells which spans (locations of consecutive entries) lie in them. For
-//! an old segment, the spans come from its summary (the on-disk index) or from a scan of the segment. Spans inside and
-//! outside a corrupt range are read separately, so that only the entries that the corruption makes unreadable are
-//! reported. The index is consulted again after each read, because entries may have been truncated, trimmed or moved.
+//! The scrubber finds the ranges, and the index tells which spans lie in them. For an old segment, the spans come from
+//! its summary or from a scan of the segment. Spans inside and outside a corrupt range are read separately, so that
+//! only the entries that the corruption makes unreadable are reported. The index is consulted again after each read,
+//! because entries may have been truncated, trimmed or moved.
 //!
 //! Rewriting an entry, also called *moving* it, appends a copy to the WAL and points the index at the copy. The copies
-//! go to the front of an empty batch, one read's worth at a time, like other background work. A *control record* is a
-//! WAL record that is not a log entry, such as a vote or a truncation.
+//! go to the front of an empty batch, one read's worth at a time, like other background work.
 
 use super::{CHUNK_BYTES, RETRY_DELAY, ScrubPhase, Scrubber};
 use crate::batch::layout::{RecordClass, RecordShape};

@@ -19,15 +19,13 @@
 //! Nothing is repaired in place, because a torn write would corrupt neighbouring data. The one exception is a copy of a
 //! segment's header (`header`). Corruption of bytes that nothing needs is only counted.
 //!
-//! After the segments, the scrubber checks their summaries (on-disk indexes) and the sorted segments (the output of
-//! segment rewrites). Both consist of records without batches (`records`). A file with any corruption there is left to
-//! a segment rewrite, which copies its readable entries and reports the others.
+//! After the segments, the scrubber checks their summaries and the sorted segments. Both consist of records without
+//! batches (`records`). A file with any corruption there is left to a segment rewrite, which copies its readable
+//! entries and reports the others.
 //!
 //! An entry is reported as corrupt only if the index still pointed to the corrupt bytes after they were read. The
 //! scrubber pins nothing between two reads, and skips a segment that is reclaimed meanwhile. A restart begins a new
 //! scrub pass.
-//!
-//! A *WAL epoch* lasts from one open of the WAL to the next.
 
 pub(crate) mod header;
 pub(crate) mod live_entries;
@@ -110,8 +108,8 @@ enum ScrubPhase {
 struct CorruptRange {
     from: Lsn,
     to: Lsn,
-    /// Whether the range is left out of the `superseded` count, because it held needed data or is only *suspect*:
-    /// it may just be unused space after the segment's last batch.
+    /// Whether the range is left out of the `superseded` count, because it held needed data or is only suspect: it may
+    /// just be unused space after the segment's last batch.
     is_accounted_for: bool,
 }
 
@@ -427,9 +425,8 @@ impl Scrubber {
                 self.queue_header_repair(base, copy, *header, page.clone());
             }
         }
-        // The pointer to the previous segment is checked only within a WAL epoch (the time from one opening of the WAL
-        // to the next). An epoch's first batch points to the previous epoch's last batch that is known durable, which
-        // need not be the last batch in the previous segment.
+        // The pointer to the previous segment is checked only within a WAL epoch. An epoch's first batch points to the
+        // previous epoch's last batch that is known durable, which need not be the last batch in the previous segment.
         let pointer =
             self.prev_segment.take().filter(|(end, epoch, _)| (*end, *epoch) == (base, expected.epoch));
         let pointer = pointer.map(|(_, _, pointer)| pointer);

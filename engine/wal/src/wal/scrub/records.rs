@@ -1,5 +1,4 @@
-//! Scrubs the files that consist of records without batches: summaries (the on-disk indexes of segments) and sorted
-//! segments (the output of segment rewrites).
+//! Scrubs the files that consist of records without batches: summaries and sorted segments.
 
 use super::{CHUNK_BYTES, PASS_INTERVAL_MIN, ScrubPhase, Scrubber};
 use crate::scan::record_walk::RecordWalk;

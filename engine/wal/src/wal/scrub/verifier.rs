@@ -36,8 +36,8 @@ pub(crate) struct ScrubCorruption {
     pub(crate) from: Lsn,
     pub(crate) to: Lsn,
     pub(crate) reason: String,
-    /// The list of the records that the batch contained, if it is known from the batch's footer or from the copy of
-    /// that list (the *echo*) in the next batch's footer.
+    /// The list of the records that the batch contained, if it is known from the batch's footer or from the echo in the
+    /// next batch's footer.
     pub(crate) spans: Option<Vec<Span>>,
     /// Whether only the footer is corrupt, and the records are intact.
     pub(crate) footer_only: bool,

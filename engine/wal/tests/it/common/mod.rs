@@ -2,14 +2,9 @@
 //! acknowledged.
 //!
 //! One WAL holds the Raft logs of many partitions. The harness deals with these concepts:
-//! - A *ticket* is the sequence number of a write. The WAL reports it when the write is durable.
-//! - A *generation* is Raft's term, and the *high-water mark* is the commit index. The *low-water mark* is the first
-//!   index that a log retains.
-//! - A *checkpoint* is a copy of the WAL's state inside the WAL, from which recovery can start.
-//! - A *snapshot point* is the last entry before the retained log, with the replica's state at that entry.
+//! - The WAL reports the ticket of a write when that write is durable.
 //! - The *catalog mark* records how far the shard has followed the cluster's list of logs. The WAL only stores it.
-//! - A *lost* entry keeps its position in the log, but its bytes are corrupt. It is *suspect* if it may instead be a
-//!   torn write that was never acknowledged.
+//! - A lost entry keeps its position in the log, but its bytes are corrupt or suspect.
 //! - The *offline verifier* (`inspect::verify`) predicts the result of recovery without changing any file.
 
 #![allow(unreachable_pub)]
@@ -55,7 +50,7 @@ pub const CRASH_POINTS: [CrashPoint; 3] = [CrashPoint::Before, CrashPoint::Insid
 pub type AppendRecordsFn = fn(&mut Wal, Ticket, PartitionId, &Bytes, &[EntryMeta]) -> Result<(), Busy>;
 
 /// Options with small segments and batches, so that the WAL often rolls to a new segment, fills a batch, or has no
-/// spare (a prepared, empty segment) ready.
+/// spare ready.
 pub fn tiny_options() -> Options {
     Options {
         segment_bytes: 192 << 10,

@@ -1,7 +1,4 @@
 //! A reference model of a WAL: the operations that were appended, and the resulting state of each partition's Raft log.
-//!
-//! A *generation* is Raft's term. A *snapshot point* is the last entry before the retained log, with the replica's
-//! state at that entry as its payload.
 
 use std::collections::BTreeMap;
 use tidelog_types::{Generation, Index, Position};

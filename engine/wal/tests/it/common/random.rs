@@ -1,5 +1,4 @@
-//! Random operations on a WAL that obey Raft's rules. A *generation* is Raft's term, the high-water mark is the commit
-//! index, and the low-water mark is the first retained index.
+//! Random operations on a WAL that obey Raft's rules.
 
 use super::ModelHarness;
 use std::time::Duration;
@@ -55,7 +54,7 @@ impl ModelHarness {
                 self.flush();
                 Ok(())
             }
-            // Move the start of the log to a snapshot point, which is the last entry before the retained log.
+            // Move the start of the log to a snapshot point.
             20 if current_generation > 0 && last.index.0 > 0 && random.below(3) == 0 => {
                 let (snapshot_point, reset_index) =
                     (random_payload(random), committed.max(low_water) + 1 + random.below(8));

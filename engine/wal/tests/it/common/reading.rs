@@ -1,6 +1,4 @@
 //! Helpers that read the WAL and compare it with the model, and that list its files, batches and checkpoints.
-//!
-//! An LSN is a byte position in the WAL. A *lost* entry keeps its position in the log, but its bytes are corrupt.
 
 use super::{DIR, ModelHarness, NODE, offset_and_time};
 use std::collections::BTreeMap;
@@ -27,7 +25,7 @@ pub(super) fn batches_on(io: &mut SimIo) -> Vec<(String, u64, BatchHeader)> {
     batches
 }
 
-/// The paths of a WAL's segments, in order. Spares (prepared, empty files, which are named `free-*`) are left out.
+/// The paths of a WAL's segments, in order. Spares (`free-*`) are left out.
 pub fn segments(harness: &ModelHarness) -> Vec<String> {
     let is_segment = |path: &str| path.starts_with(DIR) && path.ends_with(".wal") && !path.contains("free-");
     let mut files: Vec<_> =
@@ -36,7 +34,7 @@ pub fn segments(harness: &ModelHarness) -> Vec<String> {
     files
 }
 
-/// The paths of the summaries (the on-disk indexes of old segments), in order.
+/// The paths of the summaries, in order.
 pub fn summaries(harness: &ModelHarness) -> Vec<String> {
     let mut files: Vec<_> = harness
         .world
@@ -51,9 +49,8 @@ pub fn summaries(harness: &ModelHarness) -> Vec<String> {
 
 /// The checkpoints that the WAL's batches reference or contain.
 ///
-/// A checkpoint is the WAL's state at one LSN, from which recovery can start. It is stored in the WAL itself, as chunk
-/// records and an end record. Each batch header references the two newest checkpoints by the LSNs of the batches that
-/// hold their end records.
+/// A checkpoint is stored in the WAL itself, as chunk records and an end record. Each batch header references the two
+/// newest checkpoints by the LSNs of the batches that hold their end records.
 #[derive(Default, Debug)]
 pub struct Checkpoints {
     /// The checkpoint that the first batch of the newest written segment references.

@@ -1,8 +1,6 @@
 //! Records the events that a WAL replays during recovery, and checks that they are consistent with each other.
 //!
-//! A *generation* is Raft's term, the high-water mark is the commit index, and the low-water mark is the first retained
-//! index. A *snapshot point* is the last entry before the retained log, with the replica's state as its payload. A
-//! *moved* record is a second copy of an entry, which was appended later, for example as a repair.
+//! A *moved* record is a second copy of an entry, which was appended later, for example as a repair.
 
 use super::model::{PartitionState, State};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +11,7 @@ use tidelog_wal::{LostEntries, Replay};
 #[derive(Default)]
 pub struct ReplayRecorder {
     pub state: State,
-    /// The entries whose bytes are corrupt, by (partition, index). The value is `true` if the entry is only *suspect*:
-    /// it may be a torn write that was never acknowledged.
+    /// The entries whose bytes are corrupt, by (partition, index). The value is `true` if the entry is only suspect.
     pub lost: BTreeMap<(u64, u64), bool>,
     /// The lost entries for which the WAL has the evidence of a torn write, unless a later entry or copy has ended it.
     pub torn: BTreeSet<(u64, u64)>,

@@ -59,7 +59,7 @@ impl ModelHarness {
         }
     }
 
-    /// Votes for node 1 in the partition's next generation (Raft term), and waits until the vote is durable.
+    /// Votes for node 1 in the partition's next generation, and waits until the vote is durable.
     #[track_caller]
     pub fn vote_in_next_generation(&mut self, partition: u64) {
         let generation = self.partition(partition).generation() + 1;
@@ -67,7 +67,7 @@ impl ModelHarness {
         self.wait_until_durable();
     }
 
-    /// Raises the high-water mark (the commit index) to the last entry, and returns its index.
+    /// Raises the high-water mark to the last entry, and returns its index.
     pub fn commit_all(&mut self, partition: u64) -> u64 {
         let last = self.partition(partition).entries.len() as u64;
         self.set_high_water(partition, last);
@@ -130,9 +130,8 @@ pub fn append_and_trim(harness: &mut ModelHarness, partitions: u64, count: u64, 
     harness.wait_until_durable();
 }
 
-/// A deterministic workload that causes all kinds of background work: a summary (the on-disk index of an old segment),
-/// checkpoints, a segment rewrite (which copies live entries into *sorted segments*, so that their old segments can be
-/// freed) and recycled segments.
+/// A deterministic workload that causes all kinds of background work: a summary, checkpoints, a segment rewrite and
+/// recycled segments.
 pub fn busy_workload(harness: &mut ModelHarness) {
     // These idle partitions are never trimmed, so only a segment rewrite can free the first segment.
     for partition in 10..14 {

@@ -1,9 +1,6 @@
 //! A test harness whose entries are derived from their positions, so it needs no model of their payloads. Unlike those
 //! of [`super::ModelHarness`], its checkpoints contain no payloads, so they are as small and as frequent as a real
 //! node's.
-//!
-//! A checkpoint is a copy of the WAL's state, from which recovery can start. A *generation* is Raft's term, a *ticket*
-//! is the sequence number of a write, and the low-water mark is the first index that a log retains.
 
 use super::{DIR, INCARNATION, NODE, offset_and_time, tiny_options};
 use std::collections::{BTreeMap, BTreeSet};
@@ -108,8 +105,7 @@ impl SyntheticHarness {
         self.wal.stats()
     }
 
-    /// The paths of the files with this extension, in ascending order. Spares (prepared, empty files, which are named
-    /// `free-*`) are left out.
+    /// The paths of the files with this extension, in ascending order. Spares (`free-*`) are left out.
     pub fn files(&self, extension: &str) -> Vec<String> {
         let paths = self.world.files(NODE).into_iter().map(|(path, _)| path);
         Vec::from_iter(BTreeSet::from_iter(

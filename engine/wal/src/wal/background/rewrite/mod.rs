@@ -7,8 +7,7 @@
 //! a bounded amount of work per tick. A failed write abandons only the job, and a source file that cannot be opened is
 //! skipped.
 //!
-//! A *spare* is a preallocated file that is waiting to become a segment, and the *surplus* is the spares beyond those
-//! that an idle WAL needs. Disk space is *tight* when a full set of preallocated segments would no longer fit.
+//! The *surplus* is the spares beyond those that an idle WAL needs.
 
 mod corrupt_sources;
 pub(crate) mod output;
@@ -373,7 +372,7 @@ impl Rewriter {
             Ok(bytes) => bytes,
             Err(error) => {
                 // Skip the source only if the file itself is inaccessible. Any other failure is passed on as empty
-                // bytes, so an inaccessible summary (the on-disk index) makes the job scan the segment instead.
+                // bytes, so an inaccessible summary makes the job scan the segment instead.
                 if matches!(&error, ReadError::Io(error) if is_access_error(error))
                     && name::segment_of(extent) == extent
                     && let Some(Job::Rewrite(rewrite)) = &mut self.job

@@ -2,8 +2,8 @@
 //!
 //! The partitions are divided by id into *ranges* that fit one file each. Small partitions get ranges of their own,
 //! whose files are merged by later rewrites. Each range collects records in a buffer. When the buffer is full, its
-//! records are appended to the range's file, ordered by partition. When the file is full, its *summary* (an index with
-//! one *span* for each run of consecutive entries) is appended, and the range continues in a new file.
+//! records are appended to the range's file, ordered by partition. When the file is full, its summary is appended, and
+//! the range continues in a new file.
 //!
 //! Partitions of equal size would fill all buffers at the same moment, so each range's first buffer has a different
 //! length, which staggers the writes.
@@ -125,8 +125,8 @@ pub(super) struct SortedOutput {
     buffer_bytes: usize,
     /// The number of times that the entries in the small partitions' output files have been merged.
     level: u8,
-    /// Whether the only output file is a spare (a preallocated, unused segment file), which is overwritten. The spare
-    /// is not taken from the allocator until the first write.
+    /// Whether the only output file is a spare, which is overwritten. The spare is not taken from the allocator until
+    /// the first write.
     fills_spare: bool,
     pub(super) files: Vec<SortedSegment>,
 }

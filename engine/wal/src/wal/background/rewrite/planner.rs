@@ -2,7 +2,7 @@
 //!
 //! An *interleaved* segment mixes the entries of many partitions, and a *small-partition file* is a sorted segment that
 //! holds only small partitions. Its *merge level* is the number of times that its entries have been merged. *Garbage*
-//! is the space in a file that live entries do not use, and a *spare* is a preallocated, unused segment file.
+//! is the space in a file that live entries do not use.
 //!
 //! The first of these triggers that applies selects the sources:
 //!
@@ -180,7 +180,7 @@ impl RewriteConditions {
         let (live_bytes, occupied_bytes) = files
             .iter()
             .fold((0, 0), |sum, (_, file)| (sum.0 + file.live_bytes, sum.1 + file.capacity_bytes));
-        // Allow 1/64 on top of the entries, because the output also needs room for its summary (the on-disk index).
+        // Allow 1/64 on top of the entries, because the output also needs room for its summary.
         let needed_bytes = (live_bytes + live_bytes / 64).next_multiple_of(self.segment_bytes);
         let sources = files
             .iter()

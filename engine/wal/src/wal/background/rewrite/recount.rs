@@ -1,4 +1,4 @@
-//! Recomputes the live bytes of a file from its summary, the on-disk index that lists its spans of entries.
+//! Recomputes the live bytes of a file from its summary.
 //!
 //! The index keeps a byte count in each ref, which maps a range of one partition's entries to a file. When a ref loses
 //! entries, its count is reduced in proportion. If record sizes are uneven, a file can then look full although it is

@@ -1,11 +1,10 @@
 //! One segment rewrite, which copies the live entries of its source files into sorted segments and points the index at
-//! the copies. The index locates old entries through *refs*, each of which maps a range of one partition's entries to a
+//! the copies. The index locates old entries through refs, each of which maps a range of one partition's entries to a
 //! file.
 //!
 //! 1. *Survey*: add up the refs to find how many bytes each partition has in the sources.
 //! 2. *Copy*: read the sources one after another, and buffer their records and append them to the output.
-//! 3. *Finish* and *Sync*: append a summary (the on-disk index) to each output file, and fsync the files and the
-//!    directory.
+//! 3. *Finish* and *Sync*: append a summary to each output file, and fsync the files and the directory.
 //! 4. *Switch*: point the index at each copy, if its ref still points to the source.
 //! 5. *Report*: report entries as corrupt if the index still locates them in a source that was read completely.
 //!

@@ -1,6 +1,5 @@
 //! Reads a source file of a segment rewrite: `SpanLoader` first finds the spans of its live entries, and `RecordReader`
-//! then reads their records. A *span* locates consecutive entries of one partition in the file. The file's *summary*
-//! lists its spans, in chunks that are verified separately.
+//! then reads their records. The file's summary lists its spans, in chunks that are verified separately.
 //!
 //! Neither type does I/O itself. Each returns the bytes that it needs next, and works in steps that are bounded by a
 //! budget. A record is copied only from a span that the index still points to, and only if it is intact and belongs to
