@@ -288,18 +288,23 @@ impl<'a> Scanner<'a> {
             // A valid header in the next segment that does not point to the previous batch means that a batch is
             // missing here. If no batch was started here and one was started there, the WAL had rolled over, unless the
             // sequence number of that batch shows that it is not the next one.
+            let may_have_rolled = next_header.is_err() && reason != BatchDefect::Unreadable;
             let continues_in_next = next_header_follows
                 || is_segment_full
-                || (next_header.is_err()
-                    && reason != BatchDefect::Unreadable
-                    && self.is_unwritten(disk, self.segment_index, self.lsn)?
-                    && self.continued_at(disk, self.segment_index + 1, next_start)?);
+                || (may_have_rolled && self.has_rolled_to(disk, next_start)?);
             if !continues_in_next {
                 return Ok(self.invalid(reason, None));
             }
             self.segment_index += 1;
             self.lsn = next_start;
         }
+    }
+
+    /// Whether no batch was started at the current position, and the next one was started at `next_start` in the next
+    /// segment. Neither position has a valid header.
+    fn has_rolled_to(&mut self, disk: &mut BlockingDisk<'_>, next_start: Lsn) -> Result<bool, OpenError> {
+        Ok(self.is_unwritten(disk, self.segment_index, self.lsn)?
+            && self.continued_at(disk, self.segment_index + 1, next_start)?)
     }
 
     /// The event for an invalid batch at the current position.
