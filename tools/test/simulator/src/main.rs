@@ -28,7 +28,6 @@ mod idle_periods;
 mod key_history;
 mod log_history;
 mod log_owner;
-mod lone_tail_fault;
 mod measuring_writer;
 mod members;
 mod node;
@@ -39,10 +38,16 @@ mod payload;
 mod profile;
 mod report;
 mod run;
+#[cfg(test)]
+mod scenario;
+mod schedule;
+mod scheduled_event;
 mod shared_io;
 mod state_machine;
 mod tail_checker;
 mod tap;
+mod testbed;
+mod time;
 mod undecided;
 mod wal_reader;
 mod wire;
@@ -50,6 +55,12 @@ mod workload;
 
 fn main() -> std::process::ExitCode {
     cli::main()
+}
+
+/// Returns the factor by which randomised tests run longer than usual.
+#[cfg(test)]
+fn test_rounds() -> u64 {
+    std::env::var("TIDELOG_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(1)
 }
 
 /// The options of a run.

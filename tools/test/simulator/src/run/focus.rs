@@ -5,14 +5,12 @@
 //! profiles until one is compatible with it. All other choices stay random, so the feature still interacts with the
 //! other features and with all faults.
 //!
-//! *The core* is the consistent core, the Raft group that stores the cluster's metadata. It also offers leases and a
-//! small key-value store (the *key space*). *Core apps* are the simulated applications that use these two services, and
-//! *log owners* are those that create, write, trim and delete logs.
+//! *Core apps* are the simulated applications that use the leases and the key space of the consistent core, and *log
+//! owners* are those that create, write, trim and delete logs.
 
-use super::triggered_faults::FaultTrigger;
-use crate::faults::{InjectedFault, Schedule};
-use crate::profile::CoreAppProfile;
-use crate::profile::Profile;
+use crate::faults::triggered::FaultTrigger;
+use crate::profile::{CoreAppProfile, Profile};
+use crate::schedule::{InjectedFault, Schedule};
 use tidelog_sim::Random;
 
 /// The feature that a seed is guaranteed to exercise.

@@ -13,257 +13,145 @@
 //! a leader it can claim that a node lost acknowledged entries, which excludes the node until an operator readmits it.
 //! The run readmits such nodes as an operator would.
 
+use super::Run;
 use super::fault_free::PROGRESS_ACKS;
-use super::{ALARM_BOOT, Run, SECOND, identity};
 use crate::checkers::{CheckResult, ensure};
-use crate::hostile::{Behaviours, HostileCounters, HostileMember};
-use std::path::Path;
-use tidelog_sim::Random;
+use crate::faults::hostile_takeover::DOWNTIME_NS;
+use crate::testbed::Testbed;
+use crate::time::{SECOND, nanos};
 use tidelog_types::PartitionId;
 
 /// The range of the time for which the hostile member is active.
 const ACTIVE_NS: (u64, u64) = (2 * SECOND, 10 * SECOND);
-/// The range of the downtime of an honest node that is restarted during this phase.
-const DOWNTIME_NS: (u64, u64) = (SECOND / 50, SECOND);
 /// The maximum number of restarts of honest nodes during this phase.
 const RESTARTS_MAX: u64 = 3;
 
-/// The counters of the hostile phase.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct HostilePhaseCounters {
-    sent: HostileCounters,
-    /// The number of runs that had a hostile member.
-    pub(super) runs: u64,
-    /// Partitions that acknowledged appends again.
-    resumed_partitions: u64,
-    /// Partitions whose replicas were made to contradict each other, or to miss entries that another replica has
-    /// removed.
-    diverged_partitions: u64,
-    /// Nodes that were made to believe that they lost acknowledged entries.
-    excluded_nodes: u64,
-    /// Nodes that were restarted during this phase.
-    restarts: u64,
-    /// 1 if a node with an empty disk replaced the hostile member.
-    replaced_by_empty_disk: u64,
-    /// How often a node's committed entry was compared with its earlier value.
-    compared_entries: u64,
+/// Runs the trial, if the profile has a hostile member.
+pub(super) fn run_hostile_phase(run: &mut Run) -> CheckResult {
+    if !run.testbed.profile.has_hostile_member || !run.testbed.lost_entries.is_empty() {
+        return Ok(());
+    }
+    let Some(hostile_id) = run.hostile.begin(&mut run.testbed)? else { return Ok(()) };
+    let started_at = run.testbed.now();
+    run_hostile_member(run)?;
+    let active_ns = run.testbed.now() - started_at;
+    run.hostile.stop(&run.testbed);
+    // Wait until the restarted nodes are back.
+    run.run_for(DOWNTIME_NS.1 + 1)?;
+    run.hostile.clean_up(&mut run.testbed, hostile_id)?;
+    wait_for_honest_progress(run, active_ns)
 }
 
-impl HostilePhaseCounters {
-    pub(super) fn counts(&self) -> [(&'static str, u64); 8] {
-        [
-            ("liar: a member lies", self.runs),
-            ("liar: channels", self.sent.channels),
-            ("liar: partitions that went on", self.resumed_partitions),
-            ("liar: partitions that it divided", self.diverged_partitions),
-            ("liar: nodes that it excluded", self.excluded_nodes),
-            ("liar: nodes restarted", self.restarts),
-            ("liar: replaced by an empty disk", self.replaced_by_empty_disk),
-            ("liar: committed entries compared", self.compared_entries),
-        ]
+/// Lets the hostile member act for a while, and restarts some honest nodes meanwhile.
+fn run_hostile_member(run: &mut Run) -> CheckResult {
+    let end_at = run.testbed.now() + run.testbed.random.between(ACTIVE_NS);
+    for _ in 0..run.testbed.random.below(RESTARTS_MAX + 1) {
+        let remaining_ns = end_at.saturating_sub(run.testbed.now());
+        let delay_ns = run.testbed.random.between((0, remaining_ns / 2));
+        run.run_for(delay_ns)?;
+        run.hostile.restart_honest_node(&mut run.testbed);
     }
+    run.run_until(end_at, |_| false)?;
+    Ok(())
 }
 
-impl Run {
-    pub(super) fn run_hostile_phase(&mut self) -> CheckResult {
-        if !self.profile.has_hostile_member || !self.lost_entries.is_empty() {
-            return Ok(());
-        }
-        let partition = self.random.below(self.profile.partitions);
-        let leader = self.checkers.leader(partition).filter(|_| self.random.coin());
-        let Some(hostile_id) = leader.or_else(|| self.random.pick(&self.profile.nodes).copied()) else {
-            return Ok(());
-        };
-        let hello = self.cluster.hello(hostile_id);
-        let Some(hello) = hello.filter(|hello| hello.bootstrapped.is_some()) else { return Ok(()) };
-        self.world.kill(hostile_id);
-        self.cluster.reap_process(hostile_id);
-        self.checkers.check_acked_committed()?;
-        self.checkers.mark_hostile(hostile_id);
-        let honest_addresses = self.profile.addresses(&self.world).into_iter();
-        let honest_addresses = honest_addresses
-            .filter(|(node, _)| node.0 != hostile_id)
-            .map(|(node, address)| (node.0, address))
-            .collect();
-        let mut random = Random::new(self.random.bits());
-        let behaviours = self.hostile_behaviours.take().unwrap_or_else(|| Behaviours::draw(&mut random));
-        self.hostile_counters.runs = 1;
-        self.hostile = Some(HostileMember::new(
-            &self.world,
-            hostile_id,
-            (hello, self.profile.partitions),
-            honest_addresses,
-            behaviours,
-            random,
-        ));
-        let started_at = self.world.now();
-        self.run_hostile_member(hostile_id)?;
-        let active_ns = self.world.now() - started_at;
-        self.stop_hostile_member(hostile_id)?;
-        self.wait_for_honest_progress(active_ns)
-    }
+/// Checks that the honest nodes acknowledge new appends in every partition, provided that the replicas of each can
+/// still agree. If the replicas of one partition cannot agree, its pending appends hold memory that other appends
+/// wait for, so the other partitions then only need to elect a leader.
+fn wait_for_honest_progress(run: &mut Run, active_ns: u64) -> CheckResult {
+    // Let the operations in progress finish first.
+    run.run_for(SECOND)?;
+    let ack_target: Vec<Option<u64>> = (0..)
+        .zip(run.testbed.workload.acked())
+        .map(|(partition, acked)| can_agree(&run.testbed, partition).then_some(acked + PROGRESS_ACKS))
+        .collect();
+    let resumed_partitions = ack_target.iter().flatten().count();
+    let diverged_partitions = ack_target.len() - resumed_partitions;
+    run.hostile.record_partitions(resumed_partitions, diverged_partitions);
+    let timeout = nanos(run.testbed.cluster.leaderless_timeout());
+    let deadline = run.testbed.now() + timeout + 10 * SECOND + active_ns;
+    let expected_acks = ack_target.clone();
+    let any_diverged = diverged_partitions > 0;
+    let has_progressed = move |testbed: &Testbed| {
+        (0..).zip(testbed.workload.acked().iter().zip(&expected_acks)).all(
+            |(partition, (count, ack_target))| match ack_target {
+                Some(_) if any_diverged => has_leader(testbed, partition),
+                Some(ack_target) => count >= ack_target,
+                None => true,
+            },
+        )
+    };
+    let progressed = run.run_until(deadline, has_progressed)?;
+    ensure(18, progressed, || {
+        format!(
+            "the hostile member has stopped, but the other nodes make no progress: acknowledged by partition {:?}, expected {ack_target:?}",
+            run.testbed.workload.acked()
+        )
+    })?;
+    run.hostile.record_comparisons(&run.testbed);
+    run.testbed.lost_entries = run.testbed.atlas.unrepaired_entries(&run.testbed.checkers);
+    run.testbed.lost_entries.extend(run.testbed.cluster.corrupt_entries());
+    Ok(())
+}
 
-    /// Lets the hostile member act for a while, and restarts some honest nodes meanwhile.
-    fn run_hostile_member(&mut self, hostile_id: u64) -> CheckResult {
-        let end_at = self.world.now() + self.random.between(ACTIVE_NS);
-        let restarts = self.random.below(RESTARTS_MAX + 1);
-        for _ in 0..restarts {
-            let now = self.world.now();
-            let restart_at = now + self.random.between((0, (end_at.saturating_sub(now)) / 2));
-            self.run_until(restart_at, |_| false)?;
-            let honest_nodes: Vec<u64> =
-                self.cluster.running_nodes().into_iter().filter(|id| *id != hostile_id).collect();
-            let Some(id) = self.random.pick(&honest_nodes).copied() else { continue };
-            let power_lost = self.random.coin();
-            self.terminate(id, power_lost);
-            self.hostile_counters.restarts += 1;
-            let downtime = self.random.between(DOWNTIME_NS);
-            self.world.set_alarm(self.world.now() + downtime, ALARM_BOOT + id);
-        }
-        self.run_until(end_at, |_| false)?;
-        Ok(())
-    }
+fn has_leader(testbed: &Testbed, partition: u64) -> bool {
+    let is_leader =
+        |id: u64| testbed.cluster.replica(id, PartitionId(partition)).is_some_and(|r| r.is_leader());
+    testbed.cluster.running_nodes().into_iter().any(is_leader)
+}
 
-    /// Stops the hostile member and readmits the nodes that it got excluded. Then either leaves its node down or
-    /// restarts it with an empty disk.
-    fn stop_hostile_member(&mut self, hostile_id: u64) -> CheckResult {
-        if let Some(hostile) = self.hostile.take() {
-            self.hostile_counters.sent = hostile.counters;
-        }
-        self.world.kill(hostile_id);
-        // Wait until the restarted nodes are back.
-        self.run_until(self.world.now() + DOWNTIME_NS.1 + 1, |_| false)?;
-        for id in self.profile.nodes.clone() {
-            let is_excluded =
-                identity::read_identity(self, id).is_some_and(|identity| identity.excluded.is_some());
-            if id == hostile_id || !is_excluded {
-                continue;
-            }
-            self.hostile_counters.excluded_nodes += 1;
-            self.world.kill(id);
-            self.cluster.reap_process(id);
-            self.checkers.read_disk(id)?;
-            let mut io = self.world.boot(id);
-            let (apply, lift_exclusion) = (true, true);
-            let readmission =
-                tidelog::internal::adoption::adopt(&mut io, Path::new("/data/node"), apply, lift_exclusion);
-            drop(io);
-            self.world.kill(id);
-            ensure(20, readmission.is_ok(), || {
-                format!("node {id} was excluded by the hostile member: {readmission:?}")
-            })?;
-            self.boot(id)?;
-        }
-        if self.random.coin() {
-            self.hostile_counters.replaced_by_empty_disk = 1;
-            let original_disk = self.world.disk_image(hostile_id);
-            self.world.wipe(hostile_id);
-            self.impostors.insert(hostile_id, identity::Impostor::Wiped(original_disk));
-            self.boot(hostile_id)?;
-        }
-        Ok(())
-    }
-
-    /// Checks that the honest nodes acknowledge new appends in every partition, provided that the replicas of each can
-    /// still agree. If the replicas of one partition cannot agree, its pending appends hold memory that other appends
-    /// wait for, so the other partitions then only need to elect a leader.
-    fn wait_for_honest_progress(&mut self, active_ns: u64) -> CheckResult {
-        // Let the operations in progress finish first.
-        self.run_until(self.world.now() + SECOND, |_| false)?;
-        let ack_target: Vec<Option<u64>> = (0..)
-            .zip(self.workload.acked())
-            .map(|(partition, acked)| self.can_agree(partition).then_some(acked + PROGRESS_ACKS))
-            .collect();
-        self.hostile_counters.resumed_partitions = ack_target.iter().flatten().count() as u64;
-        self.hostile_counters.diverged_partitions =
-            ack_target.len() as u64 - self.hostile_counters.resumed_partitions;
-        let timeout = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
-        let deadline = self.world.now() + timeout + 10 * SECOND + active_ns;
-        let expected_acks = ack_target.clone();
-        let any_diverged = self.hostile_counters.diverged_partitions > 0;
-        let has_progressed = move |run: &mut Run| {
-            (0..).zip(run.workload.acked().iter().zip(&expected_acks)).all(
-                |(partition, (count, ack_target))| match ack_target {
-                    Some(_) if any_diverged => run.has_leader(partition),
-                    Some(ack_target) => count >= ack_target,
-                    None => true,
+/// Returns whether every electable replica of a partition has the entries that the others have committed and can
+/// catch them up, and whether the partition still accepts appends.
+fn can_agree(testbed: &Testbed, partition: u64) -> bool {
+    let id = PartitionId(partition);
+    let replicas: Vec<_> = testbed
+        .cluster
+        .running_nodes()
+        .into_iter()
+        .filter_map(|node| Some((testbed.cluster.replica(node, id)?, testbed.checkers.log(node, partition)?)))
+        .collect();
+    let last_position = |log: &crate::checkers::DurableLog| (log.generation_at(log.last()), log.last());
+    // A hostile leader can seal or delete a partition, acquire its writer, or give it settings that reject appends.
+    let rejects_appends = |replica: &tidelog_consensus::Replica| {
+        let state = replica.log().newest_state();
+        let tidelog_types::LogSettings { retention_age_ms, retention_bytes, .. } = state.settings();
+        let defaults = tidelog_types::LogSettings { retention_age_ms, retention_bytes, ..Default::default() };
+        state.sealed().is_some()
+            || state.is_deleted()
+            || state.writer().is_some()
+            || state.settings() != defaults
+    };
+    !replicas.iter().any(|(replica, _)| rejects_appends(replica))
+        && replicas.iter().all(|(_, candidate)| {
+            replicas.iter().filter(|(_, log)| last_position(log) <= last_position(candidate)).all(
+                |(replica, log)| {
+                    let can_catch_up = candidate.low_water <= log.last() + 1;
+                    can_catch_up
+                        && crate::checkers::has_same_prefix(candidate, log, replica.watermarks().high_water.0)
                 },
             )
-        };
-        let progressed = self.run_until(deadline, has_progressed)?;
-        ensure(18, progressed, || {
-            format!(
-                "the hostile member has stopped, but the other nodes make no progress: acknowledged by partition {:?}, expected {ack_target:?}",
-                self.workload.acked()
-            )
-        })?;
-        self.hostile_counters.compared_entries = self.checkers.single_node_comparisons();
-        self.lost_entries = self.atlas.unrepaired_entries(&self.checkers);
-        self.lost_entries.extend(self.cluster.corrupt_entries());
-        Ok(())
-    }
-
-    fn has_leader(&self, partition: u64) -> bool {
-        let is_leader =
-            |id: u64| self.cluster.replica(id, PartitionId(partition)).is_some_and(|r| r.is_leader());
-        self.cluster.running_nodes().into_iter().any(is_leader)
-    }
-
-    /// Returns whether every electable replica of a partition has the entries that the others have committed and can
-    /// catch them up, and whether the partition still accepts appends.
-    fn can_agree(&self, partition: u64) -> bool {
-        let id = PartitionId(partition);
-        let replicas: Vec<_> = self
-            .cluster
-            .running_nodes()
-            .into_iter()
-            .filter_map(|node| Some((self.cluster.replica(node, id)?, self.checkers.log(node, partition)?)))
-            .collect();
-        let last_position = |log: &crate::checkers::DurableLog| (log.generation_at(log.last()), log.last());
-        // A hostile leader can seal or delete a partition, acquire its writer, or give it settings that reject appends.
-        let rejects_appends = |replica: &tidelog_consensus::Replica| {
-            let state = replica.log().newest_state();
-            let tidelog_types::LogSettings { retention_age_ms, retention_bytes, .. } = state.settings();
-            let defaults =
-                tidelog_types::LogSettings { retention_age_ms, retention_bytes, ..Default::default() };
-            state.sealed().is_some()
-                || state.is_deleted()
-                || state.writer().is_some()
-                || state.settings() != defaults
-        };
-        !replicas.iter().any(|(replica, _)| rejects_appends(replica))
-            && replicas.iter().all(|(_, candidate)| {
-                replicas.iter().filter(|(_, log)| last_position(log) <= last_position(candidate)).all(
-                    |(replica, log)| {
-                        let can_catch_up = candidate.low_water <= log.last() + 1;
-                        can_catch_up
-                            && crate::checkers::has_same_prefix(
-                                candidate,
-                                log,
-                                replica.watermarks().high_water.0,
-                            )
-                    },
-                )
-            })
-    }
+        })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::faults::hostile_takeover::HostileTakeover;
+    use crate::hostile::Behaviours;
+    use crate::run::fault_free::{stop_all, wait_for_progress};
 
     #[test]
     fn honest_nodes_survive_hostile_member() {
         let (mut channels, mut frames, mut resumed_partitions) = (0, 0, 0);
         for seed in 41..44 {
             let mut run = Run::warmed_up(seed, |profile| profile.has_hostile_member = true);
-            run.run_hostile_phase().unwrap();
-            run.stop_all().unwrap();
-            run.checkers.finish(&run.lost_entries).unwrap();
-            assert!(run.hostile_counters.compared_entries > 0);
-            channels += run.hostile_counters.sent.channels;
-            frames += run.hostile_counters.sent.frames;
-            resumed_partitions += run.hostile_counters.resumed_partitions;
+            run_hostile_phase(&mut run).unwrap();
+            stop_all(&mut run).unwrap();
+            run.testbed.checkers.finish(&run.testbed.lost_entries).unwrap();
+            assert!(run.hostile.counters().compared_entries > 0);
+            channels += run.hostile.counters().sent.channels;
+            frames += run.hostile.counters().sent.frames;
+            resumed_partitions += run.hostile.counters().resumed_partitions;
         }
         assert!(
             channels > 5 && frames > 500 && resumed_partitions > 0,
@@ -278,13 +166,13 @@ mod tests {
         let (mut to_leaders, mut to_followers) = (0, 0);
         for seed in 51..53 {
             let mut run = Run::warmed_up(seed, |profile| profile.has_hostile_member = true);
-            run.hostile_behaviours = Some(Behaviours::repair_only());
-            run.run_hostile_phase().unwrap();
-            run.stop_all().unwrap();
-            run.checkers.finish(&run.lost_entries).unwrap();
-            assert!(run.hostile_counters.compared_entries > 0);
-            to_followers += run.hostile_counters.sent.to_followers;
-            to_leaders += run.hostile_counters.sent.to_leaders;
+            run.hostile = HostileTakeover::with_behaviours(Behaviours::repair_only());
+            run_hostile_phase(&mut run).unwrap();
+            stop_all(&mut run).unwrap();
+            run.testbed.checkers.finish(&run.testbed.lost_entries).unwrap();
+            assert!(run.hostile.counters().compared_entries > 0);
+            to_followers += run.hostile.counters().sent.to_followers;
+            to_leaders += run.hostile.counters().sent.to_leaders;
         }
         assert!(to_leaders > 500 && to_followers > 500, "{to_leaders} {to_followers}");
     }
@@ -300,12 +188,12 @@ mod tests {
         // Take down each node in turn until the cluster has made progress without it. Each holds the first replica of
         // some partition.
         for down_node in 1..=5 {
-            run.world.kill(down_node);
-            run.cluster.reap_process(down_node);
-            run.run_until(run.world.now() + SECOND, |_| false).unwrap();
-            run.wait_for_progress().unwrap();
-            run.boot(down_node).unwrap();
-            run.run_until(run.world.now() + 2 * SECOND, |_| false).unwrap();
+            run.testbed.world.kill(down_node);
+            run.testbed.cluster.reap_process(down_node);
+            run.run_for(SECOND).unwrap();
+            wait_for_progress(&mut run).unwrap();
+            run.testbed.boot(down_node).unwrap();
+            run.run_for(2 * SECOND).unwrap();
         }
     }
 }

@@ -7,12 +7,17 @@
 //! entries that it is missing.
 
 use super::*;
+use crate::faults::lone_tail;
+use crate::node::ProcessExit;
+use crate::test_rounds;
 use crate::wal_reader::{self, Item, kind};
 use std::num::NonZeroU64;
+use std::time::Duration;
 use tidelog::internal::feature_level::SUPPORTED;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
 use tidelog_consensus::{MissingReason, MissingReport, RepairMessage};
 use tidelog_metadata::{Command, LogSpec};
+use tidelog_sim::DiskFault;
 use tidelog_types::{Generation, Index, LogSettings, PartitionId};
 
 mod disks;
@@ -61,10 +66,10 @@ impl ScriptedRun {
 
     fn start(mut run: Run) -> ScriptedRun {
         for id in [1, 2, 3] {
-            run.world.set_capacity(id, run.profile.disk_bytes);
-            run.boot(id).unwrap();
+            run.testbed.world.set_capacity(id, run.testbed.profile.disk_bytes);
+            run.testbed.boot(id).unwrap();
         }
-        run.workload.start();
+        run.testbed.workload.start();
         let mut script = ScriptedRun { run, ticks: 0, repairs: Vec::new(), snapshot_fetches: Vec::new() };
         script.run_for(4000);
         script
@@ -82,26 +87,26 @@ impl ScriptedRun {
     }
 
     fn leader(&self) -> u64 {
-        let is_leader =
-            |id: &u64| self.run.cluster.replica(*id, PARTITION).is_some_and(|replica| replica.is_leader());
+        let is_leader = |id: &u64| {
+            self.run.testbed.cluster.replica(*id, PARTITION).is_some_and(|replica| replica.is_leader())
+        };
         [1, 2, 3].into_iter().find(is_leader).expect("the partition has a leader")
     }
 
     fn replica(&self, id: u64) -> &tidelog_consensus::Replica {
-        self.run.cluster.replica(id, PARTITION).expect("the node is up")
+        self.run.testbed.cluster.replica(id, PARTITION).expect("the node is up")
     }
 
     /// Runs for `ms` milliseconds, or until `is_done`. Returns whether `is_done` ended it.
     fn run_until(&mut self, ms: u64, mut is_done: impl FnMut(&ScriptedRun) -> bool) -> bool {
-        let deadline = self.run.world.now() + ms * MILLI;
-        while let Some(step) = self.run.world.step_until(deadline) {
+        let deadline = self.run.testbed.world.now() + ms * MILLI;
+        while let Some(step) = self.run.testbed.next_event(deadline) {
             if let SimEvent::Tick(id) = step
-                && !self.run.workload.is_client(id)
+                && !self.run.testbed.workload.is_client(id)
             {
                 self.ticks += 1;
-                self.run.checkers.history.now = self.run.world.now();
-                assert_eq!(self.run.cluster.tick(id), None, "no node exits by itself");
-                for (to, message) in self.run.cluster.nodes[&id].sent() {
+                assert_eq!(self.run.testbed.cluster.tick(id), None, "no node exits by itself");
+                for (to, message) in self.run.testbed.cluster.nodes[&id].sent() {
                     match message.message {
                         PeerBody::Repair(repair) => {
                             self.repairs.push(SentRepair { tick: self.ticks, from: id, to: to.0, repair });
@@ -117,7 +122,7 @@ impl ScriptedRun {
                         | PeerBody::Copy { .. } => {}
                     }
                 }
-                self.run.check_node(id).unwrap();
+                self.run.testbed.check_node(id).unwrap();
             } else {
                 self.run.handle_event(step).unwrap();
             }
@@ -143,36 +148,36 @@ impl ScriptedRun {
         let are_entries_removed = self.run_until(60_000, |script| {
             [leader, other].iter().all(|id| script.replica(*id).watermarks().low_water > last.next().next())
         });
-        assert!(are_entries_removed, "{:?}", self.run.cluster.describe());
+        assert!(are_entries_removed, "{:?}", self.run.testbed.cluster.describe());
         self.heal_links(&links);
         (leader, lagging, other)
     }
 
     /// Cuts a node's power. It stays down until the script starts it.
     fn crash(&mut self, id: u64) {
-        self.run.schedule.downtime_ns = (10_000 * SECOND, 10_000 * SECOND);
-        self.run.terminate(id, true);
-        self.run.checkers.read_disk(id).unwrap();
+        self.run.testbed.restart_policy.set_downtime(10_000 * SECOND);
+        self.run.testbed.terminate(id, true);
+        self.run.testbed.checkers.read_disk(id).unwrap();
     }
 
     fn partition_links(&self, pairs: &[(u64, u64)]) {
-        pairs.iter().for_each(|(node, other)| self.run.world.partition(*node, *other));
+        pairs.iter().for_each(|(node, other)| self.run.testbed.world.partition(*node, *other));
     }
 
     fn heal_links(&self, pairs: &[(u64, u64)]) {
-        pairs.iter().for_each(|(node, other)| self.run.world.heal(*node, *other));
+        pairs.iter().for_each(|(node, other)| self.run.testbed.world.heal(*node, *other));
     }
 
     /// Crashes a node whose last batch holds entries, and corrupts that batch. Returns its last entry, or `None` if the
     /// clients do not append.
     fn lose_tail(&mut self, id: u64) -> Option<tidelog_types::Position> {
-        if !self.run_until(100, |script| script.run.last_batch_has_only_entries(id)) {
+        if !self.run_until(100, |script| lone_tail::last_batch_has_only_entries(&script.run.testbed, id)) {
             return None;
         }
         self.crash(id);
-        let Run { atlas, world, checkers, random, .. } = &mut self.run;
+        let Testbed { atlas, world, checkers, random, .. } = &mut self.run.testbed;
         assert!(atlas.corrupt_tail(world, checkers, random, (id, 0)), "the last batch can be corrupted");
-        let log = self.run.checkers.disk((id, 0)).unwrap().log(0);
+        let log = self.run.testbed.checkers.disk((id, 0)).unwrap().log(0);
         let last = log.last();
         Some(tidelog_types::Position::new(Index(last), Generation(log.generation_at(last).unwrap())))
     }
@@ -186,7 +191,7 @@ impl ScriptedRun {
     /// Returns whether a test may corrupt the batch that holds a node's entry: the batch must be known durable and hold
     /// only entries.
     fn is_corruptible(&self, id: u64, index: u64) -> bool {
-        let disk = self.run.checkers.disk((id, 0)).unwrap();
+        let disk = self.run.testbed.checkers.disk((id, 0)).unwrap();
         let batch = disk.log(0).entry(index).map(|entry| entry.batch);
         disk.batches().iter().any(|location| {
             Some(location.lsn) == batch && location.only_entries && disk.is_known_durable(location)
@@ -195,15 +200,15 @@ impl ScriptedRun {
 
     /// Corrupts one byte of a node's entry.
     fn corrupt_entry(&mut self, id: u64, index: u64) {
-        let disk = self.run.checkers.disk((id, 0)).unwrap();
+        let disk = self.run.testbed.checkers.disk((id, 0)).unwrap();
         let batch = disk.log(0).entry(index).expect("the entry exists").batch;
         let location = *disk.batches().iter().find(|location| location.lsn == batch).unwrap();
         assert!(
             location.only_entries && disk.is_known_durable(&location),
             "the batch must hold only entries and be known durable"
         );
-        let (path, base_lsn) = wal_reader::segment_file(&self.run.world, (id, 0), batch).unwrap();
-        let bytes = self.run.world.durable_contents(id, &path).unwrap();
+        let (path, base_lsn) = wal_reader::segment_file(&self.run.testbed.world, (id, 0), batch).unwrap();
+        let bytes = self.run.testbed.world.durable_contents(id, &path).unwrap();
         let items = wal_reader::items_at(&bytes).into_iter();
         let records = items.filter_map(|(_, item)| match item {
             Item::Batch(found) if found.lsn == batch => Some(found.records),
@@ -216,19 +221,23 @@ impl ScriptedRun {
         let preceding_bytes: u64 =
             records.iter().take_while(|record| !is_entry(record)).map(|record| record.bytes).sum();
         let record_offset = batch - base_lsn + wal_reader::BATCH_HEADER_BYTES as u64 + preceding_bytes;
-        assert!(self.run.world.flip_bit(id, path, record_offset + wal_reader::RECORD_HEADER_BYTES as u64));
-        self.run.atlas.record_corrupt_batch((id, 0), batch);
+        assert!(self.run.testbed.world.flip_bit(
+            id,
+            path,
+            record_offset + wal_reader::RECORD_HEADER_BYTES as u64
+        ));
+        self.run.testbed.atlas.record_corrupt_batch((id, 0), batch);
     }
 
     /// Runs the same final checks as a randomised run.
     fn finish(mut self) {
-        self.run.begin_fault_free_phase().unwrap();
-        assert!(!self.run.undecided);
-        self.run.wait_for_progress().unwrap();
-        self.run.wait_for_repairs().unwrap();
-        self.run.wait_for_convergence().unwrap();
-        self.run.stop_all().unwrap();
-        self.run.checkers.finish(&self.run.lost_entries).unwrap();
+        fault_free::begin_fault_free_phase(&mut self.run).unwrap();
+        assert!(!self.run.testbed.undecided);
+        fault_free::wait_for_progress(&mut self.run).unwrap();
+        fault_free::wait_for_repairs(&mut self.run).unwrap();
+        fault_free::wait_for_convergence(&mut self.run).unwrap();
+        fault_free::stop_all(&mut self.run).unwrap();
+        self.run.testbed.checkers.finish(&self.run.testbed.lost_entries).unwrap();
     }
 }
 
@@ -246,7 +255,8 @@ fn lost_tail_is_truncated_when_no_follower_has_it() {
         mut script,
         (election_timeout_ms, old_generation, old_leader, first_follower, second_follower, lost_entry),
     ) = ScriptedRun::find_seed(11..31, |script| {
-        let election_timeout_ms = u64::try_from(script.run.profile.election_timeout.as_millis()).unwrap();
+        let election_timeout_ms =
+            u64::try_from(script.run.testbed.profile.election_timeout.as_millis()).unwrap();
         let old_leader = script.leader();
         let (first_follower, second_follower) = followers(old_leader);
         let old_generation = script.replica(old_leader).generation();
@@ -262,12 +272,12 @@ fn lost_tail_is_truncated_when_no_follower_has_it() {
         // Wait until the follower drops the channel. Otherwise the dead process's data would arrive when the link
         // heals.
         script.run_for(20 * election_timeout_ms);
-        script.run.boot(old_leader).unwrap();
+        script.run.testbed.boot(old_leader).unwrap();
         // Skip seeds in which an interrupted write left another suspect batch, or in which another node has the lost
         // entry. Suspect data is unreadable, and may be either a torn write or durable data that was corrupted later.
-        let only_on_leader = [first_follower, second_follower]
-            .iter()
-            .all(|id| Index(script.run.checkers.disk((*id, 0)).unwrap().log(0).last()) < lost_entry.index);
+        let only_on_leader = [first_follower, second_follower].iter().all(|id| {
+            Index(script.run.testbed.checkers.disk((*id, 0)).unwrap().log(0).last()) < lost_entry.index
+        });
         (only_on_leader && script.has_lost(old_leader, lost_entry)).then_some((
             election_timeout_ms,
             old_generation,
@@ -300,14 +310,19 @@ fn lost_tail_is_truncated_when_no_follower_has_it() {
     );
     assert_eq!(script.replica(old_leader).log().last(), lost_entry);
     // The counts are (truncations, repairs), and neither has happened yet.
-    assert_eq!(script.run.checkers.corruption_resolutions(), (0, 0));
+    assert_eq!(script.run.testbed.checkers.corruption_resolutions(), (0, 0));
 
     // The second follower returns and reaches only the old leader, so no other node can be elected.
-    script.run.boot(second_follower).unwrap();
+    script.run.testbed.boot(second_follower).unwrap();
     script.heal_links(&[(old_leader, second_follower)]);
     assert!(
-        script
-            .run_until(20 * election_timeout_ms, |script| script.run.checkers.corruption_resolutions().0 > 0),
+        script.run_until(20 * election_timeout_ms, |script| script
+            .run
+            .testbed
+            .checkers
+            .corruption_resolutions()
+            .0
+            > 0),
         "{:?}",
         script.repairs
     );
@@ -346,7 +361,8 @@ fn lost_committed_tail_waits_for_replica_that_has_it() {
         mut script,
         (election_timeout_ms, old_leader, follower_with_tail, follower_without_tail, lost_entry),
     ) = ScriptedRun::find_seed(12..32, |script| {
-        let election_timeout_ms = u64::try_from(script.run.profile.election_timeout.as_millis()).unwrap();
+        let election_timeout_ms =
+            u64::try_from(script.run.testbed.profile.election_timeout.as_millis()).unwrap();
         let old_leader = script.leader();
         let (follower_without_tail, follower_with_tail) = followers(old_leader);
         script.partition_links(&[
@@ -358,8 +374,8 @@ fn lost_committed_tail_waits_for_replica_that_has_it() {
         script.run_for(20);
         script.crash(follower_with_tail);
         let is_replicated = lost_entry.index
-            <= Index(script.run.checkers.disk((follower_with_tail, 0)).unwrap().log(0).last());
-        script.run.boot(old_leader).unwrap();
+            <= Index(script.run.testbed.checkers.disk((follower_with_tail, 0)).unwrap().log(0).last());
+        script.run.testbed.boot(old_leader).unwrap();
         // Use a seed in which the follower has the lost entry and no interrupted write left a trace.
         (is_replicated && script.has_lost(old_leader, lost_entry)).then_some((
             election_timeout_ms,
@@ -391,12 +407,12 @@ fn lost_committed_tail_waits_for_replica_that_has_it() {
         (lost_entry, false)
     );
 
-    script.run.boot(follower_with_tail).unwrap();
+    script.run.testbed.boot(follower_with_tail).unwrap();
     script.heal_links(&[(old_leader, follower_with_tail)]);
     let is_repaired = |script: &ScriptedRun| script.replica(old_leader).log().corrupt_entries() == 0;
     assert!(script.run_until(20 * election_timeout_ms, is_repaired), "{:?}", script.repairs);
     assert_eq!(script.replica(old_leader).log().generation_at(lost_entry.index), Some(lost_entry.generation));
-    assert_eq!(script.run.checkers.corruption_resolutions().0, 0, "nothing was truncated");
+    assert_eq!(script.run.testbed.checkers.corruption_resolutions().0, 0, "nothing was truncated");
     script.heal_links(&[(follower_with_tail, follower_without_tail)]);
     script.finish();
 }
@@ -406,7 +422,7 @@ fn lost_committed_tail_waits_for_replica_that_has_it() {
 fn unrepairable_entry_does_not_block_other_repairs() {
     // One entry is corrupted on every node, and two later ones on one node only.
     let (mut script, (committed_entries, unrepairable_index)) = ScriptedRun::find_seed(13..33, |script| {
-        let committed_entries = script.run.checkers.commits();
+        let committed_entries = script.run.testbed.checkers.commits();
         let mut indexes = (committed_entries / 4..committed_entries / 2).filter(|_| committed_entries > 300);
         let unrepairable_index =
             indexes.find(|index| [1, 2, 3].iter().all(|id| script.is_corruptible(*id, *index)));
@@ -428,7 +444,7 @@ fn unrepairable_entry_does_not_block_other_repairs() {
     let is_found_everywhere = |script: &ScriptedRun| is_corrupt_everywhere(script, unrepairable_index);
     assert!(script.run_until(60_000, is_found_everywhere), "scrubbing finds the corrupt entry on every node");
     script.run_for(60_000);
-    let still_corrupt = script.run.cluster.corrupt_entries();
+    let still_corrupt = script.run.testbed.cluster.corrupt_entries();
     assert!(
         still_corrupt.iter().all(|(_, _, index)| is_corrupt_everywhere(&script, *index)),
         "{unrepairable_index} is lost, but some of {still_corrupt:?} could have been repaired"
@@ -452,7 +468,7 @@ fn idle_session_expiry_is_backed_by_an_entry() {
     });
     // Returns (first uses of a session after an idle period, rejections because of an expired session).
     let counts = |script: &ScriptedRun| {
-        (script.run.workload.first_uses_after_idle(), script.run.workload.rejections()[0])
+        (script.run.testbed.workload.first_uses_after_idle(), script.run.testbed.workload.rejections()[0])
     };
     let saw_enough = script.run_until(60_000, |script| counts(script).0 >= 5 && counts(script).1 >= 5);
     assert!(
@@ -469,15 +485,19 @@ fn idle_session_expiry_is_backed_by_an_entry() {
 fn lagging_replica_catches_up_from_snapshot_point() {
     let mut script = ScriptedRun::with_profile(7, Profile::limit_follower_lag);
     let (_, _, other) = script.make_follower_lag();
-    assert_eq!(script.run.checkers.snapshot_point_restarts(), 0);
-    script.run.wait_for_progress().unwrap();
-    script.run.wait_for_catch_up().unwrap();
-    assert!(script.run.checkers.snapshot_point_restarts() > 0);
+    assert_eq!(script.run.testbed.checkers.snapshot_point_restarts(), 0);
+    fault_free::wait_for_progress(&mut script.run).unwrap();
+    fault_free::wait_for_catch_up(&mut script.run).unwrap();
+    assert!(script.run.testbed.checkers.snapshot_point_restarts() > 0);
     script.crash(other);
     script.run_for(2_000);
-    let committed_entries = script.run.checkers.commits();
+    let committed_entries = script.run.testbed.checkers.commits();
     script.run_for(5_000);
-    assert!(script.run.checkers.commits() > committed_entries, "{:?}", script.run.cluster.describe());
+    assert!(
+        script.run.testbed.checkers.commits() > committed_entries,
+        "{:?}",
+        script.run.testbed.cluster.describe()
+    );
     script.finish();
 }
 
@@ -487,17 +507,18 @@ fn lagging_replica_catches_up_from_snapshot_point() {
 fn feature_level_rises_only_after_all_nodes_are_upgraded() {
     let mut script = ScriptedRun::new(7);
     let levels = |script: &ScriptedRun| {
-        [1, 2, 3].map(|id| script.run.cluster.status(id).map(|status| status.feature_level))
+        [1, 2, 3].map(|id| script.run.testbed.cluster.status(id).map(|status| status.feature_level))
     };
     for id in [1, 2, 3] {
         script.crash(id);
-        script.run.cluster.upgraded.insert(id);
-        script.run.boot(id).unwrap();
-        let has_opened_wal = |script: &ScriptedRun| script.run.cluster.replica(id, PARTITION).is_some();
+        script.run.testbed.cluster.upgraded.insert(id);
+        script.run.testbed.boot(id).unwrap();
+        let has_opened_wal =
+            |script: &ScriptedRun| script.run.testbed.cluster.replica(id, PARTITION).is_some();
         assert!(script.run_until(10_000, has_opened_wal), "it opens its WAL");
         script.run_for(2_000);
         if id < 3 {
-            script.run.workload.raise_feature_level(id);
+            script.run.testbed.workload.raise_feature_level(id);
             script.run_for(1_000);
         }
         assert_eq!(
@@ -507,26 +528,26 @@ fn feature_level_rises_only_after_all_nodes_are_upgraded() {
         );
     }
     // A full disk cannot store a new level, and the node continues with the old one.
-    script.run.world.set_capacity(3, Some(0));
-    script.run.workload.raise_feature_level(3);
+    script.run.testbed.world.set_capacity(3, Some(0));
+    script.run.testbed.workload.raise_feature_level(3);
     script.run_for(1_000);
     assert_eq!(levels(&script), [Some(SUPPORTED); 3]);
-    script.run.world.set_capacity(3, None);
+    script.run.testbed.world.set_capacity(3, None);
     // The first request to node 3 returns the reason for that failure, so node 3 gets two.
     for id in [1, 2, 3, 3] {
-        script.run.workload.raise_feature_level(id);
+        script.run.testbed.workload.raise_feature_level(id);
         script.run_for(1_000);
     }
     assert_eq!(levels(&script), [Some(SUPPORTED + 1); 3]);
-    script.run.wait_for_progress().unwrap();
+    fault_free::wait_for_progress(&mut script.run).unwrap();
     // From now on, the older binary refuses to start.
     script.crash(3);
-    script.run.cluster.upgraded.remove(&3);
-    let exit = script.run.start_process(3, None);
+    script.run.testbed.cluster.upgraded.remove(&3);
+    let exit = script.run.testbed.start_process(3, None);
     assert!(matches!(&exit, Some(ProcessExit::Failed(reason)) if reason.contains("is too old")), "{exit:?}");
     script.crash(3);
-    script.run.cluster.upgraded.insert(3);
-    script.run.boot(3).unwrap();
+    script.run.testbed.cluster.upgraded.insert(3);
+    script.run.testbed.boot(3).unwrap();
     script.finish();
 }
 
@@ -545,7 +566,7 @@ fn snapshot_point_is_installed_atomically() {
             let last = script.replica(lagging).watermarks().last;
             [leader, other].iter().all(|id| script.replica(*id).watermarks().low_water > last.next().next())
         });
-        assert!(are_entries_removed, "{:?}", script.run.cluster.describe());
+        assert!(are_entries_removed, "{:?}", script.run.testbed.cluster.describe());
         let last = script.replica(lagging).watermarks().last;
         script.heal_links(&links);
         // This cluster takes no snapshots, so `snapshot_mark_pending` means that a snapshot point is being written.
@@ -560,8 +581,9 @@ fn snapshot_point_is_installed_atomically() {
         // Crash either at once or a millisecond later, so that the write is sometimes durable and sometimes not.
         script.run_for(script.ticks % 2);
         script.crash(lagging);
-        script.run.boot(lagging).unwrap();
-        let has_opened_wal = |script: &ScriptedRun| script.run.cluster.replica(lagging, PARTITION).is_some();
+        script.run.testbed.boot(lagging).unwrap();
+        let has_opened_wal =
+            |script: &ScriptedRun| script.run.testbed.cluster.replica(lagging, PARTITION).is_some();
         assert!(script.run_until(10_000, has_opened_wal), "it opens its WAL");
         *(if script.replica(lagging).watermarks().low_water > last.next() {
             &mut new_logs
@@ -573,8 +595,8 @@ fn snapshot_point_is_installed_atomically() {
         old_logs > 1 && new_logs > 1,
         "the old log survived {old_logs} times, and the new log {new_logs} times"
     );
-    script.run.wait_for_progress().unwrap();
-    script.run.wait_for_catch_up().unwrap();
+    fault_free::wait_for_progress(&mut script.run).unwrap();
+    fault_free::wait_for_catch_up(&mut script.run).unwrap();
     script.finish();
 }
 
@@ -597,34 +619,38 @@ fn lagging_state_machine_installs_snapshot_despite_crashes() {
             return None;
         }
         // The follower requests the second chunk while it writes the first, and a kill may cancel that write.
-        script.run.world.pause(lagging, Duration::from_millis(200));
+        script.run.testbed.world.pause(lagging, Duration::from_millis(200));
         script.run_for(100);
-        script.run.schedule.downtime_ns = (10_000 * SECOND, 10_000 * SECOND);
-        script.run.terminate(lagging, false);
+        script.run.testbed.restart_policy.set_downtime(10_000 * SECOND);
+        script.run.testbed.terminate(lagging, false);
         script.snapshot_fetches.clear();
-        script.run.boot(lagging).unwrap();
+        script.run.testbed.boot(lagging).unwrap();
         assert!(script.run_until(60_000, |script| !script.snapshot_fetches.is_empty()));
         assert!(has_partial_download(&script, lagging), "{:?}", script.snapshot_fetches);
         script.crash(leader);
-        script.run.boot(leader).unwrap();
-        script.run.wait_for_progress().unwrap();
-        script.run.wait_for_catch_up().unwrap();
+        script.run.testbed.boot(leader).unwrap();
+        fault_free::wait_for_progress(&mut script.run).unwrap();
+        fault_free::wait_for_catch_up(&mut script.run).unwrap();
         // The snapshot and the log after it also survive a power loss.
         script.crash(lagging);
-        script.run.boot(lagging).unwrap();
-        script.run.wait_for_progress().unwrap();
-        script.run.wait_for_catch_up().unwrap();
+        script.run.testbed.boot(lagging).unwrap();
+        fault_free::wait_for_progress(&mut script.run).unwrap();
+        fault_free::wait_for_catch_up(&mut script.run).unwrap();
         // A new leader may still have the entries, and then sends those instead.
-        (script.run.checkers.snapshot_installs() > 0).then_some((script, other))
+        (script.run.testbed.checkers.snapshot_installs() > 0).then_some((script, other))
     };
     let (mut script, other) =
         (7..27).find_map(try_seed).expect("one of these clusters installs a long snapshot");
     // The follower now forms a quorum with one other node.
     script.crash(other);
     script.run_for(2_000);
-    let committed_entries = script.run.checkers.commits();
+    let committed_entries = script.run.testbed.checkers.commits();
     script.run_for(5_000);
-    assert!(script.run.checkers.commits() > committed_entries, "{:?}", script.run.cluster.describe());
+    assert!(
+        script.run.testbed.checkers.commits() > committed_entries,
+        "{:?}",
+        script.run.testbed.cluster.describe()
+    );
     script.finish();
 }
 
@@ -633,18 +659,18 @@ fn lagging_state_machine_installs_snapshot_despite_crashes() {
 #[test]
 fn small_disk_suffices_when_no_follower_lags() {
     let mut script = ScriptedRun::with_profile(7, Profile::use_small_disks);
-    let disk_bytes = script.run.profile.disk_bytes.unwrap();
+    let disk_bytes = script.run.testbed.profile.disk_bytes.unwrap();
     for _ in 0..6 {
-        let written = [1, 2, 3].map(|id| script.run.world.disk_written(id));
+        let written = [1, 2, 3].map(|id| script.run.testbed.world.disk_written(id));
         let keeps_writing = script.run_until(120_000, |script| {
-            (1..)
-                .zip(written)
-                .all(|(id, bytes_before)| script.run.world.disk_written(id) > bytes_before + disk_bytes)
+            (1..).zip(written).all(|(id, bytes_before)| {
+                script.run.testbed.world.disk_written(id) > bytes_before + disk_bytes
+            })
         });
-        assert!(keeps_writing, "{:?}", script.run.cluster.describe());
-        script.run.wait_for_progress().unwrap();
+        assert!(keeps_writing, "{:?}", script.run.testbed.cluster.describe());
+        fault_free::wait_for_progress(&mut script.run).unwrap();
     }
-    script.run.wait_for_catch_up().unwrap();
+    fault_free::wait_for_catch_up(&mut script.run).unwrap();
     script.finish();
 }
 
@@ -659,9 +685,9 @@ fn lagging_replica_with_full_disk_receives_log_start() {
     let full_node = leader % 3 + 1;
     let is_long = |script: &ScriptedRun| script.replica(full_node).log().bytes_from(Index(1)) > 8 << 20;
     assert!(script.run_until(120_000, is_long), "the follower's log grows to 8 MiB");
-    script.run.world.set_capacity(full_node, Some(script.run.world.disk_used(full_node)));
+    script.run.testbed.world.set_capacity(full_node, Some(script.run.testbed.world.disk_used(full_node)));
     let is_full = |script: &ScriptedRun| {
-        let process = script.run.cluster.nodes[&full_node].process.as_ref();
+        let process = script.run.testbed.cluster.nodes[&full_node].process.as_ref();
         process.is_some_and(|process| process.node().status().disk_shortfall.contains("full"))
     };
     let lag = |script: &ScriptedRun| {
@@ -675,38 +701,40 @@ fn lagging_replica_with_full_disk_receives_log_start() {
     // While the clients are paused, the lag does not change. At first, a segment rewrite may still find padding to
     // free.
     let stays_full = (0..8).any(|_| {
-        script.run.workload.set_paused(false);
+        script.run.testbed.workload.set_paused(false);
         assert!(
             script.run_until(120_000, |script| is_full(script) && lag(script) > 30),
             "the follower's disk fills up"
         );
-        script.run.workload.set_paused(true);
+        script.run.testbed.workload.set_paused(true);
         script.run_for(5_000);
         is_full(&script) && lag(&script) > 30
     });
     assert!(stays_full, "the follower stays full and lagging");
     let settings = LogSettings { retention_bytes: NonZeroU64::new(64 << 10), ..LogSettings::default() };
     let spec = LogSpec { partitions: 1, replicas: None, settings };
-    let map = script.run.cluster.nodes[&leader].process.as_ref().unwrap().node().shard().partition_map();
+    let map =
+        script.run.testbed.cluster.nodes[&leader].process.as_ref().unwrap().node().shard().partition_map();
     let log = map.unwrap().entry(PARTITION).unwrap().log;
-    script.run.workload.send_core_command(&Command::alter_log(log, None, spec));
+    script.run.testbed.workload.send_core_command(&Command::alter_log(log, None, spec));
     assert!(script.run_until(5_000, |script| script.replica(leader).state().settings() == settings));
     for id in [1, 2, 3] {
         script.crash(id);
     }
     for id in [1, 2, 3] {
-        script.run.boot(id).unwrap();
+        script.run.testbed.boot(id).unwrap();
     }
     let caught_up = script.run_until(60_000, |script| {
-        let watermarks = |id| script.run.cluster.replica(id, PARTITION).map(|replica| replica.watermarks());
+        let watermarks =
+            |id| script.run.testbed.cluster.replica(id, PARTITION).map(|replica| replica.watermarks());
         let (Some(follower_marks), Some(leader_marks)) = (watermarks(full_node), watermarks(leader)) else {
             return false;
         };
         follower_marks.low_water > Index(1) && follower_marks.last == leader_marks.last
     });
-    assert!(caught_up, "{:?}", script.run.cluster.describe());
-    script.run.workload.set_paused(false);
-    script.run.wait_for_progress().unwrap();
+    assert!(caught_up, "{:?}", script.run.testbed.cluster.describe());
+    script.run.testbed.workload.set_paused(false);
+    fault_free::wait_for_progress(&mut script.run).unwrap();
     script.finish();
 }
 
@@ -718,10 +746,10 @@ fn missing_or_truncated_segment_is_detected() {
     for (round, fault) in (0..8)
         .flat_map(|round| [(round, InjectedFault::LoseSegment), (round, InjectedFault::TruncateSegment)])
     {
-        let counts_before = script.run.segments.counts();
-        script.run.inject_segment_loss(fault, round % 3 + 1).unwrap();
+        let counts_before = script.run.segment_loss.counts();
+        script.run.segment_loss.inject(&mut script.run.testbed, fault, round % 3 + 1).unwrap();
         if fault == InjectedFault::LoseSegment {
-            let counts_after = script.run.segments.counts();
+            let counts_after = script.run.segment_loss.counts();
             assert_ne!(counts_after, counts_before, "a segment was lost, and the start was checked");
             // Counter 1 counts the starts that were missing nothing. Any other outcome means that the loss was
             // detected.
@@ -729,7 +757,11 @@ fn missing_or_truncated_segment_is_detected() {
         }
         script.run_for(3_000);
     }
-    let [_, _, corruption_reported] = script.run.segments.counts();
-    assert!(detected_losses > 4 && corruption_reported.1 > 0, "{detected_losses}: {:?}", script.run.segments);
+    let [_, _, corruption_reported] = script.run.segment_loss.counts();
+    assert!(
+        detected_losses > 4 && corruption_reported.1 > 0,
+        "{detected_losses}: {:?}",
+        script.run.segment_loss
+    );
     script.finish();
 }

@@ -6,12 +6,17 @@
 //! usually a leader, hangs for a long time. Every partition must keep acknowledging new appends, within a bound that is
 //! measured in election timeouts (invariant 18).
 
-use super::{Run, SECOND};
+use super::Run;
+use super::fault_free::wait_for_progress;
 use crate::checkers::{CheckResult, ensure};
-use crate::faults::Schedule;
+use crate::schedule::Schedule;
+use crate::testbed::Testbed;
+use crate::time::{SECOND, nanos};
 use std::time::Duration;
 use tidelog_types::PartitionId;
 
+/// The name of this trial in reports.
+pub(super) const STALL_SURVIVED: &str = "calm: a disk stalls";
 /// A partition must acknowledge a new append within the stall timeout plus this many election timeouts.
 const ELECTION_TIMEOUTS: u32 = 10;
 /// The longest wait for lagging replicas.
@@ -19,105 +24,101 @@ const CATCH_UP_MAX_NS: u64 = 20 * SECOND;
 /// The minimum number of voters that tolerates the loss of one.
 const VOTERS_MIN: usize = 3;
 
-impl Run {
-    /// Whether each partition has a majority without this node.
-    pub(super) fn has_majority_without(&self, node: u64) -> bool {
-        (0..self.profile.partitions).all(|partition| {
-            let leader = self.checkers.leader(partition).unwrap_or(node);
-            let voters = self.cluster.voters(leader, partition);
-            voters.iter().filter(|id| **id != node).count() > voters.len() / 2
-        })
-    }
-
-    fn no_follower_needs_snapshot(&self) -> bool {
-        (0..self.profile.partitions).all(|partition| {
-            let leader = self.checkers.leader(partition);
-            let replica = leader.and_then(|node| self.cluster.replica(node, PartitionId(partition)));
-            replica.is_some_and(|replica| replica.followers().all(|follower| !follower.needs_snapshot))
-        })
-    }
-
-    /// Hangs or slows the disk of one node, and checks that every partition keeps acknowledging appends.
-    pub(super) fn check_disk_stall(&mut self) -> CheckResult {
-        // An entry that is lost on all replicas prevents them from leading, which is not what this check is about.
-        if self.profile.replication < VOTERS_MIN || !self.lost_entries.is_empty() {
-            return Ok(());
-        }
-        let partition = self.random.below(self.profile.partitions);
-        // Stall a leader in three of four runs, and a random node otherwise.
-        let leader = self.checkers.leader(partition).filter(|_| self.random.below(4) != 0);
-        let Some(node) = leader.or_else(|| self.random.pick(&self.profile.nodes).copied()) else {
-            return Ok(());
-        };
-        if !self.has_majority_without(node) {
-            return Ok(());
-        }
-        // A client with few request slots may use all of them for reads from the stalled node. So add a client that
-        // only appends, and that first asks this node for the leader. A slow disk does not count as stalled, so an
-        // append that waits for the leader's state machine may take as long as the previous batch plus its own (8 s
-        // with seed 20).
-        self.workload.add_appender(node, self.profile.stall_timeout() * 2, &mut self.random);
-        self.wait_for_progress()?;
-        // A replica that still needs a snapshot cannot help to form a majority (a gap of 10 s with seed 386).
-        if !self.run_until(self.world.now() + CATCH_UP_MAX_NS, |run| run.no_follower_needs_snapshot())? {
-            self.workload.stop_appenders();
-            return Ok(());
-        }
-        let duration = Schedule::draw_hang(&mut self.random);
-        let is_slow = self.random.below(4) == 0;
-        if is_slow {
-            self.world.slow_disk(node, Schedule::draw_slowdown(&mut self.random));
-        } else {
-            self.world.hang_disk(node, duration);
-        }
-        self.check_acks_continue(duration, node, is_slow)?;
-        self.stalls_survived += 1;
-        self.workload.stop_appenders();
-        self.world.resume_disk(node);
-        // A factor of 1 restores the normal speed.
-        self.world.slow_disk(node, 1);
-        // Let the node catch up before anything else is checked.
-        self.run_until(self.world.now() + 2 * nanos(self.ack_gap_max()) + SECOND, |_| false)?;
-        Ok(())
-    }
-
-    /// The longest permitted time between two acknowledgements of a partition.
-    fn ack_gap_max(&self) -> Duration {
-        self.profile.stall_timeout() + self.profile.election_timeout_max() * ELECTION_TIMEOUTS
-    }
-
-    /// Runs for `duration`, and checks that every partition acknowledges an append at least once per `ack_gap_max`.
-    /// `node` and `is_slow` only describe the fault in the violation's message.
-    fn check_acks_continue(&mut self, duration: Duration, node: u64, is_slow: bool) -> CheckResult {
-        let deadline = self.world.now() + nanos(duration);
-        let gap_max = self.ack_gap_max();
-        while self.world.now() < deadline {
-            let acked_before = self.workload.acked_to_appenders().to_vec();
-            let started_at = self.world.now();
-            let all_acked = |run: &mut Run| {
-                run.workload
-                    .acked_to_appenders()
-                    .iter()
-                    .zip(&acked_before)
-                    .all(|(now, earlier)| now > earlier)
-            };
-            let acked = self.run_until(started_at + nanos(gap_max), all_acked)?;
-            ensure(18, acked, || {
-                format!(
-                    "the disk of node {node} {}, there is no other fault, and within {} ms some partition acknowledged nothing: {acked_before:?}, then {:?}; {:?}",
-                    if is_slow { "crawls" } else { "hangs" },
-                    gap_max.as_millis(),
-                    self.workload.acked_to_appenders(),
-                    self.workload.describe()
-                )
-            })?;
-        }
-        Ok(())
-    }
+/// Whether each partition has a majority without this node.
+pub(super) fn has_majority_without(testbed: &Testbed, node: u64) -> bool {
+    (0..testbed.profile.partitions).all(|partition| {
+        let leader = testbed.checkers.leader(partition).unwrap_or(node);
+        let voters = testbed.cluster.voters(leader, partition);
+        voters.iter().filter(|id| **id != node).count() > voters.len() / 2
+    })
 }
 
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(SECOND)
+fn no_follower_needs_snapshot(testbed: &Testbed) -> bool {
+    (0..testbed.profile.partitions).all(|partition| {
+        let leader = testbed.checkers.leader(partition);
+        let replica = leader.and_then(|node| testbed.cluster.replica(node, PartitionId(partition)));
+        replica.is_some_and(|replica| replica.followers().all(|follower| !follower.needs_snapshot))
+    })
+}
+
+/// Hangs or slows the disk of one node, and checks that every partition keeps acknowledging appends.
+pub(super) fn check_disk_stall(run: &mut Run) -> CheckResult {
+    let testbed = &mut run.testbed;
+    // An entry that is lost on all replicas prevents them from leading, which is not what this check is about.
+    if testbed.profile.replication < VOTERS_MIN || !testbed.lost_entries.is_empty() {
+        return Ok(());
+    }
+    let partition = testbed.random.below(testbed.profile.partitions);
+    // Stall a leader in three of four runs, and a random node otherwise.
+    let leader = testbed.checkers.leader(partition).filter(|_| testbed.random.below(4) != 0);
+    let Some(node) = leader.or_else(|| testbed.random.pick(&testbed.profile.nodes).copied()) else {
+        return Ok(());
+    };
+    if !has_majority_without(testbed, node) {
+        return Ok(());
+    }
+    // A client with few request slots may use all of them for reads from the stalled node. So add a client that
+    // only appends, and that first asks this node for the leader. A slow disk does not count as stalled, so an
+    // append that waits for the leader's state machine may take as long as the previous batch plus its own (8 s
+    // with seed 20).
+    testbed.workload.add_appender(node, testbed.profile.stall_timeout() * 2, &mut testbed.random);
+    wait_for_progress(run)?;
+    // A replica that still needs a snapshot cannot help to form a majority (a gap of 10 s with seed 386).
+    if !run.run_within(CATCH_UP_MAX_NS, |testbed| no_follower_needs_snapshot(testbed))? {
+        run.testbed.workload.stop_appenders();
+        return Ok(());
+    }
+    let duration = Schedule::draw_hang(&mut run.testbed.random);
+    let is_slow = run.testbed.random.below(4) == 0;
+    if is_slow {
+        run.testbed.world.slow_disk(node, Schedule::draw_slowdown(&mut run.testbed.random));
+    } else {
+        run.testbed.world.hang_disk(node, duration);
+    }
+    check_acks_continue(run, duration, node, is_slow)?;
+    run.testbed.fault_counts.record(STALL_SURVIVED);
+    run.testbed.workload.stop_appenders();
+    run.testbed.world.resume_disk(node);
+    // A factor of 1 restores the normal speed.
+    run.testbed.world.slow_disk(node, 1);
+    // Let the node catch up before anything else is checked.
+    run.run_for(2 * nanos(ack_gap_max(&run.testbed)) + SECOND)?;
+    Ok(())
+}
+
+/// The longest permitted time between two acknowledgements of a partition.
+fn ack_gap_max(testbed: &Testbed) -> Duration {
+    testbed.profile.stall_timeout() + testbed.profile.election_timeout_max() * ELECTION_TIMEOUTS
+}
+
+/// Runs for `duration`, and checks that every partition acknowledges an append at least once per `ack_gap_max`.
+/// `node` and `is_slow` only describe the fault in the violation's message.
+fn check_acks_continue(run: &mut Run, duration: Duration, node: u64, is_slow: bool) -> CheckResult {
+    let deadline = run.testbed.now() + nanos(duration);
+    let gap_max = ack_gap_max(&run.testbed);
+    while run.testbed.now() < deadline {
+        let acked_before = run.testbed.workload.acked_to_appenders().to_vec();
+        let started_at = run.testbed.now();
+        let all_acked = |testbed: &Testbed| {
+            testbed
+                .workload
+                .acked_to_appenders()
+                .iter()
+                .zip(&acked_before)
+                .all(|(now, earlier)| now > earlier)
+        };
+        let acked = run.run_until(started_at + nanos(gap_max), all_acked)?;
+        ensure(18, acked, || {
+            format!(
+                "the disk of node {node} {}, there is no other fault, and within {} ms some partition acknowledged nothing: {acked_before:?}, then {:?}; {:?}",
+                if is_slow { "crawls" } else { "hangs" },
+                gap_max.as_millis(),
+                run.testbed.workload.acked_to_appenders(),
+                run.testbed.workload.describe()
+            )
+        })?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -132,17 +133,24 @@ mod tests {
                 profile.state_machines = true;
                 profile.draw_state_machine_profile(&mut tidelog_sim::Random::new(seed));
             });
-            let (node, factor) = (run.checkers.leader(0).unwrap(), Schedule::draw_slowdown(&mut run.random));
-            run.workload.add_appender(node, run.profile.stall_timeout() * 2, &mut run.random);
-            run.world.slow_disk(node, factor);
-            let violation = run.check_acks_continue(2 * run.ack_gap_max(), node, true).err()?;
-            let (state_machine_profile, nodes) = (run.profile.state_machine_profile, run.cluster.describe());
+            let (node, factor) =
+                (run.testbed.checkers.leader(0).unwrap(), Schedule::draw_slowdown(&mut run.testbed.random));
+            run.testbed.workload.add_appender(
+                node,
+                run.testbed.profile.stall_timeout() * 2,
+                &mut run.testbed.random,
+            );
+            run.testbed.world.slow_disk(node, factor);
+            let duration = 2 * ack_gap_max(&run.testbed);
+            let violation = check_acks_continue(&mut run, duration, node, true).err()?;
+            let (state_machine_profile, nodes) =
+                (run.testbed.profile.state_machine_profile, run.testbed.cluster.describe());
             Some(format!(
                 "seed {seed}, {factor} times slower, {state_machine_profile:?}: {}; {nodes:?}",
                 violation.message
             ))
         };
-        let failures: Vec<String> = (1..=crate::run::test_rounds()).filter_map(failure).collect();
+        let failures: Vec<String> = (1..=crate::test_rounds()).filter_map(failure).collect();
         assert!(failures.is_empty(), "{}", failures.join("\n"));
     }
 
@@ -154,29 +162,30 @@ mod tests {
     #[ignore = "a search: `.ci/long` runs it"]
     fn short_stalls_cause_no_leader_change() {
         let (mut stalls, mut clusters) = (0, 0);
-        for seed in 1..=2 * crate::run::test_rounds() {
+        for seed in 1..=2 * crate::test_rounds() {
             let mut run = Run::warmed_up(seed, crate::profile::Profile::use_default_settings);
-            let stall_max_ns = (nanos(run.profile.stall_timeout()) / 2).min(120_000_000);
+            let stall_max_ns = (nanos(run.testbed.profile.stall_timeout()) / 2).min(120_000_000);
             let stall_min_ns = 50_000_000;
             if stall_max_ns <= stall_min_ns {
                 continue;
             }
             clusters += 1;
-            let leadership = |run: &Run| {
-                let leader = run.checkers.leader(0).unwrap();
-                (leader, run.cluster.replica(leader, PartitionId(0)).unwrap().generation())
+            let leadership = |testbed: &Testbed| {
+                let leader = testbed.checkers.leader(0).unwrap();
+                (leader, testbed.cluster.replica(leader, PartitionId(0)).unwrap().generation())
             };
-            let leadership_before = leadership(&run);
-            let end = run.world.now() + 30 * SECOND;
-            while run.world.now() < end {
-                let node = run.profile.nodes[run.random.below(run.profile.nodes.len() as u64) as usize];
-                let stall = run.random.between((stall_min_ns, stall_max_ns));
-                run.world.hang_disk(node, Duration::from_nanos(stall));
-                let pause = run.random.between((10_000_000, 500_000_000));
-                run.run_until(run.world.now() + stall + pause, |_| false).unwrap();
+            let leadership_before = leadership(&run.testbed);
+            let end = run.testbed.now() + 30 * SECOND;
+            while run.testbed.now() < end {
+                let node = run.testbed.profile.nodes
+                    [run.testbed.random.below(run.testbed.profile.nodes.len() as u64) as usize];
+                let stall = run.testbed.random.between((stall_min_ns, stall_max_ns));
+                run.testbed.world.hang_disk(node, Duration::from_nanos(stall));
+                let pause = run.testbed.random.between((10_000_000, 500_000_000));
+                run.run_for(stall + pause).unwrap();
                 stalls += 1;
             }
-            assert_eq!(leadership(&run), leadership_before, "seed {seed}, after {stalls} stalls");
+            assert_eq!(leadership(&run.testbed), leadership_before, "seed {seed}, after {stalls} stalls");
         }
         assert!(stalls > 20 * clusters && clusters > 0, "{stalls} stalls in {clusters} clusters");
     }

@@ -10,25 +10,25 @@ fn node_may_exit_in_fault_free_period_for_earlier_failure() {
     let mut script = ScriptedRun::new(3);
     let (node, _) = followers(script.leader());
     let is_writing = |script: &ScriptedRun| {
-        let process = script.run.cluster.nodes[&node].process.as_ref().unwrap();
+        let process = script.run.testbed.cluster.nodes[&node].process.as_ref().unwrap();
         process.shard().wal().is_some_and(|wal| wal.stats().in_flight > 0)
     };
     for failures in 1..=3 {
         script.run_for(1_000);
         assert!(script.run_until(10_000, is_writing), "the node writes a batch");
-        script.run.world.fail_next(node, DiskFault::WriteError);
+        script.run.testbed.world.fail_next(node, DiskFault::WriteError);
         // The third failure makes the node exit. Pause it, so that the exit falls into the fault-free period.
         if failures == 3 {
-            script.run.world.pause(node, Duration::from_secs(60));
+            script.run.testbed.world.pause(node, Duration::from_secs(60));
         }
     }
     script.run_for(100);
-    assert_eq!(script.run.world.fault_counts()["write error"], 3);
-    assert_eq!(script.run.cluster.nodes[&node].boots, 1);
-    script.run.begin_fault_free_phase().unwrap();
-    let restarted = |run: &mut Run| run.cluster.nodes[&node].boots == 2;
+    assert_eq!(script.run.testbed.world.fault_counts()["write error"], 3);
+    assert_eq!(script.run.testbed.cluster.nodes[&node].boots, 1);
+    fault_free::begin_fault_free_phase(&mut script.run).unwrap();
+    let restarted = |testbed: &Testbed| testbed.cluster.nodes[&node].boots == 2;
     assert!(
-        script.run.run_until(script.run.world.now() + SECOND, restarted).unwrap(),
+        script.run.run_until(script.run.testbed.world.now() + SECOND, restarted).unwrap(),
         "the node exits and is restarted"
     );
     script.finish();
@@ -37,12 +37,14 @@ fn node_may_exit_in_fault_free_period_for_earlier_failure() {
 #[test]
 fn earlier_failure_does_not_excuse_unrelated_exit() {
     let mut script = ScriptedRun::new(3);
-    script.run.world.fail_next(1, DiskFault::WriteError);
-    assert!(script.run_until(30_000, |script| script.run.world.fault_counts()["write error"] == 1));
+    script.run.testbed.world.fail_next(1, DiskFault::WriteError);
+    assert!(script.run_until(30_000, |script| script.run.testbed.world.fault_counts()["write error"] == 1));
     script.run_for(1_000);
-    script.run.begin_fault_free_phase().unwrap();
-    let result =
-        script.run.on_process_exit(1, ProcessExit::Failed("sync /data/node: input/output error".into()));
+    fault_free::begin_fault_free_phase(&mut script.run).unwrap();
+    let result = script
+        .run
+        .testbed
+        .on_process_exit(1, ProcessExit::Failed("sync /data/node: input/output error".into()));
     // An unexplained exit is reported under invariant 17.
     assert_eq!(result.unwrap_err().invariant, 17);
 }
@@ -57,11 +59,11 @@ fn read_of_dropped_entries_is_not_retried_every_tick() {
         // Make the leadership and the connections outlast the script.
         profile.election_timeout = Duration::from_secs(3);
     });
-    script.run.begin_fault_free_phase().unwrap();
-    script.run.wait_for_progress().unwrap();
+    fault_free::begin_fault_free_phase(&mut script.run).unwrap();
+    fault_free::wait_for_progress(&mut script.run).unwrap();
     let leader = script.leader();
     let (lagging, _) = followers(leader);
-    script.run.world.pause(lagging, Duration::from_secs(3));
+    script.run.testbed.world.pause(lagging, Duration::from_secs(3));
     let follower_next_index = |script: &ScriptedRun| {
         script.replica(leader).followers().find(|peer| peer.node == NodeId(lagging)).unwrap().next
     };
@@ -72,16 +74,20 @@ fn read_of_dropped_entries_is_not_retried_every_tick() {
         script.replica(leader).status().low_water_pending
             && script.replica(leader).durability().log_start() > follower_next_index(script)
     };
-    assert!(script.run_until(3_000, log_start_is_past_follower), "{:?}", script.run.cluster.describe());
-    script.run.world.hang_disk(leader, Duration::from_secs(60));
+    assert!(
+        script.run_until(3_000, log_start_is_past_follower),
+        "{:?}",
+        script.run.testbed.cluster.describe()
+    );
+    script.run.testbed.world.hang_disk(leader, Duration::from_secs(60));
     script.run_for(4_000);
     // The follower has everything that it was sent, and waits for an entry that the leader's replica still counts but
     // its WAL has dropped.
     assert!(script.replica(leader).is_leader() && log_start_is_past_follower(&script));
     assert_eq!(script.replica(lagging).watermarks().last.next(), follower_next_index(&script));
     assert!(script.replica(leader).watermarks().low_water <= follower_next_index(&script));
-    script.run.world.resume_disk(leader);
-    script.run.wait_for_catch_up().unwrap();
+    script.run.testbed.world.resume_disk(leader);
+    fault_free::wait_for_catch_up(&mut script.run).unwrap();
 }
 
 /// Regression test: when a node's start disagreed with the prediction of the offline tools, the run treated that as an
@@ -89,9 +95,10 @@ fn read_of_dropped_entries_is_not_retried_every_tick() {
 #[test]
 fn earlier_failure_does_not_excuse_mispredicted_start() {
     let mut script = ScriptedRun::new(3);
-    script.run.world.fail_next(1, DiskFault::WriteError);
-    assert!(script.run_until(30_000, |script| script.run.world.fault_counts()["write error"] == 1));
-    let result = script.run.on_process_exit(2, ProcessExit::Mispredicted("the log ends elsewhere".into()));
+    script.run.testbed.world.fail_next(1, DiskFault::WriteError);
+    assert!(script.run_until(30_000, |script| script.run.testbed.world.fault_counts()["write error"] == 1));
+    let result =
+        script.run.testbed.on_process_exit(2, ProcessExit::Mispredicted("the log ends elsewhere".into()));
     // Invariant 23: the offline tools and a starting node must agree about a data directory.
     assert_eq!(result.unwrap_err().invariant, 23);
 }
@@ -101,9 +108,9 @@ fn earlier_failure_does_not_excuse_mispredicted_start() {
 #[test]
 fn short_write_explains_unpredicted_start_failure() {
     let mut script = ScriptedRun::new(3);
-    script.run.terminate(1, false);
-    script.run.world.fail_next(1, DiskFault::ShortWrite);
-    let exit = script.run.cluster.boot(1, None);
+    script.run.testbed.terminate(1, false);
+    script.run.testbed.world.fail_next(1, DiskFault::ShortWrite);
+    let exit = script.run.testbed.cluster.boot(1, None);
     assert!(matches!(&exit, Some(ProcessExit::Failed(reason)) if reason.contains("fewer bytes")), "{exit:?}");
 }
 
@@ -122,7 +129,8 @@ fn tools_report_a_corrupt_snapshot_that_replaces_the_log() {
     };
     assert!(script.run_until(60_000, snapshot_replaces_log));
     script.crash(1);
-    let (world, options) = (&script.run.world, script.run.profile.options(1, &script.run.world));
+    let (world, options) =
+        (&script.run.testbed.world, script.run.testbed.profile.options(1, &script.run.testbed.world));
     let dry_run = || tidelog::internal::directory::DryRun::for_shard(&mut world.boot(1), &options);
     let intact = dry_run();
     assert!(intact.rejection.is_none() && intact.corrupt_files.is_empty(), "{intact:?}");
@@ -131,6 +139,6 @@ fn tools_report_a_corrupt_snapshot_that_replaces_the_log() {
     }
     let corrupt = dry_run();
     assert!(matches!(&corrupt.corrupt_files[..], [file] if file.is_required), "{corrupt:?}");
-    let exit = script.run.cluster.boot(1, None);
+    let exit = script.run.testbed.cluster.boot(1, None);
     assert!(!matches!(exit, Some(ProcessExit::Mispredicted(_))), "{exit:?}");
 }

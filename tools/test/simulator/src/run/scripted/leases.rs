@@ -20,12 +20,12 @@ fn read_from_isolated_leader(seed: u64, drift_ppm: i64, declared_ppm: u32) -> Ve
     });
     let old_leader = script.leader();
     let (follower_a, follower_b) = followers(old_leader);
-    script.run.world.set_drift(old_leader, -drift_ppm);
-    [follower_a, follower_b].iter().for_each(|id| script.run.world.set_drift(*id, drift_ppm));
+    script.run.testbed.world.set_drift(old_leader, -drift_ppm);
+    [follower_a, follower_b].iter().for_each(|id| script.run.testbed.world.set_drift(*id, drift_ppm));
     // With excessive drift, a lease of the consistent core may already have two holders during the warm-up.
     let mut violations = Vec::new();
-    let warmup_end = script.run.world.now() + 1000 * MILLI;
-    while let Some(step) = script.run.world.step_until(warmup_end) {
+    let warmup_end = script.run.testbed.world.now() + 1000 * MILLI;
+    while let Some(step) = script.run.testbed.next_event(warmup_end) {
         violations.extend(script.run.handle_event(step).err().map(|violation| violation.invariant));
     }
     assert!(
@@ -33,14 +33,15 @@ fn read_from_isolated_leader(seed: u64, drift_ppm: i64, declared_ppm: u32) -> Ve
             && script.replica(old_leader).leading_view().and_then(|leading| leading.lease()).is_some()
     );
     script.partition_links(&[(old_leader, follower_a), (old_leader, follower_b)]);
-    let end = script.run.world.now() + 1000 * MILLI;
-    script.run.workload.target_stale_leader(old_leader, end);
+    let end = script.run.testbed.world.now() + 1000 * MILLI;
+    script.run.testbed.workload.target_stale_leader(old_leader, end);
     // In two of three runs the old leader pauses for a while, so it may wake up with reads waiting in its sockets.
-    let pause_at = script.run.world.now() + script.run.random.between((0, 250 * MILLI));
-    let mut pause = (!seed.is_multiple_of(3)).then(|| script.run.random.between((MILLI, 500 * MILLI)));
-    while let Some(step) = script.run.world.step_until(end) {
-        if let Some(pause) = pause.take_if(|_| script.run.world.now() >= pause_at) {
-            script.run.world.pause(old_leader, Duration::from_nanos(pause));
+    let pause_at = script.run.testbed.world.now() + script.run.testbed.random.between((0, 250 * MILLI));
+    let mut pause =
+        (!seed.is_multiple_of(3)).then(|| script.run.testbed.random.between((MILLI, 500 * MILLI)));
+    while let Some(step) = script.run.testbed.next_event(end) {
+        if let Some(pause) = pause.take_if(|_| script.run.testbed.world.now() >= pause_at) {
+            script.run.testbed.world.pause(old_leader, Duration::from_nanos(pause));
         }
         let result = script.run.handle_event(step);
         violations.extend(result.err().map(|violation| violation.invariant));
@@ -49,7 +50,8 @@ fn read_from_isolated_leader(seed: u64, drift_ppm: i64, declared_ppm: u32) -> Ve
         script.replica(follower_a).is_leader() || script.replica(follower_b).is_leader(),
         "a new leader was elected"
     );
-    violations.extend(script.run.checkers.check_linearizable().err().map(|violation| violation.invariant));
+    violations
+        .extend(script.run.testbed.checkers.check_linearizable().err().map(|violation| violation.invariant));
     violations
 }
 

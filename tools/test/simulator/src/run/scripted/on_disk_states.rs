@@ -22,12 +22,13 @@ fn cluster_with_on_disk_states() -> ScriptedRun {
 fn wait_for_catch_up(script: &mut ScriptedRun, node: u64) {
     let committed_index = (1..=3).map(|id| script.replica(id).watermarks().high_water).max().unwrap();
     let has_flushed = |script: &ScriptedRun| script.replica(node).log().snapshot().index > committed_index;
-    assert!(script.run_until(60_000, has_flushed), "{:?}", script.run.cluster.describe());
+    assert!(script.run_until(60_000, has_flushed), "{:?}", script.run.testbed.cluster.describe());
 }
 
 /// The size of the largest snapshot file of the partition on a node.
 fn largest_snapshot(script: &ScriptedRun, node: u64) -> u64 {
-    let files = script.run.world.files(node).into_iter().filter(|(path, _)| path.contains("/snap/0/"));
+    let files =
+        script.run.testbed.world.files(node).into_iter().filter(|(path, _)| path.contains("/snap/0/"));
     files.map(|(_, bytes)| bytes).max().unwrap_or(0)
 }
 
@@ -42,7 +43,7 @@ fn isolate_until_snapshot_needed(script: &mut ScriptedRun, node: u64) -> [(u64, 
     let is_removed = |script: &ScriptedRun| {
         [peer_a, peer_b].iter().all(|id| script.replica(*id).watermarks().low_water > last_sent)
     };
-    assert!(script.run_until(60_000, is_removed), "{:?}", script.run.cluster.describe());
+    assert!(script.run_until(60_000, is_removed), "{:?}", script.run.testbed.cluster.describe());
     script.heal_links(&links);
     links
 }
@@ -57,10 +58,10 @@ fn fail_snapshot_install(script: &mut ScriptedRun, node: u64) -> [(u64, u64); 2]
     assert!(script.run_until(30_000, is_installing), "the node receives a snapshot");
     assert!(script.replica(node).status().snapshot_mark_pending);
     let old_snapshot = script.replica(node).log().snapshot();
-    script.run.world.fail_next(node, DiskFault::ShortWrite);
+    script.run.testbed.world.fail_next(node, DiskFault::ShortWrite);
     script.partition_links(&links);
     script.run_for(1_000);
-    assert_eq!(script.run.world.fault_counts()["short write"], 1);
+    assert_eq!(script.run.testbed.world.fault_counts()["short write"], 1);
     assert_eq!(script.replica(node).log().snapshot(), old_snapshot);
     links
 }
@@ -97,8 +98,8 @@ fn lost_state_is_rebuilt_from_peer() {
     let node = script.leader();
     assert!(script.run_until(60_000, |script| script.replica(node).watermarks().low_water > Index(100)));
     script.crash(node);
-    script.run.cluster.nodes[&node].journal.wipe();
-    script.run.boot(node).unwrap();
+    script.run.testbed.cluster.nodes[&node].journal.wipe();
+    script.run.testbed.boot(node).unwrap();
     assert!(script.run_until(30_000, |script| largest_snapshot(script, node) > FULL_STATE_BYTES));
     wait_for_catch_up(&mut script, node);
 }

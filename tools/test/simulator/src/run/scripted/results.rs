@@ -10,19 +10,19 @@ fn entries_leader_cannot_apply_are_acknowledged_without_result() {
         profile.state_machines = true;
         profile.state_machine_profile.delay_max = Duration::from_millis(300);
     });
-    let (leader, outcomes_before) = (script.leader(), script.run.checkers.history.outcomes);
+    let (leader, outcomes_before) = (script.leader(), script.run.testbed.checkers.history.outcomes);
     assert!(outcomes_before.results > 0);
-    script.run.world.hang_disk(leader, Duration::from_secs(60));
+    script.run.testbed.world.hang_disk(leader, Duration::from_secs(60));
     assert!(
         script.run_until(30_000, |script| !script.replica(leader).is_leader()),
         "the leader transfers its leadership"
     );
     script.run_for(50);
-    let outcomes_after = script.run.checkers.history.outcomes;
+    let outcomes_after = script.run.testbed.checkers.history.outcomes;
     assert!(
         outcomes_after.without_result > outcomes_before.without_result,
         "{outcomes_before:?}, {outcomes_after:?}"
     );
-    script.run.world.resume_disk(leader);
+    script.run.testbed.world.resume_disk(leader);
     script.finish();
 }

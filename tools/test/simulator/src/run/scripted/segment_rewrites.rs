@@ -20,18 +20,18 @@ fn peers_repair_corrupt_or_missing_old_files() {
     for seed in 0..test_rounds() {
         let mut script = with_constant_rewrites(seed);
         for round in 0..6 {
-            script.run.inject_corruption();
-            script.run.lose_file(round % 3 + 1).unwrap();
+            basic::inject_corruption(&mut script.run.testbed);
+            segment_loss::lose_file(&mut script.run.testbed, round % 3 + 1).unwrap();
             let crashing_node = (round + 1) % 3 + 1;
-            let (ops_ahead, moment) = Schedule::draw_crash_point(&mut script.run.random, 1_000);
-            script.run.world.crash_at(
+            let (ops_ahead, moment) = Schedule::draw_crash_point(&mut script.run.testbed.random, 1_000);
+            script.run.testbed.world.crash_at(
                 crashing_node,
-                script.run.world.disk_ops(crashing_node) + ops_ahead,
+                script.run.testbed.world.disk_ops(crashing_node) + ops_ahead,
                 moment,
             );
             script.run_for(1_500);
         }
-        assert!(script.run.fault_counts[InjectedFault::LoseFile.name()] > 0, "seed {seed}");
+        assert!(script.run.testbed.fault_counts.get(InjectedFault::LoseFile.name()) > 0, "seed {seed}");
         script.finish();
     }
 }
@@ -41,9 +41,9 @@ fn segment_rewrites_keep_wal_small() {
     for seed in 1..=test_rounds() {
         let mut script = with_constant_rewrites(seed);
         script.run_for(6_000);
-        script.run.check_wal_space().unwrap();
+        fault_free::check_wal_space(&mut script.run).unwrap();
         // The first counter is the number of segment rewrites.
-        assert!(script.run.checkers.rewrite_counts()[0].1 > 0, "seed {seed}");
+        assert!(script.run.testbed.checkers.rewrite_counts()[0].1 > 0, "seed {seed}");
         script.finish();
     }
 }

@@ -11,13 +11,13 @@ fn replica_with_uncommitted_removal_learns_leader_stepped_down() {
     script.leader();
     // Disable balancing, because the core would otherwise make the learner a voter again. The core is the consistent
     // core, the Raft group that stores the cluster's metadata.
-    script.run.workload.send_core_command(&Command::Freeze(true));
+    script.run.testbed.workload.send_core_command(&Command::Freeze(true));
     script.run_for(2000);
     let leader = script.leader();
     let (remaining_voter, removed_node) = followers(leader);
     let change_members = |script: &mut ScriptedRun, learners: &[u64]| {
         let current_configuration = script.replica(leader).log().configured_at().index.0;
-        script.run.workload.change_members(
+        script.run.testbed.workload.change_members(
             0,
             current_configuration,
             &[leader.min(remaining_voter), leader.max(remaining_voter)],
@@ -29,7 +29,7 @@ fn replica_with_uncommitted_removal_learns_leader_stepped_down() {
     assert!(script.leader() == leader && script.replica(leader).configuration().voters().len() == 2);
 
     // The other voter's disk hangs, so the learner's removal is appended but cannot commit.
-    script.run.world.hang_disk(remaining_voter, Duration::from_secs(60));
+    script.run.testbed.world.hang_disk(remaining_voter, Duration::from_secs(60));
     change_members(&mut script, &[]);
     assert!(script.run_until(1000, |script| script.replica(leader).peers().len() == 1));
     assert!(script.replica(removed_node).status().quiesced);
@@ -51,15 +51,15 @@ fn heartbeat_sent_before_read_does_not_confirm_it() {
             (profile.election_timeout, profile.heartbeat) =
                 (Duration::from_millis(300), Duration::from_millis(50));
         });
-        script.run.workload.set_paused(true);
+        script.run.testbed.workload.set_paused(true);
         script.run_for(1000);
         let leader = script.leader();
         let (follower_a, follower_b) = followers(leader);
-        let app = &script.run.cluster.apps[&leader];
+        let app = &script.run.testbed.cluster.apps[&leader];
         let partition = app.partition(PARTITION);
         let is_served = |script: &mut ScriptedRun| {
             let read = std::pin::pin!(partition.read_page(.., tidelog::ConsistencyLevel::Linearizable));
-            script.run.world.wake(leader);
+            script.run.testbed.world.wake(leader);
             script.run_for(1000);
             matches!(read.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(Ok(_)))
         };

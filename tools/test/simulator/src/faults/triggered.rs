@@ -1,0 +1,184 @@
+//! Faults that are triggered by a short-lived state of the protocol.
+//!
+//! A joint configuration or a leadership transfer lasts only a few milliseconds, so faults at random times hardly ever
+//! hit one. `TriggeredFaults` therefore inspects a node after each of its ticks. When it sees such a state, it injects
+//! a fault into a node that the state depends on.
+
+use crate::checkers::is_created;
+use crate::schedule::Schedule;
+use crate::scheduled_event::ScheduledEvent;
+use crate::testbed::Testbed;
+use crate::time::{SECOND, nanos};
+use tidelog_consensus::Replica;
+use tidelog_sim::Random;
+use tidelog_types::PartitionId;
+
+/// The range of the pause between two faults, which lets the cluster make progress.
+const COOLDOWN_NS: (u64, u64) = (SECOND, 4 * SECOND);
+/// The maximum delay between a trigger and the power loss that it causes.
+const CRASH_WITHIN_NS: u64 = 3_000_000;
+
+/// A protocol state that triggers a fault.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FaultTrigger {
+    /// A follower has a joint configuration. The fault hits its leader.
+    JointConfiguration,
+    /// A leader has an uncommitted configuration. The fault hits that leader.
+    UncommittedConfiguration,
+    /// A leader is transferring leadership. The fault hits the leader or the transfer's target.
+    Transfer,
+    /// A new leader has committed nothing of its own generation. The fault hits that leader.
+    NewLeader,
+    /// A partition that was created after the bootstrap has not committed its first settings. The fault hits any of its
+    /// replicas.
+    Creation,
+    /// A leader has an uncommitted trim, seal, writer acquisition, cursor or settings change. The fault hits that
+    /// leader.
+    UncommittedControlEntry,
+    /// A replica has the entry that deletes its partition. The fault hits that replica.
+    Deletion,
+}
+
+impl FaultTrigger {
+    const ALL: [FaultTrigger; 7] = [
+        FaultTrigger::JointConfiguration,
+        FaultTrigger::UncommittedConfiguration,
+        FaultTrigger::Transfer,
+        FaultTrigger::NewLeader,
+        FaultTrigger::Creation,
+        FaultTrigger::UncommittedControlEntry,
+        FaultTrigger::Deletion,
+    ];
+
+    /// The name under which reports count this trigger's faults.
+    const fn name(self) -> &'static str {
+        match self {
+            FaultTrigger::JointConfiguration => "ambush: a joint configuration",
+            FaultTrigger::UncommittedConfiguration => "ambush: an uncommitted configuration",
+            FaultTrigger::Transfer => "ambush: a transfer",
+            FaultTrigger::NewLeader => "ambush: a new leader",
+            FaultTrigger::Creation => "ambush: a creation",
+            FaultTrigger::UncommittedControlEntry => "ambush: an uncommitted change of a log's state",
+            FaultTrigger::Deletion => "ambush: a deletion",
+        }
+    }
+
+    /// Returns the node to hit, if the replica is in this state.
+    fn victim(self, partition: u64, replica: &Replica, random: &mut Random) -> Option<u64> {
+        let (is_leader, high_water) = (replica.is_leader(), || replica.watermarks().high_water);
+        let (this_node, state, newest_state) =
+            (Some(replica.member().node.0), replica.state(), replica.log().newest_state());
+        // `state` reflects the committed entries, and `newest_state` also the uncommitted ones.
+        let is_triggered = match self {
+            // Trigger with some probability on each tick, so that the fault can hit any step of the process.
+            FaultTrigger::Creation => {
+                return this_node.filter(|_| {
+                    is_created(partition) && state.settings_version().is_none() && random.below(8) == 0
+                });
+            }
+            FaultTrigger::Deletion => {
+                return this_node.filter(|_| newest_state.is_deleted() && random.below(8) == 0);
+            }
+            FaultTrigger::UncommittedControlEntry => {
+                is_leader && is_created(partition) && newest_state != state
+            }
+            FaultTrigger::JointConfiguration => !is_leader && replica.configuration().is_joint(),
+            FaultTrigger::UncommittedConfiguration => {
+                is_leader && replica.log().configured_at().index > high_water()
+            }
+            FaultTrigger::Transfer => match replica.status().transferring_to {
+                Some(target) if random.coin() => return Some(target.0),
+                target => target.is_some(),
+            },
+            FaultTrigger::NewLeader => {
+                is_leader && replica.log().generation_at(high_water()) != Some(replica.generation())
+            }
+        };
+        replica.leader().filter(|_| is_triggered).map(|leader| leader.0)
+    }
+}
+
+/// The state-triggered faults of a run.
+#[derive(Default)]
+pub(crate) struct TriggeredFaults {
+    /// The enabled triggers, each with its number of remaining faults.
+    triggers: Vec<(FaultTrigger, u64)>,
+    /// The simulated time in nanoseconds before which no fault is injected.
+    cooldown_until: u64,
+    /// The number of faults injected so far, indexed by trigger.
+    injected: [u64; FaultTrigger::ALL.len()],
+}
+
+impl TriggeredFaults {
+    /// Enables a random subset of the triggers, which always includes `required`. The number of faults for each trigger
+    /// grows with `seconds`, the length of the run.
+    pub(crate) fn draw(required: Option<FaultTrigger>, seconds: u64, random: &mut Random) -> TriggeredFaults {
+        let mut triggers = Vec::new();
+        for trigger in FaultTrigger::ALL {
+            if required == Some(trigger) {
+                triggers.push((trigger, 2 + seconds / 5));
+            } else if random.below(3) == 0 {
+                triggers.push((trigger, 1 + seconds / 20));
+            }
+        }
+        TriggeredFaults { triggers, cooldown_until: 2 * SECOND, ..TriggeredFaults::default() }
+    }
+
+    /// Returns the number of injected faults, by the name of the state.
+    pub(crate) fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        FaultTrigger::ALL.map(FaultTrigger::name).into_iter().zip(self.injected)
+    }
+
+    /// Inspects a node after its tick, and injects a fault if a trigger matches.
+    pub(crate) fn inspect(&mut self, testbed: &mut Testbed, id: u64) {
+        if testbed.is_fault_free() || testbed.now() < self.cooldown_until {
+            return;
+        }
+        let Testbed { cluster, world, random, .. } = testbed;
+        for (trigger, faults_left) in self.triggers.iter_mut().filter(|(_, faults_left)| *faults_left > 0) {
+            let Some(process) = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()) else { return };
+            let victim =
+                |partition| trigger.victim(partition, process.replica(PartitionId(partition))?, random);
+            let victim = process.partitions().find_map(victim);
+            if let Some(victim) = victim {
+                *faults_left -= 1;
+                self.injected[*trigger as usize] += 1;
+                self.cooldown_until = world.now() + random.between(COOLDOWN_NS);
+                return inject_fault(testbed, victim);
+            }
+        }
+    }
+}
+
+/// Crashes, pauses or isolates the node.
+fn inject_fault(testbed: &mut Testbed, victim: u64) {
+    let election_timeout = testbed.profile.election_timeout;
+    let duration = Schedule::draw_pause(&mut testbed.random, election_timeout).min(election_timeout * 8);
+    match testbed.random.below(3) {
+        0 => {
+            let delay_ns = testbed.random.below(CRASH_WITHIN_NS);
+            testbed.schedule_after(delay_ns, ScheduledEvent::PowerLoss(victim));
+        }
+        1 => testbed.world.pause(victim, duration),
+        _ => testbed.isolate_for(victim, nanos(duration)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trigger_injects_no_more_than_its_number_of_faults() {
+        let mut testbed = Testbed::started(1);
+        let mut faults =
+            TriggeredFaults { triggers: vec![(FaultTrigger::NewLeader, 1)], ..TriggeredFaults::default() };
+        testbed.terminate(testbed.checkers.leader(0).unwrap(), true);
+        let deadline = testbed.now() + 10 * SECOND;
+        while let Some(event) = testbed.next_event(deadline) {
+            testbed.handle_event(event, |testbed, id| faults.inspect(testbed, id)).unwrap();
+        }
+        let injected = Vec::from_iter(faults.counts().filter(|(_, count)| *count > 0));
+        assert_eq!(injected, [(FaultTrigger::NewLeader.name(), 1)]);
+    }
+}
