@@ -19,7 +19,7 @@ use tidelog_net::reads::Target;
 use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::{Random, World};
 use tidelog_testing::internal::BareClient;
-use tidelog_types::{Monotonic, NodeId, PartitionId};
+use tidelog_types::{Monotonic, NodeId, PartitionId, SessionId};
 
 /// The number of a session's acknowledged appends that are retained so that they can be sent again as duplicates.
 const ACKED_APPENDS_RETAINED: usize = 64;
@@ -58,6 +58,26 @@ enum SentRequest {
     Lease(leases::PendingLeaseRequest),
     /// A key operation on the consistent core.
     Key(keys::PendingKeyRequest),
+}
+
+impl SentRequest {
+    /// Whether this is an operator's request, and `reply` reports its success.
+    fn is_completed_by(&self, reply: &Reply) -> bool {
+        match (self, reply) {
+            (SentRequest::Transfer(to), Reply::Admin(AdminReply::Transferred { leader, .. })) => {
+                to.is_none_or(|to| to == *leader)
+            }
+            (SentRequest::CoreCommand, Reply::Appended { .. })
+            | (SentRequest::Trim, Reply::Bounds(_))
+            | (SentRequest::Drain, Reply::Admin(AdminReply::Drained { .. }))
+            | (SentRequest::RaiseFeatureLevel, Reply::Admin(AdminReply::FeatureLevelRaised { .. }))
+            | (
+                SentRequest::MembershipChange,
+                Reply::Admin(AdminReply::Reconfigured { .. } | AdminReply::Prepared | AdminReply::Forgotten),
+            ) => true,
+            _ => false,
+        }
+    }
 }
 
 pub(crate) struct Client {
@@ -416,17 +436,7 @@ impl Client {
                     commits,
                     expiry_ms,
                 )?;
-                if let Some(client_session) = self.sessions.get_mut(&partition) {
-                    client_session.open_in_flight = false;
-                    match client_session.id {
-                        // The session had expired, and this request opened a new one.
-                        Some(id) if id.without_recovery_epoch() < session.without_recovery_epoch() => {
-                            client_session.restart(Some(session))
-                        }
-                        Some(_) => {}
-                        None => client_session.id = Some(session),
-                    }
-                }
+                self.on_session_opened(partition, session);
                 Ok(None)
             }
             (SentRequest::OpenSession { partition, .. }, Err(_)) => {
@@ -443,43 +453,30 @@ impl Client {
                 checkers.check_rejection(read.partition, &rejection)?;
                 Ok(None)
             }
-            (SentRequest::Transfer(to), Ok(Reply::Admin(AdminReply::Transferred { leader, .. })))
-                if to.is_none_or(|to| to == leader) =>
-            {
-                Ok(None)
-            }
             (SentRequest::Lease(sent), Ok(Reply::Appended { result, .. })) => {
                 if checks_responses && let Ok(result) = result {
                     self.on_lease_response(sent, &result, checkers)?;
                 }
                 Ok(None)
             }
-            (
-                SentRequest::Read(_)
-                | SentRequest::MembershipChange
-                | SentRequest::Transfer(_)
-                | SentRequest::Drain
-                | SentRequest::Trim
-                | SentRequest::CoreCommand
-                | SentRequest::Lease(_),
-                Err(_),
-            )
-            | (SentRequest::CoreCommand, Ok(Reply::Appended { .. }))
-            | (SentRequest::Trim, Ok(Reply::Bounds(_)))
-            | (SentRequest::Drain, Ok(Reply::Admin(AdminReply::Drained { .. })))
-            | (
-                SentRequest::RaiseFeatureLevel,
-                Ok(Reply::Admin(AdminReply::FeatureLevelRaised { .. })) | Err(_),
-            )
-            | (
-                SentRequest::MembershipChange,
-                Ok(Reply::Admin(
-                    AdminReply::Reconfigured { .. } | AdminReply::Prepared | AdminReply::Forgotten,
-                )),
-            ) => Ok(None),
+            (_, Err(_)) => Ok(None),
+            (sent, Ok(reply)) if sent.is_completed_by(&reply) => Ok(None),
             (sent, Ok(reply)) => {
                 violated(17, format!("client {}: {sent:?} was answered with {reply:?}", self.id))
             }
+        }
+    }
+
+    fn on_session_opened(&mut self, partition: u64, session: SessionId) {
+        let Some(client_session) = self.sessions.get_mut(&partition) else { return };
+        client_session.open_in_flight = false;
+        match client_session.id {
+            // The session had expired, and this request opened a new one.
+            Some(id) if id.without_recovery_epoch() < session.without_recovery_epoch() => {
+                client_session.restart(Some(session))
+            }
+            Some(_) => {}
+            None => client_session.id = Some(session),
         }
     }
 

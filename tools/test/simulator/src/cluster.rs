@@ -15,7 +15,7 @@ use crate::wal_reader;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::engine::connect_shards;
+use tidelog::internal::engine::{CommandSender, command_channel, connect_shards};
 use tidelog::internal::identity::Identity;
 use tidelog::internal::{InboxReceiver, Options};
 use tidelog_consensus::Replica;
@@ -78,31 +78,17 @@ impl Cluster {
     /// Starts a node's process. Returns its exit if it failed to start. If `crash` is set, the machine loses power at
     /// that disk operation during startup.
     pub(crate) fn boot(&mut self, id: u64, crash: Option<(u64, CrashPoint)>) -> Option<ProcessExit> {
-        let node = self.nodes.get_mut(&id)?;
         let _span = log_span(&self.world, id);
         tracing::info!("simulator: starting the process");
-        let mut options =
-            Options { joins: self.joined.contains(&id), ..self.profile.options(id, &self.world) };
-        self.node_configs.configure(&self.world, &mut options);
-        if self.upgraded.contains(&id) {
-            options.feature_level += 1;
-        }
-        let (world, limits) = (self.world.clone(), self.profile.net_limits());
-        let net_options_for = |options: &Options| NetOptions {
-            limits: limits.clone(),
-            election_timeout: options.replication.election_timeout,
-            listen: world.address(id, PORT + options.shard.get() as u16).into(),
-            seeds: options.seeds.clone(),
-            security: if self.profile.certificates {
-                crate::certificate::security(options.node)
-            } else {
-                Default::default()
-            },
-            ..net_options(options)
-        };
+        let mut options = self.start_options(id);
+        let node = self.nodes.get_mut(&id)?;
         node.begin_boot();
         let transport = |options: &Options| {
-            Box::new(node.tap_transport(Box::new(NetTransport::new(net_options_for(options)))))
+            Box::new(node.tap_transport(Box::new(NetTransport::new(transport_options(
+                &self.world,
+                &self.profile,
+                options,
+            )))))
         };
         let shared_io = SharedIo::new(self.world.boot(id));
         let mut io = TapIo::new(shared_io.for_shard(0));
@@ -115,15 +101,6 @@ impl Cluster {
         // also writes to the disk.
         // The prediction is only checked if no disk error occurs meanwhile, because intermittent faults can give two
         // readers different results.
-        let disk_error_count = |world: &World| -> u64 {
-            let counts = world.fault_counts();
-            // A WAL that runs out of space while it opens waits for space instead of failing.
-            DISK_ERROR_FAULTS
-                .iter()
-                .filter(|fault| **fault != "no space")
-                .filter_map(|fault| counts.get(fault))
-                .sum()
-        };
         let errors_before = disk_error_count(&self.world);
         let dry_run = tidelog::internal::directory::DryRun::for_shard(&mut io, &options);
         if let Some((operation, moment)) = crash {
@@ -147,17 +124,7 @@ impl Cluster {
             identity.map_or(0, |identity| identity.wal_epoch.into()),
             dry_run,
         );
-        let is_multi_shard = node.shards > 1;
-        let mut channels = Vec::new();
-        if self.profile.embedded || is_multi_shard {
-            let new_channel =
-                |_| tidelog::internal::engine::command_channel(options.limits.inbox, io.waker());
-            channels.extend((0..node.shards).map(new_channel));
-        }
-        if is_multi_shard {
-            connect_shards(&mut channels);
-        }
-        let mut channels = channels.into_iter();
+        let mut channels = command_channels(node.shards, self.profile.embedded, &options, &io).into_iter();
         let (sender, commands) = channels
             .next()
             .map_or((None, InboxReceiver::detached()), |(sender, commands)| (Some(sender), commands));
@@ -207,6 +174,17 @@ impl Cluster {
         node.process = Some(Process::new(sim_process));
         self.apps.extend(app.map(|app| (id, app)));
         None
+    }
+
+    /// Returns the options with which a node starts now.
+    fn start_options(&self, id: u64) -> Options {
+        let mut options =
+            Options { joins: self.joined.contains(&id), ..self.profile.options(id, &self.world) };
+        self.node_configs.configure(&self.world, &mut options);
+        if self.upgraded.contains(&id) {
+            options.feature_level += 1;
+        }
+        options
     }
 
     /// Starts a duplicate process of node `id` on another machine, which has a copy of the node's disk, and kills it
@@ -497,6 +475,47 @@ impl Cluster {
     pub(crate) fn leaderless_timeout(&self) -> Duration {
         self.profile.election_timeout_max() * 10
     }
+}
+
+/// Returns the network options of the shard that has these options.
+fn transport_options(world: &World, profile: &Profile, options: &Options) -> NetOptions {
+    NetOptions {
+        limits: profile.net_limits(),
+        election_timeout: options.replication.election_timeout,
+        listen: world.address(options.node.0, PORT + options.shard.get() as u16).into(),
+        seeds: options.seeds.clone(),
+        security: if profile.certificates {
+            crate::certificate::security(options.node)
+        } else {
+            Default::default()
+        },
+        ..net_options(options)
+    }
+}
+
+/// Returns a command channel for each shard, or none if neither an application nor another shard sends commands.
+fn command_channels(
+    shards: u32,
+    is_embedded: bool,
+    options: &Options,
+    io: &impl Io,
+) -> Vec<(CommandSender, InboxReceiver)> {
+    let is_multi_shard = shards > 1;
+    let mut channels = Vec::new();
+    if is_embedded || is_multi_shard {
+        channels.extend((0..shards).map(|_| command_channel(options.limits.inbox, io.waker())));
+    }
+    if is_multi_shard {
+        connect_shards(&mut channels);
+    }
+    channels
+}
+
+/// Counts the disk errors so far that can make a start fail.
+fn disk_error_count(world: &World) -> u64 {
+    let counts = world.fault_counts();
+    // A WAL that runs out of space while it opens waits for space instead of failing.
+    DISK_ERROR_FAULTS.iter().filter(|fault| **fault != "no space").filter_map(|fault| counts.get(fault)).sum()
 }
 
 /// Labels a node's log messages with its id and the simulated time, until the returned span is dropped.

@@ -282,34 +282,39 @@ impl Profile {
             has_hostile_member: replication >= 3 && random.below(5) == 0,
             nodes,
         };
+        profile.draw_dependent_features(random);
+        profile
+    }
+
+    /// Draws the features that are only possible together with some of the other choices.
+    fn draw_dependent_features(&mut self, random: &mut Random) {
+        let node_count = self.nodes.len() as u64;
         // With a lag limit, a replica may be missing entries that the others have removed. That replica and a hostile
         // member would together be a majority of three, so the two features are never combined.
-        profile.has_hostile_member &= profile.follower_lag_limit.is_none();
-        if profile.retention.bytes.is_some() && random.coin() {
-            profile.disk_bytes =
-                Some(profile.needed_bytes() + random.between((0, 8)) * profile.segment_bytes());
+        self.has_hostile_member &= self.follower_lag_limit.is_none();
+        if self.retention.bytes.is_some() && random.coin() {
+            self.disk_bytes = Some(self.needed_bytes() + random.between((0, 8)) * self.segment_bytes());
         }
-        profile.membership_changes = !profile.has_hostile_member && replication >= 2 && random.coin();
-        profile.leader_transfers = random.coin();
-        profile.joined_node = (profile.can_add_nodes() && random.coin()).then_some(node_count + 1);
+        self.membership_changes = !self.has_hostile_member && self.replication >= 2 && random.coin();
+        self.leader_transfers = random.coin();
+        self.joined_node = (self.can_add_nodes() && random.coin()).then_some(node_count + 1);
         // Use a separate random stream, so that the other draws do not depend on these.
         let mut random = Random::new(random.clone().bits() ^ 0x5AAD);
-        if !profile.has_hostile_member && random.below(4) == 0 {
-            profile.shards = (0..=node_count).map(|_| [1, 2, 3, 4][random.below(4) as usize]).collect();
-            let shards_max = profile.shards.iter().copied().max().unwrap_or(1);
-            profile.disk_bytes = profile.disk_bytes.map(|bytes| bytes * u64::from(shards_max));
+        if !self.has_hostile_member && random.below(4) == 0 {
+            self.shards = (0..=node_count).map(|_| [1, 2, 3, 4][random.below(4) as usize]).collect();
+            let shards_max = self.shards.iter().copied().max().unwrap_or(1);
+            self.disk_bytes = self.disk_bytes.map(|bytes| bytes * u64::from(shards_max));
         }
-        profile.lease_drift_ppm = random.coin().then_some(DRIFT_PPM);
+        self.lease_drift_ppm = random.coin().then_some(DRIFT_PPM);
         // Leader leases depend on bounded clock drift, so they rule out extreme drift. The consistent core's leases
         // also use clocks, but their holders are protected by fencing tokens.
-        let has_extreme_drift = profile.lease_drift_ppm.is_none() && random.below(4) == 0;
-        profile.extreme_drift_ppm = has_extreme_drift.then(|| random.between((10_000, 100_000)));
-        profile.fences_retained = [0, 1, 1024][random.below(3) as usize];
+        let has_extreme_drift = self.lease_drift_ppm.is_none() && random.below(4) == 0;
+        self.extreme_drift_ppm = has_extreme_drift.then(|| random.between((10_000, 100_000)));
+        self.fences_retained = [0, 1, 1024][random.below(3) as usize];
         // A state machine depends on its snapshots only if its log is compacted, so make sure that it is.
-        if profile.state_machines && !profile.can_add_nodes() && !profile.has_retention() {
-            profile.retention.bytes = Some(96 << 10);
+        if self.state_machines && !self.can_add_nodes() && !self.has_retention() {
+            self.retention.bytes = Some(96 << 10);
         }
-        profile
     }
 
     /// Draws non-default write tuning for one cluster in four.

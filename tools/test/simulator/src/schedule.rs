@@ -121,6 +121,27 @@ impl InjectedFault {
     pub(crate) fn names() -> impl Iterator<Item = &'static str> {
         FAULT_NAMES.iter().map(|(_, name)| *name).chain(corruption::names())
     }
+
+    /// Whether this can be one of the first three faults of a schedule. Otherwise a crash or a kill replaces it there.
+    fn may_come_first(self) -> bool {
+        !matches!(
+            self,
+            InjectedFault::PauseLeader
+                | InjectedFault::IsolateLeader
+                | InjectedFault::IsolateFollower
+                | InjectedFault::StallAndDepose
+                | InjectedFault::HangDisk
+                | InjectedFault::HangLeaderDisk
+                | InjectedFault::SlowDisk
+                | InjectedFault::Corruption
+                | InjectedFault::LoneTail
+                | InjectedFault::CopyDirectory
+                | InjectedFault::DuplicateDirectory
+                | InjectedFault::WipeDirectory
+                | InjectedFault::LoseSegment
+                | InjectedFault::TruncateSegment
+        )
+    }
 }
 
 /// The faults of one run: the world's plan, and the faults that the driver injects at fixed times.
@@ -153,62 +174,48 @@ impl Schedule {
             kinds.push(InjectedFault::Corruption);
         }
         for fault_number in 0..fault_count {
-            let at_ns = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
-            let drawn = random.pick(&kinds).copied();
-            // The first three faults end processes, whichever kinds are enabled. If one of the kinds listed here is
-            // drawn for them, a crash or a kill replaces it.
-            let fault = match drawn {
-                Some(fault)
-                    if fault_number >= 3
-                        || !matches!(
-                            fault,
-                            InjectedFault::PauseLeader
-                                | InjectedFault::IsolateLeader
-                                | InjectedFault::IsolateFollower
-                                | InjectedFault::StallAndDepose
-                                | InjectedFault::HangDisk
-                                | InjectedFault::HangLeaderDisk
-                                | InjectedFault::SlowDisk
-                                | InjectedFault::Corruption
-                                | InjectedFault::LoneTail
-                                | InjectedFault::CopyDirectory
-                                | InjectedFault::DuplicateDirectory
-                                | InjectedFault::WipeDirectory
-                                | InjectedFault::LoseSegment
-                                | InjectedFault::TruncateSegment
-                        ) =>
-                {
-                    fault
-                }
-                _ => *random
-                    .pick(&[InjectedFault::Crash, InjectedFault::Kill])
-                    .unwrap_or(&InjectedFault::Crash),
-            };
+            let at_ns = draw_time_ns(seconds, random);
+            // The first three faults end processes, whichever kinds are enabled.
+            let drawn =
+                random.pick(&kinds).copied().filter(|fault| fault_number >= 3 || fault.may_come_first());
+            let fault = drawn.unwrap_or_else(|| {
+                *random.pick(&[InjectedFault::Crash, InjectedFault::Kill]).unwrap_or(&InjectedFault::Crash)
+            });
             faults.push((at_ns, fault));
         }
+        faults.extend(Schedule::draw_extra_faults(&kinds, nodes.len(), seconds, random));
+        faults.sort_unstable();
+        Schedule {
+            plan: FaultPlan::from_seed(seed, nodes),
+            plan_from_ns: if random.coin() { 0 } else { 2 * SECOND },
+            faults,
+            downtime_ns: (10_000_000, random.between((100_000_000, 3 * SECOND))),
+            crashes_in_recovery,
+        }
+    }
+
+    /// Draws further faults of the kinds that a run would otherwise get too seldom.
+    fn draw_extra_faults(
+        kinds: &[InjectedFault],
+        node_count: usize,
+        seconds: u64,
+        random: &mut Random,
+    ) -> Vec<(u64, InjectedFault)> {
+        let mut faults = Vec::new();
         if kinds.contains(&InjectedFault::Corruption) {
             for _ in 0..random.between((1, 4)) {
-                faults.push((
-                    random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
-                    InjectedFault::Corruption,
-                ));
+                faults.push((draw_time_ns(seconds, random), InjectedFault::Corruption));
             }
         }
         if kinds.contains(&InjectedFault::LoneTail) {
             // Add a few more, because each succeeds only if no other fault interferes.
             for _ in 0..random.between((1, 3)) {
-                faults.push((
-                    random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
-                    InjectedFault::LoneTail,
-                ));
+                faults.push((draw_time_ns(seconds, random), InjectedFault::LoneTail));
             }
         }
         // Every run pauses a leader. Otherwise leader leases and the quorum rounds that confirm reads would hardly be
         // tested.
-        faults.push((
-            random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
-            InjectedFault::PauseLeader,
-        ));
+        faults.push((draw_time_ns(seconds, random), InjectedFault::PauseLeader));
         for fault in [
             InjectedFault::CopyDirectory,
             InjectedFault::DuplicateDirectory,
@@ -217,7 +224,7 @@ impl Schedule {
             InjectedFault::TruncateSegment,
         ] {
             if kinds.contains(&fault) {
-                faults.push((random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))), fault));
+                faults.push((draw_time_ns(seconds, random), fault));
             }
         }
         if kinds.contains(&InjectedFault::LoseFile) {
@@ -227,26 +234,16 @@ impl Schedule {
         }
         if kinds.contains(&InjectedFault::RestartWhileFull) {
             for _ in 0..random.between((1, 3)) {
-                let at_ns = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
+                let at_ns = draw_time_ns(seconds, random);
                 faults.push((at_ns, InjectedFault::RestartWhileFull));
             }
         }
-        if nodes.len() >= 5 {
+        if node_count >= 5 {
             // Only with five nodes can a leader and one follower be partitioned away while the rest still form a
             // quorum.
-            faults.push((
-                random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND))),
-                InjectedFault::StallAndDepose,
-            ));
+            faults.push((draw_time_ns(seconds, random), InjectedFault::StallAndDepose));
         }
-        faults.sort_unstable();
-        Schedule {
-            plan: FaultPlan::from_seed(seed, nodes),
-            plan_from_ns: if random.coin() { 0 } else { 2 * SECOND },
-            faults,
-            downtime_ns: (10_000_000, random.between((100_000_000, 3 * SECOND))),
-            crashes_in_recovery,
-        }
+        faults
     }
 
     /// Adds faults to the first half of a run, so that their consequences overlap with later faults.
@@ -318,4 +315,9 @@ impl Schedule {
         let max_timeouts = if random.coin() { 6 } else { 24 };
         Duration::from_nanos(random.between((timeout_ns, max_timeouts * timeout_ns)))
     }
+}
+
+/// Draws the time of a fault in a run that has `seconds` of faults.
+fn draw_time_ns(seconds: u64, random: &mut Random) -> u64 {
+    random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)))
 }

@@ -54,6 +54,56 @@ impl CommittedLog {
         let of_resource = Fence { resource, token: 0 }..=Fence { resource, token: u64::MAX };
         fences.range(of_resource).next_back().map_or(0, |fence| fence.token)
     }
+
+    /// Records the session and the appends of a newly committed entry, and checks that none of them is committed twice or
+    /// after it was reported as ended or rejected.
+    fn record_session_and_appends(
+        &mut self,
+        partition: u64,
+        index: u64,
+        content: &EntryContent,
+    ) -> CheckResult {
+        if let Some((session, sequence)) = content.session {
+            ensure(21, !self.expired_sessions.contains(&session), || {
+                format!(
+                    "partition {partition}: session {session} has ended or was reported as expired, and its sequence {sequence} is committed at {index}"
+                )
+            })?;
+            self.session_last_used.insert(session, index);
+        } else if matches!(content.kind, kind::SESSION_OPEN | kind::ACQUIRE_WRITER) {
+            self.session_last_used.insert(index, index);
+        }
+        // The opening of a session can end another one, as a close does. Its id is then in the header extension.
+        if let (kind::SESSION_CLOSE, [ended_session @ (1..), ..])
+        | (kind::SESSION_OPEN, [_, _, _, ended_session @ (1..), ..]) = (content.kind, content.extension)
+        {
+            self.expired_sessions.insert(ended_session);
+        }
+        if let Some(session) = content.session
+            && let Some(first_index) = self.sequences.insert(session, index)
+        {
+            return violated(
+                12,
+                format!("partition {partition}: {session:?} is committed at {first_index} and at {index}"),
+            );
+        }
+        for append_id in appends(&content.user_records) {
+            if let Some(first_index) = self.appends.insert(append_id, index) {
+                return violated(
+                    12,
+                    format!(
+                        "partition {partition}: {append_id:?} was appended once and is committed at {first_index} and at {index}"
+                    ),
+                );
+            }
+            ensure(7, !self.not_appended.contains(&append_id), || {
+                format!(
+                    "partition {partition}: {append_id:?} was reported as not appended and is committed at {index} (R4)"
+                )
+            })?;
+        }
+        Ok(())
+    }
 }
 
 /// The committed log of every partition.
@@ -528,45 +578,7 @@ impl Commits {
                 content.prev_generation
             )
         })?;
-        if let Some((session, sequence)) = content.session {
-            ensure(21, !log.expired_sessions.contains(&session), || {
-                format!(
-                    "partition {partition}: session {session} has ended or was reported as expired, and its sequence {sequence} is committed at {index}"
-                )
-            })?;
-            log.session_last_used.insert(session, index);
-        } else if matches!(content.kind, kind::SESSION_OPEN | kind::ACQUIRE_WRITER) {
-            log.session_last_used.insert(index, index);
-        }
-        // The opening of a session can end another one, as a close does. Its id is then in the header extension.
-        if let (kind::SESSION_CLOSE, [ended_session @ (1..), ..])
-        | (kind::SESSION_OPEN, [_, _, _, ended_session @ (1..), ..]) = (content.kind, content.extension)
-        {
-            log.expired_sessions.insert(ended_session);
-        }
-        if let Some(session) = content.session
-            && let Some(first_index) = log.sequences.insert(session, index)
-        {
-            return violated(
-                12,
-                format!("partition {partition}: {session:?} is committed at {first_index} and at {index}"),
-            );
-        }
-        for append_id in appends(&content.user_records) {
-            if let Some(first_index) = log.appends.insert(append_id, index) {
-                return violated(
-                    12,
-                    format!(
-                        "partition {partition}: {append_id:?} was appended once and is committed at {first_index} and at {index}"
-                    ),
-                );
-            }
-            ensure(7, !log.not_appended.contains(&append_id), || {
-                format!(
-                    "partition {partition}: {append_id:?} was reported as not appended and is committed at {index} (R4)"
-                )
-            })?;
-        }
+        log.record_session_and_appends(partition, index, content)?;
         log.ledger.apply(partition, &log.entries, content)?;
         // The ledger is checked first, because it has the stricter rule for a writer's fencing token.
         if let Some(fence) = content.fence {

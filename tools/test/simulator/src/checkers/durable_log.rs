@@ -248,53 +248,59 @@ impl DurableLog {
                 self.membership_changes.retain(|(index, _)| *index <= record.index);
                 Ok(())
             }
-            kind::JOINED | kind::LEFT => {
-                let replica = ((record.index, record.generation), record.kind == kind::LEFT);
-                let (old_generation, old_index) = (self.replica.0.1, self.replica.0.0);
-                // Only the current replica can leave, and only once. A replica that joins must have been added by a
-                // later entry than its predecessor.
-                let is_valid_successor = match replica.1 {
-                    true => replica.0 == self.replica.0 && !self.replica.1,
-                    false => (record.generation, record.index) > (old_generation, old_index),
-                };
-                ensure(15, is_valid_successor, || {
-                    format!(
-                        "node {node} partition {}: replica {replica:?} (number, whether it left) follows {:?}",
-                        record.partition, self.replica
-                    )
-                })?;
-                let DurableLog { hard_state, hard_state_lsn, .. } = *self;
-                *self = DurableLog { hard_state, hard_state_lsn, replica, ..DurableLog::default() };
-                Ok(())
-            }
-            k if k < kind::FIRST_CONTROL => {
-                let last = self.last();
-                let is_contiguous =
-                    record.index == last + 1 && Some(record.prev_generation) == self.generation_at(last);
-                ensure(3, is_contiguous, || {
-                    format!(
-                        "node {node} partition {}: entry {} (generation {}, previous generation {}) follows entry {last} of generation {:?}",
-                        record.partition,
-                        record.index,
-                        record.generation,
-                        record.prev_generation,
-                        self.generation_at(last)
-                    )
-                })?;
-                ensure(2, record.generation <= self.hard_state.0, || {
-                    format!(
-                        "node {node} partition {}: entry {} of generation {} precedes its hard state (R10); the durable generation is {}",
-                        record.partition, record.index, record.generation, self.hard_state.0
-                    )
-                })?;
-                let Record { generation, hash, bytes, .. } = *record;
-                self.entries.push(StoredEntry { generation, hash, batch, bytes, lost: false });
-                if record.kind == kind::MEMBERS {
-                    self.membership_changes.push((record.index, generation));
-                }
-                Ok(())
-            }
+            kind::JOINED | kind::LEFT => self.apply_replica_change(node, record),
+            k if k < kind::FIRST_CONTROL => self.apply_entry(node, record, batch),
             _ => Ok(()),
         }
+    }
+
+    /// Applies a record that says that a replica has joined or left the partition.
+    fn apply_replica_change(&mut self, node: u64, record: &Record) -> CheckResult {
+        let replica = ((record.index, record.generation), record.kind == kind::LEFT);
+        let (old_generation, old_index) = (self.replica.0.1, self.replica.0.0);
+        // Only the current replica can leave, and only once. A replica that joins must have been added by a
+        // later entry than its predecessor.
+        let is_valid_successor = match replica.1 {
+            true => replica.0 == self.replica.0 && !self.replica.1,
+            false => (record.generation, record.index) > (old_generation, old_index),
+        };
+        ensure(15, is_valid_successor, || {
+            format!(
+                "node {node} partition {}: replica {replica:?} (number, whether it left) follows {:?}",
+                record.partition, self.replica
+            )
+        })?;
+        let DurableLog { hard_state, hard_state_lsn, .. } = *self;
+        *self = DurableLog { hard_state, hard_state_lsn, replica, ..DurableLog::default() };
+        Ok(())
+    }
+
+    /// Applies a record that is an entry of the log.
+    fn apply_entry(&mut self, node: u64, record: &Record, batch: u64) -> CheckResult {
+        let last = self.last();
+        let is_contiguous =
+            record.index == last + 1 && Some(record.prev_generation) == self.generation_at(last);
+        ensure(3, is_contiguous, || {
+            format!(
+                "node {node} partition {}: entry {} (generation {}, previous generation {}) follows entry {last} of generation {:?}",
+                record.partition,
+                record.index,
+                record.generation,
+                record.prev_generation,
+                self.generation_at(last)
+            )
+        })?;
+        ensure(2, record.generation <= self.hard_state.0, || {
+            format!(
+                "node {node} partition {}: entry {} of generation {} precedes its hard state (R10); the durable generation is {}",
+                record.partition, record.index, record.generation, self.hard_state.0
+            )
+        })?;
+        let Record { generation, hash, bytes, .. } = *record;
+        self.entries.push(StoredEntry { generation, hash, batch, bytes, lost: false });
+        if record.kind == kind::MEMBERS {
+            self.membership_changes.push((record.index, generation));
+        }
+        Ok(())
     }
 }

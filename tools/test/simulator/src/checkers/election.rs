@@ -2,6 +2,7 @@
 
 use super::commit::Commits;
 use super::disk::DiskChecker;
+use super::durable_log::DurableLog;
 use super::violation::{CheckResult, ensure, violated};
 use crate::members::{Member, replica_number};
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +77,7 @@ pub(crate) struct ElectionChecker {
 
 /// Finds the ranges of equal generation in a replica's log by binary search. Entries that the replica no longer retains
 /// are looked up in the disk model.
-fn generation_ranges(replica: &Replica, durable: &super::durable_log::DurableLog) -> Vec<(u64, u64)> {
+fn generation_ranges(replica: &Replica, durable: &DurableLog) -> Vec<(u64, u64)> {
     let last_index = replica.watermarks().last.0;
     let generation_at = |index: u64| {
         let retained = replica.log().generation_at(Index(index)).map(|g| g.0);
@@ -154,25 +155,7 @@ impl ElectionChecker {
         self.observed.insert((node, partition), current);
         let label = || format!("node {node} partition {partition}");
         let durable = disk.log(partition);
-        ensure(2, generation >= durable.hard_state.0, || {
-            format!(
-                "{} is in generation {generation}, its durable generation is {}",
-                label(),
-                durable.hard_state.0
-            )
-        })?;
-        let vote = replica.status().vote.map_or(0, |n| n.0);
-        ensure(
-            1,
-            generation > durable.hard_state.0 || durable.hard_state.1 == 0 || vote == durable.hard_state.1,
-            || {
-                format!(
-                    "{} forgot its vote for {} in generation {generation}: it believes {vote}",
-                    label(),
-                    durable.hard_state.1
-                )
-            },
-        )?;
+        check_hard_state(replica, durable, &label)?;
         if let Some(previous) = previous {
             ensure(2, generation >= previous.generation, || {
                 format!("{}: generation went from {} to {generation}", label(), previous.generation)
@@ -186,28 +169,7 @@ impl ElectionChecker {
                 )
             })?;
         }
-        ensure(9, watermarks.durable.0 <= durable.last_intact_index(watermarks.high_water.0), || {
-            format!(
-                "{} believes {} entries durable, its disk has {}",
-                label(),
-                watermarks.durable,
-                durable.last_intact_index(watermarks.high_water.0)
-            )
-        })?;
-        let (believed_generation, stored_generation) = (
-            replica.log().generation_at(watermarks.durable).map(|g| g.0),
-            durable.generation_at(watermarks.durable.0),
-        );
-        // While a snapshot point is being written, the watermarks still refer to the previous log. A snapshot point is
-        // the last entry before the retained log, together with the log's state at that entry.
-        let is_resetting = believed_generation.is_none() && replica.status().low_water_pending;
-        ensure(9, believed_generation == stored_generation || is_resetting, || {
-            format!(
-                "{} believes entry {} of generation {believed_generation:?} durable, but the entry on its disk has generation {stored_generation:?}",
-                label(),
-                watermarks.durable
-            )
-        })?;
+        check_durable_watermark(replica, durable, &label)?;
         if !self.single_node
             && previous.is_none_or(|previous| previous.high_water != watermarks.high_water.0)
             && watermarks.high_water.0 > 0
@@ -459,4 +421,59 @@ impl ElectionChecker {
             )
         })
     }
+}
+
+/// Checks that a replica has forgotten neither its durable generation nor its durable vote.
+fn check_hard_state(replica: &Replica, durable: &DurableLog, label: &dyn Fn() -> String) -> CheckResult {
+    let generation = replica.generation().0;
+    ensure(2, generation >= durable.hard_state.0, || {
+        format!(
+            "{} is in generation {generation}, its durable generation is {}",
+            label(),
+            durable.hard_state.0
+        )
+    })?;
+    let vote = replica.status().vote.map_or(0, |n| n.0);
+    ensure(
+        1,
+        generation > durable.hard_state.0 || durable.hard_state.1 == 0 || vote == durable.hard_state.1,
+        || {
+            format!(
+                "{} forgot its vote for {} in generation {generation}: it believes {vote}",
+                label(),
+                durable.hard_state.1
+            )
+        },
+    )
+}
+
+/// Checks that the entries which a replica considers durable are on its disk.
+fn check_durable_watermark(
+    replica: &Replica,
+    durable: &DurableLog,
+    label: &dyn Fn() -> String,
+) -> CheckResult {
+    let watermarks = replica.watermarks();
+    ensure(9, watermarks.durable.0 <= durable.last_intact_index(watermarks.high_water.0), || {
+        format!(
+            "{} believes {} entries durable, its disk has {}",
+            label(),
+            watermarks.durable,
+            durable.last_intact_index(watermarks.high_water.0)
+        )
+    })?;
+    let (believed_generation, stored_generation) = (
+        replica.log().generation_at(watermarks.durable).map(|g| g.0),
+        durable.generation_at(watermarks.durable.0),
+    );
+    // While a snapshot point is being written, the watermarks still refer to the previous log. A snapshot point is
+    // the last entry before the retained log, together with the log's state at that entry.
+    let is_resetting = believed_generation.is_none() && replica.status().low_water_pending;
+    ensure(9, believed_generation == stored_generation || is_resetting, || {
+        format!(
+            "{} believes entry {} of generation {believed_generation:?} durable, but the entry on its disk has generation {stored_generation:?}",
+            label(),
+            watermarks.durable
+        )
+    })
 }

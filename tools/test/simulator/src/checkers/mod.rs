@@ -379,23 +379,40 @@ impl Checkers {
         }
         self.read_disk(id)?;
         let hosted: Vec<u64> = node.process.iter().flat_map(Process::partitions).collect();
-        let Checkers {
-            catalog,
-            disks,
-            commits,
-            elections,
-            quiescence,
-            retention,
-            denials,
-            single_node,
-            world,
-            history,
-            ..
-        } = self;
         // A hostile node has no disk model, and is not checked.
-        if !disks.contains_key(&(id, 0)) {
+        if !self.disks.contains_key(&(id, 0)) {
             return Ok(());
         }
+        self.check_removals(node)?;
+        self.check_replicas(node, &hosted)?;
+        self.check_sent_messages(node)?;
+        if self.single_node.is_none() {
+            self.maps.observe(node)?;
+        }
+        self.check_wal_failures(node)?;
+        self.check_applied(node, node.run_id_of(0))?;
+        self.check_resource_bounds(node)?;
+        if self.single_node.is_none() && !self.applied.is_empty() {
+            hosted.iter().try_for_each(|partition| self.check_state_copies(node, *partition))?;
+        }
+        // Also visit the partitions that the node has just stopped hosting, so that their leader leases are forgotten.
+        let mut previously_hosted = self.hosted.remove(&id).unwrap_or_default();
+        if previously_hosted == hosted {
+            previously_hosted.clear();
+        }
+        for &partition in previously_hosted.iter().chain(&hosted).filter(|_| self.single_node.is_none()) {
+            let replica = node.process.as_ref().and_then(|process| process.replica(PartitionId(partition)));
+            self.leader_leases.observe(&self.world, id, partition, replica)?;
+            self.timestamps.observe(&self.world, partition, &self.commits)?;
+        }
+        self.hosted.insert(id, hosted);
+        Ok(())
+    }
+
+    /// Checks the truncations, the dropped partitions and the released segments of a node's disks.
+    fn check_removals(&mut self, node: &mut Node) -> CheckResult {
+        let id = node.id;
+        let Checkers { catalog, disks, commits, single_node, world, .. } = self;
         for shard in 0..node.shards {
             let Some(disk) = disks.get_mut(&(id, shard)) else { continue };
             for truncated in std::mem::take(&mut disk.pending_truncations) {
@@ -413,41 +430,66 @@ impl Checkers {
             let epoch = node.run_id_of(shard).1;
             disk.check_released(epoch, || wal_reader::files_of(world, id, shard))?;
         }
-        if let Some(process) = &node.process {
-            for &partition in &hosted {
-                let shard = process.shard_of(PartitionId(partition));
-                let (run_id, Some(disk)) = (node.run_id_of(shard), disks.get_mut(&(id, shard))) else {
-                    continue;
-                };
-                if let Some(replica) = process.replica(PartitionId(partition)) {
-                    elections.observe(id, run_id, partition, replica, disk, commits)?;
-                    if replica.is_leader() {
-                        history.record_leader(id, partition, replica.generation().0);
-                    }
-                    if single_node.is_none() {
-                        quiescence.observe(world.now(), id, partition, replica)?;
-                    }
-                    if let Some(single_node) = single_node {
-                        single_node.observe(world, (id, run_id), partition, replica, disk)?;
-                    } else {
-                        retention.observe(world, id, partition, replica, commits)?;
-                        let log = disk.log(partition);
-                        catalog.observe(id, partition, replica, log, commits)?;
-                        denials.observe(id, run_id, partition, replica, log, commits.contents())?;
-                    }
-                    let watermarks = replica.watermarks();
-                    if replica.log().is_corrupt() && !replica.log().is_known(watermarks.high_water) {
-                        history.record_hidden_end(partition, watermarks.high_water.0);
-                    }
-                    let uncommitted = watermarks.last.0.saturating_sub(watermarks.high_water.0);
-                    ensure(17, !replica.is_leader() || uncommitted <= 2 * self.uncommitted_max + 1, || {
-                        format!(
-                            "node {id} partition {partition}: {uncommitted} entries proposed and not committed"
-                        )
-                    })?;
+        Ok(())
+    }
+
+    /// Checks the state of a node's replicas of the partitions in `hosted`.
+    fn check_replicas(&mut self, node: &Node, hosted: &[u64]) -> CheckResult {
+        let id = node.id;
+        let Some(process) = &node.process else { return Ok(()) };
+        let Checkers {
+            catalog,
+            disks,
+            commits,
+            elections,
+            quiescence,
+            retention,
+            denials,
+            single_node,
+            world,
+            history,
+            ..
+        } = self;
+        for &partition in hosted {
+            let shard = process.shard_of(PartitionId(partition));
+            let (run_id, Some(disk)) = (node.run_id_of(shard), disks.get_mut(&(id, shard))) else {
+                continue;
+            };
+            if let Some(replica) = process.replica(PartitionId(partition)) {
+                elections.observe(id, run_id, partition, replica, disk, commits)?;
+                if replica.is_leader() {
+                    history.record_leader(id, partition, replica.generation().0);
                 }
+                if single_node.is_none() {
+                    quiescence.observe(world.now(), id, partition, replica)?;
+                }
+                if let Some(single_node) = single_node {
+                    single_node.observe(world, (id, run_id), partition, replica, disk)?;
+                } else {
+                    retention.observe(world, id, partition, replica, commits)?;
+                    let log = disk.log(partition);
+                    catalog.observe(id, partition, replica, log, commits)?;
+                    denials.observe(id, run_id, partition, replica, log, commits.contents())?;
+                }
+                let watermarks = replica.watermarks();
+                if replica.log().is_corrupt() && !replica.log().is_known(watermarks.high_water) {
+                    history.record_hidden_end(partition, watermarks.high_water.0);
+                }
+                let uncommitted = watermarks.last.0.saturating_sub(watermarks.high_water.0);
+                ensure(17, !replica.is_leader() || uncommitted <= 2 * self.uncommitted_max + 1, || {
+                    format!(
+                        "node {id} partition {partition}: {uncommitted} entries proposed and not committed"
+                    )
+                })?;
             }
         }
+        Ok(())
+    }
+
+    /// Checks the messages that a node has sent since its last check.
+    fn check_sent_messages(&mut self, node: &mut Node) -> CheckResult {
+        let id = node.id;
+        let Checkers { disks, commits, elections, denials, single_node, .. } = self;
         for (to, message) in node.take_sent() {
             let committed = commits.len(message.partition.0);
             let shard = owner(message.partition, node.shards).get();
@@ -472,26 +514,6 @@ impl Checkers {
                 }
             }
         }
-        if self.single_node.is_none() {
-            self.maps.observe(node)?;
-        }
-        self.check_wal_failures(node)?;
-        self.check_applied(node, node.run_id_of(0))?;
-        self.check_resource_bounds(node)?;
-        if self.single_node.is_none() && !self.applied.is_empty() {
-            hosted.iter().try_for_each(|partition| self.check_state_copies(node, *partition))?;
-        }
-        // Also visit the partitions that the node has just stopped hosting, so that their leader leases are forgotten.
-        let mut previously_hosted = self.hosted.remove(&id).unwrap_or_default();
-        if previously_hosted == hosted {
-            previously_hosted.clear();
-        }
-        for &partition in previously_hosted.iter().chain(&hosted).filter(|_| self.single_node.is_none()) {
-            let replica = node.process.as_ref().and_then(|process| process.replica(PartitionId(partition)));
-            self.leader_leases.observe(&self.world, id, partition, replica)?;
-            self.timestamps.observe(&self.world, partition, &self.commits)?;
-        }
-        self.hosted.insert(id, hosted);
         Ok(())
     }
 

@@ -39,6 +39,47 @@ struct ObservedState {
     committed: Vec<(u64, u64)>,
 }
 
+impl ObservedState {
+    /// Checks that the watermarks are in order, and that the replica removes only entries that it may remove.
+    fn check_retention(
+        &mut self,
+        world: &World,
+        node: u64,
+        partition: u64,
+        replica: &Replica,
+        context: &dyn Fn() -> String,
+    ) -> CheckResult {
+        let watermarks = replica.watermarks();
+        let in_order = watermarks.low_water.0 <= watermarks.high_water.0 + 1
+            && watermarks.high_water <= watermarks.last
+            && watermarks.durable <= watermarks.last;
+        ensure(2, in_order, || format!("{}: watermarks out of order: {watermarks:?}", context()))?;
+        ensure(2, watermarks.low_water.0 >= self.low_water, || {
+            format!("{}: low-water mark went from {} to {}", context(), self.low_water, watermarks.low_water)
+        })?;
+        let snapshot = replica.log().snapshot();
+        ensure(10, snapshot >= self.snapshot, || {
+            format!("{}: its snapshot went from {:?} to {snapshot:?}", context(), self.snapshot)
+        })?;
+        if snapshot > self.snapshot {
+            verify_snapshot(world, node, partition, snapshot).or_else(|reason| {
+                violated(10, format!("{}: its snapshot of {snapshot:?}: {reason}", context()))
+            })?;
+        }
+        self.log_start = self.log_start.max(replica.durability().log_start());
+        let first_uncovered_index = snapshot.index.next().max(self.log_start);
+        ensure(10, watermarks.low_water <= first_uncovered_index, || {
+            format!(
+                "{}: it retains entries from {} on, but only those below {first_uncovered_index} are covered",
+                context(),
+                watermarks.low_water
+            )
+        })?;
+        (self.low_water, self.snapshot) = (watermarks.low_water.0, snapshot);
+        Ok(())
+    }
+}
+
 /// Checks each honest node in isolation.
 #[derive(Debug, Default)]
 pub(crate) struct SingleNodeChecker {
@@ -73,37 +114,7 @@ impl SingleNodeChecker {
         {
             *observed = ObservedState { added_at, ..ObservedState::default() };
         }
-        let in_order = watermarks.low_water.0 <= watermarks.high_water.0 + 1
-            && watermarks.high_water <= watermarks.last
-            && watermarks.durable <= watermarks.last;
-        ensure(2, in_order, || format!("{}: watermarks out of order: {watermarks:?}", context()))?;
-        ensure(2, watermarks.low_water.0 >= observed.low_water, || {
-            format!(
-                "{}: low-water mark went from {} to {}",
-                context(),
-                observed.low_water,
-                watermarks.low_water
-            )
-        })?;
-        let snapshot = replica.log().snapshot();
-        ensure(10, snapshot >= observed.snapshot, || {
-            format!("{}: its snapshot went from {:?} to {snapshot:?}", context(), observed.snapshot)
-        })?;
-        if snapshot > observed.snapshot {
-            verify_snapshot(world, node, partition, snapshot).or_else(|reason| {
-                violated(10, format!("{}: its snapshot of {snapshot:?}: {reason}", context()))
-            })?;
-        }
-        observed.log_start = observed.log_start.max(replica.durability().log_start());
-        let first_uncovered_index = snapshot.index.next().max(observed.log_start);
-        ensure(10, watermarks.low_water <= first_uncovered_index, || {
-            format!(
-                "{}: it retains entries from {} on, but only those below {first_uncovered_index} are covered",
-                context(),
-                watermarks.low_water
-            )
-        })?;
-        (observed.low_water, observed.snapshot) = (watermarks.low_water.0, snapshot);
+        observed.check_retention(world, node, partition, replica, &context)?;
         let high_water = watermarks.high_water.0;
         if observed.run_id != run_id {
             // The high-water mark restarts from the value on disk.

@@ -521,20 +521,8 @@ impl FrameForger<'_> {
                     disk,
                 })
             }
-            FETCH => {
-                let (target, last) = (self.position(), self.index());
-                let (generation, first) = (target.generation, target.index);
-                return PeerBody::Repair(RepairMessage::Fetch { generation, first, last });
-            }
-            FETCHED | MISSING => {
-                let reasons = [MissingReason::Absent, MissingReason::Torn, MissingReason::Unusable];
-                return PeerBody::Repair(RepairMessage::Missing(MissingReport {
-                    entry: self.position(),
-                    reason: self.random.pick(&reasons).copied().unwrap_or(MissingReason::Absent),
-                    committed: self.position().index,
-                    durable_generation: self.generation(),
-                }));
-            }
+            FETCH => return PeerBody::Repair(self.fetch_request()),
+            FETCHED | MISSING => return PeerBody::Repair(RepairMessage::Missing(self.missing_report())),
             13 => Message::Immediate(ImmediateMessage::TransferLeadership {
                 generation,
                 transfer: self.random.below(3),
@@ -547,14 +535,7 @@ impl FrameForger<'_> {
             FETCH_SNAPSHOT_POINT => {
                 return PeerBody::Repair(RepairMessage::FetchSnapshotPoint { removed: self.index() });
             }
-            FETCH_SNAPSHOT => {
-                let (covered, offset, min_index) =
-                    (self.snapshot_position(), self.snapshot_offset(), self.index());
-                // A replica cannot detect a forged commit of an entry that it has, so this position uses generation 0,
-                // which matches no entry.
-                let committed = Position::new(min_index, Generation::ZERO);
-                return PeerBody::Snapshot(SnapshotMessage::Fetch { covered, offset, min_index, committed });
-            }
+            FETCH_SNAPSHOT => return PeerBody::Snapshot(self.snapshot_request()),
             NO_SNAPSHOT => return PeerBody::Snapshot(SnapshotMessage::Unavailable),
             // These messages normally have payloads, which only `payload_frame` adds.
             SNAPSHOT_POINT => {
@@ -572,6 +553,30 @@ impl FrameForger<'_> {
                 Message::Immediate(ImmediateMessage::EntriesLost { generation, confirmed })
             }
         })
+    }
+
+    fn fetch_request(&mut self) -> RepairMessage {
+        let (target, last) = (self.position(), self.index());
+        let (generation, first) = (target.generation, target.index);
+        RepairMessage::Fetch { generation, first, last }
+    }
+
+    fn missing_report(&mut self) -> MissingReport {
+        let reasons = [MissingReason::Absent, MissingReason::Torn, MissingReason::Unusable];
+        MissingReport {
+            entry: self.position(),
+            reason: self.random.pick(&reasons).copied().unwrap_or(MissingReason::Absent),
+            committed: self.position().index,
+            durable_generation: self.generation(),
+        }
+    }
+
+    fn snapshot_request(&mut self) -> SnapshotMessage {
+        let (covered, offset, min_index) = (self.snapshot_position(), self.snapshot_offset(), self.index());
+        // A replica cannot detect a forged commit of an entry that it has, so this position uses generation 0,
+        // which matches no entry.
+        let committed = Position::new(min_index, Generation::ZERO);
+        SnapshotMessage::Fetch { covered, offset, min_index, committed }
     }
 
     /// Returns a log end that is usually ahead of the receiver's.
