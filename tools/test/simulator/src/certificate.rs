@@ -28,7 +28,7 @@ pub(crate) fn security(node: NodeId) -> Security {
 }
 
 /// Returns the public key with which a node proves which data directory it runs on. Here all data directories of a node
-/// have the same key, so only their incarnations (the random ids of data directories) distinguish them.
+/// have the same key, so only their incarnations distinguish them.
 fn directory_key(node: NodeId) -> DirectoryKey {
     DirectoryKey([node.get() as u8; 32])
 }

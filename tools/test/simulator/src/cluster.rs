@@ -211,7 +211,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the hello (the handshake message) that a node's process sends to its peers.
+    /// Returns the hello that a node's process sends to its peers.
     pub(crate) fn hello(&self, id: u64) -> Option<Hello> {
         self.nodes.get(&id)?.process.as_ref()?.node().hello()
     }
@@ -282,8 +282,8 @@ impl Cluster {
         counts.into_iter().map(|((id, partition), count)| (id, partition, count)).collect()
     }
 
-    /// Finds a partition whose replica on node `id` has entries that are certainly corrupt, as opposed to *suspect*
-    /// (possibly just a torn write). Returns the partition and its first corrupt entry.
+    /// Finds a partition whose replica on node `id` has entries that are certainly corrupt, as opposed to suspect.
+    /// Returns the partition and its first corrupt entry.
     pub(crate) fn confirmed_corruption(&self, id: u64) -> Option<(u64, Index)> {
         self.nodes.get(&id)?.process.as_ref()?.data_replicas().find_map(|(partition, replica)| {
             let first = replica.log().corrupt_from(Index(1))?;

@@ -1,5 +1,5 @@
-//! A simulated application of the consistent core. It is a member of a task group (a set of tasks that the core divides
-//! among its members), owns keys that are attached to its lease, and watches the key space.
+//! A simulated application of the consistent core. It is a member of a task group, owns keys that are attached to its
+//! lease, and watches the key space.
 //!
 //! Each application has its own production client and consists of several components, each with at most one request in
 //! flight. The client library's `Membership` and `Watch` are not used here; the components send the same requests with
@@ -230,7 +230,6 @@ impl CoreApp {
 /// generation. In that case the lease is rejected, although it has not expired yet (`docs/reference/guarantees.md`,
 /// "Recovery epochs").
 const fn is_from_before_recovery(lease: u64, generation: Generation) -> bool {
-    // Compare the recovery epochs, which are the high 16 bits of a lease ID and the generation divided by 2^16. A
-    // recovery epoch is a number that rises whenever a log may have lost committed entries.
+    // Compare the recovery epochs, which are the high 16 bits of a lease ID and the generation divided by 2^16.
     lease >> 48 < generation.0 >> 16
 }

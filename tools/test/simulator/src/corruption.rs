@@ -2,8 +2,8 @@
 //!
 //! A *fault atlas* tracks all injected corruption and only allows more if the cluster can still repair it. Some node
 //! always retains a good copy of every entry and of every state machine's state. Every disk also retains one copy of
-//! each batch's spans, the footer metadata that lists the entries in the batch. The simulator can therefore require
-//! that corrupt data is never mistaken for correct or missing data, and that all of it is repaired.
+//! each batch's spans. The simulator can therefore require that corrupt data is never mistaken for correct or missing
+//! data, and that all of it is repaired.
 //!
 //! A checkpoint records the WAL's state, so that WAL recovery need not read the batches before it. A checkpoint is
 //! corrupted only under two conditions. First, no other checkpoint that recovery may still use is corrupt; recovery may
@@ -12,15 +12,14 @@
 //! is corrupt. Two such faults on one node would destroy both copies of what its replicas know about entries that were
 //! removed everywhere.
 //!
-//! A segment rewrite copies live entries into *sorted segments*. An entry then has several copies on one disk, and the
+//! A segment rewrite copies live entries into sorted segments. An entry then has several copies on one disk, and the
 //! atlas does not know which of them the WAL uses. So a peer's entry counts as good only if none of its copies is
 //! corrupt, and an entry awaits repair only if all of them are.
 //!
-//! Only batches that are known durable (a later batch records that they were fsynced) are corrupted, because a single
-//! disk cannot distinguish a corrupt tail from a torn write. The exception is a log tail that only some nodes have
-//! ([`crate::lone_tail_fault`]). There the last batch is corrupted while its node is down, and its footer stays
-//! readable. Each entry in that batch either has a good copy elsewhere, or is on no other disk, in which case all other
-//! replicas can deny having it.
+//! Only batches that are known durable are corrupted, because a single disk cannot distinguish a corrupt tail from a
+//! torn write. The exception is a log tail that only some nodes have ([`crate::faults::lone_tail`]). There the last
+//! batch is corrupted while its node is down, and its footer stays readable. Each entry in that batch either has a good
+//! copy elsewhere, or is on no other disk, in which case all other replicas can deny having it.
 //!
 //! [`FaultAtlas::corrupt_every_copy`] is the only fault that cannot be repaired. Its caller must remove the entry from
 //! the log.
@@ -182,8 +181,8 @@ impl FaultAtlas {
         Vec::new()
     }
 
-    /// Removes an old segment, a sorted segment or a summary (a segment's index file) from a disk whose node is down,
-    /// if the atlas permits. Returns the fault's name in reports if a file was removed.
+    /// Removes an old segment, a sorted segment or a summary from a disk whose node is down, if the atlas permits.
+    /// Returns the fault's name in reports if a file was removed.
     pub(crate) fn remove_file(
         &mut self,
         world: &World,

@@ -30,7 +30,7 @@ const CLIENT_ID_FACTOR: u64 = 1_000;
 const PENDING_MAX: usize = 16;
 /// The capacity of the request queue.
 const QUEUED_MAX: usize = 32;
-/// The longest expiry of a cursor (a named offset that holds back retention), in milliseconds.
+/// The longest expiry of a cursor, in milliseconds.
 const CURSOR_MAX_MS: u64 = 2_000;
 /// The mean time between two operations.
 const INTERVAL_NS: u64 = 20_000_000;
@@ -58,7 +58,7 @@ pub(crate) struct AppCounters {
     pub(crate) dropped: u64,
     pub(crate) reads: u64,
     pub(crate) barriers: u64,
-    /// The number of records received from tails (streaming reads).
+    /// The number of records received from tails.
     pub(crate) tail_records: u64,
     pub(crate) cursors: u64,
 }

@@ -1,4 +1,4 @@
-//! Idle periods, which test the expiry of sessions. A *session* deduplicates the retried appends of a producer.
+//! Idle periods, which test the expiry of sessions.
 //!
 //! From time to time, clients append nothing to a partition for longer than the session expiry, and the first append
 //! afterwards uses one of the partition's old sessions. That case is special, because no other entry in the log proves

@@ -1,8 +1,7 @@
 //! One machine of a simulated cluster ([`Node`]), and the process that runs on it ([`Process`]). The cluster drives
 //! them, and the checkers and the embedding application observe them.
 //!
-//! The checkers observe a process through *taps* ([`crate::tap`]), which wrap its I/O interface and its transport. The
-//! *WAL epoch* of a shard is a number that rises each time the shard's WAL is opened.
+//! The checkers observe a process through *taps* ([`crate::tap`]), which wrap its I/O interface and its transport.
 
 use crate::profile::Profile;
 use crate::state_machine::{Journal, StateMachineStep};

@@ -23,8 +23,7 @@ pub(crate) enum OpenPrediction {
 }
 
 impl OpenPrediction {
-    /// Inspects the WAL of shard 0. `epoch_min` is the WAL epoch (a number that rises each time the WAL is opened) that
-    /// is recorded in the directory's identity file.
+    /// Inspects the WAL of shard 0. `epoch_min` is the WAL epoch that is recorded in the directory's identity file.
     pub(crate) fn predict(
         io: &mut dyn Io,
         options: &Options,

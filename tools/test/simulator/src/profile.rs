@@ -1,8 +1,8 @@
 //! The configuration of a run's cluster and clients, drawn from the seed. Limits are deliberately small, so that rare
 //! code paths become common.
 //!
-//! A *log-only* node runs no state machines. A *scenario* is a test that takes a cluster through a fixed sequence of
-//! events. `default` is the name of the log that the cluster creates when it bootstraps.
+//! A *scenario* is a test that takes a cluster through a fixed sequence of events. `default` is the name of the log
+//! that the cluster creates when it bootstraps.
 
 use crate::state_machine::StateMachineProfile;
 use std::net::SocketAddr;

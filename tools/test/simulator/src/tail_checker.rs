@@ -1,6 +1,6 @@
-//! Checks tails, the streaming reads that follow a log (invariant 14). A tail must deliver every committed record from
-//! its start position on, exactly once and in order, unless compaction has removed it. It must report once that it has
-//! caught up, and only after it has delivered every record that was acknowledged before it began.
+//! Checks tails (invariant 14). A tail must deliver every committed record from its start position on, exactly once and
+//! in order, unless compaction has removed it. It must report once that it has caught up, and only after it has
+//! delivered every record that was acknowledged before it began.
 
 use crate::checkers::{Checkers, Violation, ensure, violated};
 use tidelog::reads::{Start, TailError, TailEvent};
@@ -99,8 +99,7 @@ impl TailChecker {
             }
             // Seeds 7610407, 7610702 and 7610772: the tail started at an offset without a recovery epoch and no leader
             // supplied one, so the tail assumed the epoch of a replica from before the forced recovery. This checker
-            // cannot see whether a leader responded; the tail's own tests cover that. A forced recovery is an
-            // operator's restart of a partition that has lost its quorum, which may lose the tail of its log.
+            // cannot see whether a leader responded; the tail's own tests cover that.
             Err(TailError::Diverged { next: end })
                 if self.is_recovery_epoch_unknown
                     && !self.caught_up

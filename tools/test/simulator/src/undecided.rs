@@ -2,11 +2,11 @@
 //! replica can tell whether an entry was committed.
 //!
 //! Several nodes may lose power while they write the same entries, and each may find afterwards that its torn write is
-//! indistinguishable from a complete write that was corrupted later (a *suspect* tail). If a majority may have had an
+//! indistinguishable from a complete write that was corrupted later (a suspect tail). If a majority may have had an
 //! entry and no replica has its bytes, two different histories lead to the same disk contents, and in one of them the
-//! entry was acknowledged. The replicas give up such an entry by themselves if every member confirms that it has
-//! no copy or a torn one. Otherwise the partition must wait (`docs/internals/design/corruption.md`, "A write that is
-//! torn on a majority").
+//! entry was acknowledged. The replicas give up such an entry by themselves if every member confirms that it has no
+//! copy or a torn one. Otherwise the partition must wait (`docs/internals/design/corruption.md`, "A write that is torn
+//! on a majority").
 //!
 //! The simulator sees all replicas, so it can recognise this situation, which is the only one in which a partition may
 //! remain leaderless. The recovery planner must then make the partition available again (invariant 36). It is a failure

@@ -3,11 +3,10 @@
 //!
 //! Given bytes that became durable, it reports the batches and segment headers in them and skips everything else. An
 //! incomplete batch is reported as invalid, because only complete batches should ever become durable. It also reads the
-//! records of sorted segments (the output of segment rewrites) and of segment summaries.
+//! records of sorted segments and of segment summaries.
 //!
-//! An LSN is a byte position in the WAL, and a WAL epoch begins each time that the WAL is opened. The numeric offsets
-//! below are those of the field tables in `docs/internals/formats/batch.md`, `segment.md`, `record.md` and
-//! `summary.md`.
+//! The numeric offsets below are those of the field tables in `docs/internals/formats/batch.md`, `segment.md`,
+//! `record.md` and `summary.md`.
 
 use crate::members::Members;
 use crate::payload::Label;
@@ -69,8 +68,7 @@ pub(crate) mod kind {
     pub(crate) const JOINED: u8 = 77;
     pub(crate) const LEFT: u8 = 78;
     /// A snapshot point. With `SNAPSHOT_POINT` the log restarts after that entry; with `KNOWN_SNAPSHOT_POINT` the log
-    /// already contains the entry. A snapshot point is the last entry before the retained log, together with the log's
-    /// state at that entry.
+    /// already contains the entry.
     pub(crate) const SNAPSHOT_POINT: u8 = 79;
     pub(crate) const KNOWN_SNAPSHOT_POINT: u8 = 80;
     /// The partition's log is deleted, and the WAL drops all its state.

@@ -9,8 +9,7 @@ const METADATA_LEN_AT: usize = 12;
 const PAYLOAD_LEN_AT: usize = 20;
 
 const KIND_SHARD_HEARTBEAT: u8 = 7;
-/// In a shard heartbeat, the offset of the sender's WAL epoch, which is 0 if its WAL is closed. A WAL epoch lasts from
-/// one open of the WAL to the next.
+/// In a shard heartbeat, the offset of the sender's WAL epoch, which is 0 if its WAL is closed.
 const WAL_EPOCH_AT: usize = 40;
 /// In a shard heartbeat, the offset of the number of roles (as leader or follower of a partition) that have ended.
 const ENDED_ROLES_AT: usize = HEADER_BYTES + 32;
@@ -41,8 +40,8 @@ pub(crate) fn reports_role_end(frame: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// Regression test for seed 171998017: a follower stayed quiesced (expecting no messages from its leader), because
-    /// the network dropped the report that its leader's role had ended.
+    /// Regression test for seed 171998017: a follower stayed quiesced, because the network dropped the report that its
+    /// leader's role had ended.
     #[test]
     fn only_role_ending_shard_heartbeats_are_protected() {
         let mut frame = vec![0u8; 128];

@@ -7,7 +7,7 @@ use crate::wal_reader::{Batch, kind};
 pub(crate) struct BatchLocation {
     /// The WAL epoch of the batch. Each open of the WAL begins an epoch.
     pub(crate) epoch: u64,
-    /// The LSN (byte position in the WAL) at which the batch begins. It ends before `end`.
+    /// The LSN at which the batch begins. It ends before `end`.
     pub(crate) lsn: u64,
     pub(crate) end: u64,
     /// The offset of the footer. The padding before it, which no checksum covers, begins at `records_end`.
@@ -32,8 +32,7 @@ impl BatchLocation {
         let find_record = |kinds: &[u8]| batch.records.iter().find(|r| kinds.contains(&r.kind));
         let entry_count = batch.records.iter().filter(|r| r.kind < kind::FIRST_CONTROL).count() as u64;
         // Control records reuse the fields of an entry: `index` is the number of copies in a `MOVED` record, and
-        // `generation` is the checkpoint's position in a checkpoint record. A control record is a WAL record that is
-        // not a log entry, such as a vote or a truncation.
+        // `generation` is the checkpoint's position in a checkpoint record.
         let moved_count = find_record(&[kind::MOVED]).map_or(0, |r| r.index);
         let is_entry_or_filler =
             |kind: u8| kind < kind::FIRST_CONTROL || matches!(kind, kind::HIGH_WATER | kind::PADDING);

@@ -1,7 +1,6 @@
 //! Checks the creation, settings and deletion of logs during a run (invariants 20, 45, 46).
 //!
-//! The *catalog* is the list of logs, with their settings and partitions, in the consistent core's partition map. The
-//! first argument of `ensure` is the number of an invariant in `docs/internals/invariants.md`.
+//! The first argument of `ensure` is the number of an invariant in `docs/internals/invariants.md`.
 //!
 //! The checker learns the partitions from the nodes' partition maps, and the requested deletions from the clients. The
 //! disks show what was committed, and what remains of a deleted log.

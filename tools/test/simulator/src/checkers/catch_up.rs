@@ -1,6 +1,6 @@
 //! Checks replicas that are missing entries which their leader no longer retains. Such a replica restarts its log from
-//! a snapshot point (the last entry before the leader's retained log) or from a peer's snapshot, and must catch up once
-//! the faults have ended. The disks show which replicas have not, regardless of what their leader reports.
+//! a snapshot point or from a peer's snapshot, and must catch up once the faults have ended. The disks show which
+//! replicas have not, regardless of what their leader reports.
 
 use super::Checkers;
 use crate::node::{Node, Process};

@@ -2,9 +2,7 @@
 //! mark is accepted only if the simulator's own model of the disks confirms it.
 //!
 //! The first argument of `ensure` and `violated` is the number of an invariant in `docs/internals/invariants.md`. `R4`
-//! and `R15` are requirements in `docs/internals/requirements.md`. A *fence* is a resource (anything that applications
-//! lock, such as a device or a role) together with its holder's fencing token. A *snapshot point* is the last entry
-//! before the retained log, together with the log's state at that entry.
+//! and `R15` are requirements in `docs/internals/requirements.md`.
 
 use super::compaction::{Set, covered_offsets, is_superseded};
 use super::content::{CommittedEntry, Contents, EntryContent};
@@ -55,8 +53,8 @@ impl CommittedLog {
         fences.range(of_resource).next_back().map_or(0, |fence| fence.token)
     }
 
-    /// Records the session and the appends of a newly committed entry, and checks that none of them is committed twice or
-    /// after it was reported as ended or rejected.
+    /// Records the session and the appends of a newly committed entry, and checks that none of them is committed twice
+    /// or after it was reported as ended or rejected.
     fn record_session_and_appends(
         &mut self,
         partition: u64,

@@ -283,8 +283,7 @@ impl Contents {
     }
 
     /// Returns the entries up to `index`, as far back as they are known, which a snapshot point at `index` replaces.
-    /// Each comes with whether it is a membership change. A snapshot point is the last entry before the retained log,
-    /// together with the log's state at that entry.
+    /// Each comes with whether it is a membership change.
     pub(crate) fn prefix(&self, partition: u64, index: u64, generation: u64) -> Vec<(StoredEntry, bool)> {
         let unknown = StoredEntry { generation, hash: UNKNOWN_HASH, batch: 0, bytes: 0, lost: false };
         let mut prefix = vec![(unknown, false); usize::try_from(index).unwrap_or_default()];

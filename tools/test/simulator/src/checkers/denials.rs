@@ -5,8 +5,6 @@
 //! that no majority can have the entry, and each voter's hard state must have the generation in which the truncation
 //! happens. Otherwise the candidate must be in a new recovery epoch, and every other member must have reported in its
 //! generation that the entry is absent or torn there, and not known to be committed.
-//!
-//! A *WAL epoch* lasts from one open of the WAL to the next.
 
 use super::content::Contents;
 use super::durable_log::DurableLog;

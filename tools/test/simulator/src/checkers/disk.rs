@@ -5,10 +5,9 @@
 //! WAL, a new WAL epoch begins: the batches before `prev_epoch_end` stay, and the batches that the recovery writes
 //! follow them. At the recovery's last batch, everything that was durable before must still be present.
 //!
-//! An LSN is a byte position in the WAL. An entry is *live* if it is at or above its partition's low-water mark. The
-//! WAL *releases* a file when it removes or reuses it. A *sorted segment* holds the live entries that a segment rewrite
-//! has copied out of older segments. A *snapshot point* is the entry after which a replica restarts its log. The first
-//! argument of `ensure` and `violated` is the number of an invariant in `docs/internals/invariants.md`.
+//! An entry is *live* if it is at or above its partition's low-water mark. The WAL *releases* a file when it removes or
+//! reuses it. The first argument of `ensure` and `violated` is the number of an invariant in
+//! `docs/internals/invariants.md`.
 
 use super::batch_location::BatchLocation;
 use super::content::Contents;

@@ -2,9 +2,6 @@
 //!
 //! The module applies records in order and reports a violation for a record that does not follow from the previous
 //! ones. The `disk` module decides which records are durable and valid.
-//!
-//! An LSN (log sequence number) is a byte position in the WAL. A *snapshot point* is a record that lets a log begin
-//! after a given entry, without the entries up to it (see `docs/internals/formats/record.md`).
 
 use super::violation::{CheckResult, ensure};
 use crate::members::ReplicaNumber;

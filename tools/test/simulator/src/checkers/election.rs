@@ -35,7 +35,7 @@ impl Leader {
     }
 }
 
-/// The last observed state of a replica, within one WAL epoch (the time from one opening of the WAL to the next).
+/// The last observed state of a replica, within one WAL epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct ObservedReplica {
     /// The node's boot count and the WAL epoch.
@@ -466,8 +466,7 @@ fn check_durable_watermark(
         replica.log().generation_at(watermarks.durable).map(|g| g.0),
         durable.generation_at(watermarks.durable.0),
     );
-    // While a snapshot point is being written, the watermarks still refer to the previous log. A snapshot point is
-    // the last entry before the retained log, together with the log's state at that entry.
+    // While a snapshot point is being written, the watermarks still refer to the previous log.
     let is_resetting = believed_generation.is_none() && replica.status().low_water_pending;
     ensure(9, believed_generation == stored_generation || is_resetting, || {
         format!(

@@ -346,7 +346,7 @@ impl HistoryChecker {
         let (end, min_end) = (bounds.end.0, commits.end_at(partition, min_index));
         ensure(14, end >= min_end, || format!("{}, and must see the records below {min_end}", context()))?;
         // A replica that was reset to a snapshot point may know of a log start inside a batch that it does not have
-        // yet. A snapshot point is the last entry before the retained log, together with the log's state at that entry.
+        // yet.
         ensure(
             40,
             end == bounds.start.0 || commits.has_evidence(partition, |(_, entry_end, _)| entry_end == end),

@@ -2,8 +2,6 @@
 //!
 //! At any time, at most one client considers itself the holder of a resource. Later holders have higher fencing tokens,
 //! and an append with a token that was never granted is never acknowledged.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 use super::{CheckResult, ensure};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,7 +15,7 @@ pub(crate) struct HolderChecker {
     excess_drift: bool,
     /// The last holder of each resource, as (client, fencing token, true time at which its lease ends).
     holders: BTreeMap<ResourceId, (u64, u64, u64)>,
-    /// Every fence (a resource with a fencing token) that a client was granted.
+    /// Every fence that a client was granted.
     granted: BTreeSet<Fence>,
     /// The number of distinct leases that clients were granted.
     pub(crate) grants: u64,

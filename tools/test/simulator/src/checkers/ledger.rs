@@ -3,10 +3,6 @@
 //!
 //! The model is written from `docs/internals/formats/record.md` and shares no code with the product. Clients announce
 //! their trims and seals here before they send them, so that an entry which no client requested is detected.
-//!
-//! A *trim* removes the records below an offset, and a *seal* closes the log to further appends. A *cursor* is a named
-//! offset at or after which no record may be removed. A *writer acquisition* makes one client the log's only writer,
-//! and fences the previous writer with a higher fencing token.
 
 use super::compaction::Set;
 use super::content::{CommittedEntry, EntryContent};
@@ -154,8 +150,7 @@ impl Ledger {
     }
 
     /// Checks that a replica has the state that the entries up to its high-water mark define, or a later state, which a
-    /// snapshot point may have given it. `now` is the newest committed timestamp. A snapshot point is the last entry
-    /// before the retained log, together with the log's state at that entry.
+    /// snapshot point may have given it. `now` is the newest committed timestamp.
     pub(crate) fn check_replica(
         &self,
         replica: &Replica,

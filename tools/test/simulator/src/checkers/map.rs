@@ -11,7 +11,7 @@ use tidelog_metadata::{MoveReason, PartitionMap};
 use tidelog_types::{NodeId, PartitionId, Position};
 
 /// The process and WAL epoch of a node, and the position of the entry that added its replica of the core. A new replica
-/// begins with an empty map. A WAL epoch lasts from one open of the WAL to the next.
+/// begins with an empty map.
 type CoreReplicaIncarnation = ((u64, u64), Option<Position>);
 
 /// Compares the partition maps of all nodes.

@@ -3,11 +3,9 @@
 //!
 //! The checkers rely on the simulated disks, the messages between nodes and the responses to clients. They inspect a
 //! replica's own state only if there is no other evidence. They run after every tick of a node and are incremental, so
-//! a tick that changed nothing costs almost nothing. A *tick* is one iteration of a node's event loop.
+//! a tick that changed nothing costs almost nothing.
 //!
-//! A *WAL epoch* lasts from one opening of a shard's WAL to the next. A *snapshot point* is a record that lets a log
-//! begin after a given entry, without the entries up to it. A *hostile* member is a Byzantine one, which sends false
-//! messages.
+//! A *hostile* member is a Byzantine one, which sends false messages.
 
 mod batch_location;
 mod catalog;
@@ -94,7 +92,7 @@ const BYTES_IN_FLIGHT_MAX: u64 = 256 << 20;
 /// All checkers of a run.
 pub(crate) struct Checkers {
     world: World,
-    /// Checks the catalog, which is the consistent core's list of logs and their settings.
+    /// Checks the catalog.
     pub(crate) catalog: CatalogChecker,
     /// The partitions of which each node had a replica after its last tick.
     hosted: BTreeMap<u64, Vec<u64>>,

@@ -3,7 +3,7 @@
 //!
 //! The reader is written from `docs/internals/formats` and is simpler than WAL recovery: it accepts every intact batch
 //! that is at the position given in its header, regardless of any corruption around it. An entry that is in no batch
-//! must be in a sorted segment, which is a file into which a segment rewrite has copied live entries.
+//! must be in a sorted segment.
 
 use super::disk::DiskChecker;
 use super::violation::{CheckResult, ensure};

@@ -3,10 +3,6 @@
 //! The low-water mark never decreases, even across crashes, and a node removes only entries that a durable snapshot or
 //! the log start covers. A replica's log start must be committed according to the disks, and a snapshot on which a node
 //! relies must be intact on its disk.
-//!
-//! The *log start* is replicated: it is the first entry that readers may still need. The *low-water mark* is local: it
-//! is the first entry that a replica still stores. A *snapshot point* is the last entry before the retained log,
-//! together with the log's state at that entry.
 
 use super::commit::Commits;
 use super::violation::{CheckResult, ensure, violated};

@@ -25,7 +25,7 @@ pub(crate) struct SortedSegment {
     /// The file's sequence number on its disk. Unlike the position of a file that no checkpoint ever listed, it is
     /// never reused.
     pub(crate) number: u64,
-    /// The byte range of each record, including the records of the file's summary (the index of its entries).
+    /// The byte range of each record, including the records of the file's summary.
     pub(crate) records: Vec<Range<u64>>,
     entries: BTreeSet<EntryKey>,
     /// The number of checkpoints that have become durable after this file.

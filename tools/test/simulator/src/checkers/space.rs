@@ -8,9 +8,8 @@ use super::disk::DiskChecker;
 use crate::profile::Profile;
 use tidelog_sim::World;
 
-/// The number of segments allowed in addition to the retained entries: the active segment, the spare (preallocated
-/// or recycled) segments, the segments whose spans (the locations of their entries) are in memory, and tolerated
-/// garbage.
+/// The number of segments allowed in addition to the retained entries: the active segment, the spare segments, the
+/// segments whose spans are in memory, and tolerated garbage.
 const EXTRA_SEGMENTS: u64 = 12;
 /// The space allowed for the WAL after the two referenced checkpoints, in multiples of the checkpoint size.
 const EXTRA_CHECKPOINTS: u64 = 32;

@@ -94,8 +94,7 @@ impl Checkers {
         let (members, configured_at) = (replica.configuration(), replica.log().configured_at());
         let has_begun_change =
             members.is_joint() && replica.is_leader() && configured_at.generation == replica.generation();
-        // A log-only leader cannot know that the partition has a state machine until the catalog records it. A log-only
-        // node stores a partition's log, but does not run its state machine.
+        // A log-only leader cannot know that the partition has a state machine until the catalog records it.
         if !has_begun_change
             || last_checked.insert(partition, configured_at) == Some(configured_at)
             || applied.is_none() && !map_entry.state_machines.has_state_machine

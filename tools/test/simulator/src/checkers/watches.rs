@@ -68,9 +68,7 @@ impl WatchChecker {
         changes: &[Change],
         next: u64,
     ) -> CheckResult {
-        // A watch of a prefix may skip dropped changes of other keys, but never a forced recovery of the core. A forced
-        // recovery is an operator's restart of a partition that has lost its quorum, which may lose the tail of its
-        // log.
+        // A watch of a prefix may skip dropped changes of other keys, but never a forced recovery of the core.
         let max_span = if prefix.is_empty() { HISTORY_CHANGES } else { FIRST_RECOVERED_VERSION / 2 };
         ensure(35, from < next && next - from <= max_span, || {
             format!("a watch from version {from} is asked to resume at {next}")

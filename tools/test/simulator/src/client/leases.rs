@@ -1,7 +1,5 @@
 //! Simulated clients that hold leases on resources for a while. They renew their leases or let them expire, and append
 //! with their fencing tokens.
-//!
-//! A *resource* is anything that applications lock, such as a device or a role.
 
 use super::{Client, SentRequest};
 use crate::checkers::{CheckResult, Checkers};

@@ -19,8 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub(super) struct SessionAppend {
     pub(super) append: AwaitedAppend,
-    /// The session ID as the client knows it. `append` has the ID that the log stores, which omits the recovery epoch
-    /// (the high bits, which advance whenever the log may have lost its tail).
+    /// The session ID as the client knows it. `append` has the ID that the log stores, which omits the recovery epoch.
     pub(super) session_id: SessionId,
     pub(super) payload: Batch,
     /// Whether the outcome of an earlier attempt is unknown.

@@ -1,5 +1,4 @@
-//! Injects corruption into sorted segments (the output files of segment rewrites) and into the summary files of
-//! segments. A summary is the index of a segment's entries.
+//! Injects corruption into sorted segments and into the summary files of segments.
 //!
 //! Any corruption of a sorted segment counts against all of its entries, because a corrupt header hides the records
 //! after it. A summary may be corrupted at any time, because its segment holds the same information. In both cases, the

@@ -1,4 +1,4 @@
-//! The tails (streaming reads that follow a log) of a simulated application that embeds a node.
+//! The tails of a simulated application that embeds a node.
 
 use crate::checkers::{CheckResult, Checkers};
 use crate::tail_checker::{TailChecker, draw_start};

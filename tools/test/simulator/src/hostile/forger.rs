@@ -2,8 +2,7 @@
 //! to the true values, at their limits or arbitrary, and also bytes that are not valid frames.
 //!
 //! A frame consists of a header, a *meta* section with one fixed-size slot per message, and a payload (see
-//! `docs/internals/formats/wire.md`). A *hello* is the handshake message with which a node introduces itself. A
-//! *snapshot point* lets a log begin after a given entry, without the entries up to it.
+//! `docs/internals/formats/wire.md`).
 
 use bytes::Bytes;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};

@@ -1,10 +1,10 @@
 //! The hostile (Byzantine) member. It takes over the address, name and identity of one node, and sends forged messages
 //! in hand-built frames.
 //!
-//! It knows all identities, the cluster ID, the process IDs from the hellos (handshake frames), and the state of every
-//! replica's log, so its forged messages can be very close to genuine ones. The `forger` module generates their
-//! content. The kinds of messages that it uses are chosen at random once per run. It communicates over its own
-//! simulated connections, like any other process, and uses only the frame and message types of the product.
+//! It knows all identities, the cluster ID, the process IDs from the hellos, and the state of every replica's log, so
+//! its forged messages can be very close to genuine ones. The `forger` module generates their content. The kinds of
+//! messages that it uses are chosen at random once per run. It communicates over its own simulated connections, like
+//! any other process, and uses only the frame and message types of the product.
 //!
 //! It can break agreement between nodes, because it can vote twice and acknowledge entries that it does not have. In
 //! its runs, each node is therefore checked in isolation, by the `SingleNodeChecker`.

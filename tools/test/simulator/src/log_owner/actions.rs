@@ -1,9 +1,7 @@
 //! The administrative actions of a log owner (a simulated application): it creates, alters and deletes logs, and trims,
 //! seals and describes their partitions. Each response is checked against the committed entries.
 //!
-//! To *trim* a partition removes its records before an offset, and to *seal* it rejects all further appends. A *cursor*
-//! is a named offset that protects the records at and after it from removal. The first argument of `ensure` is the
-//! number of an invariant in `docs/internals/invariants.md`.
+//! The first argument of `ensure` is the number of an invariant in `docs/internals/invariants.md`.
 
 use super::{LOG_NAMES, OwnerEvent, OwnerState, reader, writer};
 use crate::checkers::ensure;

@@ -1,5 +1,5 @@
-//! The reads and tails (streaming reads) of a log owner, through the production client handles. A tail continues when
-//! its node fails, and another node then serves it.
+//! The reads and tails of a log owner, through the production client handles. A tail continues when its node fails, and
+//! another node then serves it.
 
 use super::{OwnerEvent, OwnerState};
 use crate::checkers::AwaitedRead;

@@ -30,8 +30,7 @@ pub(super) fn remove_and_rejoin_node(run: &mut Run) -> CheckResult {
     let testbed = &mut run.testbed;
     let nodes = testbed.profile.nodes.clone();
     let can_remove_node = testbed.profile.can_add_nodes() && nodes.len() > testbed.profile.replication;
-    // A node that holds a copy of a state machine's state cannot leave if only log-only nodes could replace it. A
-    // log-only node stores a partition's log, but does not run its state machine.
+    // A node that holds a copy of a state machine's state cannot leave if only log-only nodes could replace it.
     let log_only_nodes = Vec::from_iter(
         nodes.iter().copied().filter(|id| testbed.profile.state_machine_profile.is_log_only(*id)),
     );

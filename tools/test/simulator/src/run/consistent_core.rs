@@ -1,9 +1,5 @@
 //! Checks the consistent core in the fault-free phase. Once operator commands stop, every partition must settle on the
 //! nodes that the partition map assigns to it.
-//!
-//! The *partition map* is the core's record of where each partition's replicas belong, and a *move* transfers a replica
-//! to another node. Operators can *drain* a node, which moves all of its replicas away, and *freeze* the map, which
-//! suspends automatic balancing.
 
 use super::Run;
 use crate::checkers::{CheckResult, ensure, violated};
@@ -11,7 +7,7 @@ use crate::testbed::Testbed;
 use crate::time::SECOND;
 use std::collections::BTreeMap;
 use tidelog_metadata::{ClusterSettings, Command, MoveRequest};
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::NodeId;
 
 /// The time limit for partitions to settle.
 const SETTLE_MAX_NS: u64 = 120 * SECOND;
@@ -138,8 +134,7 @@ pub(super) fn check_settled(testbed: &mut Testbed) -> Result<(), String> {
         if entry.members.voters.len() < entry.replicas as usize {
             return Err(format!("partition {partition} is missing a replica: {entry:?}"));
         }
-        // A log-only node gets only the replicas that no other node can take, so it is left out. A log-only node
-        // stores a partition's log, but does not run its state machine.
+        // A log-only node gets only the replicas that no other node can take, so it is left out.
         for &node in testbed
             .profile
             .nodes
@@ -171,6 +166,7 @@ mod tests {
     use super::*;
     use crate::profile::PORT;
     use crate::run::fault_free::{stop_all, wait_for_convergence, wait_for_progress};
+    use tidelog_types::PartitionId;
 
     /// Admits a node as an operator would, and waits until it is a member of the core.
     fn admit_to_core(run: &mut Run, id: u64) {

@@ -1,9 +1,8 @@
 //! The focus of a seed: a feature that its cluster is guaranteed to exercise.
 //!
-//! Some branches of the protocol need five or six specific choices in the profile (the cluster's random configuration)
-//! at once, so independent random choices seldom reach them. A seed therefore first picks a focus, and then generates
-//! profiles until one is compatible with it. All other choices stay random, so the feature still interacts with the
-//! other features and with all faults.
+//! Some branches of the protocol need five or six specific choices in the profile at once, so independent random
+//! choices seldom reach them. A seed therefore first picks a focus, and then generates profiles until one is compatible
+//! with it. All other choices stay random, so the feature still interacts with the other features and with all faults.
 //!
 //! *Core apps* are the simulated applications that use the leases and the key space of the consistent core, and *log
 //! owners* are those that create, write, trim and delete logs.

@@ -2,9 +2,7 @@
 //! They use the same code, client load and checkers as the randomised runs.
 //!
 //! Durations given as plain numbers are milliseconds. The nodes have one shard, so `(id, 0)` names the WAL of node
-//! `id`, and `log(0)` is the log of partition 0 in it. A batch is *known durable* if a later batch records that it was
-//! fsynced. A *snapshot point* is the position at which a replica restarts its log when the leader has removed the
-//! entries that it is missing.
+//! `id`, and `log(0)` is the log of partition 0 in it.
 
 use super::*;
 use crate::faults::lone_tail;

@@ -5,7 +5,7 @@ use crate::testbed::Testbed;
 use crate::time::SECOND;
 use tidelog_sim::DiskFault;
 
-/// Returns the WAL epoch of each of node 1's two shards. A WAL epoch lasts from one open of the WAL to the next.
+/// Returns the WAL epoch of each of node 1's two shards.
 fn epochs(testbed: &Testbed) -> Vec<u64> {
     (0..2).map(|shard| testbed.cluster.nodes[&1].run_id_of(shard).1).collect()
 }

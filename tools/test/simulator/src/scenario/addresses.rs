@@ -1,8 +1,7 @@
 //! Address changes. Each node registers its own address and zone with the consistent core. In these scenarios the nodes
 //! know each other only by host name.
 //!
-//! A *seed* is an address through which a starting node finds the cluster, and an *incarnation* is the random id of a
-//! data directory.
+//! Here a seed is an address through which a starting node finds the cluster, and not the seed of a simulation.
 
 use super::*;
 use crate::node_configs::NodeConfigs;

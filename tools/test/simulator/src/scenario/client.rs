@@ -124,7 +124,7 @@ impl Client {
         self.shared.id
     }
 
-    /// Returns a handle to the consistent core, which stores keys, leases, tasks and the partition map.
+    /// Returns a handle to the consistent core.
     pub(super) fn core(&self) -> ConsistentCore {
         self.handle.consistent_core()
     }

@@ -2,8 +2,7 @@
 //!
 //! If only the payload is corrupt, the replicas still know the entry's effect on the partition's state (sessions,
 //! fencing tokens and cursors). If its header is corrupt, that effect may be unknown, and an operator must then run a
-//! recovery that skips the entry. A *cursor* is a named offset that protects the records at and after it from removal.
-//! A WAL batch is *known durable* once a later batch records that it was fsynced.
+//! recovery that skips the entry.
 
 use super::*;
 use crate::corruption::RecordPart;

@@ -1,7 +1,6 @@
 //! Reclaiming disk space: after a deletion on full disks, while a node is offline, and when a file cannot be deleted.
 //!
-//! All logs of a shard share its WAL segments. The space of a deleted log is therefore freed by a *segment rewrite*,
-//! which copies the entries that are still needed out of the old segments.
+//! All logs of a shard share its WAL segments. The space of a deleted log is therefore freed by a segment rewrite.
 
 use super::*;
 use tidelog::status::AlarmKind;
@@ -93,7 +92,7 @@ fn undeletable_file_raises_alarm_until_fixed() {
     scenario_with(configure, |s| {
         let (client, text) = (s.client(), "x".repeat(50_000));
         // Pick the segment that is written next. The first segment is never deleted, because it contains the core's
-        // entries. The core is the consistent core, the Raft group that stores the cluster's metadata.
+        // entries.
         let segments =
             s.world.files(1).into_iter().filter(|(path, _)| crate::wal_reader::segment_base(path).is_some());
         let (file, _) = segments.max().unwrap();

@@ -1,5 +1,5 @@
-//! Leaders of idle partitions. They are *quiesced*, which means that they send no per-partition heartbeats, so they
-//! hear from their followers only through the heartbeats between shards.
+//! Leaders of idle partitions. They are quiesced, so they hear from their followers only through the heartbeats between
+//! shards.
 
 use super::*;
 

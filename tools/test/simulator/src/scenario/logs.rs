@@ -1,9 +1,7 @@
 //! Logs that are created, written and deleted while nodes are offline, restart or lose their disks.
 //!
-//! The *catalog* is the consistent core's list of logs and their partitions, of which each node caches a copy. A
-//! *snapshot point* is the position at which a replica restarts its log when the leader has removed the entries that
-//! it is missing. The checkers reject a trim or a seal that they do not expect, so the tests announce each in advance
-//! through `forced_trims` and `forced_seal`.
+//! The checkers reject a trim or a seal that they do not expect, so the tests announce each in advance through
+//! `forced_trims` and `forced_seal`.
 
 use super::*;
 use tidelog_net::client::logs::LogChange;

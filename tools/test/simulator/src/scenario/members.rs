@@ -1,8 +1,8 @@
 //! Membership changes: nodes that join, leave or replace a lost data directory, and replicas that move between nodes.
 //!
-//! The *map* is the consistent core's partition map, which records where each partition's replicas are. It identifies
-//! a node's data directory by its *incarnation*, an id that changes when the directory is wiped. `s.admit(node, true)`
-//! admits a node as the replacement of its lost directory, and `s.admit(node, false)` admits it as a new member.
+//! The *map* is the consistent core's partition map. It identifies a node's data directory by its incarnation.
+//! `s.admit(node, true)` admits a node as the replacement of its lost directory, and `s.admit(node, false)` admits it
+//! as a new member.
 
 use super::*;
 use tidelog_metadata::MoveReason;

@@ -1,4 +1,4 @@
-//! Reads at every consistency level on every node, and tails (streaming reads that follow a log), while leaders fail.
+//! Reads at every consistency level on every node, and tails, while leaders fail.
 
 use super::*;
 use tidelog_net::client::ConsistencyLevel;

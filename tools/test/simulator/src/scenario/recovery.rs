@@ -880,7 +880,6 @@ fn retention_is_suspended_only_after_adopting_older_copy() {
     });
 }
 
-/// An orphan is a partition that still has replicas, although the recovered core has lost the log's creation.
 #[test]
 fn orphan_partitions_become_normal_log_once_named() {
     scenario(|s| {

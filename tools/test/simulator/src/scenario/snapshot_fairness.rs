@@ -34,7 +34,7 @@ fn make_node_3_need_snapshot(s: &Scenario, partitions: &[PartitionId]) {
 }
 
 /// Whether the state machine of node 3 has caught up. The high-water mark does not show this, because it also rises
-/// when the replica receives only a snapshot point (the log's new start) without the state.
+/// when the replica receives only a snapshot point without the state.
 fn has_caught_up(s: &Scenario, partition: PartitionId) -> bool {
     let applied =
         |node| s.status(node).partitions.iter().find(|status| status.partition == partition)?.applied;

@@ -221,8 +221,7 @@ fn log_only_replicas_retain_entries_missing_from_last_state() {
 }
 
 /// A snapshot point at the log start would let another log-only replica lead with a log that begins too late for the
-/// state machine to catch up from. A snapshot point is the last entry before the retained log, together with the log's
-/// state at that entry.
+/// state machine to catch up from.
 #[test]
 fn log_only_snapshot_point_precedes_all_retained_entries() {
     scenario_with(log_only_from(2), |s| {

@@ -1,7 +1,4 @@
 //! What the identity files on the nodes' disks say, whether or not the nodes are running.
-//!
-//! An *incarnation* is the random id that a data directory gets when it is created. The *bootstrap* is the first
-//! start of the cluster, in which the initial members record each other's incarnations.
 
 use crate::checkers::{CheckResult, ensure};
 use crate::node::Node;

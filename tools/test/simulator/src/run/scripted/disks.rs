@@ -67,9 +67,8 @@ fn read_of_dropped_entries_is_not_retried_every_tick() {
     let follower_next_index = |script: &ScriptedRun| {
         script.replica(leader).followers().find(|peer| peer.node == NodeId(lagging)).unwrap().next
     };
-    // The log start is the committed decision of retention about the first entry that readers may need. The low-water
-    // mark is the first entry that this replica still counts as stored, and it follows the log start only once the new
-    // mark is durable. The test hangs the leader's disk between those two steps.
+    // The low-water mark follows the log start only once the new mark is durable. The test hangs the leader's disk
+    // between those two steps.
     let log_start_is_past_follower = |script: &ScriptedRun| {
         script.replica(leader).status().low_water_pending
             && script.replica(leader).durability().log_start() > follower_next_index(script)

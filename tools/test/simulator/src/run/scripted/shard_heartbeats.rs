@@ -9,8 +9,7 @@ use std::task::{Context, Poll, Waker};
 fn replica_with_uncommitted_removal_learns_leader_stepped_down() {
     let mut script = ScriptedRun::new(3);
     script.leader();
-    // Disable balancing, because the core would otherwise make the learner a voter again. The core is the consistent
-    // core, the Raft group that stores the cluster's metadata.
+    // Disable balancing, because the core would otherwise make the learner a voter again.
     script.run.testbed.workload.send_core_command(&Command::Freeze(true));
     script.run_for(2000);
     let leader = script.leader();
