@@ -38,10 +38,11 @@ fn capacity(args: &Args) -> Result<usize> {
 
 /// Benchmarks a single node. With several threads, one thread fills its batch while the others wait for the disk.
 pub fn embedded(args: &Args) -> Result<()> {
-    let (dir, capacity): (PathBuf, _) = (args.get("dir")?, capacity(args)?);
+    let dir: PathBuf = args.get("dir")?;
+    let capacity: _ = capacity(args)?;
     load::run_threads(args, |thread, writers| {
-        let (mut ring, mut batch) =
-            (RingFile::create(&dir.join(thread.to_string()), capacity)?, Batch::new(capacity)?);
+        let mut ring = RingFile::create(&dir.join(thread.to_string()), capacity)?;
+        let mut batch = Batch::new(capacity)?;
         Ok(move |payloads: &mut Payloads| {
             batch.clear();
             (0..writers).for_each(|_| batch.push(payloads.next()));
@@ -54,15 +55,18 @@ pub fn embedded(args: &Args) -> Result<()> {
 /// the leader's process, which then measures the benchmark and prints the results. Otherwise the leader prints its
 /// address, and the writers connect to it.
 pub fn node(args: &Args) -> Result<()> {
-    let (capacity, followers) = (capacity(args)?, args.list("followers")?);
+    let capacity = capacity(args)?;
+    let followers = args.list("followers")?;
     let ring = RingFile::create(&args.get::<PathBuf>("dir")?.join("ring"), (LAG_MAX + 2) * capacity)?;
     if followers.is_empty() {
         return run_follower(ring, capacity);
     }
-    let (mut network, writer_count, payload_bytes) =
-        (ConnectionSet::new(&followers)?, args.get("writers")?, args.get("payload")?);
+    let mut network = ConnectionSet::new(&followers)?;
+    let writer_count = args.get("writers")?;
+    let payload_bytes = args.get("payload")?;
     if args.get("inside")? {
-        let (payloads, meter) = (Payloads::new(payload_bytes)?, Meter::start(args)?);
+        let payloads = Payloads::new(payload_bytes)?;
+        let meter = Meter::start(args)?;
         let sent_at = repeat_n(Instant::now(), writer_count).collect();
         let mut writers = LocalWriters { payloads, samples: meter.samples(), sent_at };
         run_leader(args, &mut network, ring, &mut writers)?;
@@ -168,7 +172,8 @@ fn run_leader(
     mut ring: RingFile,
     writers: &mut impl Writers,
 ) -> Result<()> {
-    let (writer_count, depth): (usize, usize) = (args.get("writers")?, args.get("depth")?);
+    let writer_count: usize = args.get("writers")?;
+    let depth: usize = args.get("depth")?;
     let record_bytes = HEADER_BYTES + args.get::<usize>("payload")?;
     let records_max = writer_count.div_ceil(depth).min(BATCH_BYTES_MAX.div_ceil(record_bytes));
     let write = move |batches: &[Arc<Batch>]| ring.write(batches.iter().flat_map(|batch| batch.pages()));
@@ -232,11 +237,13 @@ fn run_follower(mut ring: RingFile, capacity: usize) -> Result<()> {
     println!("{}", listener.local_addr()?);
     let (mut leader, _) = listener.accept()?;
     leader.set_nodelay(true)?;
-    let (mut buffer, mut batches_received) = (alloc_aligned(4 * capacity)?, 0u64);
+    let mut buffer = alloc_aligned(4 * capacity)?;
+    let mut batches_received = 0u64;
     loop {
         // Read only into the first half of the buffer, so that the second half has room for the rest of a frame that
         // begins in the first.
-        let (mut bytes_read, mut frames_end) = (leader.read(&mut buffer[..2 * capacity])?, 0);
+        let mut bytes_read = leader.read(&mut buffer[..2 * capacity])?;
+        let mut frames_end = 0;
         // Walk the frames by their 4-byte lengths, and read the rest of the last frame if it is incomplete. With
         // `max(1)`, a closed connection enters the loop too, where `read_exact` fails.
         while frames_end < bytes_read.max(1) {

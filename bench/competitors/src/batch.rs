@@ -152,7 +152,8 @@ mod tests {
         for (bytes, is_zero_copy) in
             [(PAGE_BYTES, false), (ZERO_COPY_BYTES_MIN, true), (ZERO_COPY_BYTES_MIN + 1, false)]
         {
-            let (mut batch, payload) = (Batch::new(HEADER_BYTES + bytes)?, Payloads::new(bytes)?.next());
+            let mut batch = Batch::new(HEADER_BYTES + bytes)?;
+            let payload = Payloads::new(bytes)?.next();
             batch.push(payload);
             assert_eq!(batch.pages().any(|pages| std::ptr::eq(pages, payload)), is_zero_copy);
             // On disk, a zero-copy payload follows the batch's buffer, which is padded to a page.

@@ -41,7 +41,8 @@ struct Connection {
 impl ConnectionSet {
     /// Listens on a free port, and connects to `peers`.
     pub fn new(peers: &[SocketAddr]) -> Result<ConnectionSet> {
-        let (poll, mut listener) = (Poll::new()?, TcpListener::bind(([127, 0, 0, 1], 0).into())?);
+        let poll = Poll::new()?;
+        let mut listener = TcpListener::bind(([127, 0, 0, 1], 0).into())?;
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         let events = Events::with_capacity(1024);
         let mut set = ConnectionSet { poll, events, listener, connections: Vec::new(), readable: Vec::new() };
@@ -69,7 +70,8 @@ impl ConnectionSet {
     /// Sends the concatenation of `buffers` as one frame. The buffers are queued until the socket has accepted them.
     pub fn send(&mut self, connection: usize, buffers: &[Bytes]) -> Result<()> {
         let length = u32::try_from(buffers.iter().map(Bytes::len).sum::<usize>())?.to_le_bytes();
-        let (connection, mut sent_bytes) = (&mut self.connections[connection], 0);
+        let connection = &mut self.connections[connection];
+        let mut sent_bytes = 0;
         // Most frames are one small buffer, which can be sent without an allocation.
         if connection.unsent.is_empty() && buffers.len() <= 1 {
             let slices = [&length[..], buffers.first().map_or(&[], |buffer| buffer)].map(IoSlice::new);

@@ -19,7 +19,8 @@ impl<Job: Send + 'static> Disk<Job> {
     /// With a `waker`, a second thread writes all queued jobs with one fsync (group commit), and then calls the waker.
     pub fn new(waker: Option<Waker>, mut write: WriteFn<Job>) -> Disk<Job> {
         let Some(waker) = waker else { return Disk::Inline { write, jobs: Vec::new() } };
-        let ((jobs, job_receiver), (completion_sender, completions)) = (channel(), channel());
+        let (jobs, job_receiver) = channel();
+        let (completion_sender, completions) = channel();
         std::thread::spawn(move || {
             while let Ok(first) = job_receiver.recv() {
                 let group: Vec<Job> = std::iter::once(first).chain(job_receiver.try_iter()).collect();

@@ -24,9 +24,10 @@ const KEEP_OPEN: bool = false;
 
 pub fn load(args: &Args) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let (operation, writers): (String, usize) = (args.get("operation")?, args.get("writers")?);
-        let (leader, mut payloads) =
-            (find_leader(&args.list("nodes")?).await?, Payloads::new(args.get("payload")?)?);
+        let operation: String = args.get("operation")?;
+        let writers: usize = args.get("writers")?;
+        let leader = find_leader(&args.list("nodes")?).await?;
+        let mut payloads = Payloads::new(args.get("payload")?)?;
         let mut clients = Vec::new();
         for _ in 0..writers.min(CONNECTIONS_MAX) {
             clients.push(Client::connect(leader).await?);

@@ -26,10 +26,8 @@ impl Payloads {
     const START_OFFSETS: usize = 256 << 10;
 
     pub fn new(payload_bytes: usize) -> Result<Payloads> {
-        let (random_bytes, random) = (
-            Box::leak(Box::new(batch::alloc_aligned(Self::START_OFFSETS + payload_bytes)?)),
-            RandomState::new(),
-        );
+        let random_bytes = Box::leak(Box::new(batch::alloc_aligned(Self::START_OFFSETS + payload_bytes)?));
+        let random = RandomState::new();
         (0..Self::START_OFFSETS + payload_bytes).for_each(|i| random_bytes[i] = random.hash_one(i) as u8);
         let step = payload_bytes + if payload_bytes.is_multiple_of(PAGE_BYTES) { PAGE_BYTES } else { 1 };
         Ok(Payloads { random_bytes, payload_bytes, step, offset: 0 })
@@ -93,7 +91,8 @@ pub fn fill(
     args: &Args,
     mut write: impl FnMut(&mut Groups, &mut Payloads, usize) -> Result<()>,
 ) -> Result<()> {
-    let (mut groups, mut payloads) = (Groups::for_thread(args, 0)?, Payloads::new(args.get("payload")?)?);
+    let mut groups = Groups::for_thread(args, 0)?;
+    let mut payloads = Payloads::new(args.get("payload")?)?;
     (0..fill_writes(args)?).try_for_each(|_| write(&mut groups, &mut payloads, FILL_RECORDS))?;
     // The calling script expects a JSON result, but there is nothing to report.
     println!("{{}}");
@@ -124,7 +123,8 @@ pub fn run_threads<W>(args: &Args, mut open: impl FnMut(usize, usize) -> Result<
 where
     W: FnMut(&mut Payloads) -> Result<()> + Send,
 {
-    let (writers, payloads): (usize, _) = (args.get("writers")?, Payloads::new(args.get("payload")?)?);
+    let writers: usize = args.get("writers")?;
+    let payloads: _ = Payloads::new(args.get("payload")?)?;
     let threads = writers.min(args.get("threads")?);
     // Adding `thread` before the division spreads the remainder over the threads.
     let writers_per_thread = (0..threads).map(|thread| (thread, (writers + thread) / threads));
@@ -134,7 +134,8 @@ where
     let meter = Meter::start(args)?;
     let samples = std::thread::scope(|scope| {
         let spawn = |(mut write, writer_count): (W, usize)| {
-            let (mut samples, mut payloads) = (meter.samples(), payloads.clone());
+            let mut samples = meter.samples();
+            let mut payloads = payloads.clone();
             scope.spawn(move || {
                 loop {
                     let sent_at = Instant::now();
@@ -154,11 +155,14 @@ where
 /// Benchmarks a cluster of the baseline or of raft-rs, with one connection per writer to the `leader`. Each frame
 /// carries one record, and an empty frame acknowledges it.
 pub fn run_clients(args: &Args) -> Result<()> {
-    let (writers, mut payloads): (usize, _) = (args.get("writers")?, Payloads::new(args.get("payload")?)?);
+    let writers: usize = args.get("writers")?;
+    let mut payloads: _ = Payloads::new(args.get("payload")?)?;
     let mut network = ConnectionSet::new(&vec![args.get("leader")?; writers])?;
     let meter = Meter::start(args)?;
-    let (mut samples, mut sent_at) = (meter.samples(), vec![Instant::now(); writers]);
-    let (mut idle_writers, mut is_running): (Vec<usize>, _) = ((0..writers).collect(), true);
+    let mut samples = meter.samples();
+    let mut sent_at = vec![Instant::now(); writers];
+    let mut idle_writers: Vec<usize> = (0..writers).collect();
+    let mut is_running: _ = true;
     while is_running {
         for writer in idle_writers.drain(..) {
             sent_at[writer] = Instant::now();

@@ -18,7 +18,8 @@ fn open(args: &Args) -> Result<LocalLog> {
 
 /// Opens a log, and starts a thread that purges it in the same way as the raft-engine driver does.
 fn open_with_purging(args: &Args) -> Result<LocalLog> {
-    let (log, payload_bytes) = (open(args)?, args.get("payload")?);
+    let log = open(args)?;
+    let payload_bytes = args.get("payload")?;
     let purged_log = log.clone();
     std::thread::spawn(move || {
         let Err(error) = purge(&purged_log, payload_bytes);
@@ -32,7 +33,8 @@ fn open_with_purging(args: &Args) -> Result<LocalLog> {
 fn purge(log: &LocalLog, payload_bytes: u64) -> Result<Infallible> {
     loop {
         std::thread::sleep(PURGE_INTERVAL);
-        let (mut batch, mut retained_bytes) = (Batch::new(), 0);
+        let mut batch = Batch::new();
+        let mut retained_bytes = 0;
         for group in log.groups()? {
             let bounds = log.bounds(group)?;
             retained_bytes += (bounds.end - bounds.start) * payload_bytes;
@@ -67,13 +69,16 @@ pub fn threads(args: &Args) -> Result<()> {
 
 /// Benchmarks writers that are async tasks on one thread. Each write has one record.
 pub fn futures(args: &Args) -> Result<()> {
-    let (log, writers) = (open_with_purging(args)?, args.get::<usize>("writers")?);
+    let log = open_with_purging(args)?;
+    let writers = args.get::<usize>("writers")?;
     let groups_and_payloads =
         Rc::new(RefCell::new((Groups::for_thread(args, 0)?, Payloads::new(args.get("payload")?)?)));
-    let (tasks, meter) = (tokio::task::LocalSet::new(), Meter::start(args)?);
+    let tasks = tokio::task::LocalSet::new();
+    let meter = Meter::start(args)?;
     let spawn = |_| {
-        let (log, groups_and_payloads, mut samples) =
-            (log.clone(), Rc::clone(&groups_and_payloads), meter.samples());
+        let log = log.clone();
+        let groups_and_payloads = Rc::clone(&groups_and_payloads);
+        let mut samples = meter.samples();
         tasks.spawn_local(async move {
             loop {
                 let sent_at = Instant::now();
@@ -90,7 +95,8 @@ pub fn futures(args: &Args) -> Result<()> {
             }
         })
     };
-    let (handles, mut samples) = ((0..writers).map(spawn).collect::<Vec<_>>(), Vec::new());
+    let handles = (0..writers).map(spawn).collect::<Vec<_>>();
+    let mut samples = Vec::new();
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     for task in handles {
         samples.push(tasks.block_on(&runtime, task)??);

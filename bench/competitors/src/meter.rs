@@ -68,8 +68,8 @@ impl Meter {
         let quantile_us = |fraction: f64| {
             quantile(&latencies, (fraction * records as f64).ceil() as usize).as_secs_f64() * 1e6
         };
-        let (seconds, server_seconds) =
-            ((self.end - self.begin).as_secs_f64(), at_end.servers - at_begin.servers);
+        let seconds = (self.end - self.begin).as_secs_f64();
+        let server_seconds = at_end.servers - at_begin.servers;
         let cpu_seconds = server_seconds + at_end.this_process - at_begin.this_process;
         // `other_cores` is the average number of cores that unrelated processes kept busy.
         let round = json!({
@@ -105,8 +105,8 @@ impl CpuTimes {
             let cpu_time = ClockId::pid_cpu_clock_id(*process).and_then(ClockId::now);
             Ok(Duration::from(cpu_time.map_err(|_| format!("server {process} has exited"))?).as_secs_f64())
         };
-        let (this_process, servers) =
-            (cpu_time(&Pid::this())?, servers.iter().map(cpu_time).sum::<Result<f64>>()?);
+        let this_process = cpu_time(&Pid::this())?;
+        let servers = servers.iter().map(cpu_time).sum::<Result<f64>>()?;
         // The first line has the times of all cores, in hundredths of a second. The sum takes user, nice, system, irq,
         // softirq and steal time, and omits idle time and I/O wait (columns 3 and 4).
         let stat = std::fs::read_to_string("/proc/stat")?;
@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn quantile_weights_batch_by_record_count() {
-        let (fast, slow) = (Duration::from_micros(1), Duration::from_micros(9));
+        let fast = Duration::from_micros(1);
+        let slow = Duration::from_micros(9);
         let sorted = [(fast, 99), (slow, 1)];
         assert_eq!([1, 99, 100].map(|rank| quantile(&sorted, rank)), [fast, fast, slow]);
     }

@@ -84,7 +84,8 @@ fn purge(engine: &Engine) -> Result<Infallible> {
 pub fn embedded(args: &Args) -> Result<()> {
     let engine = &open(args)?;
     load::run_threads(args, |thread, writers| {
-        let (mut batch, mut groups) = (LogBatch::default(), load::Groups::for_thread(args, thread)?);
+        let mut batch = LogBatch::default();
+        let mut groups = load::Groups::for_thread(args, thread)?;
         Ok(move |payloads: &mut load::Payloads| {
             add_entries(&mut batch, &mut groups, payloads, writers)?;
             engine.write(&mut batch, FSYNC)?;
@@ -118,7 +119,8 @@ fn open_with_defaults(args: &Args) -> Result<Engine> {
 
 /// Writes a large log.
 pub fn fill(args: &Args) -> Result<()> {
-    let (engine, mut batch) = (open_with_defaults(args)?, LogBatch::default());
+    let engine = open_with_defaults(args)?;
+    let mut batch = LogBatch::default();
     load::fill(args, |groups, payloads, count| {
         add_entries(&mut batch, groups, payloads, count)?;
         engine.write(&mut batch, FSYNC)?;

@@ -40,7 +40,9 @@ struct Node {
 
 /// Runs the node `id`. Node 1 has connections 0 and 1 to nodes 2 and 3, and each of those has connection 0 to node 1.
 pub fn node(args: &Args) -> Result<()> {
-    let (id, engine, network) = (args.get("id")?, open(args)?, ConnectionSet::new(&args.list("followers")?)?);
+    let id = args.get("id")?;
+    let engine = open(args)?;
+    let network = ConnectionSet::new(&args.list("followers")?)?;
     let config = Config { id, max_size_per_msg: 4 << 20, skip_bcast_commit: true, ..Config::default() };
     let store = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
     let raft = RawNode::new(&config, store, &slog::Logger::root(slog::Discard, slog::o!()))?;
@@ -83,7 +85,8 @@ impl Node {
             Ok(())
         })?;
         if !entries.is_empty() {
-            let (msg_type, entries) = (MessageType::MsgPropose, entries.into());
+            let msg_type = MessageType::MsgPropose;
+            let entries = entries.into();
             self.raft.step(Message { msg_type, from: LEADER, entries, ..Message::default() })?;
         }
         loop {

@@ -50,8 +50,10 @@ pub(crate) fn check(dir: &Path) -> Result<bool> {
     let per_record = |shards: u32| {
         Ok(count_instructions(&[], &["shards", &shards.to_string()])? / (BATCHES * BATCH_RECORDS) as f64)
     };
-    let (one_shard, many_shards): (Result<f64>, Result<f64>) = (per_record(1), per_record(SHARDS));
-    let (one_shard, many_shards) = (one_shard?, many_shards?);
+    let one_shard: Result<f64> = per_record(1);
+    let many_shards: Result<f64> = per_record(SHARDS);
+    let one_shard = one_shard?;
+    let many_shards = many_shards?;
     println!(
         "instructions for a record: {one_shard:.0} with 1 shard, {many_shards:.0} with {SHARDS}; ratio {:.2}, goal {SHARDS_RATIO_MAX}",
         many_shards / one_shard
@@ -67,8 +69,8 @@ pub(crate) fn check(dir: &Path) -> Result<bool> {
         );
         cost_by_cluster_size.push((nodes, per_shard_per_second));
     }
-    let ((small_nodes, small_cost), (large_nodes, large_cost)) =
-        (cost_by_cluster_size[0], cost_by_cluster_size[1]);
+    let (small_nodes, small_cost) = cost_by_cluster_size[0];
+    let (large_nodes, large_cost) = cost_by_cluster_size[1];
     let extrapolated = large_cost
         + (large_cost - small_cost) / (large_nodes - small_nodes) * (NODES_MAX as f64 - large_nodes);
     println!(
@@ -94,7 +96,8 @@ pub(crate) fn run_shards(shards: u32) -> Result<()> {
     for partition in log.partitions() {
         engine.replica(partition.id()).wait_for_leader().wait()?;
     }
-    let (mut queue, mut completions) = (engine.cluster().request_queue(BATCH_RECORDS as usize), Vec::new());
+    let mut queue = engine.cluster().request_queue(BATCH_RECORDS as usize);
+    let mut completions = Vec::new();
     let payload = bytes::Bytes::from_static(&[0; CostCase::SMALL]);
     let mut append_batches = |count: u64| {
         for partition in Vec::from_iter(log.partitions()).iter().cycle().take(count as usize) {
@@ -132,8 +135,8 @@ pub(crate) fn run_idle(node_count: u64) {
     for (node, _) in &members {
         let options = Options { node: *node, nodes: members.clone(), ..template.clone() };
         let transport = Box::new(NetTransport::new(net_options(&options)));
-        let (io, process) =
-            (Box::new(UncountedIo(world.boot(node.0))), nodes.running.entry(node.0).or_default());
+        let io = Box::new(UncountedIo(world.boot(node.0)));
+        let process = nodes.running.entry(node.0).or_default();
         process
             .open_shard(io, options, transport, InboxReceiver::detached(), tidelog::embedded::no_machines())
             .expect("the node opens in an empty directory");

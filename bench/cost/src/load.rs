@@ -113,7 +113,8 @@ impl<I: Io> EmbeddedLoad<I> {
         let mut node = Node::open(&mut io, options, Box::new(NoTransport), commands, case.state_machines())
             .expect("the node opens in an empty directory");
         let handles = handle_factory.handles();
-        let (mut wait, deadline) = (Wait::No, io.clock().now.after(TIMEOUT));
+        let mut wait = Wait::No;
+        let deadline = io.clock().now.after(TIMEOUT);
         // Tick until the node leads all of its partitions, and has committed and applied their logs.
         while !node.shard().is_settled() {
             assert!(io.clock().now < deadline, "the node becomes the leader within {TIMEOUT:?}");

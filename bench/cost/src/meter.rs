@@ -57,7 +57,8 @@ fn call_via<T>(marker: fn(&mut dyn FnMut()), work: impl FnOnce() -> T) -> T {
     if !COUNTING.get() {
         return work();
     }
-    let (mut work, mut result) = (Some(work), None);
+    let mut work = Some(work);
+    let mut result = None;
     marker(&mut || result = work.take().map(|work| work()));
     result.expect("the marker function calls its closure")
 }

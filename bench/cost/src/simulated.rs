@@ -48,7 +48,8 @@ pub(crate) fn run(case: CostCase, length: RunLength) {
     let open_nodes = |boot: &dyn Fn(u64) -> Box<dyn ShardIo>| {
         let mut nodes = SimNodes::new(&world);
         for id in 1..=case.nodes {
-            let (io, options) = (boot(id), node_options(id));
+            let io = boot(id);
+            let options = node_options(id);
             let transport = Box::new(NetTransport::new(net_options(&options)));
             let process: &mut SimProcess = nodes.running.entry(id).or_default();
             process

@@ -39,7 +39,8 @@ fn bench(c: &mut Criterion) {
     let placement_nodes = |nodes: u64| -> BTreeMap<NodeId, PlacementNode> {
         (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect()
     };
-    let (current_nodes, with_new_node) = (placement_nodes(NODES - 1), placement_nodes(NODES));
+    let current_nodes = placement_nodes(NODES - 1);
+    let with_new_node = placement_nodes(NODES);
     // The planner has nothing to do for the current nodes, and moves replicas once the last node is up. The empty list
     // says that no node is disconnected.
     assert!(

@@ -189,7 +189,8 @@ impl DeviceBench {
         let mut setup_io = open_back_end(BackEnd::Blocking, &IoOptions::small())?;
         let scratch = ScratchFile::create(&mut *setup_io, dir, FILE_BYTES)?;
         drop(setup_io);
-        let (mut variants, mut notes) = (Vec::new(), Vec::new());
+        let mut variants = Vec::new();
+        let mut notes = Vec::new();
         for back_end in [BackEnd::Uring, BackEnd::Blocking] {
             for sync in [SyncMode::Dsync, SyncMode::Fdatasync] {
                 match IoVariant::open(back_end, sync, &scratch)? {
@@ -250,7 +251,8 @@ impl DeviceBench {
                 .filter_map(|measurement| measurement.rates.last().copied())
                 .fold(0.0, f64::max)
         };
-        let (variant_count, largest_size_index) = (self.variants.len(), APPEND_BYTES.len() - 1);
+        let variant_count = self.variants.len();
+        let largest_size_index = APPEND_BYTES.len() - 1;
         Ok(DeviceSample {
             syncs_per_s: best_rate(&self.appends[..variant_count]).round(),
             write_bytes_per_s: (best_rate(&self.appends[largest_size_index * variant_count..])
@@ -343,7 +345,8 @@ impl IoVariant {
     ) -> Result<f64, BenchError> {
         let mut free_buffers: Vec<AlignedBuf> =
             (0..depth).map(|_| self.io.buffers().take(READ_BYTES)).collect();
-        let (mut offset, mut in_flight) = (0, 0);
+        let mut offset = 0;
+        let mut in_flight = 0;
         let mut stopwatch = Stopwatch::start();
         let mut completions = Vec::new();
         loop {

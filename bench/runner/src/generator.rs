@@ -41,14 +41,17 @@ impl GeneratorData {
         measurements: &mut Measurements,
     ) -> Result<GeneratorData, BenchError> {
         let client = system.client.as_ref().expect("the run has checked that it uses a running cluster");
-        let (mut skews_ms, mut cluster_id, mut last_error) = (Vec::new(), String::new(), None);
+        let mut skews_ms = Vec::new();
+        let mut cluster_id = String::new();
+        let mut last_error = None;
         for node in client.nodes().into_keys() {
             let requested_ms = clock::wall().as_millis() as i64;
             match client.with_timeout(Duration::from_secs(1)).status(Target::Node(node)).wait() {
                 Ok(status) => {
                     // The node read its clock at some point during the request, so only a time outside that interval
                     // proves a skew.
-                    let (node_ms, answered_ms) = (status.wall_ms as i64, clock::wall().as_millis() as i64);
+                    let node_ms = status.wall_ms as i64;
+                    let answered_ms = clock::wall().as_millis() as i64;
                     skews_ms.push(node_ms - node_ms.clamp(requested_ms, answered_ms.max(requested_ms)));
                     cluster_id = status.cluster;
                 }

@@ -43,7 +43,8 @@ impl Host {
     pub fn detect(dir: Option<&Path>) -> Host {
         let machine = Machine::read();
         let storage = dir.map(Storage::of).unwrap_or_default();
-        let (device, mount) = (storage.device.as_ref(), storage.mount.as_ref());
+        let device = storage.device.as_ref();
+        let mount = storage.mount.as_ref();
         let has_volatile_cache = device.and_then(|device| device.volatile_cache);
         Host {
             cpu: machine.cpu,

@@ -129,10 +129,8 @@ impl Latencies {
             && now.since(current_interval.start) > self.interval_length
             && self.finished_intervals.len() < 2 * INTERVALS_MAX as usize
         {
-            let (start, start_wall) = (
-                current_interval.start.after(self.interval_length),
-                current_interval.start_wall + self.interval_length,
-            );
+            let start = current_interval.start.after(self.interval_length);
+            let start_wall = current_interval.start_wall + self.interval_length;
             let next = Interval { start, start_wall, end: start, histogram: histogram() };
             self.finished_intervals
                 .push(Interval { end: start, ..core::mem::replace(current_interval, next) });
@@ -196,7 +194,8 @@ impl Latencies {
         if self.intervals().all(|interval| interval.histogram.is_empty()) {
             return Vec::new();
         }
-        let (mut points, mut elapsed) = (Vec::new(), Duration::ZERO);
+        let mut points = Vec::new();
+        let mut elapsed = Duration::ZERO;
         for Interval { start, end, histogram, .. } in self.intervals() {
             let duration = end.since(*start);
             // Skip a short interval at the end of a round, because it has too few records for a meaningful rate.
@@ -365,7 +364,9 @@ mod tests {
             .bytes()
             .filter(|b| *b != b'=')
             .map(|b| ALPHABET.iter().position(|a| *a == b).unwrap() as u32);
-        let (mut bits, mut bit_count, mut out) = (0u32, 0u32, Vec::new());
+        let mut bits = 0u32;
+        let mut bit_count = 0u32;
+        let mut out = Vec::new();
         for digit in digits {
             bits = (bits << 6) | digit;
             bit_count += 6;

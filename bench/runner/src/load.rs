@@ -594,7 +594,8 @@ mod tests {
         let mut driver = LoadDriver::new(pace, 64).unwrap();
         let mut measurements = Measurements::new(Duration::from_secs(1));
         for _ in 0..rounds {
-            let (warm_up, window) = (Duration::from_millis(5), Duration::from_millis(40));
+            let warm_up = Duration::from_millis(5);
+            let window = Duration::from_millis(40);
             driver.run_round(fake, &meter, warm_up, window, &mut measurements).unwrap();
         }
         measurements
@@ -699,7 +700,9 @@ mod tests {
         driver.submit_due(&mut FakeTarget::default(), None, at_ms(0), at_ms(0));
         // All three records were sent before the window. After the window, the first is acknowledged, the second fails,
         // and the third never gets a response.
-        let (start, end, deadline) = (at_ms(1), at_ms(2), at_ms(9));
+        let start = at_ms(1);
+        let end = at_ms(2);
+        let deadline = at_ms(9);
         for (tag, outcome) in [(0, Outcome::Acked), (1, Outcome::Unknown)] {
             driver.on_result(
                 Phase::Drain { start, end, deadline },

@@ -19,10 +19,12 @@ use core::time::Duration;
 /// time or version, began more than 100 ms late, or had a clock skew of more than 100 ms relative to the cluster.
 pub fn merge(runs: &[(String, Report)]) -> Result<Report, BenchError> {
     let generators = check_compatible(runs)?;
-    let (first_report, generator_count) = (&runs[0].1, runs.len() as u32);
+    let first_report = &runs[0].1;
+    let generator_count = runs.len() as u32;
     let common_seconds =
         generators.iter().map(|generator| generator.seconds.len() as u64).fold(SECONDS_MAX, u64::min);
-    let (mut measurements, mut counts) = (Measurements::new(Duration::from_secs(1)), Counts::default());
+    let mut measurements = Measurements::new(Duration::from_secs(1));
+    let mut counts = Counts::default();
     for index in 0..common_seconds {
         let mut latencies = histogram();
         for ((name, _), generator) in runs.iter().zip(&generators) {
@@ -118,8 +120,8 @@ mod tests {
 
     /// Returns a run with two workers, and its samples: the second and the latency of each record.
     fn fake_run(id: u64, seconds: u64, nanos_max: u64) -> ((String, Report), Vec<(u64, u64)>) {
-        let (mut random, mut workers) =
-            (Random::new(id), [PerSecondRecorder::default(), PerSecondRecorder::default()]);
+        let mut random = Random::new(id);
+        let mut workers = [PerSecondRecorder::default(), PerSecondRecorder::default()];
         // The seconds arrive in random order, so most of them are serialised in many separate parts.
         let samples = Vec::from_iter(
             (0..300 * id).map(|_| (random.next() % seconds, 1000 + random.next() % nanos_max)),

@@ -60,7 +60,8 @@ impl Page {
         head.element("p", "dim", &setup::summary(reports));
         setup::caveats(reports).iter().for_each(|caveat| head.element("p", "caveat", caveat));
 
-        let (mut body, mut plots) = (Html::default(), Vec::<Plot>::new());
+        let mut body = Html::default();
+        let mut plots = Vec::<Plot>::new();
         let sections = Section::from_reports(reports);
         if sections.len() > 2 {
             head.table_of_contents(

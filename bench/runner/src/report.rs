@@ -183,7 +183,8 @@ impl Report {
     /// the highest latency, and the median for other metrics.
     pub fn fill_missing_totals(&mut self) {
         let median = |name: &str| self.spread(name).map_or(0.0, |spread| spread.median);
-        let (rate, cpu) = (median("records_per_s"), median("cpu_us_per_record"));
+        let rate = median("records_per_s");
+        let cpu = median("cpu_us_per_record");
         let latency = LatencySummary {
             p50: median("p50_us"),
             p90: median("p90_us"),
@@ -265,7 +266,8 @@ impl Report {
     /// Returns a warning if an open loop [missed](Report::missed_fraction) more than 1 % of its records. Workloads that
     /// kill nodes are exempt.
     pub fn shortfall_warning(&self) -> Option<String> {
-        let (due, late) = (self.due?, self.late?);
+        let due = self.due?;
+        let late = self.late?;
         let rate_applies = self.workload != Workload::Failover;
         (rate_applies && self.missed_fraction() > 0.01).then(|| {
             format!(

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn reuse_is_detected_when_file_becomes_segment_again() {
-        let (dir, mut watcher) = (tempfile::tempdir().unwrap(), SegmentReuseWatcher::default());
+        let dir = tempfile::tempdir().unwrap();
+        let mut watcher = SegmentReuseWatcher::default();
         let mut path = dir.path().join("shard-0000/0.tmp");
         fs::create_dir(path.parent().unwrap()).unwrap();
         fs::write(&path, "").unwrap();

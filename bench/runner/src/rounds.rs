@@ -177,7 +177,9 @@ impl<'a> Run<'a> {
         let mut device =
             self.deployment.dir().filter(|_| self.measure_device).map(DeviceBench::open).transpose()?;
         let total_duration = Duration::from_secs_f64(self.seconds);
-        let (mut totals, mut rounds, mut marks) = (Measurements::new(total_duration), Vec::new(), Vec::new());
+        let mut totals = Measurements::new(total_duration);
+        let mut rounds = Vec::new();
+        let mut marks = Vec::new();
         let appends_to_nodes = workload == Workload::Append && system.is_some();
         let mut slow_batches = SlowBatches::default();
         let is_roll_missing = |totals: &Measurements| appends_to_nodes && !self.fills_segment(totals, &shape);
@@ -257,7 +259,8 @@ impl<'a> Run<'a> {
         {
             return Ok(false);
         }
-        let (dir, mut watcher) = (WorkDir::path_below(&config.node.data_dir), SegmentReuseWatcher::default());
+        let dir = WorkDir::path_below(&config.node.data_dir);
+        let mut watcher = SegmentReuseWatcher::default();
         let deadline = clock::now().after(Duration::from_secs_f64(self.settle_seconds));
         while watcher.scan(&dir) < shape.nodes.unwrap_or(1) as usize {
             if clock::now() >= deadline {

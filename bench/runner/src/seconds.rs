@@ -143,7 +143,8 @@ impl PerSecondRecorder {
             parts[second.min(second_count.max(1) - 1) as usize].push((counts, bytes));
         }
         let combine = |parts: Vec<(Counts, Vec<u8>)>| {
-            let (mut counts, mut latencies) = (Counts::default(), histogram());
+            let mut counts = Counts::default();
+            let mut latencies = histogram();
             for (part_counts, bytes) in parts {
                 counts.add(part_counts);
                 add_serialized(&bytes, &mut latencies).expect("this run serialised the histogram itself");

@@ -54,8 +54,8 @@ impl SlowBatches {
         for current in &status_after.slow_batches {
             let previous = status_before.slow_batches.iter().find(|previous| previous.cause == current.cause);
             let (batches, lost_us) = previous.map_or((0, 0), |previous| (previous.batches, previous.lost_us));
-            let (batches, lost_us) =
-                (current.batches.saturating_sub(batches), current.lost_us.saturating_sub(lost_us));
+            let batches = current.batches.saturating_sub(batches);
+            let lost_us = current.lost_us.saturating_sub(lost_us);
             self.record(&current.cause, SlowBatchTotals { batches, lost_us });
         }
     }

@@ -19,7 +19,9 @@ impl Spread {
     pub fn of(values: &[f64]) -> Option<Spread> {
         let mut sorted = values.to_vec();
         sorted.sort_by(f64::total_cmp);
-        let (min, max, count) = (*sorted.first()?, *sorted.last()?, sorted.len());
+        let min = *sorted.first()?;
+        let max = *sorted.last()?;
+        let count = sorted.len();
         Some(Spread { min, median: (sorted[(count - 1) / 2] + sorted[count / 2]) / 2.0, max })
     }
 }

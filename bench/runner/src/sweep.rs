@@ -43,7 +43,8 @@ pub fn sweep(
     }
     for _ in 0..REFINEMENTS {
         let Some(index) = knee_of(&reports).filter(|index| index + 1 < reports.len()) else { break };
-        let (low, high) = (offered_rate(&reports[index]), offered_rate(&reports[index + 1]));
+        let low = offered_rate(&reports[index]);
+        let high = offered_rate(&reports[index + 1]);
         let midpoint = (low * high).sqrt().round();
         if low < midpoint && midpoint < high {
             reports.insert(index + 1, measure(midpoint)?);

@@ -51,10 +51,11 @@ pub(crate) fn with_workers<T>(
 ) -> Result<T, BenchError> {
     std::thread::scope(|scope| {
         let spawn_worker = |worker: u32| {
-            let ((requests, request_receiver), (result_sender, results)) =
-                (channel::<RoundRequest>(), channel());
+            let (requests, request_receiver) = channel::<RoundRequest>();
+            let (result_sender, results) = channel();
             let work = move || {
-                let (mut open_result, meter) = (open(worker), Meter::new(None, Vec::new()));
+                let mut open_result = open(worker);
+                let meter = Meter::new(None, Vec::new());
                 let Ok((driver, target)) = &mut open_result else {
                     return drop(result_sender.send(open_result.map(|_| empty_measurements())));
                 };

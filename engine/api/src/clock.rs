@@ -107,7 +107,8 @@ impl Clock {
 
     /// Waits for the given duration.
     pub async fn sleep(&self, duration: Duration) {
-        let (deadline, mut timer) = (self.now().after(duration), None);
+        let deadline = self.now().after(duration);
+        let mut timer = None;
         std::future::poll_fn(|cx| {
             if self.now() >= deadline {
                 return Poll::Ready(());
@@ -172,7 +173,8 @@ mod tests {
         let clock = Clock::default();
         // The timer thread exits whenever no timer is set, so the later sleeps may have to start it again.
         for _ in 0..3 {
-            let (task_clock, deadline) = (clock.clone(), clock.now().after(Duration::from_millis(1)));
+            let task_clock = clock.clone();
+            let deadline = clock.now().after(Duration::from_millis(1));
             let sleep = async move {
                 task_clock.sleep(Duration::from_millis(1)).await;
                 Ok(())

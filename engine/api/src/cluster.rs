@@ -107,9 +107,11 @@ impl Cluster {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn create_log(&self, name: &str, options: LogOptions) -> Pending<Log> {
-        let (call, name) = (self.start_call(), name.parse::<LogName>());
+        let call = self.start_call();
+        let name = name.parse::<LogName>();
         Pending::start(async move {
-            let (name, spec) = (name?, options.spec()?);
+            let name = name?;
+            let spec = options.spec()?;
             let id = LogId(call.cluster.backend.clock().unique_id());
             let info = match call.command(Command::create_log(id, name.as_str(), options.spec()?)).await {
                 Err(exists_error @ Error::Log(LogRejection::Exists { .. })) => {
@@ -130,7 +132,8 @@ impl Cluster {
 
     /// Opens the log with this name. Fails with [`Error::NoSuchLog`] if there is none.
     pub fn open_log(&self, name: &str) -> Pending<Log> {
-        let (call, name) = (self.start_call(), name.parse::<LogName>());
+        let call = self.start_call();
+        let name = name.parse::<LogName>();
         Pending::start(async move { call.open(&name?).await }).read_only()
     }
 
@@ -141,8 +144,8 @@ impl Cluster {
     /// the consistent core, like [`Self::open_log`]. If the log found in a copy turns out to be deleted, requests
     /// through the handle fail with [`Error::StaleCatalog`], because another log may have its name by now.
     pub fn open_log_cached(&self, name: &str) -> Pending<Log> {
-        let (call, name) =
-            (CoreCall { consistency: ConsistencyLevel::Local, ..self.start_call() }, name.parse::<LogName>());
+        let call = CoreCall { consistency: ConsistencyLevel::Local, ..self.start_call() };
+        let name = name.parse::<LogName>();
         Pending::start(async move {
             let name = name?;
             match call.find_cached(&name).await? {
@@ -159,7 +162,8 @@ impl Cluster {
     /// New partitions start with the cursors that all existing partitions have, at offset 0 and without a fencing
     /// token.
     pub fn alter_log(&self, name: &str, change: LogChange) -> Pending<Log> {
-        let (call, name) = (self.start_call(), name.parse::<LogName>());
+        let call = self.start_call();
+        let name = name.parse::<LogName>();
         Pending::start(async move {
             let name = name?;
             let altered_view = loop {
@@ -169,7 +173,8 @@ impl Cluster {
                     return Err(LogRejection::Sealed { name: info.name }.into());
                 }
                 // The command is a compare-and-set: it applies only if the log still has the `expected` version.
-                let (log, expected) = (info.id, Some(info.version));
+                let log = info.id;
+                let expected = Some(info.version);
                 let command = if spec.partitions > info.partitions.len() {
                     let cursors = call.common_cursors(&info).await?;
                     Command::GrowLog { log, expected, spec, placement_nodes: Default::default(), cursors }
@@ -207,7 +212,8 @@ impl Cluster {
     }
 
     fn delete(&self, name: &str, force: bool) -> Pending<()> {
-        let (call, name) = (self.start_call(), name.parse::<LogName>());
+        let call = self.start_call();
+        let name = name.parse::<LogName>();
         Pending::start(async move {
             let log = call.find(&name?).await?.id;
             match call.command(Command::DeleteLog { log, force }).await {
@@ -312,7 +318,8 @@ impl CoreCall {
         request: Request,
         map_reply: fn(Reply) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (mut backoff, mut earlier_unknown_outcome) = (BACKOFF_MIN, None);
+        let mut backoff = BACKOFF_MIN;
+        let mut earlier_unknown_outcome = None;
         loop {
             // Even the last attempt before the deadline gets enough time to succeed.
             let send_options =
@@ -391,7 +398,9 @@ impl CoreCall {
         query: Query,
         wait_policy: WaitPolicy,
     ) -> Result<Option<QueryResponse>, Error> {
-        let (partition, consistency, query) = (PartitionId::CORE, self.consistency, query.encode().into());
+        let partition = PartitionId::CORE;
+        let consistency = self.consistency;
+        let query = query.encode().into();
         let result = self
             .send_with_retries(
                 Request::Read(Read::Query { partition, consistency, wait_policy, query }),
@@ -421,7 +430,8 @@ impl CoreCall {
         };
         // Request the routing table, because it lists all nodes of the cluster. `around` only selects the partitions
         // whose leaders the response includes, and those leaders are not needed here.
-        let (partition, consistency) = (PartitionId::CORE, ConsistencyLevel::Local);
+        let partition = PartitionId::CORE;
+        let consistency = ConsistencyLevel::Local;
         let Reply::Routes(routes) =
             self.send_with_retries(Request::Read(Read::Routes { around: partition }), Ok).await?
         else {

@@ -144,7 +144,8 @@ impl Log {
     /// Seals the log like [`Self::seal`], with a fence or by force (without a check of fencing tokens). If a partition
     /// rejects the fence, the call fails before it changes anything.
     pub fn seal_with(&self, authority: impl Into<Authority>) -> Pending<PerPartition<Bounds>> {
-        let (log, authority) = (self.clone(), authority.into());
+        let log = self.clone();
+        let authority = authority.into();
         Pending::start(async move {
             if !matches!(authority, Authority::Force | Authority::Admin) {
                 log.check_authority(authority).await?;
@@ -184,8 +185,9 @@ impl Log {
     ) -> Pending<PerPartition<T>> {
         let log = self.clone();
         Pending::start(async move {
-            let (mut remaining_numbers, mut in_flight, mut results) =
-                (0..log.partition_count(), VecDeque::new(), Vec::new());
+            let mut remaining_numbers = 0..log.partition_count();
+            let mut in_flight = VecDeque::new();
+            let mut results = Vec::new();
             loop {
                 let free_slots = CONCURRENT_REQUESTS_MAX - in_flight.len();
                 in_flight.extend(

@@ -129,7 +129,8 @@ impl Refresher {
     }
 
     fn schedule_tick(self: &Arc<Self>, delay: Duration, round: Option<Pending<()>>) {
-        let (clock, mut schedule) = (self.cluster.backend().clock(), lock(&self.schedule));
+        let clock = self.cluster.backend().clock();
+        let mut schedule = lock(&self.schedule);
         let waker = Arc::new(TickWaker(Arc::downgrade(self))).into();
         *schedule = Schedule { _timer: Some(clock.wake_at(clock.now().after(delay), waker)), round };
     }

@@ -213,7 +213,8 @@ impl Partition {
     /// replica is as fresh as the consistency level requires.
     pub fn read_page(&self, range: impl RangeBounds<Offset>, consistency: ConsistencyLevel) -> Pending<Page> {
         let (from, to) = read_bounds(&range);
-        let (bytes_max, wait_policy) = (self.read_bytes_max(), WaitPolicy::NONE);
+        let bytes_max = self.read_bytes_max();
+        let wait_policy = WaitPolicy::NONE;
         self.request(
             Request::Read(Read::Records {
                 partition: self.id,
@@ -387,7 +388,8 @@ impl Partition {
 
     /// Returns the offset of a cursor, or `None` if it does not exist.
     pub fn cursor(&self, name: &str) -> Pending<Option<Offset>> {
-        let (partition, name) = (self.clone(), name.parse::<CursorName>());
+        let partition = self.clone();
+        let name = name.parse::<CursorName>();
         Pending::start(async move {
             let name = name?;
             let cursors = partition.describe().await?.cursors;
@@ -421,7 +423,8 @@ impl Partition {
         voters: impl Into<Vec<NodeId>>,
         learners: impl Into<Vec<NodeId>>,
     ) -> Pending<Position> {
-        let (voters, learners) = (voters.into(), learners.into());
+        let voters = voters.into();
+        let learners = learners.into();
         let request = Request::Admin(Admin::Reconfigure {
             partition: self.id,
             expected_configuration,

@@ -56,8 +56,10 @@ pub struct Reader {
 
 impl Reader {
     pub(crate) fn new(partition: Partition, from: Start, to: Option<Offset>) -> Reader {
-        let (bytes_max, consistency) = (partition.read_bytes_max(), ConsistencyLevel::Linearizable);
-        let (fetcher, progress) = (PageFetcher::new(partition), ReadProgress::new(from));
+        let bytes_max = partition.read_bytes_max();
+        let consistency = ConsistencyLevel::Linearizable;
+        let fetcher = PageFetcher::new(partition);
+        let progress = ReadProgress::new(from);
         Reader {
             fetcher,
             progress,
@@ -120,8 +122,9 @@ impl Reader {
 
     fn on_page(&mut self, page: Page) -> Result<(), Error> {
         let is_first_page = !self.progress.has_first_page;
-        let (next_offset, log_end, is_empty) =
-            (page.next.offset, page.bounds.end, page.records.is_empty() && !page.is_compacted);
+        let next_offset = page.next.offset;
+        let log_end = page.bounds.end;
+        let is_empty = page.records.is_empty() && !page.is_compacted;
         // Compaction may have removed records in favour of newer ones after the end that the first page had.
         self.to.take_if(|_| self.is_open_ended && page.is_compacted);
         self.progress.on_page(page)?;
@@ -228,7 +231,8 @@ impl ReadProgress {
         if page.is_compacted {
             // Compaction leaves gaps in the offsets, so any page that begins at or after the position continues the
             // stream.
-            let (first, position) = (first_offset.unwrap_or(page.next.offset), self.fetch_position());
+            let first = first_offset.unwrap_or(page.next.offset);
+            let position = self.fetch_position();
             first_offset = Some(position.map_or(first, |position| position.offset.min(first)));
         }
         match (self.fetch_position(), first_offset) {

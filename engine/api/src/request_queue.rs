@@ -101,7 +101,8 @@ impl<T> RequestQueue<T> {
         map_reply: ReplyMapper<T>,
     ) -> RequestQueue<T> {
         let in_flight_max = in_flight_max.clamp(1, IN_FLIGHT_LIMIT);
-        let (responses, pending_wakeups) = (ResponseQueue::default(), PendingWakeups::default());
+        let responses = ResponseQueue::default();
+        let pending_wakeups = PendingWakeups::default();
         RequestQueue { backend, responses, map_reply, in_flight: 0, in_flight_max, pending_wakeups }
     }
 

@@ -636,7 +636,8 @@ mod tests {
 
     #[test]
     fn only_consecutive_tags_merge_and_each_gets_the_failure() {
-        let (mut queue, other_queue) = (ResponseQueue::default(), ResponseQueue::default());
+        let mut queue = ResponseQueue::default();
+        let other_queue = ResponseQueue::default();
         let mut merged = queue.responder_for(u64::MAX - 1);
         // A responder of another queue does not merge, and neither does tag 0 after the largest tag. Tag 0 fails first,
         // because its responder is dropped at once.

@@ -192,7 +192,8 @@ fn page_read(
     ReadParams { from, mut consistency, mut wait_policy }: ReadParams,
     buffer_bytes: u32,
 ) -> PageRead {
-    let (send_options, mut timeout) = (partition.send_options(), None);
+    let send_options = partition.send_options();
+    let mut timeout = None;
     if wait_policy.until == Until::FirstRecord {
         // A network client that was not directed to a specific node may long-poll at any replica, so bound the
         // staleness.
@@ -250,7 +251,8 @@ struct TailState {
 
 impl TailState {
     fn new(from: Start) -> TailState {
-        let (progress, catch_up) = (ReadProgress::new(from), CatchUp::Unconfirmed);
+        let progress = ReadProgress::new(from);
+        let catch_up = CatchUp::Unconfirmed;
         TailState {
             progress,
             end: Offset::ZERO,
@@ -329,7 +331,8 @@ impl TailState {
             Ok(page) => page,
             Err(error) => return self.on_error(error),
         };
-        let (bounds, next_offset) = (page.bounds, page.next.offset);
+        let bounds = page.bounds;
+        let next_offset = page.next.offset;
         if page.records.is_empty() && !page.is_compacted && next_offset < bounds.end {
             return Err(unreadable_error(format!("it returned no record at offset {next_offset}")).into());
         }
@@ -487,10 +490,8 @@ mod tests {
             if is_long_poll {
                 self.lag = 0;
             }
-            let (start, end) = (
-                Offset(self.start),
-                Offset(self.end - self.lag * u64::from(consistency == ConsistencyLevel::Local)),
-            );
+            let start = Offset(self.start);
+            let end = Offset(self.end - self.lag * u64::from(consistency == ConsistencyLevel::Local));
             let first =
                 position.map_or(if from == Start::End { end } else { start }, |position| position.offset);
             match self.recovered_at.map(Offset) {
@@ -538,8 +539,8 @@ mod tests {
 
     #[test]
     fn tail_reports_caught_up_once_then_long_polls() {
-        let (mut log, mut tail) =
-            (FakeLog { start: 5, end: 9, ..FakeLog::default() }, TailState::new(Start::First));
+        let mut log = FakeLog { start: 5, end: 9, ..FakeLog::default() };
+        let mut tail = TailState::new(Start::First);
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(
             log.requests,
@@ -558,16 +559,16 @@ mod tests {
     /// caught up.
     #[test]
     fn tail_returns_all_acknowledged_records_before_caught_up() {
-        let (mut log, mut tail) =
-            (FakeLog { end: 9, lag: 2, ..FakeLog::default() }, TailState::new(Start::First));
+        let mut log = FakeLog { end: 9, lag: 2, ..FakeLog::default() };
+        let mut tail = TailState::new(Start::First);
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(log.requests, [Fetch(None), ConfirmEnd, LongPoll(Some(7))]);
     }
 
     #[test]
     fn tail_keeps_reading_while_no_leader_confirms_end() {
-        let (mut log, mut tail) =
-            (FakeLog { end: 9, leaderless_reads: 2, ..FakeLog::default() }, TailState::new(Start::First));
+        let mut log = FakeLog { end: 9, leaderless_reads: 2, ..FakeLog::default() };
+        let mut tail = TailState::new(Start::First);
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(
             log.requests,
@@ -579,7 +580,8 @@ mod tests {
     /// had grown past it.
     #[test]
     fn tail_ahead_of_recovered_log_reports_divergence() {
-        let (mut log, mut tail) = (FakeLog { end: 9, ..FakeLog::default() }, TailState::new(Start::First));
+        let mut log = FakeLog { end: 9, ..FakeLog::default() };
+        let mut tail = TailState::new(Start::First);
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         (log.end, log.recovered_at) = (4, Some(4));
         assert_eq!(log.next_event(&mut tail), Err(TailError::Diverged { next: Offset(4) }));
@@ -588,8 +590,8 @@ mod tests {
 
     #[test]
     fn tail_detects_replaced_log() {
-        let (mut log, mut tail) =
-            (FakeLog { end: 9, ..FakeLog::default() }, TailState::new(Offset(5).into()));
+        let mut log = FakeLog { end: 9, ..FakeLog::default() };
+        let mut tail = TailState::new(Offset(5).into());
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         // A forced recovery discards the records from offset 6 on, and the new log grows past the tail's position. It
         // is sealed, so that the tail ends.
@@ -601,10 +603,8 @@ mod tests {
     #[test]
     fn tail_rejects_records_from_replica_that_missed_recovery() {
         // The tail's position is from recovery epoch 1, but the replica is still in epoch 0.
-        let (mut log, mut tail) = (
-            FakeLog { end: 9, ..FakeLog::default() },
-            TailState::new(OffsetAndEpoch::new(Offset(5), RecoveryEpoch(1)).into()),
-        );
+        let mut log = FakeLog { end: 9, ..FakeLog::default() };
+        let mut tail = TailState::new(OffsetAndEpoch::new(Offset(5), RecoveryEpoch(1)).into());
         assert!(matches!(log.next_event(&mut tail), Err(TailError::Failed(_))));
         assert_eq!((position(&tail), tail.pop_event()), (Some(5), None));
     }
@@ -614,11 +614,11 @@ mod tests {
     /// 0, in which it has diverged.
     #[test]
     fn bare_offset_gets_stale_recovery_epoch_only_without_leader() {
-        let (caught_up, diverged) =
-            (TailEvent::CaughtUp { end: Offset(9) }, TailError::Diverged { next: Offset(4) });
+        let caught_up = TailEvent::CaughtUp { end: Offset(9) };
+        let diverged = TailError::Diverged { next: Offset(4) };
         for (leaderless_reads, expected) in [(0, Ok(caught_up)), (1, Err(diverged))] {
-            let (mut replica, mut tail) =
-                (FakeLog { end: 4, ..FakeLog::default() }, TailState::new(Offset(7).into()));
+            let mut replica = FakeLog { end: 4, ..FakeLog::default() };
+            let mut tail = TailState::new(Offset(7).into());
             // The tail sends two reads to the stale replica: the first for records, and the second for the recovery
             // epoch.
             for _ in 0..2 {
@@ -632,8 +632,8 @@ mod tests {
 
     #[test]
     fn lagging_replica_does_not_cause_early_caught_up() {
-        let (mut log, mut tail) =
-            (FakeLog { end: 9, lag: 3, ..FakeLog::default() }, TailState::new(Start::End));
+        let mut log = FakeLog { end: 9, lag: 3, ..FakeLog::default() };
+        let mut tail = TailState::new(Start::End);
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(position(&tail), Some(9));
         // A second tail knows that the log ends at 9, and reads at a replica that has only reached offset 2. It waits
@@ -661,8 +661,8 @@ mod tests {
                 (Err(Error::from(beyond_end).into()), true)
             );
         }
-        let (mut log, mut tail) =
-            (FakeLog { end: 9, lag: 3, ..FakeLog::default() }, TailState::new(Offset(8).into()));
+        let mut log = FakeLog { end: 9, lag: 3, ..FakeLog::default() };
+        let mut tail = TailState::new(Offset(8).into());
         assert_eq!(
             log.next_event(&mut tail),
             Ok(TailEvent::CaughtUp { end: Offset(9) }),
@@ -692,8 +692,8 @@ mod tests {
     #[test]
     fn tail_of_sealed_log_ends_after_last_record() {
         for from in [Start::First, Start::End, Offset(9).into()] {
-            let (mut log, mut tail) =
-                (FakeLog { end: 9, sealed: true, ..FakeLog::default() }, TailState::new(from));
+            let mut log = FakeLog { end: 9, sealed: true, ..FakeLog::default() };
+            let mut tail = TailState::new(from);
             assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
             assert_eq!(log.next_event(&mut tail), Ok(TailEvent::Sealed { end: Offset(9) }));
             assert!(tail.has_ended);

@@ -133,8 +133,8 @@ impl FromStr for Token {
                 offset: Offset(offset.parse().ok()?),
                 recovery_epoch: recovery_epoch.parse().ok().map(RecoveryEpoch),
             };
-            let (log, partition) =
-                (LogId(u128::from_str_radix(log, 16).ok()?), PartitionId(partition.parse().ok()?));
+            let log = LogId(u128::from_str_radix(log, 16).ok()?);
+            let partition = PartitionId(partition.parse().ok()?);
             Some(Token {
                 log,
                 partition,
@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn token_parses_only_from_canonical_text() {
-        let (cluster_tag, partition) = (7, PartitionId(1 << 48));
+        let cluster_tag = 7;
+        let partition = PartitionId(1 << 48);
         for (position, entry) in [
             (
                 OffsetAndEpoch::new(Offset(7), RecoveryEpoch(2)),

@@ -56,8 +56,9 @@ impl Window {
     /// Returns the window for requests with this timeout. It limits their queueing time to one second, or to a fifth of
     /// the timeout if that is shorter.
     pub fn for_timeout(timeout: Duration) -> Window {
-        let (base_latency, lone_latency, queue_time) =
-            (Duration::MAX, Duration::MAX, QUEUE_TIME_MAX.min(timeout / 5));
+        let base_latency = Duration::MAX;
+        let lone_latency = Duration::MAX;
+        let queue_time = QUEUE_TIME_MAX.min(timeout / 5);
         Window { base_latency, lone_latency, queue_time, target: 0, limit: LIMIT_INITIAL }
     }
 

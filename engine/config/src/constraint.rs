@@ -84,7 +84,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         keys: &["node.cpus", "node.shards"],
         is_warning: true,
         check: |config| {
-            let (cpus, shards) = (config.node.cpus.len(), config.node.shards as usize);
+            let cpus = config.node.cpus.len();
+            let shards = config.node.shards as usize;
             (cpus > 0 && shards > 0 && cpus != shards).then(|| {
                 let consequence =
                     if cpus < shards { "some shards share a CPU" } else { "the last CPUs are not used" };

@@ -167,7 +167,8 @@ impl<'t> DocumentParser<'t> {
                     let mut problems = Vec::new();
                     key.set_toml(config, value, &mut |span, problem| problems.push((span, problem)));
                     if problems.is_empty() {
-                        let (source_name, at) = (self.source_name.into(), self.position(value.span().start));
+                        let source_name = self.source_name.into();
+                        let at = self.position(value.span().start);
                         let origin = match self.kind {
                             DocumentKind::Configuration => Origin::Document { source_name, at },
                             DocumentKind::Profile => Origin::ProfileFile { file: source_name, at },

@@ -81,9 +81,10 @@ impl KafkaListener {
 
     /// Describes a contradiction among the listener's settings, or between them and those of the node.
     pub(super) fn problem(&self, security: &SecuritySection) -> Option<&'static str> {
-        let (has_own_certificate, has_client_ca) =
-            (self.tls_certificate.is_some(), self.tls_client_ca.is_some());
-        let (has_node_certificate, protocol) = (security.certificate.is_some(), self.protocol);
+        let has_own_certificate = self.tls_certificate.is_some();
+        let has_client_ca = self.tls_client_ca.is_some();
+        let has_node_certificate = security.certificate.is_some();
+        let protocol = self.protocol;
         let is_anonymous = matches!(protocol, KafkaProtocol::Plaintext | KafkaProtocol::SslAnonymous);
         let problems = [
             (
@@ -177,7 +178,8 @@ pub(super) fn listeners_problem(config: &Config) -> Option<String> {
 }
 
 fn expand_address(pattern: &str, node: NodeId, node_address: &Address, port: u16) -> Option<Address> {
-    let (id, node_address) = (i32::try_from(node.0).ok()?, node_address.to_string());
+    let id = i32::try_from(node.0).ok()?;
+    let node_address = node_address.to_string();
     expand_pattern(pattern, id.into(), node_address.rsplit_once(':')?.0, port)?.parse().ok()
 }
 

@@ -461,7 +461,8 @@ fn parse_cpus(text: &str) -> Option<Vec<u16>> {
     let mut cpus = Vec::new();
     for part in text.split(',').map(str::trim) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (u16, u16) = (parse_cpu(first)?, parse_cpu(last)?);
+        let first: u16 = parse_cpu(first)?;
+        let last: u16 = parse_cpu(last)?;
         for cpu in first..=last {
             if cpus.contains(&cpu) {
                 return None;

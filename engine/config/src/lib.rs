@@ -235,7 +235,8 @@ impl Config {
     }
 
     fn load_file(path: &Path, listen: Option<Address>) -> Result<Config, ConfigError> {
-        let (source_name, dir) = (path.display().to_string(), path.parent().unwrap_or(path));
+        let source_name = path.display().to_string();
+        let dir = path.parent().unwrap_or(path);
         load::parse(&Config::read_text(path)?, &source_name, dir, listen, &Environment::from_process())
     }
 

@@ -774,8 +774,8 @@ fn wildcard_listen_address_is_never_advertised() {
             "[node]\nid = {id}\ndata_dir = \"d\"\n{keys}\n[cluster]\nname = \"c\"\npartitions = 1\nnodes = [{{ id = 1, address = \"db1:10\" }}]\n"
         );
         let config = Config::parse(&text, "node.toml").map_err(|error| error.to_string())?;
-        let (listen, advertised) =
-            (config.listen_address(ShardId(1)).unwrap(), config.advertised_address().unwrap());
+        let listen = config.listen_address(ShardId(1)).unwrap();
+        let advertised = config.advertised_address().unwrap();
         Ok::<_, String>(format!("{listen} {advertised}"))
     };
     assert_eq!(addresses(1, "").unwrap(), "db1:11 db1:10");

@@ -137,9 +137,11 @@ fn split_while(text: &str, predicate: fn(char) -> bool) -> (&str, &str) {
 impl Units {
     /// Parses a sum of terms such as `1h30m`, and returns it in the smallest unit. Fractions of that unit are dropped.
     fn parse(&self, text: &str) -> Result<u64, UnitError> {
-        let (example, all_units) = (self.example, || self.canonical.iter().chain(self.alternative));
+        let example = self.example;
+        let all_units = || self.canonical.iter().chain(self.alternative);
         let too_large = || UnitError::TooLarge { text: excerpt(text) };
-        let (mut sum, mut unparsed) = (0u64, text);
+        let mut sum = 0u64;
+        let mut unparsed = text;
         loop {
             let (number, tail) = split_while(unparsed, |c| c.is_ascii_digit() || c == '.');
             let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));

@@ -144,7 +144,10 @@
 //! }
 //! assert!(replica.is_leader());
 //!
-//! let (batch, session, fence, expected_end) = (BatchHead::framed(3), None, None, None);
+//! let batch = BatchHead::framed(3);
+//! let session = None;
+//! let fence = None;
+//! let expected_end = None;
 //! let data = Proposal::Append { batch, session, fence, expected_end, record_bytes: 128, payload_crc: 0 };
 //! let Ok(Admitted::New(entry)) = replica.propose(clock, data, &mut effects) else { panic!("not the leader") };
 //! assert_eq!(entry.position.index, Index(2));

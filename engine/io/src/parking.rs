@@ -105,9 +105,11 @@ impl Parker {
         if spin_us == 0 {
             return park(timeout);
         }
-        let (mut policy, start) = (self.policy.get(), sys::monotonic());
+        let mut policy = self.policy.get();
+        let start = sys::monotonic();
         policy.limit = Duration::from_micros(spin_us.into()).min(timeout.unwrap_or(Duration::MAX));
-        let (woken, spin_deadline) = (&self.unpark.woken, policy.spin_deadline(start));
+        let woken = &self.unpark.woken;
+        let spin_deadline = policy.spin_deadline(start);
         while !woken.load(Ordering::Relaxed)
             && spin_deadline.is_some_and(|spin_deadline| sys::monotonic() < spin_deadline)
         {
@@ -184,7 +186,8 @@ mod tests {
 
     #[test]
     fn waiter_inherits_spin_limit_and_loses_no_wakeup() {
-        let (limit_us, rounds) = (200u32, 200);
+        let limit_us = 200u32;
+        let rounds = 200;
         assert_eq!(spin_limit_after_wakeups(Duration::from_micros(limit_us.into()), rounds), limit_us);
         // The thread now has a spin limit, and a wait must still time out.
         assert_eq!(wait_on_this_thread(Some(Duration::from_micros(10)), |_| Poll::<()>::Pending), None);

@@ -156,8 +156,8 @@ mod tests {
     }
 
     fn storage(file_system: &str, kind: DeviceKind, cache: Cache) -> Storage {
-        let (volatile_cache, fua) =
-            (Some(cache != Cache::NonVolatile), Some(cache == Cache::VolatileWithFua));
+        let volatile_cache = Some(cache != Cache::NonVolatile);
+        let fua = Some(cache == Cache::VolatileWithFua);
         let poll_queues = Some(kind == DeviceKind::Nvme);
         Storage {
             mount: Some(Mount { file_system: file_system.into(), ..Mount::default() }),

@@ -171,7 +171,8 @@ pub fn measure_sync(dir: &Path, bytes: usize, count: usize) -> Result<SyncLatenc
         timed_write(&mut dsync_io, dsync_file, 0, &zeros)?;
         let data = zeros.slice(..bytes);
         let fdatasync_file = open_file(&mut fdatasync_io, &path, OpenMode::ReadWrite)?;
-        let (mut dsync_times, mut fdatasync_times) = (Vec::new(), Vec::new());
+        let mut dsync_times = Vec::new();
+        let mut fdatasync_times = Vec::new();
         let offset_count = FILE_BYTES / bytes;
         // The two methods write consecutive ranges in turn, and wrap around at the end of the file.
         for round in 0..count.max(1) {

@@ -84,8 +84,10 @@ impl Resolver {
             return Err(to_error("too many pending DNS lookups".into()));
         }
         if waiting_count == 0 {
-            let (name, lookup, result_tx, waker) =
-                (name.to_owned(), self.lookup, self.result_tx.clone(), waker());
+            let name = name.to_owned();
+            let lookup = self.lookup;
+            let result_tx = self.result_tx.clone();
+            let waker = waker();
             let work = move || {
                 crate::cores::unpin();
                 let addresses = lookup(&name).map_err(|error| error.to_string());
@@ -212,7 +214,8 @@ mod tests {
 
     #[test]
     fn unknown_host_name_fails_operation() {
-        let (mut resolver, mut ready) = (Resolver::default(), Vec::new());
+        let mut resolver = Resolver::default();
+        let mut ready = Vec::new();
         connect(&mut resolver, "none");
         assert!(next_connects(&mut resolver, &mut ready).is_empty() && resolver.is_idle());
         assert_eq!(ready[0].result.as_ref().unwrap_err().to_string(), "connect none:7: not known");

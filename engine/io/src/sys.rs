@@ -492,7 +492,8 @@ pub(crate) fn map_huge(bytes: usize) -> Result<*mut u8, Errno> {
         return Err(libc::ENOMEM);
     }
     let start = mapping.wrapping_add(head_bytes);
-    let (end, tail_bytes) = (start.wrapping_add(bytes), HUGE_PAGE_BYTES - head_bytes);
+    let end = start.wrapping_add(bytes);
+    let tail_bytes = HUGE_PAGE_BYTES - head_bytes;
     for (part, len) in [(mapping, head_bytes), (end, tail_bytes)] {
         if len > 0 {
             // SAFETY: this part of the mapping made above lies before or after the returned range. It consists of whole

@@ -44,7 +44,9 @@ pub(crate) enum GroupChange {
 /// # Examples
 /// ```
 /// let mut batch = tidelog_local::Batch::new();
-/// let (group, compacted_group, deleted_group) = (1, 2, 3);
+/// let group = 1;
+/// let compacted_group = 2;
+/// let deleted_group = 3;
 /// batch.truncate_from(group, 40).append(group, 40, [b"new entry".to_vec()]);
 /// batch.put(group, "term", 5u64.to_le_bytes());
 /// batch.purge_to(compacted_group, 1000).remove(compacted_group, "snapshot").drop_group(deleted_group);
@@ -80,8 +82,8 @@ impl Batch {
         if new_entries.is_empty() {
             return self;
         }
-        let (count, bytes) =
-            (new_entries.len() as u64, new_entries.iter().map(|entry| entry.len() + OVERHEAD_BYTES).sum());
+        let count = new_entries.len() as u64;
+        let bytes = new_entries.iter().map(|entry| entry.len() + OVERHEAD_BYTES).sum();
         // The log corrects `chunks_per_entry` with `split_appends_for_chunk_size` when the batch is written.
         self.push(group, GroupChange::Append { first_index, count, chunks_per_entry: 1 }, bytes)
     }
@@ -100,7 +102,8 @@ impl Batch {
 
     /// Sets a key of the group. Keys and values stay in memory, within [`METADATA_BYTES_MAX`](crate::limits::METADATA_BYTES_MAX).
     pub fn put(&mut self, group: u64, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> &mut Batch {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         let bytes = key.len() + value.len();
         self.push(group, GroupChange::Put { key, value }, bytes)
     }

@@ -64,7 +64,9 @@ impl CleanCloseState {
 
     /// Replaces the file atomically and durably.
     pub(crate) fn save(&self, io: &mut dyn Io, dir: &Path) -> Result<(), Error> {
-        let (mut disk, path, content) = (Foreground::new(io), dir.join(TEMP_FILE_NAME), self.encode());
+        let mut disk = Foreground::new(io);
+        let path = dir.join(TEMP_FILE_NAME);
+        let content = self.encode();
         // A crash may have left the temporary file behind. If the removal fails, creating the file reports the error.
         let _ = disk.run(Op::Remove { path: path.clone() });
         let write_result = with_file(&mut disk, &path, OpenMode::Create, |disk, file, _| {
@@ -144,8 +146,8 @@ mod tests {
 
     #[test]
     fn clean_close_state_format_is_stable() {
-        let (state, mut generations) =
-            (CommittedState { last_record: 9, ..CommittedState::default() }, Generations::default());
+        let state = CommittedState { last_record: 9, ..CommittedState::default() };
+        let mut generations = Generations::default();
         generations.extend(PartitionId(4), [Position::new(Index(5), Generation(6))]);
         let mut bytes = CleanCloseState { store_id: 7, epoch: 8, state, generations }.encode();
         // The store id, the epoch and the last record; three zeros for the empty group table; one partition, with id 4

@@ -329,7 +329,8 @@ impl Tickets {
     ) -> Result<(), Busy> {
         // The WAL identifies a record by index and generation. Recovery may truncate an index and reuse it, so the WAL
         // epoch, which advances at every open, serves as the generation.
-        let (generation, prev_generation) = (Generation(wal.epoch()), wal.last(partition).generation);
+        let generation = Generation(wal.epoch());
+        let prev_generation = wal.last(partition).generation;
         // As in Raft, the hard state must have a generation before an entry has it. A local log never votes.
         if prev_generation < generation
             && let (stored_generation, _vote) = wal.hard_state(partition)

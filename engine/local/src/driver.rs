@@ -54,7 +54,8 @@ impl Driver {
         options: &Options,
         mut identity: StoreIdentity,
     ) -> Result<Driver, Error> {
-        let (dir, wal_options) = (&options.dir, identity.wal_options(&options.dir));
+        let dir = &options.dir;
+        let wal_options = identity.wal_options(&options.dir);
         // An entry is stored as chunks of at most this size.
         let chunk_bytes = wal_options.batch_bytes_max / 8;
         let space = SpaceMonitor::new(dir, wal_options.segment_bytes);
@@ -85,9 +86,11 @@ impl Driver {
     /// that exits soon would leave no reserved segment for the next recovery.
     fn restore_reserve(&mut self) -> Result<(), Error> {
         let hard_deadline = self.io.clock().now.after(RESERVE_TIMEOUT);
-        let (mut previous_counters, mut idle_deadline) = (None, hard_deadline);
+        let mut previous_counters = None;
+        let mut idle_deadline = hard_deadline;
         loop {
-            let (stats, now) = (self.log.with_storage(|storage| storage.wal.stats()), self.io.clock().now);
+            let stats = self.log.with_storage(|storage| storage.wal.stats());
+            let now = self.io.clock().now;
             let progress_counters = (stats.batches, stats.disk_reads, stats.reclaimed);
             // Extend the wait while the WAL makes progress or has I/O in flight.
             if previous_counters.replace(progress_counters) != Some(progress_counters)

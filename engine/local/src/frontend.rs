@@ -333,7 +333,8 @@ impl Frontend {
     /// Adds the frontend's metrics to those of the WAL.
     pub(crate) fn metrics(&self, wal_metrics: Metrics) -> Result<Metrics, Error> {
         let state = self.lock_open()?;
-        let (pending_bytes, metadata_bytes) = (state.pending_bytes, state.table.metadata_bytes());
+        let pending_bytes = state.pending_bytes;
+        let metadata_bytes = state.table.metadata_bytes();
         Ok(Metrics {
             writes: self.last_durable_write.load(Ordering::Relaxed),
             pending_bytes,
@@ -352,8 +353,9 @@ impl Frontend {
         if range.start < group.bounds().start {
             return Err(Error::Purged { group: group_id, first: group.bounds().start });
         }
-        let (partition, mut disk_extents, mut gathered) =
-            (group.partition(), VecDeque::new(), GatheredEntries::new(bytes_max));
+        let partition = group.partition();
+        let mut disk_extents = VecDeque::new();
+        let mut gathered = GatheredEntries::new(bytes_max);
         // The cache holds only the newest entries, so those that must be read from disk come first.
         for extent in group.extents(range) {
             let mut cached_entries = state.recent.get(partition, extent);

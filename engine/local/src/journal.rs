@@ -57,7 +57,8 @@ impl CommitReader {
         if flag == FLAG_MORE {
             return Ok(None);
         }
-        let (commit, mut changes) = (std::mem::take(&mut self.0), Vec::new());
+        let commit = std::mem::take(&mut self.0);
+        let mut changes = Vec::new();
         let mut remaining = commit.as_slice();
         while !remaining.is_empty() {
             let change;
@@ -187,8 +188,9 @@ impl Journal {
     /// Applies the intact commits up to and including `end_record`. Returns the last record of the last valid commit,
     /// which is earlier than `state.last_record` if the commits after it have left entries with torn chunks.
     fn replay(&self, state: &mut CommittedState, end_record: u64) -> Result<u64, Error> {
-        let (mut reader, mut torn_groups, mut last_valid) =
-            (CommitReader::default(), BTreeSet::new(), state.last_record);
+        let mut reader = CommitReader::default();
+        let mut torn_groups = BTreeSet::new();
+        let mut last_valid = state.last_record;
         let later_records =
             self.records.iter().skip(self.records.partition_point(|(index, _)| *index <= last_valid));
         for (expected_index, (index, record)) in (state.last_record + 1..=end_record).zip(later_records) {
@@ -288,7 +290,9 @@ mod tests {
             (9, GroupChange::Remove { key: b"x".into() }),
             (300, GroupChange::DropGroup),
         ];
-        let (mut state, mut commit, mut saved) = (CommittedState::default(), Vec::new(), Vec::new());
+        let mut state = CommittedState::default();
+        let mut commit = Vec::new();
+        let mut saved = Vec::new();
         for group_and_change @ (group, change) in &changes {
             encode(group_and_change, &mut commit);
             state.table.apply(*group, change);

@@ -12,7 +12,8 @@
 //! options.segment_bytes = 1 << 20; // small files for a small log
 //! let log = LocalLog::open(options.clone()).wait()?;
 //!
-//! let (group, bytes_max) = (7, usize::MAX); // any group id, and reads without a size limit
+//! let group = 7; // any group id
+//! let bytes_max = usize::MAX; // reads have no size limit
 //! let mut batch = Batch::new();
 //! batch.put(group, "vote", "node 2").append(group, 0, ["first", "second"]); // from index 0 on
 //! let durable = log.write(batch)?;

@@ -51,8 +51,8 @@ impl Outbox {
     pub(crate) fn take_batch_write(&mut self) -> Option<impl FnOnce() -> Completion + use<>> {
         let is_batch_write =
             |op: &Op| matches!(op, Op::WriteDurable { file, .. } if *file == self.active_file);
-        let (index, file) =
-            (self.ops.iter().position(|(_, op)| is_batch_write(op))?, self.shared_file.clone()?);
+        let index = self.ops.iter().position(|(_, op)| is_batch_write(op))?;
+        let file = self.shared_file.clone()?;
         let (tag, Op::WriteDurable { offset, data, .. }) = self.ops.remove(index) else {
             unreachable!("`is_batch_write` matches only durable writes");
         };

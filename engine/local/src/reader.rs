@@ -71,9 +71,10 @@ impl EntryReader {
             && let Some(job) = self.waiting.pop_front()
         {
             self.next_id += 1;
-            let (id, extent) = (ReadId(self.next_id), job.read.extents[0]);
-            let (first_chunk, last_chunk) =
-                (Index(extent.first_chunk + job.partial_chunks), Index(extent.end_chunk() - 1));
+            let id = ReadId(self.next_id);
+            let extent = job.read.extents[0];
+            let first_chunk = Index(extent.first_chunk + job.partial_chunks);
+            let last_chunk = Index(extent.end_chunk() - 1);
             let bytes_max = job.gathered_entries.remaining_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
             wal.read(io, id, job.read.partition, first_chunk, last_chunk, bytes_max);
             self.in_flight.insert(id, job);
@@ -107,7 +108,8 @@ impl EntryReader {
 impl EntryReadJob {
     /// Translates an error about chunks into an error about entries.
     fn translate_error(&self, error: ReadError) -> Error {
-        let (group, extent) = (self.read.group, self.read.extents[0]);
+        let group = self.read.group;
+        let extent = self.read.extents[0];
         let ReadError::Corrupt { file, offset, index, reason, .. } = error else {
             return Error::io(format!(
                 "cannot read group {group} from index {}: {error}",

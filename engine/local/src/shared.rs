@@ -143,7 +143,8 @@ mod tests {
         for stop_log in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let mut driver = open_with_queued_write(&dir);
-            let (log, mut storage_guard) = (driver.log(), None);
+            let log = driver.log();
+            let mut storage_guard = None;
             // Lock the storage just before the caller's system call, so that the caller finds it locked afterwards.
             watch_file_calls(|| log.write_inline(), |_| storage_guard = log.storage.try_lock().ok()).unwrap();
             drop(storage_guard.expect("the storage is unlocked during the write"));

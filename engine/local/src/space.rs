@@ -37,7 +37,8 @@ impl SpaceMonitor {
     /// the disk is not full.
     pub(crate) fn is_reserve_exhausted(&mut self, wal: &Wal) -> Option<bool> {
         // `reserve_start_bytes` is cleared here, and is set again below only while the reserve is in use.
-        let (stats, start_bytes) = (wal.is_full().then(|| wal.stats()), self.reserve_start_bytes.take());
+        let stats = wal.is_full().then(|| wal.stats());
+        let start_bytes = self.reserve_start_bytes.take();
         let (written_bytes, spares) = stats.map(|stats| (stats.bytes, stats.spares))?;
         Some(
             spares < RESERVED_SEGMENTS

@@ -100,7 +100,8 @@ impl LogStorage {
         let LogStorage { wal, outbox, committer, .. } = self;
         // `is_wal_busy` means that the WAL has rejected a record for now, typically because its growing batch is full.
         // Waiting for more writers would then be pointless.
-        let (now, may_submit) = (outbox.clock().now, wal.stats().in_flight == 0);
+        let now = outbox.clock().now;
+        let may_submit = wal.stats().in_flight == 0;
         let mut is_wal_busy = committer.append_chunks(wal).is_err();
         self.commit_delay.record_arrival(now, committer.accepted() - self.last_counted_write);
         self.last_counted_write = committer.accepted();

@@ -197,7 +197,8 @@ fn key_bytes(key: &[u8], value: &[u8]) -> usize {
 
 impl Group {
     fn new(partition: u64) -> Group {
-        let (extents, keys) = (VecDeque::new(), BTreeMap::new());
+        let extents = VecDeque::new();
+        let keys = BTreeMap::new();
         Group { partition, last_chunk: 0, bounds: Bounds::default(), extents, keys }
     }
 
@@ -309,8 +310,8 @@ impl Extent {
 
     /// The part of the extent that lies within `range`, if any.
     pub(crate) fn intersect(&self, range: &Range<u64>) -> Option<Extent> {
-        let (first, end) =
-            (self.first_index.max(range.start), (self.first_index + self.count).min(range.end));
+        let first = self.first_index.max(range.start);
+        let end = (self.first_index + self.count).min(range.end);
         (first < end).then(|| Extent {
             first_index: first,
             count: end - first,

@@ -118,8 +118,9 @@ impl LogInfo {
 
     /// Returns a log without partitions, whose settings retain all records.
     pub(crate) fn new(id: LogId, name: String, owner: PrincipalId, version: u64, replicas: u32) -> LogInfo {
-        let (state, settings, partitions) =
-            (LogState::Creating, LogSettings::UNTIL_TRIMMED, PartitionIds::default());
+        let state = LogState::Creating;
+        let settings = LogSettings::UNTIL_TRIMMED;
+        let partitions = PartitionIds::default();
         LogInfo {
             id,
             name,

@@ -35,15 +35,15 @@ impl<'a> DiskForecast<'a> {
 
     /// Returns a node's disk, and the moves that its last report does not include.
     fn unreported_moves(&self, node: NodeId) -> Option<(&Disk, MovedBytes)> {
-        let (disk, moving_bytes) =
-            (self.nodes.disk(node)?, self.moving_bytes.get(&node).copied().unwrap_or_default());
+        let disk = self.nodes.disk(node)?;
+        let moving_bytes = self.moving_bytes.get(&node).copied().unwrap_or_default();
         let unreported_bytes = |field: fn(MovedBytes) -> u64| {
             field(disk.moved)
                 .saturating_sub(field(disk.report.included_moves))
                 .saturating_add(field(moving_bytes))
         };
-        let (added, removed) =
-            (unreported_bytes(|bytes| bytes.added), unreported_bytes(|bytes| bytes.removed));
+        let added = unreported_bytes(|bytes| bytes.added);
+        let removed = unreported_bytes(|bytes| bytes.removed);
         Some((disk, MovedBytes { added, removed }))
     }
 

@@ -77,7 +77,8 @@ impl Forecast {
         }
         let relocations = initial_map.entries().zip(map.entries()).filter_map(
             |((partition, old_entry), (_, new_entry))| {
-                let (from, to) = (&old_entry.members, &new_entry.members);
+                let from = &old_entry.members;
+                let to = &new_entry.members;
                 (!from.eq_ignoring_position(to)).then(|| Relocation {
                     partition,
                     from: from.clone(),
@@ -139,7 +140,8 @@ impl Forecast {
         });
         let requests = self.partitions.iter().filter_map(|view| {
             let request = view.move_request.as_ref()?;
-            let (from, to) = (without_directories(&request.from), without_directories(&request.to));
+            let from = without_directories(&request.from);
+            let to = without_directories(&request.to);
             Some((view.partition, MoveRequest { from, to, ..*request }))
         });
         PartitionMap::for_planning(
@@ -170,8 +172,9 @@ mod tests {
         let node = |node| {
             let report =
                 crate::DiskReport { usage: crate::DiskUsage::new(1000, 1000, 0), ..Default::default() };
-            let (topology, rereplication, disk) =
-                (Default::default(), Default::default(), crate::Disk { report, ..Default::default() });
+            let topology = Default::default();
+            let rereplication = Default::default();
+            let disk = crate::Disk { report, ..Default::default() };
             NodeView {
                 node: NodeId(node),
                 topology,

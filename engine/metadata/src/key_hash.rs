@@ -40,7 +40,8 @@ pub fn partition_of(key: &[u8], partitions: u32) -> u32 {
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the algorithm rounds down")]
 pub fn partition_of_hash(mut hash: u64, partitions: u32) -> u32 {
     assert!(partitions > 0, "a log has at least one partition");
-    let (mut number, mut next_jump) = (0, 0);
+    let mut number = 0;
+    let mut next_jump = 0;
     while next_jump < partitions {
         number = next_jump;
         // The linear congruential generator of the paper.
@@ -106,7 +107,8 @@ mod tests {
             let partition = partition_of(format!("customer/{key}").as_bytes(), 64);
             loads[partition as usize] += 1;
         }
-        let (mean, deviation) = (100_000.0 / 64.0, (100_000.0f64 / 64.0).sqrt());
+        let mean = 100_000.0 / 64.0;
+        let deviation = (100_000.0f64 / 64.0).sqrt();
         for load in loads {
             assert!((f64::from(load) - mean).abs() < 5.0 * deviation, "{loads:?}");
         }

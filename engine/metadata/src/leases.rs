@@ -341,7 +341,8 @@ impl Leases {
     /// longest. The work is bounded by the tasks of two groups. An evicted name still gets a higher token later,
     /// because tokens increase across all resources.
     fn make_room(&mut self, additional: u64) -> Result<(), Outcome> {
-        let (mut remaining_resources, mut evicted_keys) = (self.resource_count, Vec::new());
+        let mut remaining_resources = self.resource_count;
+        let mut evicted_keys = Vec::new();
         let mut eviction_candidates = self.free.iter_from(b"");
         while remaining_resources + additional > RESOURCES_MAX {
             let Some((key, claim)) = eviction_candidates.next() else {

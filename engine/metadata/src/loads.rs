@@ -118,7 +118,8 @@ impl Loads {
     /// of the two shard loads, or swaps the shard loads and lowers the higher of the two node loads. So every sequence
     /// of such moves terminates.
     pub(crate) fn improves_balance(&self, from: NodeShard, to: NodeShard) -> bool {
-        let (source_load, new_target_load) = (self.load(from), self.load_plus(to, 1));
+        let source_load = self.load(from);
+        let new_target_load = self.load_plus(to, 1);
         let weight = |shard: NodeShard| self.0.get(&shard.node).map(|(weight, _)| *weight);
         new_target_load.shard < source_load.shard
             || new_target_load < source_load && weight(from) == weight(to)

@@ -73,11 +73,13 @@ impl PartitionMap {
         placement: impl IntoIterator<Item = Vec<NodeId>>,
         replication: usize,
     ) -> PartitionMap {
-        let (mut table, mut catalog) = (PartitionTable::default(), Catalog::default());
+        let mut table = PartitionTable::default();
+        let mut catalog = Catalog::default();
         let mut partition_count = 0;
         for voters in placement {
             let initial_replicas = voters.into_iter().map(|node| (node, Incarnation(0))).collect();
-            let (replicas, reported) = (u32::try_from(replication).unwrap_or(u32::MAX), replication == 1);
+            let replicas = u32::try_from(replication).unwrap_or(u32::MAX);
+            let reported = replication == 1;
             let entry = PartitionEntry {
                 replicas,
                 reported,
@@ -477,7 +479,8 @@ impl PartitionMap {
         if !is_newer || !members.is_valid() {
             return false;
         }
-        let (old_members, bytes) = (entry.members.clone(), entry.bytes);
+        let old_members = entry.members.clone();
+        let bytes = entry.bytes;
         if self
             .move_requests
             .get(&partition)
@@ -569,8 +572,8 @@ impl PartitionMap {
                  {node}. To remove the node for good, use `tidelog node remove {node}`"
             )));
         }
-        let (from, confirmed) =
-            (self.entry(partition).map(|entry| entry.members.clone()).unwrap_or_default(), request.confirmed);
+        let from = self.entry(partition).map(|entry| entry.members.clone()).unwrap_or_default();
+        let confirmed = request.confirmed;
         // Keep the current voters, and drop the learners that the move has added.
         let learners = from.learners.iter().copied().filter(|node| request.from.contains(*node)).collect();
         self.insert_move_request(partition, from.clone(), (from.voters, learners), MoveReason::Cancelled);
@@ -764,8 +767,8 @@ mod tests {
     fn cancelled_move_restores_original_members() {
         let mut map = map();
         report(&mut map, members(5, &[1, 2, 3], &[]));
-        let (cancel_unknown, unchanged) =
-            (Command::CancelMove(PartitionId(99)), Outcome::Done { version: map.version() });
+        let cancel_unknown = Command::CancelMove(PartitionId(99));
+        let unchanged = Outcome::Done { version: map.version() };
         assert_eq!(map.apply(cancel_unknown), Outcome::Rejected("the cluster has no partition 99".into()));
         assert_eq!(
             map.apply(Command::CancelMove(PARTITION)),

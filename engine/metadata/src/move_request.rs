@@ -116,7 +116,8 @@ impl MoveRequest {
 
     /// Returns the move's targets, which gain a vote or a new replica, and its sources, which lose their vote.
     pub fn targets_and_sources(&self) -> (Vec<NodeId>, Vec<NodeId>) {
-        let (from, to) = (&self.from, &self.to);
+        let from = &self.from;
+        let to = &self.to;
         let is_target = |node: &NodeId| {
             to.voters.contains(node) && !from.voters.contains(node)
                 || self.reason == MoveReason::Replaced(*node)
@@ -176,7 +177,8 @@ mod tests {
 
     #[test]
     fn new_replica_is_learner_before_it_replaces_voter() {
-        let (from, to) = (members(&[1, 2, 3], &[7], 0), members(&[1, 2, 4], &[7], 4));
+        let from = members(&[1, 2, 3], &[7], 0);
+        let to = members(&[1, 2, 4], &[7], 4);
         let with_learner = members(&[1, 2, 3], &[4, 7], 4);
         assert_eq!(steps(from.clone(), &to), [with_learner.clone(), to.clone()]);
         let request = MoveRequest { number: 1, from, to, reason: MoveReason::Load, confirmed: false };
@@ -189,7 +191,8 @@ mod tests {
 
     #[test]
     fn lost_directory_is_demoted_before_it_is_replaced() {
-        let (from, to) = (members(&[1, 2, 3], &[], 0), members(&[1, 2, 3], &[], 3));
+        let from = members(&[1, 2, 3], &[], 0);
+        let to = members(&[1, 2, 3], &[], 3);
         assert_eq!(steps(from, &to), [members(&[1, 2], &[3], 0), members(&[1, 2], &[3], 3), to]);
     }
 }

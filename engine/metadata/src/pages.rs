@@ -158,8 +158,10 @@ impl<V: Clone, K: Key> PagedMap<V, K> {
     /// Returns, in order, the keys of the entries that the two maps do not share. Shared pages are skipped without
     /// being inspected.
     pub(crate) fn differences(&self, other: &Self) -> Vec<K> {
-        let (mut our_pages, mut their_pages) = (self.pages.iter().peekable(), other.pages.iter().peekable());
-        let (mut unshared_entries, mut their_unshared_entries) = (Vec::new(), Vec::new());
+        let mut our_pages = self.pages.iter().peekable();
+        let mut their_pages = other.pages.iter().peekable();
+        let mut unshared_entries = Vec::new();
+        let mut their_unshared_entries = Vec::new();
         loop {
             match (our_pages.peek(), their_pages.peek()) {
                 (None, None) => break,
@@ -222,7 +224,8 @@ mod tests {
         /// `PagedMap` behaves like a `BTreeMap`, and its clones are unaffected by later changes.
         #[test]
         fn paged_map_behaves_like_btree_map(steps in proptest::collection::vec((any::<bool>(), 0u16..600), 0..900), from in 0u16..600) {
-            let (mut pages, mut map) = (PagedMap::<usize>::default(), BTreeMap::new());
+            let mut pages = PagedMap::<usize>::default();
+            let mut map = BTreeMap::new();
             let key = |number: u16| number.to_be_bytes().to_vec();
             let mut copies = Vec::new();
             for (step, (is_insert, number)) in steps.into_iter().enumerate() {

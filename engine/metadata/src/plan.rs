@@ -235,7 +235,8 @@ impl<'a> Planner<'a> {
                 !voters.contains(node) && !self.map.is_drained(*node) && !added_by_replaced_move(node)
             })
             .collect();
-        let (based_on, replaces) = (entry.members.position, replaces.map(|request| request.number));
+        let based_on = entry.members.position;
+        let replaces = replaces.map(|request| request.number);
         self.planned_partitions.insert(partition);
         self.planned.push(PlannedChange { partition, based_on, replaces, voters, learners, reason });
     }
@@ -243,7 +244,8 @@ impl<'a> Planner<'a> {
     /// Returns the best node for a replica: in the best zone, then least loaded, then earliest on the ring. Returns
     /// `None` while all nodes of the best zones are busy, because a worse zone would put the majority at risk.
     fn choose_target(&self, partition: PartitionId, replica: UnplacedReplica<'_>) -> Option<NodeId> {
-        let (entry, placement) = (replica.entry, &self.placement);
+        let entry = replica.entry;
+        let placement = &self.placement;
         let available_nodes = Vec::from_iter(
             placement.eligible.iter().copied().filter(|node| self.can_copy((partition, entry), *node)),
         );
@@ -324,7 +326,8 @@ impl<'a> Planner<'a> {
             map.is_drained(*from)
                 && self.placement.candidates(required_replica(entry, Some(*from))).any(|other| other != to)
         };
-        let (usage, high_percent) = (disk.report.usage, map.settings().disk_high_percent);
+        let usage = disk.report.usage;
+        let high_percent = map.settings().disk_high_percent;
         match request.reason {
             MoveReason::Load | MoveReason::SharedZone => {
                 usage.is_full || usage.used_percent > DiskWatermark::Repair.percent(high_percent)
@@ -340,7 +343,8 @@ impl<'a> Planner<'a> {
     /// Whether a move would not have been requested, given what is now known about log-only nodes: it would lose a copy
     /// of the state machine's state, or fail to add the copy that it was planned for.
     fn wastes_state_copy(&self, entry: &PartitionEntry, request: &MoveRequest) -> bool {
-        let (state_machines, (targets, sources)) = (&entry.state_machines, request.targets_and_sources());
+        let state_machines = &entry.state_machines;
+        let (targets, sources) = request.targets_and_sources();
         let Some(&from) = sources.first().filter(|_| !state_machines.log_only_nodes.is_empty()) else {
             return false;
         };
@@ -405,7 +409,8 @@ impl<'a> Planner<'a> {
     /// one whose host or zone the partition needs least, then the one on the most loaded shard. Returns false if there
     /// is no voter to remove.
     fn remove_surplus(&mut self, (partition, entry): Candidate<'_>) -> bool {
-        let (map, current) = (self.map, &entry.members);
+        let map = self.map;
+        let current = &entry.members;
         if !entry.is_shrinking || !entry.has_surplus_voters() || map.is_frozen() {
             return false;
         }
@@ -479,7 +484,8 @@ impl<'a> Planner<'a> {
         if !entry.is_missing_voters() || self.map.is_frozen() {
             return false;
         }
-        let (replica, eligible) = (required_replica(entry, None), &self.placement.eligible);
+        let replica = required_replica(entry, None);
+        let eligible = &self.placement.eligible;
         let could_vote =
             |node: &NodeId| !self.map.is_drained(*node) && self.placement.is_on_distinct_host(replica, *node);
         let learners = || entry.members.learners.iter().copied().filter(could_vote);
@@ -525,7 +531,8 @@ impl<'a> Planner<'a> {
             return;
         }
         // An operator may have given the partition more replicas than its log is configured for.
-        let (replica, reason) = (required_replica(entry, Some(from)), self.drain_reason(from));
+        let replica = required_replica(entry, Some(from));
+        let reason = self.drain_reason(from);
         let has_target = self.placement.candidates(replica).next().is_some();
         if (!has_target || entry.is_surplus(from)) && self.may_drop(from, entry) {
             self.plan_move(candidate, Some(from), None, reason);

@@ -333,7 +333,8 @@ impl QueryResponse {
 fn fill_page<T: Serialize>(views: impl Iterator<Item = T>) -> (Vec<T>, Option<T>) {
     /// The bytes that are reserved for the response's other fields.
     const OVERHEAD_BYTES: usize = 64;
-    let (mut page, mut bytes) = (Vec::new(), OVERHEAD_BYTES);
+    let mut page = Vec::new();
+    let mut bytes = OVERHEAD_BYTES;
     for view in views {
         bytes += postcard::experimental::serialized_size(&view).unwrap_or(RESPONSE_BYTES_MAX);
         if bytes > RESPONSE_BYTES_MAX {
@@ -530,7 +531,9 @@ mod tests {
         }
         let run_query =
             |query| evaluate(&PartitionMap::bootstrap([], 3), &key_space, &Leases::default(), &query);
-        let (mut after, mut seen, mut response_count) = (None, Vec::new(), 0);
+        let mut after = None;
+        let mut seen = Vec::new();
+        let mut response_count = 0;
         loop {
             let query = Query::List { prefix: b"b".to_vec(), after: after.take() };
             let bytes = run_query(query).unwrap().encode();
@@ -574,7 +577,9 @@ mod tests {
     #[test]
     fn large_partition_map_is_paginated() {
         let map = PartitionMap::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 9000], 3);
-        let (mut first, mut seen, mut response_count) = (Some(PartitionId(0)), Vec::new(), 0);
+        let mut first = Some(PartitionId(0));
+        let mut seen = Vec::new();
+        let mut response_count = 0;
         while let Some(from) = first {
             let query = Query::decode(&Query::Partitions(from).encode()).unwrap();
             let bytes = evaluate(&map, &Keys::default(), &Leases::default(), &query).unwrap().encode();

@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn input_order_and_duplicates_do_not_matter() {
-        let (ordered, shuffled) = (ring(3), HashRing::new([3, 1, 2, 1].map(NodeId)));
+        let ordered = ring(3);
+        let shuffled = HashRing::new([3, 1, 2, 1].map(NodeId));
         for partition in (0..64).map(PartitionId) {
             assert!(ordered.preference(partition).eq(shuffled.preference(partition)));
         }
@@ -108,7 +109,8 @@ mod tests {
     /// Adding a node keeps the relative order of the others.
     #[test]
     fn new_node_does_not_reorder_others() {
-        let (old_ring, new_ring) = (ring(5), ring(6));
+        let old_ring = ring(5);
+        let new_ring = ring(6);
         for partition in (0..256).map(PartitionId) {
             assert!(
                 old_ring

@@ -22,7 +22,8 @@ impl Core {
         write_chunk(&mut first_chunks, &self.map);
         write_chunk(&mut first_chunks, &(self.first_skipped, self.keys.version));
         let history = self.keys.history.clone();
-        let (leases, (partitions, logs)) = (&self.leases, self.map.pages());
+        let leases = &self.leases;
+        let (partitions, logs) = self.map.pages();
         let lease_counters = (leases.granted.last(), leases.granted.min_valid(), leases.clock);
         let remaining_chunks = std::iter::once(history)
             .flat_map(encode_history)

@@ -42,8 +42,9 @@ impl LearnerTracker {
             let members = &entry.members;
             let mut learners = members.learners.clone();
             learners.retain(|node| !self.added_by_moves.contains(&(partition, *node)));
-            let (based_on, voters, reason) =
-                (members.position, members.voters.clone(), MoveReason::Cancelled);
+            let based_on = members.position;
+            let voters = members.voters.clone();
+            let reason = MoveReason::Cancelled;
             (learners != members.learners && !entry.is_missing_voters()).then_some(PlannedChange {
                 partition,
                 based_on,
@@ -66,7 +67,8 @@ mod tests {
     /// Regression: a node was replaced while one of its partitions was moving, and the move's learner stayed forever.
     #[test]
     fn superseded_move_learner_is_removed_but_operator_learner_stays() {
-        let (partition, nodes) = (PartitionId(0), |ids: &[u64]| ids.iter().copied().map(NodeId).collect());
+        let partition = PartitionId(0);
+        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
         // Reports the members as of the configuration entry at `index`. Node 7 is an operator's learner throughout.
         let report = |index, voters: &[u64], learners: &[u64]| {
             let position = Position::new(Index(index), Generation(1));
@@ -75,8 +77,8 @@ mod tests {
                 Members { position, voters: nodes(voters), learners: nodes(learners), directories: vec![] },
             )])
         };
-        let (mut map, mut tracker) =
-            (PartitionMap::bootstrap([nodes(&[1, 2, 3])], 3), LearnerTracker::default());
+        let mut map = PartitionMap::bootstrap([nodes(&[1, 2, 3])], 3);
+        let mut tracker = LearnerTracker::default();
         let mut plan_after = |command| {
             map.apply(command);
             tracker.update(&map);

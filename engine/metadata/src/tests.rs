@@ -171,7 +171,8 @@ fn resource_lost_in_recovery_keeps_id_and_gets_higher_token() {
 /// earlier holders carried on, with tokens that partitions reject.
 #[test]
 fn recovery_invalidates_earlier_leases() {
-    let (mut core, mut index) = (core(), 0);
+    let mut core = core();
+    let mut index = 0;
     let mut apply = |generation, command: Command| {
         index += 1;
         let outcome = core.apply(Position::new(Index(index), Generation(generation)), &command.encode());
@@ -279,7 +280,8 @@ fn free_resources_are_evicted_when_table_is_full() {
     };
     let mut last_lease = 0;
     for round in 0..3 * RESOURCES_MAX / u64::from(TASKS_MAX) {
-        let (group, holder) = (format!("mistyped {round}"), "a".to_owned());
+        let group = format!("mistyped {round}");
+        let holder = "a".to_owned();
         let joined = harness.apply(&Command::Join { group, tasks: TASKS_MAX, holder, ttl_ms: 5000 });
         let Outcome::Granted { lease, .. } = joined else { panic!("{joined:?}") };
         harness.apply(&Command::Assign(harness.core.assignments()));
@@ -316,7 +318,8 @@ fn free_resources_are_evicted_when_table_is_full() {
 /// Regression: the tasks of this group had the last 1,024 resource ids, and counting them overflowed on every node.
 #[test]
 fn task_ids_do_not_overflow_for_any_group_name() {
-    let (mut harness, name) = (Harness::new(), "jobs065-OqDsqVvp");
+    let mut harness = Harness::new();
+    let name = "jobs065-OqDsqVvp";
     let Outcome::Granted { lease, resource } = harness.grant(name, "a") else { panic!("not granted") };
     let join = Command::Join { group: name.into(), tasks: TASKS_MAX, holder: "a".into(), ttl_ms: 5000 };
     assert!(
@@ -452,14 +455,15 @@ fn changes_to_other_keys_do_not_end_watch() {
     let mut harness = Harness::new();
     harness.put("quiet/a", 0);
     for number in 0..40_000u32 {
-        let (folder, name) =
-            (["busy", "quiet", "rest"][number as usize % 3], number.wrapping_mul(0x9e37_79b9));
+        let folder = ["busy", "quiet", "rest"][number as usize % 3];
+        let name = number.wrapping_mul(0x9e37_79b9);
         harness.put(&format!("{folder}-{name:x}"), 0);
     }
     harness.put("quiet/b", 0);
     let mut restored = Harness::new();
     restored.core.restore(&mut harness.core.save()).unwrap();
-    let (mut from, mut versions) = (2, Vec::new());
+    let mut from = 2;
+    let mut versions = Vec::new();
     // Version 1 is `quiet/a`, 40,000 unrelated changes follow, and version 40,002 is `quiet/b`.
     while from != 40_003 {
         let Some(QueryResponse::Changes { changes, next }) = restored.changes("quiet/", from) else {
@@ -738,7 +742,9 @@ proptest! {
     fn restart_from_snapshot_does_not_change_results(
         steps in proptest::collection::vec((payloads(), extreme_queries(), 0..16u8), 1..80),
     ) {
-        let (mut uninterrupted, mut restarted, mut position) = (core(), core(), Position::new(Index(0), Generation(1)));
+        let mut uninterrupted = core();
+        let mut restarted = core();
+        let mut position = Position::new(Index(0), Generation(1));
         for (payload, query, event) in steps {
             position.index = position.index.next();
             // `event` selects what happens in this step: 0 is a recovery, 1 a leader change, 2 an assignment of tasks,
@@ -748,7 +754,8 @@ proptest! {
             if event >= 12 {
                 restarted = restored(&restarted);
             }
-            let (outcome, mut result) = (uninterrupted.apply(position, &payload), Vec::new());
+            let outcome = uninterrupted.apply(position, &payload);
+            let mut result = Vec::new();
             outcome.encode(&mut result);
             prop_assert!(result.len() <= RESPONSE_BYTES_MAX);
             prop_assert_eq!(Outcome::decode(&result), Some(restarted.apply(position, &payload)));

@@ -70,7 +70,8 @@ impl Verifier {
     /// # Errors
     /// The reason why it would not.
     pub fn check(&self) -> Result<(), String> {
-        let (iterations, salt_bytes) = (Verifier::ITERATIONS, Verifier::SALT_BYTES);
+        let iterations = Verifier::ITERATIONS;
+        let salt_bytes = Verifier::SALT_BYTES;
         if !iterations.contains(&self.iterations) {
             Err(format!(
                 "the number of iterations must be between {} and {}",
@@ -194,7 +195,8 @@ impl Users {
         version: u64,
     ) -> Result<(), String> {
         Principal::check_name(&name)?;
-        let (id, existing) = (PrincipalId::of(&name), self.get(&name).cloned());
+        let id = PrincipalId::of(&name);
+        let existing = self.get(&name).cloned();
         if let Some(other) = self.by_id.get(&id).filter(|_| existing.is_none()) {
             return Err(format!(
                 "the name {name} hashes to the same id as the existing user {}: choose another name",
@@ -275,7 +277,8 @@ mod tests {
 
     #[test]
     fn invalid_user_changes_nothing() {
-        let (core, valid) = (&mut Core::default(), verifier(Sha256, 1));
+        let core = &mut Core::default();
+        let valid = verifier(Sha256, 1);
         for invalid in [
             Verifier { iterations: 4095, ..verifier(Sha512, 1) },
             Verifier { iterations: 16_385, ..verifier(Sha512, 1) },
@@ -293,7 +296,8 @@ mod tests {
     fn snapshot_has_users_and_their_decoy_key() {
         let core = &mut Core::bootstrap([vec![tidelog_types::NodeId(1)]], 1);
         let assert_restores = |core: &Core| {
-            let (mut bytes, mut restored) = (Vec::new(), Core::default());
+            let mut bytes = Vec::new();
+            let mut restored = Core::default();
             core.save().read_to_end(&mut bytes).unwrap();
             restored.restore(&mut &bytes[..]).unwrap();
             assert_eq!(restored, *core);

@@ -254,7 +254,8 @@ mod tests {
         map.apply(Command::Drain { node: NodeId(1), drained: true });
         assert_eq!(settle(&map, members(&[1, 2, 3], &[4]), &[1, 2, 3, 4], &[]), members(&[2, 3, 4], &[1]));
         assert_eq!(settle(&map, members(&[1, 2, 3], &[]), &[1, 2, 3], &[]), members(&[1, 2, 3], &[]));
-        let (all_nodes, five_voters) = ([1, 2, 3, 4, 5], members(&[1, 2, 3, 4, 5], &[]));
+        let all_nodes = [1, 2, 3, 4, 5];
+        let five_voters = members(&[1, 2, 3, 4, 5], &[]);
         map.apply(Command::Drain { node: NodeId(2), drained: true });
         assert_eq!(settle(&map, five_voters.clone(), &all_nodes, &[]), members(&[3, 4, 5], &[1, 2]));
         assert_eq!(
@@ -270,7 +271,8 @@ mod tests {
         for (count, layout) in (3..=7u32).flat_map(|count| (0..3u64.pow(count)).map(move |n| (count, n))) {
             // The digits of `layout` in base 3 are the zones of the nodes.
             let zone = |node: u64| layout / 3u64.pow(u32::try_from(node).unwrap() - 1) % 3;
-            let (mut map, all_nodes) = (map(), Vec::from_iter(1..=u64::from(count)));
+            let mut map = map();
+            let all_nodes = Vec::from_iter(1..=u64::from(count));
             for node in &all_nodes {
                 set_zone(&mut map, NodeId(*node), &zone(*node).to_string());
             }

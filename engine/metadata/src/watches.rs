@@ -175,7 +175,8 @@ impl WatchIndex {
     /// Returns the ids of the queries that the changes since the last call may satisfy, and their progress before these
     /// changes. The caller must remove all these queries before it calls any other method.
     pub fn matches(&mut self, core: &Core, claims: &ClaimHistory) -> (BTreeSet<u64>, WatchProgress) {
-        let (mut matched_ids, progress) = (BTreeSet::new(), self.progress());
+        let mut matched_ids = BTreeSet::new();
+        let progress = self.progress();
         let has_key_history =
             (core.keys.history.first_version() - 1..=core.keys.version).contains(&self.key_version);
         match claims.after(self.matched_index).filter(|_| has_key_history) {

@@ -114,7 +114,8 @@ impl Batch {
 
 impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
     fn from_iter<I: IntoIterator<Item = R>>(records: I) -> Batch {
-        let (mut payload, mut count) = (Vec::new(), 0u32);
+        let mut payload = Vec::new();
+        let mut count = 0u32;
         for record in records {
             frame_record(&mut payload, record.as_ref());
             count = count.saturating_add(1);

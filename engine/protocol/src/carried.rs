@@ -119,8 +119,9 @@ fn visit_carried(
     }
     let (batch, mut notes) = payload.split_at_checked(carried.batch_bytes as usize).ok_or(Malformed)?;
     let batch = KafkaBatch::parse_header::<true>(payload.slice_ref(batch))?;
-    let (is_compressed, mut appended_at, mut is_valid) =
-        (batch.attributes & CODEC_MASK != 0, ReplicatedMs(0), true);
+    let is_compressed = batch.attributes & CODEC_MASK != 0;
+    let mut appended_at = ReplicatedMs(0);
+    let mut is_valid = true;
     let bytes = batch.visit_records::<true>(|delta, view| {
         let offset = carried.offsets.start.plus(delta.into());
         match read_note(&mut notes, &mut appended_at) {
@@ -269,7 +270,8 @@ impl SetBuilder {
     /// # Errors
     /// If the record does not follow the earlier ones, or [cannot be carried](StoredRecord::can_be_carried).
     pub fn push(&mut self, record: &StoredRecord<'_>) -> Result<(), KafkaBatchError> {
-        let (offset, bytes) = (record.offset, record.bytes_max());
+        let offset = record.offset;
+        let bytes = record.bytes_max();
         if offset < self.open_offsets.end {
             return Err(Malformed);
         }

@@ -45,7 +45,8 @@ impl Request {
             batch.is_coalesced() && checksum(payload) == payload_crc && batch.head().check(payload).is_ok();
         can_split.then(|| {
             batch.records().map(move |record| {
-                let (batch, payload_crc) = (payload.slice_ref(record).into(), checksum(record));
+                let batch = payload.slice_ref(record).into();
+                let payload_crc = checksum(record);
                 Request::Write(Write::Append {
                     partition,
                     session: None,

@@ -122,9 +122,13 @@ impl KafkaBatch {
         if body.len() < HEADER_BYTES {
             return Err(Malformed);
         }
-        let (attributes, last_offset_delta, base_timestamp_ms, max_timestamp_ms) =
-            (body.get_u16(), body.get_u32(), body.get_i64(), body.get_i64());
-        let (producer_id, producer_epoch, first_sequence) = (body.get_i64(), body.get_i16(), body.get_i32());
+        let attributes = body.get_u16();
+        let last_offset_delta = body.get_u32();
+        let base_timestamp_ms = body.get_i64();
+        let max_timestamp_ms = body.get_i64();
+        let producer_id = body.get_i64();
+        let producer_epoch = body.get_i16();
+        let first_sequence = body.get_i32();
         match body.get_u32() {
             count if !HAS_GAPS && count.checked_sub(1) != Some(last_offset_delta) => Err(Malformed),
             count if count > KAFKA_RECORDS_MAX => Err(TooLarge),
@@ -177,7 +181,8 @@ impl KafkaBatch {
             codec @ 1..=4 => decompress(codec, &self.body)?.into(),
             codec => return Err(KafkaBatchError::Codec(codec)),
         };
-        let (mut rest, mut next_delta) = (&body[..], 0);
+        let mut rest = &body[..];
+        let mut next_delta = 0;
         for _ in 0..self.count {
             let (delta, record) = self.read_record(&body, &mut rest).ok_or(Malformed)?;
             if delta != next_delta && !(HAS_GAPS && (next_delta..=i32::MAX.into()).contains(&delta)) {
@@ -195,13 +200,12 @@ impl KafkaBatch {
     fn read_record<'a>(&self, body: &'a Bytes, input: &mut &'a [u8]) -> Option<(i64, RecordView<'a>)> {
         // Take the length-prefixed record, and skip its unused `attributes` byte.
         let rest = &mut nullable_bytes(input)??.get(1..)?;
-        let (time_delta, offset_delta, key, value) = (
-            varint(rest, VARLONG_BYTES_MAX)?,
-            varint(rest, VARINT_BYTES_MAX)?,
-            nullable_bytes(rest)?,
-            nullable_bytes(rest)?,
-        );
-        let (header_count, headers) = (u32::try_from(varint(rest, VARINT_BYTES_MAX)?).ok()?, *rest);
+        let time_delta = varint(rest, VARLONG_BYTES_MAX)?;
+        let offset_delta = varint(rest, VARINT_BYTES_MAX)?;
+        let key = nullable_bytes(rest)?;
+        let value = nullable_bytes(rest)?;
+        let header_count = u32::try_from(varint(rest, VARINT_BYTES_MAX)?).ok()?;
+        let headers = *rest;
         // Validate and skip the headers. Each has a name, which must not be null, and a nullable value.
         (0..header_count).try_for_each(|_| nullable_bytes(rest)?.and(nullable_bytes(rest)).map(drop))?;
         let timestamp_ms = if self.attributes & Self::APPEND_TIME == 0 {
@@ -248,7 +252,8 @@ fn decompress(codec: u16, mut body: &[u8]) -> Result<Vec<u8>, KafkaBatchError> {
         if out.len() > DECOMPRESSED_BYTES_MAX { Err(TooLarge) } else { Ok(()) }
     }
     fn decompress_snappy_block(block: &[u8], out: &mut Vec<u8>) -> Result<(), KafkaBatchError> {
-        let (start, length) = (out.len(), snap::raw::decompress_len(block).or(Err(Malformed))?);
+        let start = out.len();
+        let length = snap::raw::decompress_len(block).or(Err(Malformed))?;
         out.resize(
             start.checked_add(length).filter(|end| *end <= DECOMPRESSED_BYTES_MAX).ok_or(TooLarge)?,
             0,

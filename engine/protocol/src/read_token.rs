@@ -53,7 +53,8 @@ impl ReadToken {
 impl fmt::Display for ReadToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ReadToken { cluster, partition, position } = self;
-        let (generation, index) = (position.generation.0, position.index.0);
+        let generation = position.generation.0;
+        let index = position.index.0;
         write!(f, "{PREFIX}-{cluster:x}-{:x}-{generation:x}-{index:x}-{:x}", partition.0, self.checksum())
     }
 }
@@ -68,9 +69,11 @@ impl FromStr for ReadToken {
         }
         let mut next_number =
             || u64::from_str_radix(parts.next().unwrap_or_default(), 16).map_err(|_| InvalidReadToken);
-        let (cluster, partition) = (next_number()?, PartitionId(next_number()?));
-        let (generation, index, checksum) =
-            (Generation(next_number()?), Index(next_number()?), next_number()?);
+        let cluster = next_number()?;
+        let partition = PartitionId(next_number()?);
+        let generation = Generation(next_number()?);
+        let index = Index(next_number()?);
+        let checksum = next_number()?;
         let cluster = u32::try_from(cluster).map_err(|_| InvalidReadToken)?;
         let token = ReadToken::new(cluster, partition, Position::new(index, generation));
         let is_intact = parts.next().is_none() && u64::from(token.checksum()) == checksum;

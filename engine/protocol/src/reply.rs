@@ -192,7 +192,9 @@ impl Records {
         if self.is_compacted() {
             return self.decode_carried();
         }
-        let (mut decoded, mut next_offset, mut decompressed_bytes) = (Vec::new(), self.offsets.start, 0);
+        let mut decoded = Vec::new();
+        let mut next_offset = self.offsets.start;
+        let mut decompressed_bytes = 0;
         for entry in records_in_buffers(&self.records) {
             let (header, chunk, payload) = entry?;
             header.verify_payload(payload)?;
@@ -228,7 +230,8 @@ impl Records {
         let missing = CorruptResponse::Missing(self.offsets.start);
         let (header, chunk, payload) = records_in_buffers(&self.records).next().ok_or(missing)??;
         header.verify_payload(payload)?;
-        let (covered, requested) = (header.covered_offsets(), self.offsets.start..self.offsets.end);
+        let covered = header.covered_offsets();
+        let requested = self.offsets.start..self.offsets.end;
         if covered.start > requested.start || covered.end < requested.end {
             return Err(missing);
         }

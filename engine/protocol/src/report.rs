@@ -81,7 +81,8 @@ impl Metrics {
     /// because all shards share the disk and the process.
     #[must_use]
     pub fn merge(&self, other: &Metrics) -> Metrics {
-        let (words, other_words) = (self.to_words(), other.to_words());
+        let words = self.to_words();
+        let other_words = other.to_words();
         Metrics {
             free_bytes: if self.free_bytes == 0 { other.free_bytes } else { self.free_bytes },
             stalled_ms: self.stalled_ms.max(other.stalled_ms),

@@ -90,7 +90,8 @@ mod tests {
         #[test]
         fn monotonic_clock_never_goes_backwards(steps in proptest::collection::vec((0u64..1 << 30, -1000i64..1000), 1..20)) {
             let mut clock = NodeClock::new(0, 5);
-            let (mut now, mut last_reading) = (0, Monotonic(0));
+            let mut now = 0;
+            let mut last_reading = Monotonic(0);
             for (step, ppm) in steps {
                 now += step;
                 clock.jump_wall_clock(-ppm);

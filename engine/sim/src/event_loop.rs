@@ -213,7 +213,8 @@ impl WorldState {
     /// operation, its `CrashPoint` decides how much of the operation takes effect.
     fn complete_op(&mut self, at: u64, node_id: u64, process_id: u64, slot: u64) {
         let Some(node) = self.nodes.get_mut(&node_id) else { return };
-        let (crash_at, hung_until) = (node.crash_at, node.hung_until);
+        let crash_at = node.crash_at;
+        let hung_until = node.hung_until;
         let Some(process) = node.process.as_mut().filter(|process| process.id == process_id) else { return };
         let Some(in_flight) = process.slots.remove(&slot) else { return };
         if at < hung_until && matches!(in_flight, InFlight::Disk(_)) {

@@ -170,7 +170,8 @@ impl File {
 
     /// Durably writes exactly the sectors in `mask`. Bit n stands for the write's n-th sector.
     pub(crate) fn write_sectors(&mut self, offset: u64, data: &[Bytes], mask: u64) {
-        let (first_page, mut end) = (offset / PAGE, 0);
+        let first_page = offset / PAGE;
+        let mut end = 0;
         for_each_page(offset, data, |page_number, bytes| {
             let mask = page_mask(mask, page_number - first_page);
             if mask == 0 {
@@ -186,7 +187,8 @@ impl File {
 
     /// Returns the sectors of a write that may differ from the disk, as a mask for [`File::write_sectors`].
     pub(crate) fn changed_sectors(&self, offset: u64, data: &[Bytes]) -> u64 {
-        let (first_page, mut write_mask) = (offset / PAGE, 0u64);
+        let first_page = offset / PAGE;
+        let mut write_mask = 0u64;
         for_each_page(offset, data, |page_number, bytes| {
             let changed_in_page = self
                 .pages
@@ -399,7 +401,9 @@ mod tests {
 
     #[test]
     fn unsynced_write_may_survive_vanish_or_tear_between_sectors() {
-        let (mut survived_count, mut vanished_count, mut torn_count) = (0, 0, 0);
+        let mut survived_count = 0;
+        let mut vanished_count = 0;
+        let mut torn_count = 0;
         for seed in 0..300 {
             let mut file = File::default();
             file.write_durable(0, &page(1));

@@ -316,7 +316,8 @@ impl Node {
     pub(crate) fn record_overwrite(&mut self, inode: Inode, offset: u64, bytes: u64) {
         let Some(log) = &mut self.durable_log else { return };
         let page_bytes = tidelog_types::limits::PAGE_BYTES as u64;
-        let (first_page, end_page) = (offset / page_bytes, (offset + bytes).div_ceil(page_bytes));
+        let first_page = offset / page_bytes;
+        let end_page = (offset + bytes).div_ceil(page_bytes);
         for (logged_inode, range) in std::mem::take(log) {
             let end = range.first + range.count;
             let untouched_ranges = match logged_inode == inode {

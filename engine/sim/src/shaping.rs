@@ -144,7 +144,8 @@ impl Shaping {
     /// Returns the path between two nodes, or `None` if nothing on it is shaped. Loopback is never shaped.
     pub(crate) fn path(&self, from: u64, to: u64) -> Option<Path> {
         let link = self.links.get(&(from.min(to), from.max(to))).copied();
-        let (card_out, card_in) = (self.cards.get(&from).copied(), self.cards.get(&to).copied());
+        let card_out = self.cards.get(&from).copied();
+        let card_in = self.cards.get(&to).copied();
         let is_shaped = link.is_some() || card_out.is_some() || card_in.is_some();
         if from == to || !is_shaped {
             return None;

@@ -109,7 +109,8 @@ impl Endpoint {
 
     /// Takes up to `len_max` bytes from the outbox, as far as no fault comes first. They are in flight from now on.
     pub(crate) fn take_unsent(&mut self, len_max: usize) -> Bytes {
-        let (mut chunks, mut len) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut len = 0;
         while let Some(SendAction::Bytes(bytes)) = self.outbox.front_mut().filter(|_| len < len_max) {
             let chunk = bytes.split_to(bytes.len().min(len_max - len));
             if bytes.is_empty() {

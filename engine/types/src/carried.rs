@@ -34,8 +34,8 @@ impl Carried {
     /// The inverse of `extension`. Returns `None` if the words are invalid.
     pub(crate) fn decode(extension: &Extension) -> Option<Carried> {
         let [start, end, cycle, newest, batch_bytes, 0, 0] = extension.0 else { return None };
-        let (offsets, batch_bytes) =
-            (Offsets { start: Offset(start), end: Offset(end) }, batch_bytes.try_into().ok()?);
+        let offsets = Offsets { start: Offset(start), end: Offset(end) };
+        let batch_bytes = batch_bytes.try_into().ok()?;
         let offsets_max = if batch_bytes == 0 { 1 } else { Carried::OFFSETS_MAX };
         let carried = Carried { offsets, cycle, newest: ReplicatedMs(newest), batch_bytes };
         (1..=offsets_max).contains(&offsets.len()).then_some(carried)

@@ -134,7 +134,8 @@ mod tests {
     /// A branch without a mark would always be reported as never reached, whichever seeds are run.
     #[test]
     fn every_branch_is_marked_in_production_code() {
-        let (engine_dir, mut sources) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), String::new());
+        let engine_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let mut sources = String::new();
         for folder in ["node/src", "consensus/src", "metadata/src"] {
             read_sources(&engine_dir.join(folder), &mut sources);
         }

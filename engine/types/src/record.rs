@@ -803,7 +803,8 @@ impl RecordHeader {
             return Err(RecordError::Reserved);
         }
         let generation = Generation(u64_at(header, field_offset::GENERATION));
-        let (mut extension, mut prev_generation) = (None, Self::implicit_prev_generation(kind, generation));
+        let mut extension = None;
+        let mut prev_generation = Self::implicit_prev_generation(kind, generation);
         if extended {
             let extension_bytes: &[u8; HEADER_BYTES] =
                 bytes.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).ok_or(too_short(header_bytes))?;
@@ -864,7 +865,8 @@ impl RecordHeader {
     /// If its checksum does not match.
     #[inline]
     pub fn verify_payload(&self, payload: &[u8]) -> Result<(), RecordError> {
-        let (stored, computed) = (self.payload_crc, crate::checksum(payload));
+        let stored = self.payload_crc;
+        let computed = crate::checksum(payload);
         if stored == computed {
             Ok(())
         } else {
@@ -1037,7 +1039,8 @@ impl<'a, P: AsRef<[u8]>> BufferReader<'a, P> {
     fn next_record(&mut self) -> Result<(RecordHeader, &'a P, &'a [u8]), RecordError> {
         let header = RecordHeader::decode(self.rest)?;
         self.take(header.header_bytes())?;
-        let (payload, buffer) = (self.take(header.payload_len as usize)?, self.buffer);
+        let payload = self.take(header.payload_len as usize)?;
+        let buffer = self.buffer;
         check_padding(self.take(header.record_bytes() - header.header_bytes() - payload.len())?)?;
         Ok((header, buffer, payload))
     }

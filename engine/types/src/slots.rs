@@ -139,7 +139,9 @@ mod tests {
         // Multiples of a Fibonacci number, here 89, have adjacent home slots. These 24 ids lie around the id with home
         // slot 0, so their probe sequences wrap around the end of the table.
         let colliding_id = |n: u64| PartitionId(n.wrapping_sub(12).wrapping_mul(89).wrapping_sub(1));
-        let (mut slots, mut model, mut random) = (PartitionSlots::default(), BTreeMap::new(), 1u64);
+        let mut slots = PartitionSlots::default();
+        let mut model = BTreeMap::new();
+        let mut random = 1u64;
         for value in 0..5000 {
             random = random.wrapping_mul(FIBONACCI_MULTIPLIER).wrapping_add(1);
             let partition = colliding_id((random >> 32) % 24);

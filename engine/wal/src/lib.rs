@@ -143,7 +143,8 @@
 //! wal.append_entry(Ticket(2), &header, b"hello")?;
 //! wal.flush(&mut io);
 //!
-//! let (mut completions, mut events) = (Vec::new(), Vec::new());
+//! let mut completions = Vec::new();
+//! let mut events = Vec::new();
 //! while events.is_empty() {
 //!     io.poll(Wait::Forever, &mut completions);
 //!     for completion in completions.drain(..) {

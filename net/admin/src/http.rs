@@ -86,7 +86,8 @@ pub(crate) fn serve(socket: &ServiceSocket, tls: Option<&dyn LayerFactory>, hand
 
 fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler: &dyn Handler) -> Result<()> {
     let peer = stream.peer_addr()?;
-    let (stream, mut first_bytes) = (DeadlineStream::new(stream), [0; 2]);
+    let stream = DeadlineStream::new(stream);
+    let mut first_bytes = [0; 2];
     // Peek at the first bytes, which tell a TLS handshake from plain HTTP.
     stream.retry_receive(|stream| stream.peek(&mut first_bytes))?;
     let mut stream = MaybeTlsStream::new(
@@ -98,7 +99,8 @@ fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler:
             handler.on_rejected(None, peer, &error.to_string());
         }
     })?;
-    let (mut head, mut head_len) = ([0; HEAD_BYTES_MAX], 0);
+    let mut head = [0; HEAD_BYTES_MAX];
+    let mut head_len = 0;
     let (Response { code, content_type, body }, has_body) = loop {
         let bytes_read = stream.read(&mut head[head_len..])?;
         head_len += bytes_read;
@@ -126,7 +128,8 @@ fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler:
             ),
         };
     };
-    let (reason, length) = (if code == 200 { "OK" } else { "Error" }, body.len());
+    let reason = if code == 200 { "OK" } else { "Error" };
+    let length = body.len();
     let head = format!(
         "HTTP/1.1 {code} {reason}\r\nContent-Type: {content_type}\r\nContent-Length: {length}\r\nAllow: GET, HEAD\r\nConnection: close\r\n\r\n"
     );
@@ -143,8 +146,8 @@ pub fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> Result<
         previous.or_else(|_| TcpStream::connect_timeout(&addr, REQUEST_TIMEOUT / 4))
     };
     let stream = address.to_socket_addrs()?.fold(Err(ErrorKind::NotFound.into()), try_connect)?;
-    let (mut stream, mut page) =
-        (MaybeTlsStream::new(DeadlineStream::new(&stream), tls.map(LayerFactory::client_layer))?, Vec::new());
+    let mut stream = MaybeTlsStream::new(DeadlineStream::new(&stream), tls.map(LayerFactory::client_layer))?;
+    let mut page = Vec::new();
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     if stream.take(PAGE_BYTES_MAX + 1).read_to_end(&mut page)? as u64 > PAGE_BYTES_MAX {
         return Err(Error::other(format!("the page {path} is larger than {} MiB", PAGE_BYTES_MAX >> 20)));
@@ -265,7 +268,8 @@ mod tests {
     /// Closing a connection does not end a thread that is still rendering its page, so the threads need their own limit.
     #[test]
     fn slow_pages_occupy_a_bounded_number_of_threads() {
-        let ((sender, handled), lock) = (mpsc::channel(), Arc::new(RwLock::new(())));
+        let (sender, handled) = mpsc::channel();
+        let lock = Arc::new(RwLock::new(()));
         let blocked = lock.write().unwrap();
         let address = start_server(BlockedEcho(sender, Arc::clone(&lock)));
         let request = || send_request(TcpStream::connect(&address).unwrap());
@@ -307,8 +311,8 @@ mod tests {
     #[test]
     fn other_methods_garbage_and_long_requests_are_rejected() {
         // With the 5 bytes of "GET /", the long request fills the server's buffer before its head is complete.
-        let (address, long_request) =
-            (start_server(Echo), format!("GET /{}", "a".repeat(HEAD_BYTES_MAX - 5)));
+        let address = start_server(Echo);
+        let long_request = format!("GET /{}", "a".repeat(HEAD_BYTES_MAX - 5));
         let many_headers = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(HEADERS_MAX + 1));
         for (request, code) in [
             ("POST / HTTP/1.1\r\n\r\n", 405),
@@ -317,7 +321,8 @@ mod tests {
             (many_headers.as_str(), 400),
             ("HEAD / HTTP/1.0\n\n", 200),
         ] {
-            let (mut stream, mut response) = (TcpStream::connect(&address).unwrap(), String::new());
+            let mut stream = TcpStream::connect(&address).unwrap();
+            let mut response = String::new();
             stream.write_all(request.as_bytes()).unwrap();
             stream.read_to_string(&mut response).unwrap();
             assert!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{response}");

@@ -57,7 +57,8 @@ impl Port {
     pub fn bind(config: &Config) -> Result<Option<Port>, EngineError> {
         let Some(socket) = listen(config)?.map(Arc::new) else { return Ok(None) };
         let (engine, liveness, audit, log_metrics_cache) = Default::default();
-        let (config, started_at) = (config.clone(), tidelog_io::monotonic());
+        let config = config.clone();
+        let started_at = tidelog_io::monotonic();
         let tls = credentials(&config)?;
         let endpoints =
             Arc::new(Endpoints { config, engine, liveness, started_at, audit, log_metrics_cache });
@@ -147,8 +148,8 @@ impl Endpoints {
     /// Serves `/metrics/logs`, which has to inspect every replica. Callers that arrive while the response is being
     /// built share it, and it is cached long enough that building it takes at most a fifth of the time.
     fn log_metrics(&self, engine: &Engine) -> Response {
-        let (requested_at, mut cache) =
-            (tidelog_io::monotonic(), self.log_metrics_cache.lock().unwrap_or_else(PoisonError::into_inner));
+        let requested_at = tidelog_io::monotonic();
+        let mut cache = self.log_metrics_cache.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, response)) = cache.as_ref().filter(|(expires_at, _)| requested_at < *expires_at) {
             return response.clone();
         }
@@ -178,7 +179,8 @@ impl http::Handler for Endpoints {
             audit_allowed(principal, from, &format!("the admin port: {path:.64}"));
         }
         let engine = self.engine.get();
-        let (reports, liveness) = (engine.map(Engine::reports).unwrap_or_default(), self.liveness().check());
+        let reports = engine.map(Engine::reports).unwrap_or_default();
+        let liveness = self.liveness().check();
         let readiness_checks =
             probes::readiness(&reports, liveness.clone(), engine.and_then(Engine::waiting_reason));
         match path {
@@ -213,8 +215,10 @@ impl http::Handler for Endpoints {
 
 /// Describes the host and the device that `dir` is on, with the same fields as a benchmark report.
 fn host_info(dir: &Path) -> serde_json::Value {
-    let (mut info, Storage { device, mount, .. }) = (serde_json::json!(Machine::read()), &Storage::of(dir));
-    let (device, mount) = (device.as_ref(), mount.as_ref());
+    let mut info = serde_json::json!(Machine::read());
+    let Storage { device, mount, .. } = &Storage::of(dir);
+    let device = device.as_ref();
+    let mount = mount.as_ref();
     let has_volatile_cache = device.and_then(|device| device.volatile_cache);
     info["device"] = device.map(|device| device.name.as_str()).into();
     info["device_model"] = device.and_then(|device| device.model.as_deref()).into();

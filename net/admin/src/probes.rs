@@ -102,8 +102,8 @@ mod tests {
 
     #[test]
     fn one_hung_shard_fails_liveness_probe() {
-        let (mut liveness, report_at) =
-            (ShardLiveness::default(), |uptime_ms| Arc::new(filled!(ShardReport { uptime_ms })));
+        let mut liveness = ShardLiveness::default();
+        let report_at = |uptime_ms| Arc::new(filled!(ShardReport { uptime_ms }));
         // Shard 0 reports a new uptime in each sample, while the report of shard 1 never changes.
         for sample in 0..=u64::from(STALE_SAMPLES_MAX) {
             assert_eq!(liveness.check(), Ok(()));

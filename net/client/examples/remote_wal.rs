@@ -53,7 +53,8 @@ impl Table {
         let dir = dir.join(name);
         fs::create_dir_all(&dir)?;
         File::open(dir.join(".."))?.sync_all()?;
-        let (flushed, memtable) = (Pairs::new(), Pairs::new());
+        let flushed = Pairs::new();
+        let memtable = Pairs::new();
         let mut table = Table { dir, wal, writer, flushed, files: Vec::new(), memtable, memtable_bytes: 0 };
         // The files record a log position. Besides the offset, it identifies the log and its recovery epoch, so the
         // replay fails if the log has lost records since the flush.

@@ -177,10 +177,12 @@ impl Admin {
     /// Queries these nodes for their replicas and their copies of the partition map. Pass every node that may have
     /// survived.
     pub fn survey(&self, nodes: impl IntoIterator<Item = u64>) -> Pending<Survey> {
-        let (admin, mut unreachable) = (self.clone(), Nodes::from_iter(nodes));
+        let admin = self.clone();
+        let mut unreachable = Nodes::from_iter(nodes);
         Pending::from_future(async move {
             let statuses = admin.statuses(unreachable.clone()).await?;
-            let (mut survey, core) = (Survey::default(), admin.client.consistent_core());
+            let mut survey = Survey::default();
+            let core = admin.client.consistent_core();
             for status in &statuses {
                 unreachable.remove(&status.node.get());
                 // Only a node with a replica of the core has a copy of the partition map.
@@ -209,10 +211,12 @@ impl Admin {
             id: PartitionId(orphan.partition),
             initial_replicas: orphan.initial_replicas.clone(),
         };
-        let (cluster, name, orphans) =
-            (self.client.cluster(), name.to_owned(), Vec::from_iter(orphans.iter().map(to_partition)));
+        let cluster = self.client.cluster();
+        let name = name.to_owned();
+        let orphans = Vec::from_iter(orphans.iter().map(to_partition));
         Pending::from_future(async move {
-            let (log_id, mut log_info) = (LogId(cluster.backend().clock().unique_id()), None);
+            let log_id = LogId(cluster.backend().clock().unique_id());
+            let mut log_info = None;
             for (chunk, chunk_first) in orphans
                 .chunks(ORPHANS_PER_COMMAND_MAX)
                 .zip((first..=u32::MAX).step_by(ORPHANS_PER_COMMAND_MAX))

@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn closed_queue_disconnects_waiting_callers() {
-        let (commands, (reply, response)) = (CommandQueue::new(&ClientOptions::at(Vec::new())), bounded(1));
+        let commands = CommandQueue::new(&ClientOptions::at(Vec::new()));
+        let (reply, response) = bounded(1);
         commands.push(WorkerCommand::Routing(reply.clone()));
         commands.close();
         commands.push(WorkerCommand::Routing(reply));

@@ -100,7 +100,8 @@ impl ConnectionFailure {
 
 /// Formats a reason for each address, and names each reason only once: `a, b: connection refused; c: timed out`.
 pub(crate) fn group_by_reason(reasons: impl Iterator<Item = (impl fmt::Display, String)>) -> String {
-    let (mut groups, mut omitted) = (Vec::<(Vec<String>, String)>::new(), 0);
+    let mut groups = Vec::<(Vec<String>, String)>::new();
+    let mut omitted = 0;
     for (index, (address, reason)) in reasons.enumerate() {
         match groups.iter_mut().find(|(_, known_reason)| *known_reason == reason) {
             _ if index >= LISTED_MAX => omitted += 1,

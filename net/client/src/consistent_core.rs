@@ -245,7 +245,8 @@ impl ConsistentCore {
     ) -> Pending<Vec<T>> {
         let client = self.client.clone();
         Pending::from_future(async move {
-            let (mut items, mut pending_query) = (Vec::new(), Some(first_query));
+            let mut items = Vec::new();
+            let mut pending_query = Some(first_query);
             while let Some(query) = pending_query {
                 let response = send_query(&client, &query, consistency, target.clone()).await?;
                 let (page, next_query) = extract(response).ok_or_else(Error::unexpected_reply)?;

@@ -38,7 +38,8 @@ struct LoopState {
 
 impl SharedEventLoop {
     pub(crate) fn new(io: BlockingIo, worker: Worker) -> Result<Arc<SharedEventLoop>, BackEndError> {
-        let (standby, waker) = (Standby::new(&io)?, io.waker());
+        let standby = Standby::new(&io)?;
+        let waker = io.waker();
         let state = Mutex::new(LoopState { io, worker, standby_until: None, was_single_call: false });
         Ok(Arc::new(SharedEventLoop {
             state,
@@ -51,8 +52,9 @@ impl SharedEventLoop {
 
     /// Returns the waker that handles invoke to get their requests sent.
     pub(crate) fn send_waker(self: &Arc<Self>) -> Waker {
-        let (event_loop, send_calls, waker) =
-            (Arc::downgrade(self), Arc::clone(&self.send_calls), self.waker.clone());
+        let event_loop = Arc::downgrade(self);
+        let send_calls = Arc::clone(&self.send_calls);
+        let waker = self.waker.clone();
         Waker::new(move || {
             // Only the first caller since the client was idle may send, and never from a thread of an embedded node,
             // which must not block.

@@ -75,9 +75,11 @@ impl ConsistentCore {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn join(&self, group: impl Into<String>, tasks: u32, ttl: Duration) -> Pending<Membership> {
-        let (core, group) = (self.clone(), group.into());
+        let core = self.clone();
+        let group = group.into();
         Pending::from_future(async move {
-            let (holder, ttl_ms) = (core.client.shared.random_name(), milliseconds(ttl));
+            let holder = core.client.shared.random_name();
+            let ttl_ms = milliseconds(ttl);
             let join = Command::Join { group: group.clone(), tasks, holder, ttl_ms };
             match core.acquire_and_renew(join, ttl).await? {
                 Ok(lease) => Ok(Membership {
@@ -195,7 +197,8 @@ impl Membership {
         if self.tasks.remove(&task.number).is_some() {
             self.released.insert(task.number, task);
         }
-        let (core, group) = (self.core.clone(), self.group.clone());
+        let core = self.core.clone();
+        let group = self.group.clone();
         let command = Command::ReleaseTask { group, task: task.number, token: task.fence.token };
         let lease_remaining = self.lease.remaining_fn();
         Pending::from_future(async move {

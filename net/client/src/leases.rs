@@ -238,9 +238,11 @@ impl ConsistentCore {
     /// Acquires a lease on a resource, unless another application holds it. The lease expires when this application has
     /// not renewed it for `ttl`, which must be between 1 second and 1 hour.
     pub fn lease(&self, resource: impl Into<String>, ttl: Duration) -> Pending<Result<Lease, ResourceHeld>> {
-        let (core, resource) = (self.clone(), resource.into());
+        let core = self.clone();
+        let resource = resource.into();
         Pending::from_future(async move {
-            let (holder, ttl_ms) = (core.client.shared.random_name(), milliseconds(ttl));
+            let holder = core.client.shared.random_name();
+            let ttl_ms = milliseconds(ttl);
             core.acquire_and_renew(Command::Grant { resource, holder, ttl_ms }, ttl).await
         })
     }
@@ -248,7 +250,8 @@ impl ConsistentCore {
     /// Acquires a lease as soon as the resource is free. Keeps waiting while others hold it, and while no node
     /// responds.
     pub fn lease_when_free(&self, resource: impl Into<String>, ttl: Duration) -> Pending<Lease> {
-        let (core, resource) = (self.clone(), resource.into());
+        let core = self.clone();
+        let resource = resource.into();
         Pending::from_future(async move {
             // A transient error is returned only from the first attempt.
             let mut has_waited = false;
@@ -267,7 +270,8 @@ impl ConsistentCore {
 
     /// Waits until a resource is free, even while no node responds. Another application may still acquire it first.
     pub fn wait_until_free(&self, resource: impl Into<String>) -> Pending<()> {
-        let (core, resource) = (self.clone(), resource.into());
+        let core = self.clone();
+        let resource = resource.into();
         Pending::from_future(async move {
             loop {
                 match long_poll(&core.client, Query::WaitUntilFree(resource.clone())).await {
@@ -324,7 +328,9 @@ impl ConsistentCore {
         holder: impl Into<String>,
         ttl: Duration,
     ) -> Pending<Result<Fence, ResourceHeld>> {
-        let (resource, holder, ttl_ms) = (resource.into(), holder.into(), milliseconds(ttl));
+        let resource = resource.into();
+        let holder = holder.into();
+        let ttl_ms = milliseconds(ttl);
         let core = self.clone();
         Pending::from_future(async move {
             let granted = core.request_grant(Command::Grant { resource, holder, ttl_ms }).await?;
@@ -335,7 +341,8 @@ impl ConsistentCore {
     /// Renews the leases with these tokens for their full TTL. Returns the tokens of the leases that have already
     /// ended.
     pub fn renew(&self, tokens: impl Into<Vec<u64>>) -> Pending<Vec<u64>> {
-        let (core, tokens) = (self.clone(), tokens.into());
+        let core = self.clone();
+        let tokens = tokens.into();
         Pending::from_future(async move {
             let mut ended = Vec::new();
             for tokens in tokens.chunks(ITEMS_MAX) {
@@ -370,7 +377,8 @@ impl ConsistentCore {
     /// IDs never change, so a node that knows the name responds from its local state, even while the core has no
     /// leader.
     pub fn resource(&self, name: impl Into<String>) -> Pending<Option<ResourceId>> {
-        let (client, query) = (self.client.clone(), Query::Resource(name.into()));
+        let client = self.client.clone();
+        let query = Query::Resource(name.into());
         Pending::from_future(async move {
             for consistency in [ConsistencyLevel::Local, ConsistencyLevel::Linearizable] {
                 match send_query(&client, &query, consistency, Target::Leader).await? {
@@ -390,7 +398,8 @@ impl ConsistentCore {
             return Ok(renewer);
         }
         let renewer = Arc::new(LeaseRenewer::new(self.client.shared.clock.clone()));
-        let (thread_renewer, core) = (Arc::clone(&renewer), self.clone());
+        let thread_renewer = Arc::clone(&renewer);
+        let core = self.clone();
         *shared_renewer = Arc::downgrade(&renewer);
         std::thread::Builder::new()
             .name("tidelog-leases".into())
@@ -425,20 +434,23 @@ impl Lease {
 
     /// Returns a function that works like `remaining` and may outlive the lease.
     pub(crate) fn remaining_fn(&self) -> impl Fn() -> Duration + Send + use<> {
-        let (renewer, token) = (Arc::downgrade(&self.renewer), self.fence.token);
+        let renewer = Arc::downgrade(&self.renewer);
+        let token = self.fence.token;
         move || renewer.upgrade().map_or(Duration::ZERO, |renewer| renewer.remaining(token))
     }
 
     /// Revokes the lease now. Otherwise it is revoked in the background when it is dropped.
     pub fn release(self) -> Pending<()> {
-        let (core, token) = (self.core.clone(), self.token());
+        let core = self.core.clone();
+        let token = self.token();
         self.renewer.lock().remove(&token);
         Pending::from_future(async move { core.revoke(token).await.map(|_| ()) })
     }
 
     /// Awaits `future`. Returns `None` if the lease ends first.
     pub(crate) async fn while_held<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        let (mut future, mut ended) = (pin!(future), self.ended());
+        let mut future = pin!(future);
+        let mut ended = self.ended();
         poll_fn(|cx| match future.as_mut().poll(cx) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
             Poll::Pending => Pin::new(&mut ended).poll(cx).map(|_| None),
@@ -481,7 +493,9 @@ mod tests {
     fn renewer_keeps_running_until_dropped_lease_is_revoked() {
         let renewer = Arc::new(LeaseRenewer::default());
         assert!(renewer.is_finished());
-        let (ttl, expires_at, renew_at) = (Duration::from_secs(3600), Monotonic(u64::MAX), Monotonic(0));
+        let ttl = Duration::from_secs(3600);
+        let expires_at = Monotonic(u64::MAX);
+        let renew_at = Monotonic(0);
         renewer
             .lock()
             .insert(7, LeaseState { ttl, expires_at, renew_at, end_waiters: Vec::new(), released: true });

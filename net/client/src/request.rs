@@ -145,7 +145,8 @@ impl ClientRequest {
         to: Option<Offset>,
         consistency: ConsistencyLevel,
     ) -> ClientRequest {
-        let (bytes_max, wait_policy) = (READ_BYTES_MAX, WaitPolicy::default());
+        let bytes_max = READ_BYTES_MAX;
+        let wait_policy = WaitPolicy::default();
         ClientRequest::new(Request::Read(Read::Records {
             partition,
             from,
@@ -219,7 +220,8 @@ impl ClientRequest {
         voters: impl Into<Vec<NodeId>>,
         learners: impl Into<Vec<NodeId>>,
     ) -> ClientRequest {
-        let (voters, learners) = (voters.into(), learners.into());
+        let voters = voters.into();
+        let learners = learners.into();
         ClientRequest::new(Request::Admin(Admin::Reconfigure {
             partition,
             expected_configuration,

@@ -66,9 +66,11 @@ mod tests {
         records: usize,
         millis: u64,
     ) -> u128 {
-        let (first, second) = (SlabKey(1), SlabKey(2));
+        let first = SlabKey(1);
+        let second = SlabKey(2);
         let wait_policy = WaitPolicy { until, ..WaitPolicy::default() };
-        let (partition, consistency) = (PartitionId::CORE, ConsistencyLevel::default());
+        let partition = PartitionId::CORE;
+        let consistency = ConsistencyLevel::default();
         let read = Request::Read(Read::Query { partition, consistency, wait_policy, query: Bytes::new() });
         let mut page = Box::<Records>::default();
         page.records.resize(records, Bytes::new());
@@ -87,8 +89,9 @@ mod tests {
 
     #[test]
     fn read_that_may_have_waited_only_lowers_the_round_trip() {
-        let (queued, long_poll, from_disk) =
-            ((false, Until::default(), 0), (true, Until::FirstRecord, 0), (true, Until::default(), 1));
+        let queued = (false, Until::default(), 0);
+        let long_poll = (true, Until::FirstRecord, 0);
+        let from_disk = (true, Until::default(), 1);
         for (is_idle, until, records) in [queued, long_poll, from_disk] {
             let mut round_trip = RoundTrip::UNKNOWN;
             round_trip.on_probe(Duration::from_millis(5));

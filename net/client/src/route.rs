@@ -231,9 +231,11 @@ mod tests {
 
     #[test]
     fn backoff_is_bounded_and_counts_each_attempt_once() {
-        let (initial_delay, delay_max) = (Duration::from_millis(5), Duration::from_millis(200));
+        let initial_delay = Duration::from_millis(5);
+        let delay_max = Duration::from_millis(200);
         let back_off = (initial_delay, delay_max);
-        let (mut route, mut now) = (Route::default(), Monotonic(0));
+        let mut route = Route::default();
+        let mut now = Monotonic(0);
         let mut previous_wait = Duration::ZERO;
         for _ in 0..40 {
             assert!(route.is_ready(now));

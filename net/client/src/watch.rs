@@ -89,7 +89,9 @@ impl Watch {
                 return Poll::Ready(Ok(change));
             }
             let pending_poll = self.pending_poll.get_or_insert_with(|| {
-                let (client, prefix, from) = (self.core.client.clone(), self.prefix.clone(), self.from);
+                let client = self.core.client.clone();
+                let prefix = self.prefix.clone();
+                let from = self.from;
                 Pending::from_future(async move { long_poll(&client, Query::Changes { prefix, from }).await })
             });
             let response = ready!(Pin::new(pending_poll).poll(cx));

@@ -311,7 +311,8 @@ impl Inbound {
     /// Whether the awaited part has begun to arrive and can continue in its current buffer, because it fits or because
     /// the buffer was already grown for it.
     fn fits_in_buffer(&self) -> bool {
-        let (len, capacity) = (self.bytes.len(), self.bytes.capacity());
+        let len = self.bytes.len();
+        let capacity = self.bytes.capacity();
         0 < len && len < capacity && (capacity >= self.awaited_bytes || capacity > self.target_size)
     }
 
@@ -491,8 +492,11 @@ mod tests {
                 splits in prop::collection::vec((prop_oneof![1usize..200, 1usize..90_000], 0u8..8), 1..50),
             ) {
                 let frames: Vec<Frame> = sizes.into_iter().map(|(meta, payload)| frame(meta, payload)).collect();
-                let (mut inbound, bytes) = (inbound(32 << 10), stream(&frames));
-                let (mut rest, mut splits, mut received) = (&bytes[..], splits.iter().cycle(), Vec::new());
+                let mut inbound = inbound(32 << 10);
+                let bytes = stream(&frames);
+                let mut rest = &bytes[..];
+                let mut splits = splits.iter().cycle();
+                let mut received = Vec::new();
                 while !rest.is_empty() {
                     match *splits.next().unwrap() {
                         (bytes_max, 0) => {
@@ -522,10 +526,14 @@ mod tests {
 
     #[test]
     fn large_payloads_after_the_first_are_not_copied() {
-        let (large, small) = (|bytes| frame(64, bytes), frame(64, 0));
+        let large = |bytes| frame(64, bytes);
+        let small = frame(64, 0);
         let frames = [large(20_000), large(16_384), small.clone(), small, large(60_000), large(200_000)];
-        let (mut inbound, bytes) = (inbound(65536), stream(&frames));
-        let (mut rest, mut copied_bytes, mut payloads) = (&bytes[..], 0, Vec::new());
+        let mut inbound = inbound(65536);
+        let bytes = stream(&frames);
+        let mut rest = &bytes[..];
+        let mut copied_bytes = 0;
+        let mut payloads = Vec::new();
         while !rest.is_empty() {
             let mut buffer = inbound.lend_buffer();
             let aligned_address = buffer.aligned.as_ref().map(|(aligned, _)| aligned.as_ptr());
@@ -546,8 +554,10 @@ mod tests {
 
     #[test]
     fn small_frames_alternate_between_two_buffers() {
-        let (mut inbound, bytes) = (inbound(65536), stream(&[frame(0, 1024)]));
-        let (mut addresses, mut buffer) = (std::collections::BTreeSet::new(), inbound.lend_buffer());
+        let mut inbound = inbound(65536);
+        let bytes = stream(&[frame(0, 1024)]);
+        let mut addresses = std::collections::BTreeSet::new();
+        let mut buffer = inbound.lend_buffer();
         // These allocations would reuse the memory of any freed buffer, so a reallocated buffer gets a new address.
         let mut fillers = Vec::new();
         for _ in 0..20 {
@@ -565,10 +575,13 @@ mod tests {
 
     #[test]
     fn buffer_grows_with_received_bytes_not_announced_length() {
-        let (mut inbound, bytes) = (inbound(65536), stream(&[frame(0, 2 << 20)]));
-        let (mut rest, mut frames) = (&bytes[..], Vec::new());
+        let mut inbound = inbound(65536);
+        let bytes = stream(&[frame(0, 2 << 20)]);
+        let mut rest = &bytes[..];
+        let mut frames = Vec::new();
         while !rest.is_empty() {
-            let (arrived, buffer_bytes) = (bytes.len() - rest.len(), inbound.next_buffer_bytes());
+            let arrived = bytes.len() - rest.len();
+            let buffer_bytes = inbound.next_buffer_bytes();
             receive(&mut inbound, &mut rest, 10_000);
             assert!(
                 inbound.lent_bytes() == buffer_bytes
@@ -582,7 +595,8 @@ mod tests {
 
     #[test]
     fn buffers_grow_and_shrink_with_traffic() {
-        let (mut inbound, mut frames) = (inbound(65536), Vec::new());
+        let mut inbound = inbound(65536);
+        let mut frames = Vec::new();
         (0..1024).for_each(|_| put_frame(&mut frames, FrameKind::Keepalive, [0; 5], &[]));
         // Returns the buffer size after `receives` receives of up to `bytes` bytes each.
         let mut size_after = |receives, bytes| {

@@ -204,8 +204,8 @@ impl Pipe {
             None => self.inbound.lend_buffer(),
             Some(state) => {
                 self.inbound.prepare_push();
-                let (bytes, room) =
-                    (std::mem::take(&mut state.recv_buffer), self.inbound.lent_bytes().min(LAYER_BUFFER_MAX));
+                let bytes = std::mem::take(&mut state.recv_buffer);
+                let room = self.inbound.lent_bytes().min(LAYER_BUFFER_MAX);
                 // Reuse the previous buffer unless it is too small or more than twice as large as needed.
                 let is_reusable = (room..=2 * room).contains(&bytes.capacity());
                 if is_reusable { RecvBuffer { aligned: None, bytes, room } } else { RecvBuffer::new(room) }

@@ -112,7 +112,8 @@ impl SendBuffer {
     fn interleave(&mut self, copied: Bytes) -> BufferList {
         let count = self.buffer_count();
         (self.chunk_bytes, self.splits) = (0, 0);
-        let (mut out, mut start) = (BufferList::with_capacity(count), 0);
+        let mut out = BufferList::with_capacity(count);
+        let mut start = 0;
         for (end, chunk) in self.chunks.drain(..) {
             if end > start {
                 out.push(copied.slice(start..end));
@@ -135,7 +136,8 @@ mod tests {
     #[test]
     fn payload_chunks_are_interleaved_at_their_frame_offsets() {
         let mut send_buffer = SendBuffer::new();
-        let (large_chunk, small_chunk) = (Bytes::from(vec![1u8; 6500]), Bytes::from(vec![2u8; 28]));
+        let large_chunk = Bytes::from(vec![1u8; 6500]);
+        let small_chunk = Bytes::from(vec![2u8; 28]);
         send_buffer.frame(FrameKind::Keepalive, [0; 5], &[]);
         send_buffer.frame_with(FrameKind::Append, [0; 5], &[7; 64], [large_chunk, small_chunk]);
         send_buffer.frame_copying(FrameKind::AppendRequest, [0; 5], &[], &Bytes::from_static(b"xyz"));
@@ -154,8 +156,8 @@ mod tests {
 
     #[test]
     fn no_chunk_of_large_payload_is_copied() {
-        let (mut send_buffer, payload) =
-            (SendBuffer::new(), [64, LARGE_PAYLOAD_BYTES].map(|len| Bytes::from(vec![1; len])));
+        let mut send_buffer = SendBuffer::new();
+        let payload = [64, LARGE_PAYLOAD_BYTES].map(|len| Bytes::from(vec![1; len]));
         send_buffer.frame_with(FrameKind::Append, [0; 5], &[], &payload);
         // The first buffer holds the header, and the others must be the original chunks.
         assert!(

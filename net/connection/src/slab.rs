@@ -220,8 +220,10 @@ mod tests {
 
     #[test]
     fn key_map_distinguishes_reuses_of_a_slot() {
-        let (mut slab, mut map) = (Slab::new(), KeyMap::default());
-        let (unmapped_key, old_key) = (slab.insert(()), slab.insert(()));
+        let mut slab = Slab::new();
+        let mut map = KeyMap::default();
+        let unmapped_key = slab.insert(());
+        let old_key = slab.insert(());
         map.insert(old_key, 'a');
         assert_eq!((map.remove(old_key), slab.remove(old_key)), (Some('a'), Some(())));
         let new_key = slab.insert(());

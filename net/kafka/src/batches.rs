@@ -56,7 +56,8 @@ pub(crate) fn validate(
     mut keyless_records: Option<&mut Vec<RecordError>>,
     append_ms: Option<i64>,
 ) -> Result<(Batch, Summary), Rejection> {
-    let (total_bytes, invalid) = (bytes.len(), |reason: &str| Code::INVALID_RECORD.with_message(reason));
+    let total_bytes = bytes.len();
+    let invalid = |reason: &str| Code::INVALID_RECORD.with_message(reason);
     let too_large = || {
         Code::MESSAGE_TOO_LARGE
             .with_message(format!("a batch or record exceeds this topic's limit of {bytes_max} bytes"))
@@ -64,8 +65,11 @@ pub(crate) fn validate(
     if total_bytes < FRAMING_BYTES {
         return Err(invalid("the request contains no record batch"));
     }
-    let (_offset, length, _epoch, magic, crc) =
-        (bytes.get_i64(), bytes.get_u32(), bytes.get_i32(), bytes.get_u8(), bytes.get_u32());
+    let _offset = bytes.get_i64();
+    let length = bytes.get_u32();
+    let _epoch = bytes.get_i32();
+    let magic = bytes.get_u8();
+    let crc = bytes.get_u32();
     if magic != MAGIC || length as usize != total_bytes - LOG_OVERHEAD_BYTES {
         return Err(invalid(
             "a produce request must contain exactly one record batch (magic 2) per partition",
@@ -88,7 +92,8 @@ pub(crate) fn validate(
     } else if batch.producer_id >= 0 && (batch.producer_epoch < 0 || batch.first_sequence < 0) {
         return Err(invalid("a batch with a producer ID must have a producer epoch and a sequence number"));
     }
-    let (mut largest_value_bytes, mut max_ms) = (0, i64::MIN);
+    let mut largest_value_bytes = 0;
+    let mut max_ms = i64::MIN;
     let decoded_bytes = batch
         .visit(|index, record| {
             max_ms = max_ms.max(record.timestamp_ms);
@@ -146,7 +151,8 @@ pub(crate) fn data_entries(response: &Records) -> Result<Vec<(RecordHeader, Byte
 /// consumer verifies, unless its log append time has to be corrected.
 pub(crate) fn encode_entry(out: &mut Vec<u8>, header: &RecordHeader, payload: &[u8]) -> Result<(), Code> {
     let converted;
-    let (is_kafka, append_ms) = (header.batch.format == BatchHead::KAFKA, header.timestamp.0.cast_signed());
+    let is_kafka = header.batch.format == BatchHead::KAFKA;
+    let append_ms = header.timestamp.0.cast_signed();
     let (payload, crc) = if let Some(carried) = header.carried() {
         header.verify_payload(payload).or(Err(Code::STORAGE_ERROR))?;
         let batch = if carried.batch_bytes == 0 {
@@ -177,7 +183,8 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, header: &RecordHeader, payload: &[
 /// Converts records that were appended through Tidelog's native protocol to a payload in Kafka's format, with null keys
 /// and the log append time as their timestamp.
 fn convert_native(header: &RecordHeader, payload: &[u8]) -> Vec<u8> {
-    let (mut out, mut fields) = (Vec::with_capacity(payload.len() + 64), Vec::new());
+    let mut out = Vec::with_capacity(payload.len() + 64);
+    let mut fields = Vec::new();
     out.put_u16(KafkaBatch::APPEND_TIME); // attributes
     out.put_u32(header.batch.count - 1); // last offset delta
     (0..2).for_each(|_| out.put_u64(header.timestamp.0)); // base and max timestamp

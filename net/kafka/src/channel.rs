@@ -99,7 +99,8 @@ impl<'a> Channel<'a> {
         let mut slices = Vec::from_iter(
             buffers.iter().filter(|buffer| !buffer.is_empty()).map(|buffer| IoSlice::new(buffer)),
         );
-        let (mut unsent, mut done_bytes) = (&mut slices[..], 0);
+        let mut unsent = &mut slices[..];
+        let mut done_bytes = 0;
         let mut pace =
             client.map(|client| client.pace(Direction::Outbound, buffers.iter().map(Bytes::len).sum()));
         while !unsent.is_empty() {
@@ -118,7 +119,8 @@ impl<'a> Channel<'a> {
         client: &Client<'_>,
         Response { frame, purpose }: Response,
     ) -> Result<(), CloseReason> {
-        let (bytes, mut memory) = (frame.iter().map(Bytes::len).sum(), client.reservation_for(purpose));
+        let bytes = frame.iter().map(Bytes::len).sum();
+        let mut memory = client.reservation_for(purpose);
         memory.set(if bytes > BUFFER_BYTES { bytes } else { 0 });
         client.charge_traffic(bytes)?;
         self.send(frame, Some(client)).await

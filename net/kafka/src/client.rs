@@ -82,7 +82,8 @@ impl<'a> Client<'a> {
     /// Refreshes the client's permissions, and charges `bytes` of network traffic. An error means that the connection
     /// must be closed.
     pub(crate) fn charge_traffic(&self, bytes: usize) -> Result<(), String> {
-        let (mut gate, port_client) = (self.gateway.gate(), &mut *self.port_client.borrow_mut());
+        let mut gate = self.gateway.gate();
+        let port_client = &mut *self.port_client.borrow_mut();
         gate.refresh(port_client).map(|()| gate.charge(port_client, 0, bytes))
     }
 
@@ -266,7 +267,8 @@ impl Reservation<'_> {
                 }
             }
         }
-        let (node, mut queued) = (&self.client.gateway.node, Queued { reservation: self, has_grown: false });
+        let node = &self.client.gateway.node;
+        let mut queued = Queued { reservation: self, has_grown: false };
         let mut grown = poll_fn(|cx| {
             queued.has_grown = queued.reservation.grow_or_queue(additional_bytes, Some(cx.waker()));
             if queued.has_grown { Poll::Ready(()) } else { Poll::Pending }
@@ -289,8 +291,11 @@ impl Reservation<'_> {
 
     /// Grows the reservation if possible. Otherwise it joins the queue if there is a `waker`.
     fn grow_or_queue(&mut self, bytes: usize, waker: Option<&Waker>) -> bool {
-        let (gateway, port_client) = (self.client.gateway, &*self.client.port_client.borrow());
-        let (mut gate, mut ledger, pool) = (gateway.gate(), gateway.ledger(), self.claim.purpose.pool());
+        let gateway = self.client.gateway;
+        let port_client = &*self.client.port_client.borrow();
+        let mut gate = gateway.gate();
+        let mut ledger = gateway.ledger();
+        let pool = self.claim.purpose.pool();
         let has_grown = ledger.try_grow(&mut self.claim, bytes, gate.has_room(port_client, pool, bytes));
         if has_grown {
             gate.update_usage(port_client, pool, [0, bytes]);
@@ -303,7 +308,8 @@ impl Reservation<'_> {
     /// Sets the size without checking for room, to account for memory that is already allocated.
     pub(crate) fn set(&mut self, bytes: usize) {
         if bytes != self.bytes() {
-            let (mut gate, pool) = (self.client.gateway.gate(), self.claim.purpose.pool());
+            let mut gate = self.client.gateway.gate();
+            let pool = self.claim.purpose.pool();
             gate.update_usage(&self.client.port_client.borrow(), pool, [self.bytes(), bytes]);
             self.client.gateway.ledger().set(&mut self.claim, bytes);
         }
@@ -328,7 +334,8 @@ pub(crate) struct Pace<'a> {
 impl Pace<'_> {
     /// Waits for the step that follows the first `done_bytes`. Returns `None` if the transfer expires first.
     pub(crate) async fn wait<T>(&mut self, done_bytes: usize, step: impl Future<Output = T>) -> Option<T> {
-        let (gateway, mut step) = (self.client.gateway, pin!(step));
+        let gateway = self.client.gateway;
+        let mut step = pin!(step);
         if let Poll::Ready(output) = poll_fn(|cx| Poll::Ready(step.as_mut().poll(cx))).await {
             return Some(output);
         }

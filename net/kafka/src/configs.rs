@@ -77,7 +77,8 @@ pub(crate) async fn describe(
     client: &Client<'_>,
     request: describe_configs::Request,
 ) -> describe_configs::Response {
-    let (catalog, mut seen) = (client.gateway.node.fresh_catalog().await, BTreeSet::new());
+    let catalog = client.gateway.node.fresh_catalog().await;
+    let mut seen = BTreeSet::new();
     let with_synonyms = request.with_synonyms;
     let resources = request.resources.into_iter().map(|describe_configs::Resource { kind, name, keys }| {
         let result = match kind {
@@ -149,7 +150,8 @@ async fn edit_resources(
     edits: Vec<(i8, &str, Edit<'_>)>,
     validate_only: bool,
 ) -> Vec<ResourceResponse> {
-    let (catalog, mut counts) = (client.gateway.node.fresh_catalog().await, BTreeMap::<_, usize>::new());
+    let catalog = client.gateway.node.fresh_catalog().await;
+    let mut counts = BTreeMap::<_, usize>::new();
     edits.iter().for_each(|&(kind, name, _)| *counts.entry((kind, name)).or_default() += 1);
     let responses = stream::iter(edits).map(async |(kind, name, edit)| {
         let result = match kind {

@@ -52,8 +52,10 @@ async fn receive<'c>(
     node.with_timeout(IDLE_TIMEOUT, channel.fill(buffer, size_of::<u32>() + FIXED_HEADER_BYTES, None))
         .await
         .ok_or(CloseReason::Closed)??;
-    let (length, key, version, correlation_id) =
-        (buffer.get_u32() as usize, buffer.get_i16(), buffer.get_i16(), buffer.get_i32());
+    let length = buffer.get_u32() as usize;
+    let key = buffer.get_i16();
+    let version = buffer.get_i16();
+    let correlation_id = buffer.get_i32();
     // ApiVersions is accepted in any version, because its response tells the client which versions to use.
     let api = APIS
         .iter()
@@ -184,7 +186,8 @@ impl Frame<'_> {
 
     /// Handles any request except Produce, and returns the encoded response.
     async fn handle(mut self, fetcher: &mut Fetcher<'_>) -> Result<Response, CloseReason> {
-        let (client, version) = (self.client, self.version);
+        let client = self.client;
+        let version = self.version;
         macro_rules! call {
             ($handler:path $(, $more:expr)*) => {{
                 let response = Box::pin($handler(client, self.decode().await? $(, $more)*)).await;
@@ -296,7 +299,8 @@ async fn run_connection(
     listener: &Listener,
     remote: SocketAddr,
 ) -> Result<(), CloseReason> {
-    let (gateway, buffer) = (channel.gateway, &mut BytesMut::new());
+    let gateway = channel.gateway;
+    let buffer = &mut BytesMut::new();
     // The future is boxed, so that its memory is freed for the rest of the connection's life.
     let identity = Box::pin(authenticate(&mut channel, listener, remote, buffer)).await?;
     let (client, memory_reclaimed) = Client::connect(gateway, listener, identity, remote)?;
@@ -326,8 +330,9 @@ async fn serve_requests<'a>(
     client: &'a Client<'a>,
     buffer: &mut BytesMut,
 ) -> Result<(), CloseReason> {
-    let (mut producer, mut fetcher, mut in_flight) =
-        (Producer::default(), Fetcher::new(client), InFlightProduces::new());
+    let mut producer = Producer::default();
+    let mut fetcher = Fetcher::new(client);
+    let mut in_flight = InFlightProduces::new();
     loop {
         let mut receiving = pin!(async {
             let frame = receive(channel, client, buffer).await?;

@@ -74,7 +74,8 @@ impl Gateway {
     /// indexes. The future never completes.
     pub fn run(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
-            let (node, brokers) = (&self.node, self.brokers.run(&self.node, &self.connections));
+            let node = &self.node;
+            let brokers = self.brokers.run(&self.node, &self.connections);
             _ = join4(brokers, self.coordinators.run(node), self.time_indexes.run(node), self.watch_access())
                 .await
         })

@@ -86,7 +86,8 @@ impl Handshakes {
             address @ IpAddr::V4(_) => address,
         };
         self.last_number += 1;
-        let (number, (eviction, evicted)) = (self.last_number, oneshot::channel());
+        let number = self.last_number;
+        let (eviction, evicted) = oneshot::channel();
         // A new host goes to the back, or it could take every turn by reconnecting.
         let entry =
             self.hosts.entry(host).or_insert(Host { queue_position: number, connections: BTreeMap::new() });
@@ -213,7 +214,8 @@ mod tests {
     fn steps_get_one_fifth_of_the_time_of_all_threads() {
         for (threads, expected_steps) in [(1, 204), (2, 408)] {
             let handshakes = &mut Handshakes::new(threads);
-            let (id, mut steps) = (begin(handshakes, 1, 0).0, 0);
+            let id = begin(handshakes, 1, 0).0;
+            let mut steps = 0;
             for ms in 0..1000 {
                 while handshakes.request_turn(id, Waker::noop(), at(ms)) == Turn::Granted {
                     handshakes.charge(MILLISECOND);
@@ -273,7 +275,8 @@ mod tests {
         let ipv4 = |number: u32| IpAddr::from(std::net::Ipv4Addr::from_bits(number));
         let ipv6 = |number: u32| IpAddr::from(Ipv6Addr::from_bits(1 << 127 | u128::from(number)));
         for (address, expected_victim) in [(&ipv4 as &dyn Fn(u32) -> IpAddr, 0), (&ipv6, 255)] {
-            let (handshakes, numbers) = (&mut Handshakes::new(1), 0..KafkaSection::HANDSHAKES_MAX as u32);
+            let handshakes = &mut Handshakes::new(1);
+            let numbers = 0..KafkaSection::HANDSHAKES_MAX as u32;
             let mut connections =
                 Vec::from_iter(numbers.map(|number| handshakes.begin(address(number), at(0))));
             connections.push(begin(handshakes, 1, 1));

@@ -36,10 +36,12 @@ pub(crate) async fn describe_topics(
     version: i16,
 ) -> metadata::Response {
     // No list requests all topics. In version 0, so does an empty list.
-    let (gateway, requested) =
-        (client.gateway, request.topics.filter(|topics| version > 0 || !topics.is_empty()));
+    let gateway = client.gateway;
+    let requested = request.topics.filter(|topics| version > 0 || !topics.is_empty());
     let mut catalog = gateway.node.catalog();
-    let (mut names, mut seen, mut creation_errors) = (Vec::new(), BTreeSet::new(), BTreeMap::new());
+    let mut names = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut creation_errors = BTreeMap::new();
     let mut unknown_ids = Vec::new();
     match requested {
         // From version 12, a request may identify topics by their IDs. As in Kafka, its names are then ignored.
@@ -154,7 +156,8 @@ async fn look_up_ids(
     ids: BTreeSet<u128>,
 ) -> (Vec<String>, Vec<metadata::TopicMetadata>) {
     let look_up = |catalog: &Catalog| {
-        let (started_at, mut unknown_ids) = (client.gateway.node.now(), ids.clone());
+        let started_at = client.gateway.node.now();
+        let mut unknown_ids = ids.clone();
         let logs = catalog.map.logs().filter(|log| {
             ids.contains(&log.topic_id())
                 && catalog.topic(&log.name).is_some()
@@ -209,12 +212,18 @@ pub(crate) async fn describe_cluster(
 ) -> describe_cluster::Response {
     const BROKERS: i8 = 1;
     if request.endpoint_type != BROKERS {
-        let (code, message) = (Code::MISMATCHED_ENDPOINT_TYPE, Some("Tidelog has no controllers".into()));
+        let code = Code::MISMATCHED_ENDPOINT_TYPE;
+        let message = Some("Tidelog has no controllers".into());
         return describe_cluster::Response { code, message, ..Default::default() };
     }
-    let (node, to_described) = (&client.gateway.node, |metadata::Broker { id, host, port, rack }| {
-        describe_cluster::Broker { id, host, port, rack, is_fenced: false }
-    });
+    let node = &client.gateway.node;
+    let to_described = |metadata::Broker { id, host, port, rack }| describe_cluster::Broker {
+        id,
+        host,
+        port,
+        rack,
+        is_fenced: false,
+    };
     let (brokers, controller) =
         client.gateway.brokers.with_layout(node, client.listener, &node.catalog().map, |layout| {
             (layout.brokers().cloned().map(to_described).collect(), layout.controller())

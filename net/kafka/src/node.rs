@@ -53,7 +53,8 @@ pub(crate) struct LocalNode {
 
 impl LocalNode {
     pub(crate) fn new(config: &Config, handles: Handles, cluster: Cluster, time: Box<dyn Time>) -> LocalNode {
-        let (id, options) = (config.node.id, config.kafka.clone());
+        let id = config.node.id;
+        let options = config.kafka.clone();
         let data_dir = &config.node.data_dir;
         let data_dir = std::path::absolute(data_dir).as_ref().unwrap_or(data_dir).display().to_string();
         LocalNode { id, handles, cluster, time, options, data_dir, hung_shards: AtomicU64::new(0) }
@@ -87,7 +88,8 @@ impl LocalNode {
         timeout: Duration,
         future: impl Future<Output = T>,
     ) -> Option<T> {
-        let (mut future, mut remaining) = (pin!(future), timeout);
+        let mut future = pin!(future);
+        let mut remaining = timeout;
         loop {
             let output = self.with_timeout(remaining.min(LEADER_CHECK_INTERVAL), &mut future).await;
             remaining = remaining.saturating_sub(LEADER_CHECK_INTERVAL);

@@ -79,9 +79,11 @@ pub(crate) async fn list(
     request: list_offsets::Request,
     version: i16,
 ) -> list_offsets::Response {
-    let (node, time_indexes) = (&client.gateway.node, &client.gateway.time_indexes);
+    let node = &client.gateway.node;
+    let time_indexes = &client.gateway.time_indexes;
     let names = || flatten(&request.topics).map(|(name, partition)| (name, partition.index));
-    let (catalog, mut counts) = (node.catalog_with(names()).await, BTreeMap::<_, usize>::new());
+    let catalog = node.catalog_with(names()).await;
+    let mut counts = BTreeMap::<_, usize>::new();
     names().for_each(|name| *counts.entry(name).or_default() += 1);
     let lookups = Vec::from_iter(flatten(&request.topics).map(|(name, partition)| {
         if counts[&(name, partition.index)] > 1 {
@@ -90,7 +92,8 @@ pub(crate) async fn list(
         let replica = leader_replica(client, &catalog, DESCRIBE_TOPIC, name, partition.index)?;
         Ok((replica, Query::parse(partition.timestamp, version)?))
     }));
-    let (wait_until, deadline) = (node.now().after(REBUILD_WAIT), node.now().after(LOOKUP_TIMEOUT));
+    let wait_until = node.now().after(REBUILD_WAIT);
+    let deadline = node.now().after(LOOKUP_TIMEOUT);
     let mut answers = vec![Err(NOT_READY); lookups.len()];
     answer_pending(client, &lookups, &mut answers, deadline).await;
     // Many applications give up after a few errors, so a short rebuild should cause none.
@@ -173,8 +176,10 @@ async fn search(
     target: Target,
     bounds: Bounds,
 ) -> Result<Option<Match>, Code> {
-    let (node, time_indexes) = (&client.gateway.node, &client.gateway.time_indexes);
-    let (index, mut memory) = (time_indexes.of(replica.id()), client.reservation_for(Purpose::Response));
+    let node = &client.gateway.node;
+    let time_indexes = &client.gateway.time_indexes;
+    let index = time_indexes.of(replica.id());
+    let mut memory = client.reservation_for(Purpose::Response);
     let mut gap_pages_left = if time_indexes.is_rebuilding(replica.id()) { 0 } else { GAP_PAGES_MAX };
     lock(&index).observe(bounds);
     loop {
@@ -220,7 +225,8 @@ pub(crate) async fn trim(client: &Client<'_>, request: delete_records::Request) 
             .map_err(|rejection| rejection.code)?;
         Ok(replica.trim(new_start).await?.start.0.cast_signed())
     };
-    let (mut responses, timeout) = (Vec::new(), crate::topics::admin_timeout(request.timeout_ms));
+    let mut responses = Vec::new();
+    let timeout = crate::topics::admin_timeout(request.timeout_ms);
     for (name, &delete_records::Partition { index, offset }) in flatten(&request.topics) {
         let start = client
             .gateway

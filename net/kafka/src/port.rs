@@ -105,7 +105,8 @@ impl Port {
     fn spawn_threads(&self, gateway: Arc<Gateway>, engine: &Engine) -> io::Result<()> {
         let mut thread_queues = Vec::new();
         for thread_index in 0..self.config.kafka.threads {
-            let (gateway, (sender, connections)) = (Arc::clone(&gateway), mpsc::channel::<Accepted>(16));
+            let gateway = Arc::clone(&gateway);
+            let (sender, connections) = mpsc::channel::<Accepted>(16);
             thread_queues.push(sender);
             spawn(
                 "kafka",
@@ -127,7 +128,8 @@ impl Port {
         spawn("kafka-groups", engine, Box::new(move || Box::pin(async move { gateway.run().await })))?;
         for (listener, socket) in self.listeners.clone() {
             let acceptor = tokio::runtime::Builder::new_current_thread().build()?;
-            let (serving, mut thread_queues) = (engine.wait_serving(|_| {}), thread_queues.clone());
+            let serving = engine.wait_serving(|_| {});
+            let mut thread_queues = thread_queues.clone();
             std::thread::Builder::new().name("kafka-accept".into()).spawn(move || {
                 // After an error the node has stopped, so the socket is closed.
                 _ = serving.wait();
@@ -172,7 +174,8 @@ fn spawn(
     main: Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (serving, ended) = (engine.wait_serving(|_| {}), engine.ended());
+    let serving = engine.wait_serving(|_| {});
+    let ended = engine.ended();
     let run = move || {
         if serving.wait().is_ok() {
             // `main` is called inside the runtime, so that it can spawn tasks.

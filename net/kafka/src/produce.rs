@@ -91,7 +91,8 @@ impl Producer {
         }
         let mut responses = Vec::new();
         for (name, partition @ &produce::Partition { index, .. }) in flatten(&request.topics) {
-            let (started_at, mut record_errors) = (client.gateway.node.now(), Vec::new());
+            let started_at = client.gateway.node.now();
+            let mut record_errors = Vec::new();
             let queued = match request.acks {
                 _ if request.transactional_id.is_some() => {
                     Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED.into())
@@ -140,10 +141,8 @@ impl Producer {
         version: i16,
         record_errors: &mut Vec<produce::RecordError>,
     ) -> Result<QueuedBatch, Rejection> {
-        let (gateway, (log, id)) = (
-            client.gateway,
-            client.partition(catalog, &[PermissionKind::AppendLogs], name, partition.index)?,
-        );
+        let gateway = client.gateway;
+        let (log, id) = client.partition(catalog, &[PermissionKind::AppendLogs], name, partition.index)?;
         if name == LogName::GROUPS {
             return Err(Code::INVALID_TOPIC
                 .with_message("this is an internal topic: only group coordinators can write to it"));
@@ -151,16 +150,16 @@ impl Producer {
             return Err(Code::NOT_LEADER.into());
         }
         let append_ms = has_append_time(log).then(|| gateway.node.time.wall_ms().cast_signed());
-        let (records, bytes_max) =
-            (partition.records.clone().unwrap_or_default(), log.settings.record_bytes_max as usize);
+        let records = partition.records.clone().unwrap_or_default();
+        let bytes_max = log.settings.record_bytes_max as usize;
         let (batch, summary) =
             batches::validate(records, bytes_max, needs_keys(log).then_some(record_errors), append_ms)?;
         // Kafka allows zstd from version 7 of Produce.
         if version < 7 && batches::is_zstd(batch.payload()) {
             return Err(Code::UNSUPPORTED_COMPRESSION_TYPE.into());
         }
-        let (partition_hash, producer_sequence) =
-            (hash_partition(name, partition.index), producer_sequence_of(client, partition));
+        let partition_hash = hash_partition(name, partition.index);
+        let producer_sequence = producer_sequence_of(client, partition);
         let new_queue = || {
             Rc::new(PartitionQueue {
                 replica: gateway.node.handles.replica(id),
@@ -169,8 +168,8 @@ impl Producer {
                 last_batch_done: Cell::default(),
             })
         };
-        let (queue, (_done_sender, done_receiver)) =
-            (Rc::clone(self.queues.entry(id).or_insert_with(new_queue)), oneshot::channel());
+        let queue = Rc::clone(self.queues.entry(id).or_insert_with(new_queue));
+        let (_done_sender, done_receiver) = oneshot::channel();
         let mut queued = QueuedBatch {
             append_time_after: append_ms.map(|_| queue.replica.watermarks().high_water),
             previous_done: queue.last_batch_done.replace(Some(done_receiver)),
@@ -229,7 +228,9 @@ impl QueuedBatch {
                 gateway.node.now(),
             );
         }
-        let (appended, append_time_after, summary) = (append_result?, self.append_time_after, self.summary);
+        let appended = append_result?;
+        let append_time_after = self.append_time_after;
+        let summary = self.summary;
         // The next batch need not wait for the read.
         drop(self);
         let mut append_ms = None;
@@ -250,8 +251,8 @@ impl QueuedBatch {
     /// temporary rejections.
     async fn append(&mut self, client: &Client<'_>) -> Result<Appended, Rejection> {
         loop {
-            let (is_early, follows_failure) =
-                (self.early_attempt.is_some(), self.follows_failed_batch(client.gateway));
+            let is_early = self.early_attempt.is_some();
+            let follows_failure = self.follows_failed_batch(client.gateway);
             // `Ok(None)` means that a session was opened, so the batch has yet to be appended.
             let result = match (self.early_attempt.take(), self.producer_sequence, self.session()) {
                 (Some(attempt), ..) => attempt.await.map(Some),
@@ -349,7 +350,8 @@ pub(crate) async fn init_producer(
     client: &Client<'_>,
     request: init_producer_id::Request,
 ) -> init_producer_id::Response {
-    let (random, default_response) = (client.gateway.node.random(), init_producer_id::Response::default());
+    let random = client.gateway.node.random();
+    let default_response = init_producer_id::Response::default();
     match request.transactional_id {
         Some(_) => init_producer_id::Response {
             code: Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,

@@ -11,7 +11,8 @@ pub(crate) struct Signal(Mutex<Vec<oneshot::Sender<()>>>);
 impl Signal {
     /// Returns a future that completes at the next [`Self::raise`].
     pub(crate) fn subscribe(&self) -> oneshot::Receiver<()> {
-        let ((sender, receiver), mut senders) = (oneshot::channel(), lock(&self.0));
+        let (sender, receiver) = oneshot::channel();
+        let mut senders = lock(&self.0);
         if senders.len() == senders.capacity() {
             senders.retain(|sender| !sender.is_canceled());
         }

@@ -181,7 +181,8 @@ async fn create_one(
         ..Default::default()
     };
     if !request.validate_only {
-        let (log, spec) = (LogId(client.gateway.node.random()), LogSpec { partitions, replicas, settings });
+        let log = LogId(client.gateway.node.random());
+        let spec = LogSpec { partitions, replicas, settings };
         let command = Command::CreateTopic {
             log,
             name: name.clone(),
@@ -250,10 +251,12 @@ pub(crate) async fn create_partitions(
     client: &Client<'_>,
     request: create_partitions::Request,
 ) -> create_partitions::Response {
-    let (catalog, mut topics) = (client.gateway.node.fresh_catalog().await, Vec::new());
+    let catalog = client.gateway.node.fresh_catalog().await;
+    let mut topics = Vec::new();
     for create_partitions::CreatePartitionsTopic { name, count, assignments } in request.topics {
         let add_partitions = async {
-            let (log, partitions) = (owned_topic(client, &catalog, &name)?, count.try_into().unwrap_or(0));
+            let log = owned_topic(client, &catalog, &name)?;
+            let partitions = count.try_into().unwrap_or(0);
             if partitions <= log.partitions.len() {
                 return Err(Code::INVALID_PARTITIONS.with_message(format!(
                     "the topic already has {} partitions, and the new count must be higher",

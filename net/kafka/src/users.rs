@@ -105,7 +105,8 @@ pub(crate) async fn alter(client: &Client<'_>, request: alter::Request) -> alter
         Ok(()) => Ok(node.fresh_catalog().await),
         Err(code) => Err(Rejection::from(code)),
     };
-    let (deadline, mut users) = (node.now().after(ALTER_TIMEOUT), Vec::new());
+    let deadline = node.now().after(ALTER_TIMEOUT);
+    let mut users = Vec::new();
     for (name, alteration) in by_user(deletions.chain(upsertions)) {
         let apply = async {
             let catalog = catalog.as_ref().map_err(Rejection::clone)?;
@@ -142,7 +143,8 @@ fn to_change(
             }
         }
         Alteration::Upsertion(alter::Upsertion { mechanism, iterations, salt, salted_password, .. }) => {
-            let (mechanism, iterations) = (mechanism_with(mechanism)?, iterations.try_into().unwrap_or(0));
+            let mechanism = mechanism_with(mechanism)?;
+            let iterations = iterations.try_into().unwrap_or(0);
             if salted_password.is_empty() {
                 return Err(unacceptable("the salted password is empty".into()));
             }

@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn action_flood_is_rate_limited_without_hiding_distinct_actions() {
-        let (mut audit, mut lines) = (Audit::default(), 0);
+        let mut audit = Audit::default();
+        let mut lines = 0;
         let mut action = |audit: &mut Audit, action: &str| {
             audit.admit(None, SocketAddr::from(([10, 0, 0, 9], 9)), action, || {
                 lines += 1;

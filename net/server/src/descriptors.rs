@@ -39,7 +39,8 @@ impl DescriptorBudget {
             unidentified_connections_max: config.limits.unidentified_connections,
             ..Limits::default()
         };
-        let (limits, shards) = (limits.per_shard(shard_count), u64::from(shard_count));
+        let limits = limits.per_shard(shard_count);
+        let shards = u64::from(shard_count);
         let segments = config.wal.budget.div_ceil(config.wal.segment_size.max(1)).min(SEGMENTS_MAX);
         let kafka_threads = KafkaSection::threads_for(shard_count);
         DescriptorBudget {
@@ -85,8 +86,9 @@ pub(crate) struct ConnectionLimits {
 /// # Errors
 /// If the configuration does not fit. The error says what to change.
 pub(crate) fn check(config: &Config, limit: Limit) -> Result<ConnectionLimits, EngineError> {
-    let (budget @ DescriptorBudget { shards, clients, unidentified, peers, wal, others }, available) =
-        (DescriptorBudget::from_config(config), limit.soft.max(limit.hard));
+    let budget @ DescriptorBudget { shards, clients, unidentified, peers, wal, others } =
+        DescriptorBudget::from_config(config);
+    let available = limit.soft.max(limit.hard);
     let total = budget.total();
     let clients_per_shard = available.saturating_sub(total - clients) / shards;
     let configured = ConnectionLimits {
@@ -135,8 +137,8 @@ mod tests {
 
     #[test]
     fn descriptor_limit_lowers_default_client_count_but_not_explicit_one() {
-        let (mut config, limit) =
-            (Config::single("data"), |hard_limit| Limit { soft: 256, hard: hard_limit });
+        let mut config = Config::single("data");
+        let limit = |hard_limit| Limit { soft: 256, hard: hard_limit };
         config.node.shards = 32;
         assert_eq!(
             check(&config, limit(524_288)).ok(),

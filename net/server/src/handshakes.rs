@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn handshake_flood_is_rate_limited_and_peers_have_priority() {
-        let (mut handshakes, now) = (Handshakes::default(), Monotonic(1 << 40));
+        let mut handshakes = Handshakes::default();
+        let now = Monotonic(1 << 40);
         (0..1000).for_each(|key| handshakes.push(HandshakeStep { key: SlabKey(key), received: None }, false));
         // One step, plus a burst of 256 ms at 2 ms per step.
         assert_eq!(std::iter::from_fn(|| handshakes.pop(now)).count(), 129);

@@ -273,9 +273,12 @@ mod tests {
 
     #[test]
     fn only_complete_hello_identifies_connection() {
-        let (mut harness, mut listener) = (Harness::new(), Listener::new(&Limits::default()));
-        let (client, unknown) = (accept(&mut harness, &mut listener), accept(&mut harness, &mut listener));
-        let (mut hello, mut keepalive) = (Vec::new(), Vec::new());
+        let mut harness = Harness::new();
+        let mut listener = Listener::new(&Limits::default());
+        let client = accept(&mut harness, &mut listener);
+        let unknown = accept(&mut harness, &mut listener);
+        let mut hello = Vec::new();
+        let mut keepalive = Vec::new();
         wire::put_client_hello(&mut hello, "orders");
         wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
 
@@ -293,7 +296,8 @@ mod tests {
 
     #[test]
     fn unexpected_first_frame_is_rejected_by_its_header() {
-        let (mut harness, mut listener) = (Harness::new(), Listener::new(&Limits::default()));
+        let mut harness = Harness::new();
+        let mut listener = Listener::new(&Limits::default());
         let key = accept(&mut harness, &mut listener);
         let header = wire::FrameHeader {
             meta_len: 4 << 20,
@@ -307,9 +311,11 @@ mod tests {
     #[test]
     fn connection_flood_evicts_only_connections_of_flooding_host() {
         let limits = Limits { unidentified_connections_max: 4, ..Limits::default() };
-        let (mut harness, mut listener) = (Harness::new(), Listener::new(&limits));
+        let mut harness = Harness::new();
+        let mut listener = Listener::new(&limits);
         let honest = accept(&mut harness, &mut listener);
-        let (conn, peer) = (tidelog_io::ConnId(2), SocketAddr::from(([10, 6, 6, 6], 6)));
+        let conn = tidelog_io::ConnId(2);
+        let peer = SocketAddr::from(([10, 6, 6, 6], 6));
         (0..20).for_each(|_| listener.on_accept(&mut harness.cx(), Ok(Output::Connected { conn, peer })));
         assert!(is_unidentified(&harness.connections, honest) && listener.queue_level().used == 4);
     }
@@ -317,7 +323,8 @@ mod tests {
     #[test]
     fn oldest_unidentified_connection_is_evicted_at_limit() {
         let limits = Limits { unidentified_connections_max: 2, ..Limits::default() };
-        let (mut harness, mut listener) = (Harness::new(), Listener::new(&limits));
+        let mut harness = Harness::new();
+        let mut listener = Listener::new(&limits);
         let keys = [(); 3].map(|()| accept(&mut harness, &mut listener));
         assert_eq!(keys.map(|key| is_unidentified(&harness.connections, key)), [false, true, true]);
         assert_eq!((harness.complete_send(keys[0]), listener.queue_level().used), (FrameKind::Rejected, 2));

@@ -29,7 +29,8 @@ impl ServiceSocket {
     pub fn bind(address: &Address, key: &str) -> Result<ServiceSocket, EngineError> {
         let bind = || {
             let listener = TcpListener::bind(address.to_string())?;
-            let (closer, address) = (OwnedFd::from(listener.try_clone()?).into(), listener.local_addr()?);
+            let closer = OwnedFd::from(listener.try_clone()?).into();
+            let address = listener.local_addr()?;
             Ok(ServiceSocket { listener, closer, address, is_closed: AtomicBool::new(false) })
         };
         bind().map_err(|error: io::Error| EngineError::Listen {

@@ -327,7 +327,8 @@ impl Transport for NetTransport {
     }
 
     fn queues(&self) -> Vec<QueueLevel> {
-        let ([clients, client_bytes], [peers, peer_bytes]) = (self.clients.queues(), self.peers.queues());
+        let [clients, client_bytes] = self.clients.queues();
+        let [peers, peer_bytes] = self.peers.queues();
         vec![clients, self.listener.queue_level(), client_bytes, peers, peer_bytes]
     }
 

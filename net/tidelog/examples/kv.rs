@@ -56,7 +56,8 @@ pub(crate) fn start(config: Config) -> Result<Engine> {
 
 /// Starts a node whose data directory is lost, and waits until it has copied the state from its peers.
 pub(crate) fn replace(config: Config) -> Result<Engine> {
-    let (id, address) = (config.node.id, config.advertised_address().ok_or("the node has no address")?);
+    let id = config.node.id;
+    let address = config.advertised_address().ok_or("the node has no address")?;
     let admin = Admin::new(connect(&config)?);
     // The node finds its peers through `cluster.nodes`, so it needs no further addresses.
     let engine = start(config.join([]))?;

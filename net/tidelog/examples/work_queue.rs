@@ -91,7 +91,8 @@ fn survive_worker_crash(queue: &Log) -> Result<()> {
     queue.seal().wait()?.all()?; // so that the workers exit after the last job
 
     // This worker crashes after it has processed its second job, before it moves the cursor.
-    let (partition, mut processed) = (queue.partition(0), Vec::new());
+    let partition = queue.partition(0);
+    let mut processed = Vec::new();
     let outcome = work(&partition, |job| {
         processed.push(job.to_owned());
         if processed.len() == 2 { Err("crash".into()) } else { Ok(()) }

@@ -75,8 +75,8 @@ impl AcceptorSettings {
                 Arc::new(CertificateVerifier::new(ca, ca_pem, None, &provider)?)
             }
         };
-        let (chain, key) =
-            (parse_certificates(&self.certificate, chain)?, parse_key(&self.key, key, &provider)?);
+        let chain = parse_certificates(&self.certificate, chain)?;
+        let key = parse_key(&self.key, key, &provider)?;
         // The key is compared with a form of the certificate that rustls can parse, but clients get the original.
         let mut certified_key =
             CertifiedKey::from_der(vec![version_1::parsable(&chain[0]).into_owned()], key, &provider)

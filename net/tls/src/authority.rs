@@ -88,8 +88,8 @@ impl Authority {
         CertificateName::from_uris([&*uri].into_iter())
             .map_err(|reason| TlsError::for_file(&files.certificate)(format!("it {reason}")))?;
         let sign = || {
-            let (key, mut params) =
-                (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?, CertificateParams::new(hosts)?);
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+            let mut params = CertificateParams::new(hosts)?;
             params.subject_alt_names.push(SanType::URI(uri.try_into()?));
             params.distinguished_name = common_name(principal.to_string());
             [params.not_before, params.not_after] = [validity.start, validity.end]

@@ -73,7 +73,8 @@ impl Credentials {
     fn reload(&self, current_pems: &mut Pems) -> Result<(), TlsError> {
         let pems = self.files.read()?;
         if pems != *current_pems {
-            let (new, old) = (TlsEndpoint::new(&self.files, &pems, self.node)?, self.endpoint());
+            let new = TlsEndpoint::new(&self.files, &pems, self.node)?;
+            let old = self.endpoint();
             if new.name != old.name {
                 return Err(TlsError::for_file(&self.files.certificate)(format!(
                     "the new certificate is for {}, but the current one is for {}",

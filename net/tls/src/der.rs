@@ -26,7 +26,8 @@ pub(crate) fn elements(der: &[u8], mut range: Range<usize>) -> impl Iterator<Ite
             [tag, 0x82, high, low, ..] => (tag, 4, usize::from(u16::from_be_bytes([high, low]))),
             _ => return None,
         };
-        let (start, content) = (range.start, range.start + header_len..range.start + header_len + length);
+        let start = range.start;
+        let content = range.start + header_len..range.start + header_len + length;
         range.start = content.end;
         (content.end <= range.end).then_some(Element { tag, start, content })
     })

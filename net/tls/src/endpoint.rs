@@ -37,7 +37,9 @@ impl TlsEndpoint {
             |problem: String| TlsError::for_file(&files.certificate)(format!("the certificate {problem}"));
         let name = certificate_name(&chain[0]).map_err(certificate_error)?;
         let verifier = Arc::new(CertificateVerifier::new(&files.ca, ca, Some(name.clone()), &provider)?);
-        let (leaf, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
+        let leaf = &chain[0];
+        let intermediates = &chain[1..];
+        let now = UnixTime::now();
         if let Some(node) = node {
             if name.principal != Principal::Node(node) {
                 return Err(certificate_error(format!("is for {}, but this is node {node}", name.principal)));

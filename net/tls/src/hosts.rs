@@ -30,7 +30,8 @@ impl Hosts {
 
     /// Whether a client that connects to `host` accepts the certificate's names, which may contain wildcards.
     pub fn covers(&self, host: &str) -> bool {
-        let (certificate, host) = (webpki::EndEntityCert::try_from(&self.0), ServerName::try_from(host));
+        let certificate = webpki::EndEntityCert::try_from(&self.0);
+        let host = ServerName::try_from(host);
         matches!((certificate, host), (Ok(certificate), Ok(host)) if certificate.verify_is_valid_for_subject_name(&host).is_ok())
     }
 

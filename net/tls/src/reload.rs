@@ -11,7 +11,8 @@ pub(crate) fn spawn<T: Send + Sync + 'static>(
     owner: &Arc<T>,
     mut reload: impl FnMut(&T) -> Result<(), TlsError> + Send + 'static,
 ) -> std::io::Result<()> {
-    let (owner, mut last_failure) = (Arc::downgrade(owner), None);
+    let owner = Arc::downgrade(owner);
+    let mut last_failure = None;
     let run = move || {
         loop {
             std::thread::park_timeout(RELOAD_INTERVAL);

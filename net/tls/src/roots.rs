@@ -117,7 +117,8 @@ mod tests {
 
     /// Returns a CA with at most one URI constraint.
     fn ca(name: &str, issuer: Option<&Ca>, constraint: Option<(u8, &str)>) -> Ca {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let mut params = CertificateParams::default();
+        let key = KeyPair::generate().unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.custom_extensions.extend(constraint.map(|(list, host)| {
@@ -184,7 +185,8 @@ mod tests {
     fn intermediate_cannot_bypass_constraint_by_masking_it() {
         let root = ca("root", None, None);
         let intermediate = ca("middle", Some(&root), Some((PERMITTED, "c.example")));
-        let (real, mut forged) = (intermediate.der().clone(), intermediate.der().to_vec());
+        let real = intermediate.der().clone();
+        let mut forged = intermediate.der().to_vec();
         UriConstraints::extract_from_certificate(&mut forged).unwrap();
         let forged = CertificateDer::from(forged);
         for chain in [vec![forged.clone()], vec![forged.clone(), real.clone()], vec![real, forged]] {

@@ -42,7 +42,8 @@ impl UriConstraints {
 
     /// Masks the URI constraints in the content of a `NameConstraints` sequence, and returns them.
     pub(crate) fn extract(der: &mut [u8]) -> UriConstraints {
-        let (mut constraints, mut tag_offsets) = (UriConstraints::default(), Vec::new());
+        let mut constraints = UriConstraints::default();
+        let mut tag_offsets = Vec::new();
         for list in elements(der, 0..der.len()) {
             let hosts = match list.tag {
                 PERMITTED => &mut constraints.permitted,

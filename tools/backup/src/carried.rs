@@ -93,7 +93,8 @@ impl SetCopy {
         remote: &RemotePartition,
         dir: &str,
     ) -> Result<SavedSet> {
-        let (mut offset, mut files) = (self.start, Vec::new());
+        let mut offset = self.start;
+        let mut files = Vec::new();
         while offset < self.set.end {
             let file;
             (offset, file) = match self.stored_file_at(offset) {
@@ -118,7 +119,8 @@ impl SetCopy {
         dir: &str,
         from: Offset,
     ) -> Result<(Offset, BackupFile)> {
-        let (mut content, mut offsets) = (Vec::new(), Offsets::new(from, 0));
+        let mut content = Vec::new();
+        let mut offsets = Offsets::new(from, 0);
         let newest = loop {
             let (carried, entry) = read_entry(remote, self.set, offsets.end).await?;
             if carried.cycle != self.cycle {

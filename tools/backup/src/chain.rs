@@ -23,8 +23,8 @@ impl Chains {
         chunks.sort_by_key(|chunk| chunk.offsets.end);
         let mut chains = Chains(BTreeMap::new());
         for chunk in chunks {
-            let (tip, chain_start) =
-                ((chunk.offsets.end, chunk.last), chains.chain_start((chunk.offsets.start, chunk.previous)));
+            let tip = (chunk.offsets.end, chunk.last);
+            let chain_start = chains.chain_start((chunk.offsets.start, chunk.previous));
             // Of the chunks with the same tip, keep the one whose chain reaches back furthest.
             if chain_start < chains.chain_start(tip) {
                 chains.0.insert(tip, (chain_start, chunk));
@@ -65,7 +65,8 @@ mod tests {
         // fingerprint 99 is from a divergent history.
         let names = ["7-9-0-0-17-19", "0-5-0-0-0-99", "5-9-0-0-15-19", "2-5-0-0-12-15"];
         let files = names.map(|name| BackupFile(format!("dir/records-{name}")));
-        let (chains, tip) = (Chains::new(&files), (Offset(9), Fingerprint(19)));
+        let chains = Chains::new(&files);
+        let tip = (Offset(9), Fingerprint(19));
         let chunk_starts = |min_offset| {
             Vec::from_iter(chains.walk_back(tip, Offset(min_offset)).map(|it| it.offsets.start.0))
         };

@@ -84,7 +84,8 @@ impl Identities {
                 Err(_) => return Err(DecodeError::Malformed),
             };
         }
-        let (mut content, expected_len) = (Vec::new(), file.content_bytes());
+        let mut content = Vec::new();
+        let expected_len = file.content_bytes();
         // Read at most one byte too many, which detects longer content without decompressing all of it.
         match FrameDecoder::new(frame).take(expected_len + 1).read_to_end(&mut content) {
             Ok(read_len) if read_len as u64 == expected_len => Ok(content.into()),

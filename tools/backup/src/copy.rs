@@ -51,7 +51,8 @@ impl<'a> PartitionCopy<'a> {
         files: &BTreeSet<BackupFile>,
         last_backup: Option<&SavedPartition>,
     ) -> Result<PartitionCopy<'a>> {
-        let (chains, mut bounds) = (Chains::new(files), remote.bounds().await?);
+        let chains = Chains::new(files);
+        let mut bounds = remote.bounds().await?;
         let set = SetCopy::begin(uploader, &remote, bounds, files).await?;
         bounds.start = set.as_ref().map_or(bounds.start, SetCopy::end);
         let saved = SavedPartition { dir, bounds, ..SavedPartition::default() };
@@ -174,7 +175,9 @@ impl<'a> PartitionCopy<'a> {
     /// Copies the state machine's snapshot, unless no record was appended after the last backup's snapshot.
     /// `has_state_machine` is set if the partition is known to feed a state machine, which its leader may not know yet.
     pub(crate) async fn copy_state(&mut self, has_state_machine: bool) -> Result<()> {
-        let (remote, uploader, end) = (&self.remote, self.uploader, self.remote.bounds().await?.end);
+        let remote = &self.remote;
+        let uploader = self.uploader;
+        let end = self.remote.bounds().await?.end;
         if end == self.saved.state.as_ref().map_or(Offset::ZERO, |state| state.end) {
             return Ok(());
         }
@@ -245,10 +248,8 @@ impl<'a> PartitionCopy<'a> {
                 return Ok(None);
             }
             let (start, last_header, content) = self.read_chunk(&mut fetcher, missing).await?;
-            let (end, fingerprint) = (
-                last_header.offsets().end,
-                Fingerprint::from_entry(&last_header, &self.uploader.public_keys()),
-            );
+            let end = last_header.offsets().end;
+            let fingerprint = Fingerprint::from_entry(&last_header, &self.uploader.public_keys());
             self.fingerprints.borrow_mut().insert(end, fingerprint);
             let stem = Chunk::stem(
                 &self.saved.dir,
@@ -278,7 +279,8 @@ impl<'a> PartitionCopy<'a> {
         let read = |from: Offset| remote.page_read(from, requested.end, READ_BYTES);
         let mut content = Vec::with_capacity(CHUNK_BYTES + READ_BYTES as usize);
         // `extent` holds the first offset and the last header of the entries that have been read so far.
-        let (mut extent, mut pending_read) = (None::<(Offset, RecordHeader)>, Some(read(requested.start)));
+        let mut extent = None::<(Offset, RecordHeader)>;
+        let mut pending_read = Some(read(requested.start));
         'chunk: while let Some(this_read) = pending_read {
             let response = poll_fn(|cx| fetcher.poll(cx, &this_read)).await;
             let response = *response.map_err(Error::with_subject(&remote.subject))?;
@@ -286,8 +288,8 @@ impl<'a> PartitionCopy<'a> {
             if response.is_compacted() {
                 return Err(remote.compacted_error(response.offsets.end));
             }
-            let (response_bytes, next_offset) =
-                (response.records.iter().map(Bytes::len).sum::<usize>(), response.offsets.end);
+            let response_bytes = response.records.iter().map(Bytes::len).sum::<usize>();
+            let next_offset = response.offsets.end;
             self.uploader.throttle(response_bytes).await;
             let should_continue = next_offset < requested.end
                 && content.len() + response_bytes < CHUNK_BYTES

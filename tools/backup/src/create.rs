@@ -86,8 +86,11 @@ pub async fn create(
     progress: &dyn Progress,
     interrupted: Pin<&mut dyn Future<Output = ()>>,
 ) -> Result<BackupOutcome> {
-    let (recipients, rate, holds) = (&options.recipients, options.rate, &Holds::new(client));
-    let (tentative_number, new_bytes) = (Cell::default(), Cell::default());
+    let recipients = &options.recipients;
+    let rate = options.rate;
+    let holds = &Holds::new(client);
+    let tentative_number = Cell::default();
+    let new_bytes = Cell::default();
     let now = Cell::new(client.cluster().backend().clock().now());
     let uploader = &Uploader {
         client,
@@ -100,9 +103,11 @@ pub async fn create(
         next_read_at: now,
     };
     let attempts = async {
-        let (mut last_error, earliest_starts) = (Error::too_many_conflicts(store), &mut BTreeMap::new());
+        let mut last_error = Error::too_many_conflicts(store);
+        let earliest_starts = &mut BTreeMap::new();
         for _ in 0..ATTEMPTS_MAX {
-            let (nodes, history) = (ReachableNodes::query(client).await?, BackupHistory::read(store).await?);
+            let nodes = ReachableNodes::query(client).await?;
+            let history = BackupHistory::read(store).await?;
             uploader.tentative_number.set(history.next_number());
             let (earlier_manifests, copies, lost_partitions, warnings) = Default::default();
             match (BackupAttempt {
@@ -183,8 +188,9 @@ impl BackupAttempt<'_> {
     /// `earliest_starts` maps each partition's directory to the start offset that the earliest attempt recorded for it.
     /// If a later attempt finds a higher start, the records in between were trimmed and are reported as a gap.
     async fn run(mut self, earliest_starts: &mut BTreeMap<String, Offset>) -> Result<Option<BackupOutcome>> {
-        let (began_ms, holds, mut core_source) =
-            (self.nodes.now_ms(), self.holds, RemotePartition::core(self.uploader.client));
+        let began_ms = self.nodes.now_ms();
+        let holds = self.holds;
+        let mut core_source = RemotePartition::core(self.uploader.client);
         if self.options.stale {
             core_source = self
                 .nodes
@@ -362,7 +368,8 @@ impl BackupAttempt<'_> {
     /// Starts a copy of each partition that has none yet, which fixes its start offset. Returns whether there were any
     /// such partitions.
     async fn begin_partitions(&mut self, core: &Core, cluster: &str) -> Result<bool> {
-        let (map, recipients) = (core.map(), self.uploader.public_keys());
+        let map = core.map();
+        let recipients = self.uploader.public_keys();
         let earlier_partitions = self
             .earlier_manifests
             .iter()
@@ -417,7 +424,8 @@ impl BackupAttempt<'_> {
 
     /// Returns the logs that were copied, and the names of the logs that were left out.
     fn saved_logs(&self, core: &Core, cluster: &str) -> (Vec<SavedLog>, Vec<String>) {
-        let (mut logs, mut skipped_logs) = (Vec::new(), Vec::new());
+        let mut logs = Vec::new();
+        let mut skipped_logs = Vec::new();
         for log @ &LogInfo { owner, replicas, settings, .. } in core.map().logs() {
             // Partitions that were created too late to be copied are cut off. A partition of a deleted log yields
             // `None`, which leaves the entire log out.
@@ -528,7 +536,8 @@ fn previous_bounds(manifests: &[Manifest]) -> BTreeMap<&String, (u64, Bounds)> {
 /// either because another backup finished first and may be newer, or because a prune has marked one of its files for
 /// deletion.
 async fn publish(history: &mut BackupHistory<'_>, manifest: &mut Manifest) -> Result<bool> {
-    let (first_number, mut requirements) = (history.next_number(), Requirements::default());
+    let first_number = history.next_number();
+    let mut requirements = Requirements::default();
     requirements.add(manifest);
     for _ in 0..ATTEMPTS_MAX {
         (manifest.number, manifest.after_prune) = (history.next_number(), history.last_prune.number);

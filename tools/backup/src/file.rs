@@ -27,7 +27,9 @@ impl BackupFile {
     /// Builds the name for `file`. `tentative_number` is the number that the backup being written expects to get.
     /// `salt` is random, so that a delayed upload cannot bring back a path that has been deleted.
     pub(crate) fn new(stem: &str, tentative_number: u64, salt: u64, file: &EncodedFile) -> BackupFile {
-        let (content_bytes, bytes, crc) = (file.content_bytes, file.bytes.len(), checksum(&file.bytes));
+        let content_bytes = file.content_bytes;
+        let bytes = file.bytes.len();
+        let crc = checksum(&file.bytes);
         let age_suffix = if file.is_encrypted { ".age" } else { "" };
         BackupFile(format!(
             "{stem}-{tentative_number}-{salt:016x}-{content_bytes}-{bytes}-{crc:08x}.lz4{age_suffix}"
@@ -85,7 +87,8 @@ impl Fingerprint {
     /// that are encrypted for other keys get different fingerprints. It does not cover the payload's checksum, because
     /// file names are not encrypted and must not reveal anything about payloads.
     pub(crate) fn from_entry(entry: &RecordHeader, recipients: &[String]) -> Fingerprint {
-        let (end, payload_len) = (entry.offsets().end.0, entry.payload_len.into());
+        let end = entry.offsets().end.0;
+        let payload_len = entry.payload_len.into();
         let fields =
             [end, entry.index.0, entry.generation.0, entry.timestamp.0, payload_len].map(u64::to_le_bytes);
         Fingerprint::hash(fields.as_flattened(), recipients)
@@ -130,7 +133,8 @@ impl SetFile {
         let mut fields = file.0.rsplit_once("/carried-")?.1.split('-');
         let mut next_field = || fields.next()?.parse().ok();
         let offsets = Offsets { start: Offset(next_field()?), end: Offset(next_field()?) };
-        let (newest, fingerprint) = (ReplicatedMs(next_field()?), Fingerprint(next_field()?));
+        let newest = ReplicatedMs(next_field()?);
+        let fingerprint = Fingerprint(next_field()?);
         (!offsets.is_empty()).then(|| SetFile { offsets, newest, fingerprint, file: file.clone() })
     }
 
@@ -171,8 +175,9 @@ impl Chunk {
         last_entry: &RecordHeader,
         [previous_fingerprint, last_fingerprint]: [Fingerprint; 2],
     ) -> String {
-        let (end, recovery_epoch, time) =
-            (last_entry.offsets().end, last_entry.generation.recovery_epoch(), last_entry.timestamp.0);
+        let end = last_entry.offsets().end;
+        let recovery_epoch = last_entry.generation.recovery_epoch();
+        let time = last_entry.timestamp.0;
         format!(
             "{dir}/records-{start}-{end}-{recovery_epoch}-{time}-{}-{}",
             previous_fingerprint.0, last_fingerprint.0
@@ -184,12 +189,10 @@ impl Chunk {
         let mut fields = file.0.rsplit_once("/records-")?.1.split('-');
         let mut next_field = || fields.next()?.parse().ok();
         let offsets = Offsets { start: Offset(next_field()?), end: Offset(next_field()?) };
-        let (recovery_epoch, time_ms, previous, last) = (
-            RecoveryEpoch(next_field()?),
-            next_field()?,
-            Fingerprint(next_field()?),
-            Fingerprint(next_field()?),
-        );
+        let recovery_epoch = RecoveryEpoch(next_field()?);
+        let time_ms = next_field()?;
+        let previous = Fingerprint(next_field()?);
+        let last = Fingerprint(next_field()?);
         (offsets.start < offsets.end).then(|| Chunk {
             offsets,
             recovery_epoch,

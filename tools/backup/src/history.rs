@@ -65,7 +65,9 @@ impl<'a> BackupHistory<'a> {
         store: &'a Store,
         listing: [BTreeSet<u64>; 2],
     ) -> Result<(BackupHistory<'a>, bool)> {
-        let (mut prune, mut cluster, mut is_intact) = (PruneEntry::default(), None, true);
+        let mut prune = PruneEntry::default();
+        let mut cluster = None;
+        let mut is_intact = true;
         let mut has_earlier_format = false;
         let [entry_numbers, receipt_numbers] = &listing;
         let written_numbers = entry_numbers | receipt_numbers;
@@ -102,7 +104,8 @@ impl<'a> BackupHistory<'a> {
             break;
         }
         // Every number after the last prune is a backup, including numbers whose entry and receipt are both lost.
-        let (mut backups, mut previous_number) = (prune.kept.clone(), prune.number);
+        let mut backups = prune.kept.clone();
+        let mut previous_number = prune.number;
         for &number in written_numbers.range(previous_number + 1..) {
             backups.extend(number.saturating_sub(MISSING_ENTRIES_MAX).max(previous_number + 1)..=number);
             previous_number = number;
@@ -166,7 +169,8 @@ impl<'a> BackupHistory<'a> {
     /// Lists a directory. Returns the files that a backup may use, and the files that have the wrong size or are marked
     /// for deletion.
     pub(crate) async fn list_files(&self, dir: &str) -> Result<(BTreeSet<BackupFile>, Vec<BackupFile>)> {
-        let (mut usable, mut unusable) = (BTreeSet::new(), Vec::new());
+        let mut usable = BTreeSet::new();
+        let mut unusable = Vec::new();
         for object in self.store.list(dir).await? {
             let file = BackupFile(object.location.into());
             if file.bytes() == object.size && !self.last_prune.condemned.contains(&file.id()) {
@@ -191,7 +195,8 @@ impl<'a> BackupHistory<'a> {
     /// Writes the next entry, and reads the history again. Returns whether the entry took effect, which it does not if
     /// another writer got its number first.
     pub(crate) async fn append(&mut self, entry: &impl Serialize) -> Result<bool> {
-        let (store, number) = (self.store, self.next_number());
+        let store = self.store;
+        let number = self.next_number();
         let body =
             serde_json::to_string(entry).expect("an entry contains only numbers, strings and lists") + "\n";
         let bytes = Bytes::from(header_line(FORMAT, body.as_bytes()) + &body);

@@ -86,11 +86,13 @@ pub(crate) struct Coverage {
 impl Coverage {
     /// Adds the next backup, and returns the gaps before it.
     pub(crate) fn add(&mut self, manifest: &Manifest) -> Vec<Gap> {
-        let (mut gaps, is_complete) = (Vec::new(), manifest.kind == BackupKind::Complete);
+        let mut gaps = Vec::new();
+        let is_complete = manifest.kind == BackupKind::Complete;
         // A partition is `lost` if a stale backup found no replica of it.
         for (log, partition, saved) in manifest.named_partitions().filter(|(.., it)| !it.lost) {
-            let (mut previous_span, start, end) =
-                (self.open_spans.remove(&saved.dir), saved.bounds.start, saved.bounds.end);
+            let mut previous_span = self.open_spans.remove(&saved.dir);
+            let start = saved.bounds.start;
+            let end = saved.bounds.end;
             let covered_end = previous_span
                 .as_ref()
                 .map(|(span, _)| span.end)
@@ -158,7 +160,8 @@ pub async fn verify(
     backup: Option<u64>,
     progress: &dyn Progress,
 ) -> Result<Vec<ListedBackup>> {
-    let (history, mut requirements) = (BackupHistory::read(store).await?, Requirements::default());
+    let history = BackupHistory::read(store).await?;
+    let mut requirements = Requirements::default();
     let numbers = history.select(backup)?;
     for number in &numbers {
         history.manifest(*number).await?.iter().for_each(|manifest| requirements.add(manifest));
@@ -201,7 +204,8 @@ async fn describe_backups(
     numbers: &[u64],
     mut faults: BTreeMap<u64, Vec<String>>,
 ) -> Result<Vec<ListedBackup>> {
-    let (mut listed, mut coverage) = (BTreeMap::<u64, ListedBackup>::new(), Coverage::default());
+    let mut listed = BTreeMap::<u64, ListedBackup>::new();
+    let mut coverage = Coverage::default();
     let read_manifest = async |number: &u64| (*number, history.manifest(*number).await);
     let mut manifests = stream::iter(numbers).map(read_manifest).buffered(COPIES_MAX);
     while let Some((number, manifest)) = manifests.next().await {

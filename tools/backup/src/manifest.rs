@@ -229,7 +229,8 @@ impl Manifest {
     /// Whether a real cluster could have had this content. Log settings are not checked here, because the target
     /// cluster validates them.
     pub(crate) fn is_valid(&self) -> bool {
-        let (mut names, mut dirs) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut dirs = BTreeSet::new();
         let is_valid_log = |log: &SavedLog| log.name.parse::<LogName>().is_ok() && !log.partitions.is_empty();
         self.after_prune < self.number
             && is_restorable_epoch(self.recovery_epoch)

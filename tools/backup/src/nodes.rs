@@ -38,7 +38,8 @@ impl ReachableNodes {
             let requests = routes.hosts.iter().map(async |host| {
                 Ok((status_client.status(Target::Node(host.node)).await, monotonic_ms(client)))
             });
-            let (mut statuses, mut clock_offsets) = (BTreeMap::new(), Vec::new());
+            let mut statuses = BTreeMap::new();
+            let mut clock_offsets = Vec::new();
             for (status, received_ms) in run_concurrently(REQUESTS_MAX, requests).await? {
                 match status {
                     Ok(status) => {

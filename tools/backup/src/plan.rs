@@ -130,7 +130,8 @@ impl Plan {
         let has_consumer_groups = manifest.logs.iter().any(|log| log.name == LogName::GROUPS);
         let planner =
             Planner { history, has_consumer_groups, options, manifest: &manifest, base: base.as_ref() };
-        let (backup, logs) = (manifest.number, planner.plan_logs(&mut gaps).await?);
+        let backup = manifest.number;
+        let logs = planner.plan_logs(&mut gaps).await?;
         if let Some(gap) = gaps.first().filter(|_| !options.allow_gaps) {
             let suffix = if gaps.len() > 1 {
                 format!(", and there are {} more gaps", gaps.len() - 1)
@@ -231,7 +232,8 @@ async fn choose_backups(
         .ok_or_else(|| Error::Rejected(format!("{} {no_complete_backup}", history.store.destination())))?;
     let Some(ReplicatedMs(until)) = options.until else { return Ok((chosen, None, Vec::new())) };
     if chosen.began_ms < until {
-        let (number, time) = (chosen.number, iso_time(chosen.began_ms));
+        let number = chosen.number;
+        let time = iso_time(chosen.began_ms);
         return Err(Error::Rejected(format!(
             "backup {number} is only complete up to {time}. Choose an earlier time, omit --until, or take a new backup \
              first"
@@ -239,7 +241,9 @@ async fn choose_backups(
     }
     // Walk back through the earlier backups. `intermediate_logs` collects the logs of those that lie between the base
     // and the chosen backup: by the directory of its partition 0, each log's name and a backup that has it.
-    let (mut base, mut gaps, mut intermediate_logs) = (None, Vec::new(), std::collections::BTreeMap::new());
+    let mut base = None;
+    let mut gaps = Vec::new();
+    let mut intermediate_logs = std::collections::BTreeMap::new();
     for &number in history.backups.range(..chosen.number).rev() {
         // The boolean says whether the backup is complete.
         match history.manifest(number).await?.map(|it| (it.kind == BackupKind::Complete, it)) {
@@ -338,7 +342,8 @@ impl Planner<'_> {
                 it.name != plan.name || it.partitions.iter().any(PartitionPlan::has_appended_record)
             });
             if logs.iter().all(|it| it.name != plan.name) {
-                let (name, later_backup) = (&log.name, self.manifest.number);
+                let name = &log.name;
+                let later_backup = self.manifest.number;
                 gaps.push(format!(
                     "the log {name} was deleted before backup {later_backup}, so its last records are not in any backup"
                 ));
@@ -541,8 +546,8 @@ impl Planner<'_> {
 
     /// Whether the chunks in `plan` continue the history that the base backup saved for this partition.
     async fn continues_base(&self, base_partition: &SavedPartition, plan: &PartitionPlan) -> Result<bool> {
-        let (end, recipients) =
-            (base_partition.bounds.end, self.base.map_or(&[][..], |base| &base.recipients));
+        let end = base_partition.bounds.end;
+        let recipients = self.base.map_or(&[][..], |base| &base.recipients);
         Ok(match plan.chunks.iter().find(|chunk| chunk.offsets.end >= end) {
             // The chunks do not overlap the base, so only the recovery epochs can be compared.
             _ if end <= plan.first_offset() => {
@@ -585,7 +590,8 @@ impl LogPlan {
     }
 
     pub(crate) fn create_command(&self, random: u64) -> Command {
-        let (name, properties) = (self.name.clone(), self.properties.clone());
+        let name = self.name.clone();
+        let properties = self.properties.clone();
         Command::CreateTopic {
             log: self.id(random),
             name,
@@ -739,7 +745,8 @@ impl PartitionPlan {
 /// entry.
 pub(crate) fn split_into_batches(entries: &Bytes, offsets: Offsets) -> Vec<Bytes> {
     // Each batch is a byte range of `entries`, and the number of entries in that range.
-    let (mut batches, mut position) = (Vec::<(std::ops::Range<usize>, usize)>::new(), 0);
+    let mut batches = Vec::<(std::ops::Range<usize>, usize)>::new();
+    let mut position = 0;
     for (header, ..) in records_in_buffers(std::slice::from_ref(entries)).flatten() {
         let end = position + header.record_bytes();
         match batches.last_mut() {

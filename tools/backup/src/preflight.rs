@@ -158,7 +158,8 @@ impl CorePreview {
             spaces.iter().filter(|_| !options.ignore_space)
         {
             if let Some(available) = available_bytes.filter(|available| *available < needed_bytes) {
-                let (needed_mib, available_mib) = (needed_bytes.div_ceil(1 << 20), available >> 20);
+                let needed_mib = needed_bytes.div_ceil(1 << 20);
+                let available_mib = available >> 20;
                 return reject(
                     format!(
                         "node {node} needs {needed_mib} MiB for the restore, but has only {available_mib} MiB free \
@@ -207,12 +208,15 @@ impl SavedCore {
 /// never goes back, so such a record would move that time ahead. Leaders tolerate `Import::AHEAD_MS_MAX`, but only half
 /// of that is allowed here, which leaves the other half for the skew of their own clocks.
 pub(crate) fn check_clocks(nodes: &ReachableNodes, plan: &Plan, options: &RestoreOptions) -> Result<()> {
-    let (now, until) = (nodes.now_ms(), options.until.map_or(u64::MAX, |until| until.0));
+    let now = nodes.now_ms();
+    let until = options.until.map_or(u64::MAX, |until| until.0);
     for log in plan.logs.iter().filter(|_| !options.clamp_times) {
         let newest =
             log.partitions.iter().filter_map(|it| it.chunks.last()).map(|it| it.time_ms.min(until)).max();
         if let Some(newest) = newest.filter(|newest| *newest > now + Import::AHEAD_MS_MAX / 2) {
-            let (name, newest, now) = (&log.name, iso_time(newest), iso_time(now));
+            let name = &log.name;
+            let newest = iso_time(newest);
+            let now = iso_time(now);
             return reject(
                 format!(
                     "the log {name} has records with timestamps in the future: the newest is {newest}, but the \

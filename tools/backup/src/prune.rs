@@ -67,7 +67,8 @@ pub async fn prune(store: &Store, options: &PruneOptions, progress: &dyn Progres
             }
             Err(error) => return Err(error),
         };
-        let (removed, bytes) = (&history.backups - &entry.kept, files.iter().map(BackupFile::bytes).sum());
+        let removed = &history.backups - &entry.kept;
+        let bytes = files.iter().map(BackupFile::bytes).sum();
         if !options.dry_run {
             let has_changes =
                 !removed.is_empty() || !entry.condemned.is_subset(&history.last_prune.condemned);
@@ -102,14 +103,18 @@ async fn plan_prune(
     history: &BackupHistory<'_>,
     options: &PruneOptions,
 ) -> Result<(PruneEntry, Vec<BackupFile>)> {
-    let (store, mut requirements, mut retained, mut newest_complete) =
-        (history.store, Requirements::default(), BTreeSet::new(), None);
+    let store = history.store;
+    let mut requirements = Requirements::default();
+    let mut retained = BTreeSet::new();
+    let mut newest_complete = None;
     let reject =
         |reason: String, advice: &str| Error::Rejected(format!("{reason}, so nothing was removed. {advice}"));
     // A point-in-time restore must remain possible within the period of `options.keep`. That needs all backups in this
     // period, and the last complete backup before it as their base. The loop goes from the newest backup to the oldest.
-    let (mut unreadable, mut window_start_ms, mut has_base_backup, mut is_past_window) =
-        (Vec::new(), None, false, false);
+    let mut unreadable = Vec::new();
+    let mut window_start_ms = None;
+    let mut has_base_backup = false;
+    let mut is_past_window = false;
     let keep_ms = u64::try_from(options.keep.as_millis()).unwrap_or(u64::MAX);
     for number in history.select(None)?.into_iter().rev() {
         match history.manifest(number).await? {
@@ -158,7 +163,8 @@ async fn plan_prune(
         let (files, unusable) = history.list_files(path).await?;
         let listing =
             DirectoryListing::new(path, requirements.0.get(path).map_or(&[], Vec::as_slice), &files);
-        let (required, missing) = (listing.required_files(), Vec::from_iter(listing.missing_files(store)));
+        let required = listing.required_files();
+        let missing = Vec::from_iter(listing.missing_files(store));
         if let Some((_, corruption)) = missing.iter().find(|(backup, _)| newest_complete == Some(*backup)) {
             return Err(reject(
                 format!("the newest complete backup is corrupt: {corruption}"),

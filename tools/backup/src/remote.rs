@@ -256,7 +256,8 @@ impl RemotePartition {
         &self,
         copy: impl Fn() -> F,
     ) -> Result<T> {
-        let (now, mut first_failure_at) = (|| self.client.cluster().backend().clock().now(), None);
+        let now = || self.client.cluster().backend().clock().now();
+        let mut first_failure_at = None;
         for (failures, delay) in (1..).zip(retry_delays()) {
             let error = match copy().await {
                 Ok(copied) => return Ok(copied),

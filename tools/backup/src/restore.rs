@@ -204,7 +204,8 @@ impl<'a> RestoreTarget<'a> {
     ) -> Result<RestoreTarget<'a>> {
         let logs = client.cluster().list_logs().await.map_err(Error::with_subject(CORE_SUBJECT))?;
         let plans: BTreeMap<_, _> = plans.iter().map(|plan| (&*plan.name, plan)).collect();
-        let (mut was_restored, mut has_groups) = (false, false);
+        let mut was_restored = false;
+        let mut has_groups = false;
         for log in &logs {
             match plans.get(&*log.name) {
                 // An earlier call of the same restore created this log.
@@ -259,7 +260,8 @@ impl<'a> RestoreTarget<'a> {
         timestamp_max: Option<ReplicatedMs>,
         progress: &dyn Progress,
     ) -> Result<Option<String>> {
-        let (client, saved_core) = (self.client, plan.core.as_ref().filter(|_| !self.was_restored));
+        let client = self.client;
+        let saved_core = plan.core.as_ref().filter(|_| !self.was_restored);
         if let Some(saved_core) = saved_core {
             let core = RemotePartition::core(client);
             let seen = advance_recovery_epoch(&core, plan.recovery_epoch, new_epoch).await?;
@@ -368,8 +370,8 @@ async fn await_state_machines(client: &Client, partitions: &[PartitionRestore<'_
         if polls_without_progress == STATE_MACHINE_POLLS_MAX {
             return Err(first.missing_state_machine_error());
         }
-        let (previous_count, (core, _)) =
-            (waiting_partitions.len(), RemotePartition::core(client).read_core().await?);
+        let previous_count = waiting_partitions.len();
+        let (core, _) = RemotePartition::core(client).read_core().await?;
         waiting_partitions.retain(|partition| {
             !core.map().entry(partition.remote.id).is_some_and(|entry| entry.state_machines.has_state_machine)
         });
@@ -456,8 +458,8 @@ impl<'a> PartitionRestore<'a> {
     ) -> Result<()> {
         let mut reads =
             self.steps().map(async |step| store.read_content(step.file).await.map(|content| (step, content)));
-        let (mut next_file, mut recovery_epoch) =
-            (OptionFuture::from(reads.next()).await, self.initial_bounds.recovery_epoch);
+        let mut next_file = OptionFuture::from(reads.next()).await;
+        let mut recovery_epoch = self.initial_bounds.recovery_epoch;
         while let Some((step, content)) = next_file.transpose()? {
             // Records are imported in their original recovery epoch, so that their old positions stay valid.
             if step.recovery_epoch > recovery_epoch {

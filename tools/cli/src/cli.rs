@@ -245,7 +245,8 @@ mod tests {
     /// Returns the paths and contents of the Rust and Markdown files at or below `paths`, which start at the repository.
     fn read_sources(paths: &[&str]) -> Vec<(String, String)> {
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let (mut paths, mut files) = (Vec::from_iter(paths.iter().map(|path| root.join(path))), Vec::new());
+        let mut paths = Vec::from_iter(paths.iter().map(|path| root.join(path)));
+        let mut files = Vec::new();
         while let Some(path) = paths.pop() {
             if path.is_dir() && !path.ends_with("target") {
                 paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
@@ -260,7 +261,8 @@ mod tests {
     /// other hosts, a disaster or a long time, so this test only parses them.
     #[test]
     fn commands_in_documentation_parse() {
-        let (mut command_count, mut errors) = (0, Vec::new());
+        let mut command_count = 0;
+        let mut errors = Vec::new();
         for (path, page) in read_sources(&["README.md", "docs"]) {
             let page = page.replace("\\\n", " ");
             let blocks = page.split("```").filter(|block| {

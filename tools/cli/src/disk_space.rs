@@ -59,7 +59,8 @@ impl DiskSpace {
 
     /// Returns the reason why the WALs for `config` would be unable to create their first segments, if there is one.
     pub(crate) fn rejection_reason(&self, config: &Config) -> Option<String> {
-        let (segment_bytes, segment_size) = (config.wal.segment_size, format_size(config.wal.segment_size));
+        let segment_bytes = config.wal.segment_size;
+        let segment_size = format_size(config.wal.segment_size);
         if let Ok((file_bytes_max, _)) = getrlimit(Resource::RLIMIT_FSIZE)
             && file_bytes_max < segment_bytes
         {
@@ -85,8 +86,8 @@ impl DiskSpace {
 
     /// Returns the reason why `node_count` new nodes with this configuration would not fit on the disk, if any.
     pub(crate) fn rejection_reason_for_nodes(&self, node_count: u64) -> Option<String> {
-        let (free_bytes, needed_bytes) =
-            (self.disk_free_bytes, self.disk_min_bytes.saturating_mul(node_count));
+        let free_bytes = self.disk_free_bytes;
+        let needed_bytes = self.disk_min_bytes.saturating_mul(node_count);
         (free_bytes < needed_bytes).then(|| {
             format!(
                 "not enough disk space: {} has {} free, but the nodes need {}",

@@ -73,8 +73,8 @@ impl<R: BufRead> RecordReader<R> {
         loop {
             let buffer = self.input.fill_buf()?;
             let newline = buffer.iter().position(|byte| *byte == b'\n');
-            let (is_at_end, chunk_bytes) =
-                (newline.is_some() || buffer.is_empty(), newline.unwrap_or(buffer.len()));
+            let is_at_end = newline.is_some() || buffer.is_empty();
+            let chunk_bytes = newline.unwrap_or(buffer.len());
             self.input.consume(chunk_bytes + usize::from(newline.is_some()));
             skipped_bytes += chunk_bytes as u64;
             if is_at_end {

@@ -913,7 +913,8 @@ pub(crate) mod tests {
             };
             let replica_specs = [(PartitionId(0), "orders", 3), (PartitionId::CORE, "", 0)];
             let partitions = replica_specs.into_iter().filter(|_| id < 4).map(replica).collect();
-            let (reports, scrub) = (vec![Default::default()], vec![Default::default()]);
+            let reports = vec![Default::default()];
+            let scrub = vec![Default::default()];
             let status = filled!(NodeStatus {
                 node: NodeId(id),
                 cluster: "c".into(),
@@ -1008,7 +1009,8 @@ pub(crate) mod tests {
     /// Regression test: `status` exited with 0 in both cases.
     #[test]
     fn reachable_cluster_is_not_serving_without_leader_or_space() {
-        let (mut leaderless, mut full) = (cluster(), cluster());
+        let mut leaderless = cluster();
+        let mut full = cluster();
         leaderless[0].status.partitions[0].role = ReplicaRole::Candidate;
         raise_alarm(&mut full[3], AlarmKind::DiskFull, None);
         assert_eq!(

@@ -46,7 +46,9 @@ const ATTEMPTS_MAX: u32 = 1000;
 /// moment ago.
 pub(crate) fn free_addresses(nodes: u64, shards: u32) -> std::io::Result<Vec<SocketAddr>> {
     // The listeners stay open until the end, because otherwise the kernel could hand out the same port twice.
-    let (mut listeners, mut addresses, mut attempts) = (Vec::new(), Vec::new(), 0);
+    let mut listeners = Vec::new();
+    let mut addresses = Vec::new();
+    let mut attempts = 0;
     let no_free_ports = |error| Error::other(format!("cannot find free loopback ports: {error}"));
     while (addresses.len() as u64) < nodes {
         let first_listener = TcpListener::bind("127.0.0.1:0").map_err(no_free_ports)?;

@@ -61,7 +61,9 @@ impl NodeReport {
 async fn probe(client: &Client, address: Address, timeout: Duration) -> Probe {
     let mut report =
         NodeReport { status: filled!(NodeStatus { address: address.to_string() }), ..NodeReport::default() };
-    let (target, sent_at, sent_wall) = (Target::Address(address.clone()), clock::now(), clock::wall());
+    let target = Target::Address(address.clone());
+    let sent_at = clock::now();
+    let sent_wall = clock::wall();
     let error = match client.request(ClientRequest::status(target.clone()).within(timeout)).await {
         Ok(Reply::Status(status)) => {
             let half_rtt = clock::now().since(sent_at) / 2;
@@ -112,7 +114,9 @@ fn query_with_timeout(
     seeds: &[Address],
     timeout: Duration,
 ) -> Result<Vec<NodeReport>, Failure> {
-    let (mut probed_addresses, mut in_flight, mut probes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut probed_addresses = Vec::new();
+    let mut in_flight = Vec::new();
+    let mut probes = Vec::new();
     let mut candidates = seeds.to_vec();
     loop {
         for address in candidates {
@@ -283,7 +287,8 @@ mod tests {
     /// Builds the report of a node whose core replica has the last index `last` and the voters `members`. An empty list
     /// stands for a node that did not respond.
     fn node_report(node: u64, last: u64, members: &[u64]) -> NodeReport {
-        let (voters, last) = (members.iter().copied().map(NodeId).collect(), tidelog_types::Index(last));
+        let voters = members.iter().copied().map(NodeId).collect();
+        let last = tidelog_types::Index(last);
         let partitions = vec![filled!(PartitionStatus { partition: PartitionId::CORE, last, voters })];
         let status = filled!(NodeStatus { node: NodeId(node), cluster: "c".into(), partitions });
         NodeReport { reachable: !members.is_empty(), status, ..NodeReport::default() }

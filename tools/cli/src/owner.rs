@@ -13,7 +13,8 @@ pub(crate) fn switch_to_owner_of(dir: &Path) -> Result<(), Failure> {
     else {
         return Ok(());
     };
-    let (uid, dir) = (Uid::from_raw(metadata.uid()), dir.display());
+    let uid = Uid::from_raw(metadata.uid());
+    let dir = dir.display();
     let user = User::from_uid(uid).ok().flatten();
     let (name, gid) =
         user.map_or((uid.to_string(), Gid::from_raw(metadata.gid())), |user| (user.name, user.gid));

@@ -23,7 +23,9 @@ impl<'a> AffectedPartition<'a> {
         for node in nodes {
             for replica in &node.partitions {
                 let Some(loss) = replica.possible_loss else { continue };
-                let (id, log, number) = (replica.partition, replica.log.as_str(), replica.number);
+                let id = replica.partition;
+                let log = replica.log.as_str();
+                let number = replica.number;
                 let first_report = AffectedPartition { id, log, number, loss, nodes: BTreeSet::new() };
                 let partition = partitions.entry((log, number, id)).or_insert(first_report);
                 partition.loss = partition.loss.merge(loss);

@@ -100,7 +100,9 @@ impl Preflight {
         let plan = tidelog::hosting::io_plan(config);
         let probed = probe(dir, &plan.options)?;
         let sync = measure_sync(dir, WRITE_BYTES, WRITES)?;
-        let (machine, storage, space) = (Machine::read(), Storage::of(dir), DiskSpace::measure(config).ok());
+        let machine = Machine::read();
+        let storage = Storage::of(dir);
+        let space = DiskSpace::measure(config).ok();
         let latency = if plan.options.sync == SyncMode::Fdatasync { sync.fdatasync } else { sync.dsync };
         let mut advice = Advice::for_host(&machine, &storage, latency.p50);
         let space_problem = space.as_ref().and_then(|space| space.shortfall.as_ref());

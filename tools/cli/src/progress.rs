@@ -81,8 +81,8 @@ impl tidelog_backup::Progress for CopyProgress {
 
     fn on_transferred(&self, bytes: u64) {
         let (bytes_before, planned_bytes) = self.0.steps.get();
-        let (done_bytes, planned_bytes) =
-            (bytes_before + bytes, planned_bytes.max(bytes_before + bytes).max(1));
+        let done_bytes = bytes_before + bytes;
+        let planned_bytes = planned_bytes.max(bytes_before + bytes).max(1);
         self.0.steps.set((done_bytes, planned_bytes));
         if let Some(bar) = &self.0.bar {
             bar.set_length(planned_bytes >> 20);

@@ -178,7 +178,8 @@ impl LocalCluster {
         for (node, mut process) in self.signal_and_take_all(Signal::SIGTERM) {
             let status = process.wait().map_err(io_error(&self.spec.program))?;
             if !status.success() {
-                let (status, log) = (status.to_string(), self.log_path(node));
+                let status = status.to_string();
+                let log = self.log_path(node);
                 return Err(ClusterError::Exited { node, status, log });
             }
         }
@@ -234,7 +235,8 @@ impl LocalCluster {
         let members = self.nodes().filter(|id| *id <= addresses.len() as u64 || *id == node);
         let nodes: String =
             members.map(|id| format!("  {{ id = {id}, address = \"{}\" }},\n", self.address(id))).collect();
-        let (path, data_dir) = (self.config_path(node), self.data_dir(node));
+        let path = self.config_path(node);
+        let data_dir = self.data_dir(node);
         let text = format!(
             "profile = {profiles:?}\n\n[node]\nid = {node}\ndata_dir = {data_dir:?}\n{node_lines}\n\
              [cluster]\nname = {name:?}\nnodes = [\n{nodes}]\n{cluster_lines}"

@@ -37,7 +37,8 @@ impl Process {
         let ids = unreaped.as_mut().ok_or_else(|| io::Error::other("interrupted"))?;
         let mut child = command.stdout(Stdio::piped()).spawn()?;
         ids.insert(child.id());
-        let (stdout, stderr) = (Output::capture(child.stdout.take()), Output::capture(child.stderr.take()));
+        let stdout = Output::capture(child.stdout.take());
+        let stderr = Output::capture(child.stderr.take());
         Ok(Process { child, is_reaped: false, stdout, stderr })
     }
 
@@ -177,7 +178,8 @@ mod tests {
     /// Regression: the demo failed because a restarted node printed a `waiting` event before it was ready.
     #[test]
     fn waiting_event_means_still_starting() {
-        let (waiting, ready) = (r#"{"event":"waiting","node":3}"#, r#"{"event":"ready","node":3}"#);
+        let waiting = r#"{"event":"waiting","node":3}"#;
+        let ready = r#"{"event":"ready","node":3}"#;
         for (last_line, expected) in [
             (ready, Readiness::Ready(ready.into())),
             ("something else", Readiness::Unexpected("something else".into())),

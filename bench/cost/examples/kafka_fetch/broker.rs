@@ -56,9 +56,11 @@ impl Broker {
             .set("kafka.listen", "127.0.0.1:9092")
             .build()
             .expect("the configuration is valid");
-        let (io, options) = (Box::new(UncountedIo(world.boot(NODE))), Options::from(&config));
+        let io = Box::new(UncountedIo(world.boot(NODE)));
+        let options = Options::from(&config);
         let (sender, inbox) = command_channel(options.limits.inbox, io.waker());
-        let (handles, transport) = (sender.handles(), Box::new(NetTransport::new(net_options(&options))));
+        let handles = sender.handles();
+        let transport = Box::new(NetTransport::new(net_options(&options)));
         let mut process = SimProcess { shards: Vec::new(), handles: Some(handles.clone()) };
         process
             .open_shard(io, options, transport, inbox, tidelog::embedded::no_machines())
@@ -91,7 +93,9 @@ impl Broker {
     }
 
     pub(crate) fn connect(&mut self) -> Connection {
-        let (gateway, listener, pipe) = (self.gateway, self.listener, Rc::<Pipe>::default());
+        let gateway = self.gateway;
+        let listener = self.listener;
+        let pipe = Rc::<Pipe>::default();
         let connection = Connection(Rc::clone(&pipe));
         self.tasks
             .push(Box::pin(async move { gateway.serve(listener, &*pipe, ([127, 0, 0, 1], 1).into()).await }));
@@ -139,7 +143,8 @@ pub(crate) struct Connection(Rc<Pipe>);
 
 impl Connection {
     pub(crate) fn send<R: ApiRequest>(&self, request: &R) {
-        let (mut out, version) = (Encoder::default(), *R::API.versions.end());
+        let mut out = Encoder::default();
+        let version = *R::API.versions.end();
         // The three zeros are the correlation ID and an empty client ID.
         [R::API.key, version, 0, 0, 0].iter().for_each(|field| field.write(&mut out));
         self.0.requests.borrow_mut().extend_from_slice(&out.frame(&R::API, version, request).concat());

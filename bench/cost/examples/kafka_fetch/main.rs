@@ -91,7 +91,8 @@ fn main() -> Result<ExitCode> {
 /// gateway is counted too. All cases share one broker, which starts before valgrind slows the program down.
 fn run_cases() {
     let mut broker = Broker::start(1 + IDLE_PARTITIONS as u32);
-    let (producer, mut end) = (broker.connect(), 0);
+    let producer = broker.connect();
+    let mut end = 0;
     meter::start();
     subprocess::set_instrumentation("on");
     for (has_session, idle_partitions) in CASES {
@@ -169,7 +170,8 @@ fn record_batch() -> Bytes {
     let record = [&[2 * 54, 0, 0, 0, 1, 2 * 48][..], &[b'x'; 48], &[0]].concat();
     // The attributes, last offset delta and timestamps are 0, and the fields of the producer are -1.
     let payload = [&[0; 22][..], &[0xff; 14], &1u32.to_be_bytes(), &record].concat();
-    let (length, crc) = (payload.len() as u32 + 9, tidelog_types::checksum(&payload));
+    let length = payload.len() as u32 + 9;
+    let crc = tidelog_types::checksum(&payload);
     let leader_epoch_and_magic = [0, 0, 0, 0, 2];
     [&[0; 8][..], &length.to_be_bytes(), &leader_epoch_and_magic, &crc.to_be_bytes(), &payload]
         .concat()

@@ -65,10 +65,12 @@ impl Driver {
     /// Runs one event-loop iteration: submits the pending batch, waits for I/O for at most 100 ms, and handles the
     /// WAL's events.
     fn tick(&mut self) -> Result<()> {
-        let (io, wal) = (&mut *self.io, &mut self.wal);
+        let io = &mut *self.io;
+        let wal = &mut self.wal;
         // There are no replicas, so the callback has no state to save in a checkpoint.
         wal.flush_with_checkpoint(io, &mut |_, _| {});
-        let (mut completions, mut events) = (Vec::new(), Vec::new());
+        let mut completions = Vec::new();
+        let mut events = Vec::new();
         let deadline_max = io.clock().now.after(Duration::from_millis(100));
         io.poll(
             Wait::Until(wal.deadline().map_or(deadline_max, |deadline| deadline.min(deadline_max))),
@@ -102,7 +104,8 @@ impl Driver {
     }
 
     pub(super) fn append(&mut self, partition: u64, payload_bytes: usize) -> Result<()> {
-        let (id, last_position) = (PartitionId(partition), self.wal.last(PartitionId(partition)));
+        let id = PartitionId(partition);
+        let last_position = self.wal.last(PartitionId(partition));
         // Before its first entry, a partition needs a hard state with the entry's generation. `None` is the vote.
         if last_position == Position::ZERO {
             self.retry_while_busy(|wal, ticket, _| wal.append_hard_state(ticket, id, GENERATION, None))?;

@@ -47,7 +47,8 @@ impl Target for BlockingTarget {
     }
 
     fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
-        let (file, path) = (&self.file, self.scratch.path());
+        let file = &self.file;
+        let path = self.scratch.path();
         write_next_batch(&mut self.batcher, &mut self.cursor, deadline, results, |bytes, offset| {
             let map_error =
                 |operation| move |source| BenchError::File { operation, path: path.to_owned(), source };

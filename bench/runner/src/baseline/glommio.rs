@@ -56,7 +56,8 @@ impl Target for GlommioTarget {
     }
 
     fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
-        let (file, executor) = (&self.file, &self.executor);
+        let file = &self.file;
+        let executor = &self.executor;
         write_next_batch(&mut self.batcher, &mut self.cursor, deadline, results, |bytes, offset| {
             executor.run(async {
                 let mut buffer = file.alloc_dma_buffer(bytes.len());

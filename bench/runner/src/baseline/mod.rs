@@ -160,7 +160,8 @@ mod tests {
             let meter = Meter::new(Some(dir.path()), Vec::new());
             let mut measurements = Measurements::new(Duration::from_secs(1));
             let mut driver = LoadDriver::new(Pace::Closed { writers: 20 }, 5000).unwrap();
-            let (warm_up, window) = (Duration::from_millis(1), Duration::from_millis(20));
+            let warm_up = Duration::from_millis(1);
+            let window = Duration::from_millis(20);
             while measurements.acked < 40 {
                 driver.run_round(&mut *target, &meter, warm_up, window, &mut measurements).unwrap();
             }

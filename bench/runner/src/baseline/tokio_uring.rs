@@ -53,7 +53,9 @@ impl Target for TokioUringTarget {
     }
 
     fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
-        let (file, path, runtime) = (&self.file, self.scratch.path(), &self.runtime);
+        let file = &self.file;
+        let path = self.scratch.path();
+        let runtime = &self.runtime;
         write_next_batch(&mut self.batcher, &mut self.cursor, deadline, results, |bytes, offset| {
             let map_error =
                 |operation| move |source| BenchError::File { operation, path: path.to_owned(), source };

@@ -49,8 +49,8 @@ impl Estimate {
             walsh_averages.extend(log_ratios[i..].iter().map(|second| (first + second) / 2.0));
         }
         walsh_averages.sort_by(f64::total_cmp);
-        let (low, high) =
-            (walsh_averages[critical_value], walsh_averages[walsh_averages.len() - 1 - critical_value]);
+        let low = walsh_averages[critical_value];
+        let high = walsh_averages[walsh_averages.len() - 1 - critical_value];
         Some(Estimate::from_logs(Spread::of(&walsh_averages)?.median, low, high))
     }
 
@@ -124,8 +124,10 @@ fn rank_sums_within(pairs: usize, tail: f64) -> usize {
 fn student_t_critical(degrees_of_freedom: u32, alpha: f64) -> f64 {
     // The probability that |T| < sqrt(degrees_of_freedom) * tan(angle).
     let probability_within = |angle: f64| {
-        let (odd, cos) = (degrees_of_freedom % 2, angle.cos());
-        let (mut term, mut sum) = (if odd == 1 { cos } else { 1.0 }, 0.0);
+        let odd = degrees_of_freedom % 2;
+        let cos = angle.cos();
+        let mut term = if odd == 1 { cos } else { 1.0 };
+        let mut sum = 0.0;
         for power in (odd..degrees_of_freedom - 1).step_by(2) {
             sum += term;
             term *= cos * cos * f64::from(power + 1) / f64::from(power + 2);
@@ -133,7 +135,8 @@ fn student_t_critical(degrees_of_freedom: u32, alpha: f64) -> f64 {
         if odd == 1 { (angle + angle.sin() * sum) / FRAC_PI_2 } else { angle.sin() * sum }
     };
     // Bisect for the angle at which that probability is 1 - alpha. Forty steps leave an error of about 1e-12.
-    let (mut low, mut high) = (0.0, FRAC_PI_2);
+    let mut low = 0.0;
+    let mut high = FRAC_PI_2;
     for _ in 0..40 {
         let middle = (low + high) / 2.0;
         *(if probability_within(middle) < 1.0 - alpha { &mut low } else { &mut high }) = middle;

@@ -138,7 +138,8 @@ impl Display for Table<'_> {
         let width = rows.iter().map(|row| row.metric.len()).max().unwrap_or(0);
         writeln!(f, "  {:width$} {a:>10} {b:>10}  {:28}  result", "", "change (interval)")?;
         for row in *rows {
-            let (a, b) = (format_number(row.a), format_number(row.b));
+            let a = format_number(row.a);
+            let b = format_number(row.b);
             write!(
                 f,
                 "  {:width$} {a:>10} {b:>10}  {:28}  {}",

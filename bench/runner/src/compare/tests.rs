@@ -5,7 +5,9 @@ use crate::report::DeviceSample;
 /// Compares A with a B of the given relative `speed` in interleaved rounds. The second round of each pair is 10 %
 /// faster.
 fn compare_interleaved(seed: u64, pairs: usize, speed: f64) -> Comparison {
-    let (mut host, mut random, mut rounds_run) = (NoisyHost::new(seed, 0.05), Random::new(!seed), 0);
+    let mut host = NoisyHost::new(seed, 0.05);
+    let mut random = Random::new(!seed);
+    let mut rounds_run = 0;
     let mut round = |side: usize| {
         rounds_run += 1;
         Ok::<_, ()>(host.run(1, [1.0, speed][side] * [1.1, 1.0][rounds_run % 2]))
@@ -82,7 +84,8 @@ fn device_speed_change_counts_as_drift_only_on_same_host() {
         report.rounds.iter_mut().for_each(|round| round.device = Some(device));
         [report]
     };
-    let (a, mut b) = (run(1.0), run(4.0));
+    let a = run(1.0);
+    let mut b = run(4.0);
     let same_host = Comparison::from_runs(&a, &b, 15.0).unwrap();
     assert_eq!(
         (same_host.outcome, same_host.loads[0].drift_percent),
@@ -99,7 +102,8 @@ fn reports_are_paired_by_load_and_then_by_name() {
         shape: Shape { writers: Some(writers), ..Shape::default() },
         ..NoisyHost::new(1, 0.01).run(1, 1.0)
     };
-    let (a, b) = ([run("x", 1), run("y", 1), run("x", 2), run("x", 3)], [run("z", 2), run("y", 1)]);
+    let a = [run("x", 1), run("y", 1), run("x", 2), run("x", 3)];
+    let b = [run("z", 2), run("y", 1)];
     let comparison = Comparison::from_runs(&a, &b, 15.0).unwrap();
     let names: Vec<String> = comparison.loads.iter().map(|load| load.names.join(" ")).collect();
     assert_eq!(names, ["y y", "x z"]);

@@ -25,7 +25,9 @@ pub(super) struct Html(String);
 impl Html {
     /// Joins fragments into a complete document.
     pub(super) fn document(title: &str, fragments: &[&Html]) -> String {
-        let (head, title, style) = (super::Page::PREFIX, escape(title), include_str!("style.css"));
+        let head = super::Page::PREFIX;
+        let title = escape(title);
+        let style = include_str!("style.css");
         let body: String = fragments.iter().map(|fragment| fragment.0.as_str()).collect();
         format!(
             "{head}<html lang=\"en\">\n<meta charset=\"utf-8\">\n\

@@ -65,7 +65,8 @@ impl Metric {
 /// Returns a cell with the median, and the range below it.
 pub(super) fn spread_cell(unit: Unit, spread: Option<Spread>) -> Cell {
     let Some(spread) = spread else { return Cell::default() };
-    let (min, max) = (unit.format(spread.min), unit.format(spread.max));
+    let min = unit.format(spread.min);
+    let max = unit.format(spread.max);
     let detail = match (min.split_once(' '), max.split_once(' ')) {
         _ if min == max => String::new(),
         (Some((min_number, min_unit)), Some((_, max_unit))) if min_unit == max_unit => {

@@ -187,7 +187,9 @@ pub(super) fn knee_rate(runs: &[PlottedRun<'_>]) -> Option<f64> {
 /// Plots the latency and the share of acknowledged records against the offered rate. The runs of each sweep are sorted
 /// by rate.
 pub(super) fn sweeps(caption: &str, sweeps: &[PlotGroup<'_>]) -> String {
-    let (mut latencies, mut acked_shares, mut marks) = (Vec::new(), Vec::new(), Vec::new());
+    let mut latencies = Vec::new();
+    let mut acked_shares = Vec::new();
+    let mut marks = Vec::new();
     for (name, runs) in sweeps {
         let (name, colour) = match sweeps.len() {
             1 => (String::new(), Colour::nth(0)),

@@ -203,7 +203,8 @@ fn title(report: &Report, is_sweep: bool, name: Option<&str>) -> String {
 /// Describes the load parameters that the section title omits, except for the connection count, which depends on each
 /// system's client.
 fn load_label(report: &Report) -> String {
-    let (shape, mut parts) = (&report.shape, Vec::new());
+    let shape = &report.shape;
+    let mut parts = Vec::new();
     let noun = if report.workload == Workload::Read { "reader" } else { "writer" };
     parts.extend(shape.writers.map(|writers| pluralize(writers.into(), noun)));
     parts.extend(shape.offered_per_s.map(|rate| format!("{}/s offered", Unit::Count.format(rate))));

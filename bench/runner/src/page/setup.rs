@@ -163,13 +163,15 @@ fn write_builds(html: &mut Html, reports: &[Report]) {
 pub(super) fn format_date(millis: u64) -> String {
     // The algorithm counts days from 0000-03-01, which is 719,468 days before the Unix epoch, so that the leap day ends
     // a year. An era is the 400-year cycle of the Gregorian calendar, which has 146,097 days.
-    let (days, minutes) = (millis / 86_400_000 + 719_468, millis / 60_000 % 1440);
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
+    let days = millis / 86_400_000 + 719_468;
+    let minutes = millis / 60_000 % 1440;
+    let era = days / 146_097;
+    let day_of_era = days % 146_097;
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let months_since_march = (5 * day_of_year + 2) / 153;
-    let (day, month) =
-        (day_of_year - (153 * months_since_march + 2) / 5 + 1, (months_since_march + 2) % 12 + 1);
+    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+    let month = (months_since_march + 2) % 12 + 1;
     let year = era * 400 + year_of_era + u64::from(month <= 2);
     format!("{year}-{month:02}-{day:02} {:02}:{:02} UTC", minutes / 60, minutes % 60)
 }

@@ -72,7 +72,8 @@ impl Axis {
     /// The position of a value, from 0 at the start of the axis to 1 at its end.
     pub(super) fn relative_position(&self, value: f64) -> f64 {
         let scale = |value: f64| if self.logarithmic { value.max(f64::MIN_POSITIVE).ln() } else { value };
-        let (start, end) = (scale(self.range.start), scale(self.range.end));
+        let start = scale(self.range.start);
+        let end = scale(self.range.end);
         ((scale(value) - start) / (end - start)).clamp(0.0, 1.0)
     }
 }

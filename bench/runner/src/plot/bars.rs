@@ -115,7 +115,8 @@ impl Bars {
                     [(x, y - 7), (pixel(median).max(x + 1), y + 7)],
                     colour.fill(0.55),
                 ))?;
-                let (min_x, max_x) = (pixel(min), pixel(max));
+                let min_x = pixel(min);
+                let max_x = pixel(max);
                 if max_x > min_x {
                     let cap = if max > scale_max {
                         [(max_x - 4, y - 3), (max_x, y), (max_x - 4, y + 3)].to_vec()

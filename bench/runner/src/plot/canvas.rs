@@ -93,8 +93,8 @@ pub(super) fn width_of(text: &str) -> i32 {
 
 /// Shortens `text` to fit into `width` pixels. It elides the middle, because names often differ only at the end.
 pub(super) fn elide_to_width(text: &str, width: i32) -> String {
-    let (chars, chars_max) =
-        (Vec::from_iter(text.chars()), (f64::from(width) / CHARACTER_WIDTH).max(3.0) as usize);
+    let chars = Vec::from_iter(text.chars());
+    let chars_max = (f64::from(width) / CHARACTER_WIDTH).max(3.0) as usize;
     if chars.len() <= chars_max {
         return text.to_owned();
     }

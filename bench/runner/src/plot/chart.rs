@@ -90,7 +90,8 @@ struct HeaderLayout<'a> {
 
 /// Stacks charts vertically in one SVG document that is `width` pixels wide. The `caption` below them may be empty.
 pub(crate) fn stack(width: i32, charts: &[Chart], caption: &str) -> String {
-    let (mut headers, mut top) = (Vec::new(), 0);
+    let mut headers = Vec::new();
+    let mut top = 0;
     for chart in charts {
         let header = chart.layout_header(width, top);
         let bottom = header.bottom + chart.height + MARGIN_BOTTOM;
@@ -127,8 +128,9 @@ impl Chart {
     fn layout_header(&self, width: i32, top: i32) -> HeaderLayout<'_> {
         // The legend starts to the right of the title, whose bold font gets 10 % more width. If the legend does not fit
         // there, it starts on the next row.
-        let (mut legend, mut x, mut y) =
-            (Vec::new(), width_of(&self.title) * 11 / 10 + 24, top + LINE_HEIGHT / 2);
+        let mut legend = Vec::new();
+        let mut x = width_of(&self.title) * 11 / 10 + 24;
+        let mut y = top + LINE_HEIGHT / 2;
         let labelled_lines = || self.lines.iter().filter(|line| !line.label.is_empty());
         let entry_width = |text: &str| SWATCH_WIDTH + width_of(text) + 14;
         if x + labelled_lines().map(|line| entry_width(&line.label)).sum::<i32>() > width
@@ -147,9 +149,11 @@ impl Chart {
         }
 
         // Each label takes the first row that is free at its horizontal position.
-        let (mut marks, mut row_ends) = (Vec::new(), Vec::new());
+        let mut marks = Vec::new();
+        let mut row_ends = Vec::new();
         for (position, label) in self.marks.iter().filter(|(_, label)| !label.is_empty()) {
-            let (line_x, text) = (self.pixel_x(*position, width), elide_to_width(label, width / 2 - 10));
+            let line_x = self.pixel_x(*position, width);
+            let text = elide_to_width(label, width / 2 - 10);
             // The label goes 5 pixels to the right of its vertical line, or to the left if it would not fit there.
             let left =
                 if line_x + 5 + width_of(&text) <= width { line_x + 5 } else { line_x - 5 - width_of(&text) };

@@ -28,7 +28,8 @@ impl Unit {
             Unit::BytesPerSecond => (1e3, &[" B/s", " kB/s", " MB/s", " GB/s"]),
             Unit::Bytes => (1024.0, &[" B", " KiB", " MiB", " GiB", " TiB"]),
         };
-        let (mut value, mut suffix_index) = (value, 0);
+        let mut value = value;
+        let mut suffix_index = 0;
         // Subtracting 0.5 makes a value that would round up to `step` use the next prefix: "1k" instead of "1000".
         while value.abs() >= step - 0.5 && suffix_index + 1 < suffixes.len() {
             (value, suffix_index) = (value / step, suffix_index + 1);

@@ -32,7 +32,8 @@ impl Build {
 
 fn executable_checksum() -> std::io::Result<u32> {
     let mut file = std::fs::File::open("/proc/self/exe")?;
-    let (mut crc, mut chunk) = (0, vec![0; 1 << 20]);
+    let mut crc = 0;
+    let mut chunk = vec![0; 1 << 20];
     loop {
         match file.read(&mut chunk)? {
             0 => return Ok(crc),

@@ -41,7 +41,8 @@ pub struct Round {
 impl Round {
     /// Computes the results of one round from its measurements.
     pub fn from_measurements(measurements: &Measurements) -> Round {
-        let (usage, records) = (&measurements.usage, measurements.acked as f64);
+        let usage = &measurements.usage;
+        let records = measurements.acked as f64;
         let cpu = usage.process_cpu + usage.servers_cpu;
         Round {
             started_ms: measurements.latencies.start_time().as_millis() as u64,

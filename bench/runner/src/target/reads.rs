@@ -58,8 +58,8 @@ impl ReadsTarget {
     /// Requests the remaining records of the reader that `tag` identifies. The low 32 bits of a tag are the reader's
     /// number.
     fn request_remaining(&mut self, tag: u64) {
-        let (Range { start, end }, options) =
-            (self.remaining_offsets[tag as u32 as usize].clone(), &self.options);
+        let Range { start, end } = self.remaining_offsets[tag as u32 as usize].clone();
+        let options = &self.options;
         let read = ClientRequest::read(options.partition, Offset(start)..Offset(end), options.consistency);
         if let Err(error) =
             self.queue.request(tag, read.with_bytes_max(options.response_bytes_max).at(options.node.clone()))

@@ -60,9 +60,11 @@ impl TailsTarget {
 
     /// Starts one tail's next long-polling read at `from`.
     fn follow(&mut self, from: OffsetAndEpoch) -> Result<(), BenchError> {
-        let (partition, wait_policy) =
-            (self.partition, WaitPolicy { time: LONG_POLL_TIMEOUT, until: Until::FirstRecord });
-        let (to, bytes_max, consistency) = (None, RESPONSE_BYTES_MAX, ConsistencyLevel::Local);
+        let partition = self.partition;
+        let wait_policy = WaitPolicy { time: LONG_POLL_TIMEOUT, until: Until::FirstRecord };
+        let to = None;
+        let bytes_max = RESPONSE_BYTES_MAX;
+        let consistency = ConsistencyLevel::Local;
         let read = Request::Read(Read::Records {
             partition,
             from: from.into(),

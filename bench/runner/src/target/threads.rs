@@ -84,7 +84,8 @@ impl ThreadsTarget {
             if threads.is_ok() {
                 clock::sleep(warm_up);
                 meter.slow_batches.request_status();
-                let (usage_before, batches_before) = (meter.sample(), meter.batches());
+                let usage_before = meter.sample();
+                let batches_before = meter.batches();
                 measurements.latencies.begin(clock::now(), clock::wall());
                 phase.store(PHASE_MEASURE, Ordering::Relaxed);
                 clock::sleep(window);

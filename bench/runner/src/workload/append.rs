@@ -135,13 +135,14 @@ impl Append {
                 threads.run_round(&context.meter, context.warm_up, context.window, &mut context.measurements)
             })?
         } else {
-            let ((cluster, partitions), is_remote) = (self.load_handles(&system)?, system.engine.is_none());
+            let (cluster, partitions) = self.load_handles(&system)?;
+            let is_remote = system.engine.is_none();
             // Load generators that start together must not share an arrival schedule.
             let seed = run.start_at.map_or(0, |_| clock::wall().as_nanos() as u64);
             let shared_writers = self.shared_writers(&partitions)?;
             let open_worker = |worker: u32| {
-                let (pace, connections) =
-                    (self.pace.worker_share(worker, self.workers), Some(self.connections()));
+                let pace = self.pace.worker_share(worker, self.workers);
+                let connections = Some(self.connections());
                 let worker_options = Append { pace, connections, ..*self };
                 let driver = LoadDriver::new(worker_options.pace, self.payload_bytes)?
                     .with_seed(seed ^ u64::from(worker) << 32);
@@ -302,7 +303,8 @@ impl Append {
 fn wait_ready(target: &mut dyn Target, payload_bytes: usize) -> Result<(), BenchError> {
     let mut payloads = super::payload_generator(payload_bytes)?;
     let deadline = clock::now().after(READY_TIMEOUT);
-    let (mut results, mut sequence) = (Vec::<RecordResult>::new(), 0);
+    let mut results = Vec::<RecordResult>::new();
+    let mut sequence = 0;
     while clock::now() < deadline {
         sequence += 1;
         // No load uses this logical writer id, and the tag's high 32 bits (the round number) differ from those of any

@@ -61,7 +61,8 @@ impl Failover {
             bytes: RETENTION_BYTES,
             uses_retention: true,
         })?;
-        let (partition, nodes) = (&system.partitions[0], processes(&system));
+        let partition = &system.partitions[0];
+        let nodes = processes(&system);
         let mut writer = writer_target(&system.partitions, pace, self.payload_bytes)?;
         let fault = if self.freeze_leader { "frozen" } else { "killed" };
         let description = (
@@ -71,8 +72,8 @@ impl Failover {
         );
         let report = run.measure(description, Some(&system), |context| {
             let partition_info = partition.describe().wait().map_err(cannot("find the leader"))?;
-            let (leader, kill_at) =
-                (partition_info.leader, clock::now().after(context.warm_up + context.window / 4));
+            let leader = partition_info.leader;
+            let kill_at = clock::now().after(context.warm_up + context.window / 4);
             let mut target = LeaderKiller {
                 writer: &mut writer,
                 nodes,

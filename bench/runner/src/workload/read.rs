@@ -157,7 +157,8 @@ impl Read {
         run: &Run<'_>,
         system: &SystemUnderTest,
     ) -> Result<ReadOptions, BenchError> {
-        let (partition, mut payloads) = (&system.partitions[0], payload_generator(self.payload_bytes)?);
+        let partition = &system.partitions[0];
+        let mut payloads = payload_generator(self.payload_bytes)?;
         if self.scan_bytes.is_some() {
             fill_log(partition, &mut payloads, self.fill_bytes(run), run.progress)?;
         }

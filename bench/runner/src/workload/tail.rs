@@ -96,7 +96,8 @@ fn find_leader(system: &SystemUnderTest) -> Result<NodeId, BenchError> {
 fn find_follower(system: &SystemUnderTest) -> Result<NodeId, BenchError> {
     let client = system.client.as_ref().ok_or_else(no_follower_error)?;
     let views = client.consistent_core().partitions().wait().map_err(cannot("find a follower"))?;
-    let (partition, leader) = (system.partitions[0].id(), find_leader(system)?);
+    let partition = system.partitions[0].id();
+    let leader = find_leader(system)?;
     let view = views.into_iter().find(|view| view.partition == partition);
     view.and_then(|view| view.members.voters.into_iter().find(|node| *node != leader))
         .ok_or_else(no_follower_error)

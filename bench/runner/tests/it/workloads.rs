@@ -106,7 +106,8 @@ fn inline_run_measures_device_and_report_round_trips() {
 
 #[test]
 fn wait_for_segment_roll_is_bounded_and_noted() {
-    let ((_dir, config), latency_dir) = (small_config(), tempfile::tempdir().unwrap());
+    let (_dir, config) = small_config();
+    let latency_dir = tempfile::tempdir().unwrap();
     let latency_log = latency_dir.path().join("latency.hlog");
     // The run waits up to 1 s for the WAL to reuse a segment, and then adds rounds until it has filled a segment, up to
     // six times its one round. The load is far too small for either, so both waits hit their limit and leave a note.

@@ -69,7 +69,8 @@ impl PageFetcher {
         loop {
             self.request(read);
             if let Some(sent) = &mut self.in_flight {
-                let (response, sent_at) = (ready!(Pin::new(&mut sent.response).poll(cx)), sent.sent_at);
+                let response = ready!(Pin::new(&mut sent.response).poll(cx));
+                let sent_at = sent.sent_at;
                 self.in_flight = None;
                 match &response {
                     Ok(page) => self.on_page(read, page, sent_at),
@@ -96,7 +97,8 @@ impl PageFetcher {
         self.read_ahead.take_if(|ahead| ahead.recovery_epoch() != page.bounds.recovery_epoch);
         let is_behind = page.offsets.end < read.to.map_or(page.bounds.end, |to| to.min(page.bounds.end));
         if self.read_ahead.is_none() && is_behind && !self.partition.backend().reads_locally() {
-            let (partition, buffer_bytes) = (self.partition.clone(), self.buffer_bytes.min(BUFFER_BYTES_MAX));
+            let partition = self.partition.clone();
+            let buffer_bytes = self.buffer_bytes.min(BUFFER_BYTES_MAX);
             self.read_ahead = Some(Box::new(ReadAhead::new(partition, page.bounds, buffer_bytes)));
         }
         if let Some(read_ahead) = &mut self.read_ahead {

@@ -35,7 +35,9 @@ const RECORD_SCALE: u64 = 256;
 impl EntrySizes {
     /// Learns from a page. Returns the offsets of its entries, or `None` if it has none that can be decoded.
     pub(super) fn learn(&mut self, page: &Records) -> Option<Offsets> {
-        let (mut extent, mut bytes, mut entry_records_max) = (None::<Offsets>, 0, 0);
+        let mut extent = None::<Offsets>;
+        let mut bytes = 0;
+        let mut entry_records_max = 0;
         for entry in records_in_buffers(&page.records) {
             let (header, ..) = entry.ok()?;
             let offsets = header.covered_offsets();
@@ -108,7 +110,8 @@ impl Plan {
     /// Returns the first range that should be requested now, with its index among `claims`, which are in order.
     pub(super) fn next_range(&self, claims: impl Iterator<Item = Claim>) -> Option<(usize, Offsets)> {
         let end = Claim { offsets: Offsets::new(self.remaining.end, 0), has_arrived: true };
-        let (mut gap_start, mut is_start_known) = (self.remaining.start, true);
+        let mut gap_start = self.remaining.start;
+        let mut is_start_known = true;
         for (index, claim) in claims.chain([end]).enumerate() {
             let gap = Offsets { start: gap_start, end: claim.offsets.start.min(self.remaining.end) };
             // The stream is waiting for the range at its position, so that range is requested in any case.

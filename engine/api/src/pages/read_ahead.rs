@@ -217,7 +217,9 @@ impl ReadAhead {
 
     /// Requests the ranges that the window allows. Returns whether there were any.
     fn send(&mut self, read: &PageRead, remaining: Offsets) -> bool {
-        let (pages_max, now, mut has_sent) = (self.pages_max(read), self.now(), false);
+        let pages_max = self.pages_max(read);
+        let now = self.now();
+        let mut has_sent = false;
         let plan = Plan::new(
             remaining,
             self.held_records(remaining.start),

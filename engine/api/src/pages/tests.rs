@@ -41,7 +41,8 @@ struct NodeModel {
 impl NodeModel {
     /// Appends an entry. Each of its records is filled with the number of the recovery epoch.
     fn append(&mut self, record_count: u32, record_bytes: usize) {
-        let (mut payload, record) = (Vec::new(), vec![self.bounds.recovery_epoch.0 as u8; record_bytes]);
+        let mut payload = Vec::new();
+        let record = vec![self.bounds.recovery_epoch.0 as u8; record_bytes];
         (0..record_count).for_each(|_| frame_record(&mut payload, &record));
         let generation = Generation(1 + self.bounds.recovery_epoch.0 * Generation::PER_RECOVERY_EPOCH);
         let header = RecordHeader {
@@ -85,7 +86,9 @@ impl NodeModel {
         };
         let segment_end = first.next().0.checked_next_multiple_of(self.segment_records).map(Offset);
         let to = to.into_iter().chain(segment_end).fold(bounds.end, Offset::min);
-        let (mut offsets, mut records, mut bytes) = (Offsets::new(first, 0), Vec::new(), 0);
+        let mut offsets = Offsets::new(first, 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         for (entry_offsets, entry) in &self.entries[self.entries.partition_point(|(it, _)| it.end <= first)..]
         {
             if offsets.end >= to || bytes > 0 && bytes + entry.len() > bytes_max {
@@ -123,7 +126,8 @@ impl Backend for FarNode {
         let Request::Read(Read::Records { from, to, bytes_max, .. }) = request else {
             panic!("unexpected request: {request:?}")
         };
-        let (mut model, now) = (self.model(), self.clock.now());
+        let mut model = self.model();
+        let now = self.clock.now();
         model.link_free_at = model.link_free_at.max(now);
         let (arrives_at, response) = if model.is_down {
             (now.after(Duration::from_secs(5)), Err(Error::Unavailable { reason: "timed out".into() }))
@@ -174,7 +178,8 @@ impl FarNode {
 
     /// The share of the time so far that the link needs for the log.
     fn link_percent(&self) -> u128 {
-        let (model, elapsed) = (self.model(), self.clock.now().since(Monotonic(0)));
+        let model = self.model();
+        let elapsed = self.clock.now().since(Monotonic(0));
         model.log_bytes() as u128 * 100_000 / u128::from(model.bytes_per_second) / elapsed.as_millis()
     }
 
@@ -232,10 +237,12 @@ fn far_reader_fills_link_whatever_the_entries() {
                 break;
             }
         }
-        let (end, mut reader) = (node.model().bounds.end.0, partition.read(..).at_most(PAGE_BYTES));
+        let end = node.model().bounds.end.0;
+        let mut reader = partition.read(..).at_most(PAGE_BYTES);
         node.expect(&mut reader, 0..end);
         assert!(node.next(&mut reader).is_none());
-        let (percent, model) = (node.link_percent(), node.model());
+        let percent = node.link_percent();
+        let model = node.model();
         // In the last shape, the size of the records jumps by a factor of 40, so the estimate is wrong for a while.
         // That costs some time, leads to many small reads, and makes the reader discard pages that lie too far ahead.
         let (percent_min, reads_max, sent_percent_max) =
@@ -378,7 +385,8 @@ fn far_tail_keeps_up_with_writer_within_its_buffer() {
     for (buffer_bytes, keeps_up) in [(u32::MAX, true), (1 << 20, false)] {
         let (node, partition) = FarNode::new(FAR, 50 * 64);
         let mut tail = partition.tail(Start::First).buffer_bytes(buffer_bytes);
-        let (mut next_offset, mut appended) = (0, 0);
+        let mut next_offset = 0;
+        let mut appended = 0;
         while appended < 500 {
             while appended <= node.clock.now().since(Monotonic(0)).as_millis() as u64 * 400 / 1000 + 1 {
                 node.model().append(1, RECORD_BYTES);

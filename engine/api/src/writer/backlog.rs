@@ -90,8 +90,10 @@ impl Backlog {
         if expected_end.is_none() && self.add_to_last(&batch, entry_bytes_max, false) {
             return;
         }
-        let (record_count, buffer_cost) = (batch.head().count, buffer_cost(batch.payload().len()));
-        let (framed_records, records_per_send) = (Vec::new(), vec![record_count]);
+        let record_count = batch.head().count;
+        let buffer_cost = buffer_cost(batch.payload().len());
+        let framed_records = Vec::new();
+        let records_per_send = vec![record_count];
         self.packs.push_back(PackedSends {
             batch,
             framed_records,

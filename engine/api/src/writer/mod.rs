@@ -176,7 +176,8 @@ impl Writer {
         let flushed = self.flush();
         let Some(shared) = Arc::into_inner(self.shared) else { return flushed };
         // Other clones may have sent since the first flush.
-        let (flushed, (responder, receiver)) = (shared.driver.flush(), channel());
+        let flushed = shared.driver.flush();
+        let (responder, receiver) = channel();
         shared.driver.with_state(|state, _| {
             state.protocol.close();
             state.close_responder = Some(responder);
@@ -220,7 +221,9 @@ impl Writer {
     /// Waits for the earlier sends, and then seals the partition like [`Partition::seal`], unless a newer writer has
     /// fenced this one.
     pub fn seal(&self) -> Pending<Bounds> {
-        let (flushed, partition, fence) = (self.flush(), self.partition().clone(), self.fence());
+        let flushed = self.flush();
+        let partition = self.partition().clone();
+        let fence = self.fence();
         Pending::start(async move {
             flushed.await?;
             partition.seal_with(fence).await
@@ -271,7 +274,8 @@ impl Future for Sending<'_> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Sending { driver, batch: unsent_batch, expected_end, ticket } = self.get_mut();
         let batch = unsent_batch.take().expect("a future is not polled after completion");
-        let (bytes, mut state) = (batch.payload().len(), driver.lock());
+        let bytes = batch.payload().len();
+        let mut state = driver.lock();
         let _old_waker = match *ticket {
             None if state.space.admits(&state.protocol, bytes) => {
                 return Poll::Ready(driver.send(state, batch, *expected_end));
@@ -465,7 +469,8 @@ impl DriverState {
 
     /// Sends the requests that are due, and stores the outcomes. Returns the tasks to wake.
     fn advance(&mut self, driver: &Arc<WriterDriver>, now: Monotonic) -> Vec<Waker> {
-        let (backend, send_options) = (driver.partition.backend(), driver.partition.send_options());
+        let backend = driver.partition.backend();
+        let send_options = driver.partition.send_options();
         while let Some((tag, request)) = self.protocol.next_request(now) {
             if let Some(waker) = backend.submit(request, send_options, self.responses.responder_for(tag)) {
                 waker.wake();

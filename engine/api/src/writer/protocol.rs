@@ -447,8 +447,8 @@ impl WriterProtocol {
     /// writer first closes its old session. An exclusive writer leaves it open, so that a delayed duplicate of the
     /// acquire request still finds that session instead of acquiring the partition again.
     fn widen_window(&mut self, session: SessionId) -> (u64, Request) {
-        let (partition, operation) =
-            (self.partition, Operation::CloseSession { key: self.session_key, session });
+        let partition = self.partition;
+        let operation = Operation::CloseSession { key: self.session_key, session };
         if self.has_state_machine == Some(true) {
             self.options.entries_in_flight = self.options.sends_in_flight;
         }
@@ -471,7 +471,8 @@ impl WriterProtocol {
     /// session. Later sessions keep the existing fencing token, so they cannot fence a writer that has taken over
     /// meanwhile.
     fn open_request(&self) -> Request {
-        let (partition, session_key) = (self.partition, self.session_key);
+        let partition = self.partition;
+        let session_key = self.session_key;
         let window = u16::try_from(self.session_entries).expect("the window fits in a u16");
         match self.options.mode {
             WriterMode::Exclusive { token } if !self.is_open() => {
@@ -543,7 +544,8 @@ impl WriterProtocol {
             }
             None => return None,
         };
-        let (entry, sequence) = (&mut self.unacked[index], self.first_sequence + index as u64);
+        let entry = &mut self.unacked[index];
+        let sequence = self.first_sequence + index as u64;
         if matches!(entry.state, EntryState::Rejected(_)) {
             return None;
         }
@@ -644,7 +646,8 @@ impl WriterProtocol {
         let reason = format!(
             "the writer has stopped ({error}). The batch may or may not be in the log, so read the log before you resend it"
         );
-        let (unknown, not_done) = (Error::Unknown { reason }, not_appended(&error));
+        let unknown = Error::Unknown { reason };
+        let not_done = not_appended(&error);
         // Sequence numbers allow no gap, so if an entry can never be in the log, no later entry can be either.
         let mut may_be_appended = self.unacked.front().is_none_or(|first| !first.is_ruled_out_by(&error));
         let mut failure = error;

@@ -56,7 +56,8 @@ impl PartitionModel {
 
     /// Handles a request as the leader would.
     fn admit(&mut self, request: &Request) -> Response {
-        let (end, position) = (self.end(), self.position());
+        let end = self.end();
+        let position = self.position();
         let (session_ref, conditions, batch, crc) = match request {
             Request::Write(Write::OpenSession { key, .. }) => {
                 let acquires_writer = false;
@@ -136,8 +137,9 @@ struct World {
 impl World {
     fn new(seed: u64, options: WriterOptions) -> World {
         let writer = WriterProtocol::new(PartitionId(0), SessionKey(7), options, Monotonic(0));
-        let (model, now, rng_state) =
-            (PartitionModel::default(), Monotonic(0), seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let model = PartitionModel::default();
+        let now = Monotonic(0);
+        let rng_state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
         let (requests, responses, sent_batches, outcomes) = Default::default();
         World {
             model,
@@ -235,10 +237,10 @@ impl World {
 
     /// Performs one random step, including the faults that a writer must survive.
     fn step(&mut self) {
-        let (request_index, response_index) =
-            (self.random_below(self.requests.len() + 1), self.random_below(self.responses.len() + 1));
-        let (has_request, has_response) =
-            (request_index < self.requests.len(), response_index < self.responses.len());
+        let request_index = self.random_below(self.requests.len() + 1);
+        let response_index = self.random_below(self.responses.len() + 1);
+        let has_request = request_index < self.requests.len();
+        let has_response = response_index < self.responses.len();
         // The width of each range is the weight of its action.
         match self.random_below(40) {
             0..=9 => drop({
@@ -267,7 +269,8 @@ impl World {
     /// Checks that the log is a prefix of the sent batches, and that every reported outcome is correct.
     fn check(&self, seed: u64) {
         assert_eq!(self.outcomes.len(), self.sent_batches.len(), "seed {seed}");
-        let (mut next_offset, mut has_gap) = (Offset(0), false);
+        let mut next_offset = Offset(0);
+        let mut has_gap = false;
         for (batch, outcome) in self.sent_batches.iter().zip(&self.outcomes) {
             let offsets = Offsets::new(next_offset, batch.head().count);
             let log_records =
@@ -457,8 +460,11 @@ fn window_adapts_to_result_size() {
 /// share of the link that the second half used, in percent, and the longest time that one of its appends took.
 fn saturate(world: &mut World, round_trip_ms: u64, bytes_per_second: u64) -> (u128, Duration) {
     const RECORDS: usize = 2000;
-    let (record, mut sent_records) = (Bytes::from(vec![0; 4 << 10]), 0);
-    let (mut link_free_at, mut half_way, mut latency_max) = (world.now, None, Duration::ZERO);
+    let record = Bytes::from(vec![0; 4 << 10]);
+    let mut sent_records = 0;
+    let mut link_free_at = world.now;
+    let mut half_way = None;
+    let mut latency_max = Duration::ZERO;
     // The requests in transit, each with the times of its send and of its response.
     let mut in_transit = std::collections::VecDeque::new();
     while world.outcomes.len() < RECORDS {

@@ -55,7 +55,9 @@ fn parse_initial_member(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>)
         report(item.span(), "must be a table such as { id = 1, address = \"10.0.0.1:7101\" }".into());
         return None;
     };
-    let (mut id, mut addresses, mut valid) = (None, None, true);
+    let mut id = None;
+    let mut addresses = None;
+    let mut valid = true;
     for (name, value) in table {
         let result = match (name.get_ref().as_ref(), value.get_ref()) {
             ("id", DeValue::Integer(number)) => match u64::from_str_radix(number.as_str(), number.radix()) {

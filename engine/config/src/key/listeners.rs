@@ -31,9 +31,12 @@ pub(super) fn parse_listeners(
 
 /// Parses an item as the section `[kafka]` of a separate configuration, so that it has the same syntax and defaults.
 fn parse_listener(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>) -> Option<KafkaListener> {
-    let (mut config, mut name, mut problems) = (Config::defaults(), None, Vec::new());
+    let mut config = Config::defaults();
+    let mut name = None;
+    let mut problems = Vec::new();
     for (key_name, value) in item.get_ref().as_table().into_iter().flatten() {
-        let (span, key_name): (_, &str) = (key_name.span(), key_name.get_ref().as_ref());
+        let span: _ = key_name.span();
+        let key_name: &str = key_name.get_ref().as_ref();
         if key_name == "name" {
             name = value.get_ref().as_str().filter(|name| is_name(name));
         } else if let Some(key) = listener_keys().find(|key| key.short_name() == key_name) {

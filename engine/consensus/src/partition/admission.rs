@@ -63,7 +63,8 @@ impl ProposalBatch<'_> {
     /// Returns the largest payload with which the next entry stays within the log's quota and the limit on uncommitted
     /// bytes.
     pub fn payload_capacity(&self) -> usize {
-        let (raft, log) = (&self.replica.raft, self.replica.log());
+        let raft = &self.replica.raft;
+        let log = self.replica.log();
         let state = log.newest_state();
         let uncommitted = self.replica.as_leader().uncommitted();
         let mut capacity_bytes = raft.settings().uncommitted_bytes_max.saturating_sub(uncommitted.bytes);
@@ -81,7 +82,8 @@ impl ProposalBatch<'_> {
     /// # Errors
     /// The reason for the rejection, which applies only to this proposal.
     pub fn admit(&mut self, proposal: Proposal, effects: &mut Effects) -> Result<Admitted, Rejection> {
-        let (replica, clock) = (&mut *self.replica, self.clock);
+        let replica = &mut *self.replica;
+        let clock = self.clock;
         if replica.log().newest_state().is_deleted() {
             return if matches!(proposal, Proposal::Delete) {
                 Ok(Admitted::Existing(replica.unchanged_receipt()))
@@ -99,7 +101,8 @@ impl ProposalBatch<'_> {
                 assert!(batch.count > 0, "the caller rejects an empty batch");
                 // The tag tells a retry from another request with the same sequence number. It is the payload's
                 // checksum or, for a Kafka producer, the producer's sequence number of the first record.
-                let (mut tag, mut producer_sequence) = (payload_crc, 0);
+                let mut tag = payload_crc;
+                let mut producer_sequence = 0;
                 if let Some(request) = session.as_mut().filter(|_| batch.format == BatchHead::KAFKA) {
                     let producer = ProducerSequence::from(request.sequence);
                     *request =
@@ -287,7 +290,8 @@ impl Replica {
     /// entry.
     fn decide_control(&mut self, clock: Clock, proposal: Proposal) -> Result<Decision, Rejection> {
         let now = self.next_timestamp(clock);
-        let (rules, state) = (AdmissionRules(self.raft.log()), self.raft.log().newest_state());
+        let rules = AdmissionRules(self.raft.log());
+        let state = self.raft.log().newest_state();
         let control = match proposal {
             Proposal::OpenSession { key, terms } => return self.decide_open_session(key, terms, now),
             Proposal::AcquireWriter { key, token, window } => {
@@ -461,7 +465,8 @@ pub(super) mod tests {
 
     /// Returns a sole voter that is the leader, and the ticket of its no-op, which is not durable yet.
     pub(in crate::partition) fn leader() -> (Replica, Ticket, Effects) {
-        let (clock, mut effects) = (Clock::default(), Effects::default());
+        let clock = Clock::default();
+        let mut effects = Effects::default();
         let mut replica = Replica::new(config(), RestoredState::new(), clock);
         replica.tick(clock, &mut effects);
         replica.on_durable(clock, Ticket(1), &mut effects);

@@ -45,7 +45,8 @@ impl RestoredState {
     /// Like [`crate::Replica::save`], for a replica that is not running.
     pub fn save(&self, out: &mut Vec<u8>) {
         let RestoredState { generation, vote, ref log, added, removed, .. } = *self;
-        let (snapshot, snapshot_point) = (log.snapshot(), log.snapshot_point().index);
+        let snapshot = log.snapshot();
+        let snapshot_point = log.snapshot_point().index;
         Checkpoint { generation, vote, log, snapshot, snapshot_point, added, removed }.encode(out);
     }
 
@@ -69,7 +70,8 @@ impl RestoredState {
         if !input.is_empty() {
             return Err(LoadError::Part(DecodeError::Length));
         }
-        let (high_water, last) = (log.high_water(), log.last());
+        let high_water = log.high_water();
+        let last = log.last();
         if high_water > last.index || log.snapshot_point().index > high_water || last.generation > generation
         {
             return Err(LoadError::Contradiction("marks"));

@@ -44,7 +44,9 @@ impl CompactionRules<'_> {
         now: ReplicatedMs,
     ) -> Result<Option<Control>, Rejection> {
         const INCOMPLETE: Rejection = Rejection::Compaction("the log does not have all entries of the cycle");
-        let (log, rules, state) = (self.0, AdmissionRules(self.0), self.0.newest_state());
+        let log = self.0;
+        let rules = AdmissionRules(self.0);
+        let state = self.0.newest_state();
         let last = log.carried().last().filter(|last| last.cycle == request.cycle).ok_or(INCOMPLETE)?;
         if state.carried().is_some_and(|set| set.last == last.index) {
             return Ok(None);
@@ -78,7 +80,8 @@ impl CompactionRules<'_> {
 
     /// Returns the offset below which the log's retention removes the records of `set`.
     pub(super) fn first_unexpired(self, set: CarriedSet, now: ReplicatedMs) -> Offset {
-        let (directory, settings) = (self.0.carried(), self.0.newest_state().settings());
+        let directory = self.0.carried();
+        let settings = self.0.newest_state().settings();
         let by_age = settings
             .retention_age_ms
             .map(|age_ms| directory.end_before(set, ReplicatedMs(now.0.saturating_sub(age_ms.get()))));

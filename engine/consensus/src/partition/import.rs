@@ -66,8 +66,10 @@ impl Replica {
     /// Validates an entry from a backup and returns its control content, or `None` if importing it would change
     /// nothing.
     fn validate_import(&self, clock: Clock, backup_entry: &EntryMeta) -> Result<Option<Control>, Rejection> {
-        let (rules, state) = (AdmissionRules(self.raft.log()), self.raft.log().newest_state());
-        let (end, imported) = (rules.end(), state.imported().unwrap_or_default());
+        let rules = AdmissionRules(self.raft.log());
+        let state = self.raft.log().newest_state();
+        let end = rules.end();
+        let imported = state.imported().unwrap_or_default();
         let require =
             |condition: bool, reason| if condition { Ok(()) } else { Err(Rejection::Import(reason)) };
         if state.is_deleted() {
@@ -209,8 +211,8 @@ mod tests {
     /// Returns the sole voter of a newly created partition, as leader and with its first settings.
     fn leader(suspended: Suspended) -> Replica {
         let config = Config { uncommitted_entries_max: 99, uncommitted_bytes_max: 9999, ..config() };
-        let (mut replica, mut effects) =
-            (Replica::new(config, RestoredState::default(), CLOCK), Effects::default());
+        let mut replica = Replica::new(config, RestoredState::default(), CLOCK);
+        let mut effects = Effects::default();
         replica.set_expects_settings(true);
         replica.handle(CLOCK, crate::Input::FirstCampaign, &mut effects);
         replica.on_durable(CLOCK, effects.log_ops[0].ticket, &mut effects);
@@ -221,7 +223,9 @@ mod tests {
 
     /// Returns the header of a batch of two records with the timestamp `ms`.
     fn records(offset: u64, ms: u64) -> RecordHeader {
-        let (offset, batch, timestamp) = (Offset(offset), BatchHead::framed(2), ReplicatedMs(ms));
+        let offset = Offset(offset);
+        let batch = BatchHead::framed(2);
+        let timestamp = ReplicatedMs(ms);
         RecordHeader { offset, batch, timestamp, ..RecordHeader::new(RecordKind::Data, PartitionId(0)) }
     }
 
@@ -257,7 +261,8 @@ mod tests {
 
     #[test]
     fn records_import_once_in_offset_and_timestamp_order() {
-        let (mut replica, gap_end) = (leader(Suspended::Everything), u64::from(u32::MAX));
+        let mut replica = leader(Suspended::Everything);
+        let gap_end = u64::from(u32::MAX);
         assert_eq!(
             import_outcomes(&mut replica, &[gap(0, u32::MAX), gap(0, u32::MAX), gap(gap_end, 1)]),
             "nkn"
@@ -279,10 +284,8 @@ mod tests {
     #[test]
     fn records_after_incomplete_snapshot_are_rejected() {
         let mut replica = leader(Suspended::Everything);
-        let (snapshot_start, chunk) =
-            (import_entry(0, Import::SnapshotStart { end: Offset(2), chunks: 2 }), |number| {
-                import_entry(2, Import::SnapshotChunk { number })
-            });
+        let snapshot_start = import_entry(0, Import::SnapshotStart { end: Offset(2), chunks: 2 });
+        let chunk = |number| import_entry(2, Import::SnapshotChunk { number });
         assert_eq!(
             import_outcomes(
                 &mut replica,

@@ -186,7 +186,9 @@ impl Replica {
     /// generations, sessions, log starts, watermarks and replicated time. The state assumes that every log operation
     /// emitted so far is durable, so all of those operations must precede the checkpoint in the WAL.
     pub fn save(&self, out: &mut Vec<u8>) {
-        let (log, generation, status) = (self.raft.log(), self.raft.generation(), self.raft.status());
+        let log = self.raft.log();
+        let generation = self.raft.generation();
+        let status = self.raft.status();
         let (snapshot, snapshot_point) = self.raft.durability().marks_when_durable();
         let added = self.raft.member().added_at;
         Checkpoint {

@@ -192,7 +192,8 @@ impl RestoredState {
             self.fault = Some(RestoreFault::Replica { previous: self.added, found: added });
             return;
         }
-        let (generation, vote) = (self.generation, self.vote);
+        let generation = self.generation;
+        let vote = self.vote;
         *self = RestoredState { generation, vote, added, ..RestoredState::default() };
     }
 
@@ -263,7 +264,8 @@ impl RestoredState {
     }
 
     fn replay_entry(&mut self, entry: &EntryMeta, reconfiguration: Option<Reconfiguration>) {
-        let (last, found) = (self.log.last(), entry.position);
+        let last = self.log.last();
+        let found = entry.position;
         let awaited_entry = self.log.derived().awaited_entry();
         let is_next = last.index.0.checked_add(1) == Some(found.index.0)
             && found.generation >= last.generation
@@ -369,7 +371,8 @@ impl RestoredState {
             return false;
         }
         let CorruptRange { first, last: end, generation } = range;
-        let (last, found) = (self.log.last(), Position::new(first, generation));
+        let last = self.log.last();
+        let found = Position::new(first, generation);
         let is_in_log = |index| self.log.generation_at(index) == Some(generation);
         if Index::ZERO < first && first <= end && is_in_log(first) && is_in_log(end) {
             self.log.unmark_torn(first, end); // a later copy is corrupt, and may have been acknowledged
@@ -402,7 +405,8 @@ impl RestoredState {
             && self.log.generation_at(index.prev()) == Some(entry.prev_generation)
             && !matches!(entry.control, Control::LogStart { index: first, .. } if first > index);
         if !matches_log {
-            let (last, found) = (self.log.last(), entry.position);
+            let last = self.log.last();
+            let found = entry.position;
             self.fault = Some(RestoreFault::Entry { last, found });
             return;
         }
@@ -429,7 +433,8 @@ impl RestoredState {
         }
         let is_in_log = self.log.contains(keep);
         if !is_in_log || keep.index < self.log.high_water() {
-            let (last, high_water) = (self.log.last(), self.log.high_water());
+            let last = self.log.last();
+            let high_water = self.log.high_water();
             self.fault = Some(RestoreFault::Truncate { keep, last, high_water });
             return;
         }
@@ -472,7 +477,8 @@ impl RestoredState {
             return; // a repeated mark
         }
         if !self.log.contains(covered) || covered < self.log.snapshot() {
-            let (previous, last) = (self.log.snapshot(), self.log.last());
+            let previous = self.log.snapshot();
+            let last = self.log.last();
             self.fault = Some(RestoreFault::Snapshot { previous, found: covered, last });
             return;
         }

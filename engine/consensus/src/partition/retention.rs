@@ -76,7 +76,8 @@ impl Replica {
         let (mut index, mut offset) = self.raft.log().derived().boundary_up_to(target_index);
         let current_start = self.raft.durability().log_start().max(self.raft.watermarks().low_water);
         if let Some(set) = state.carried() {
-            let (log, rules) = (self.raft.log(), AdmissionRules(self.raft.log()));
+            let log = self.raft.log();
+            let rules = AdmissionRules(self.raft.log());
             if index <= current_start || offset < set.end {
                 offset = CompactionRules(log).first_unexpired(set, now);
             }

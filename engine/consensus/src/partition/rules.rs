@@ -66,7 +66,8 @@ impl AdmissionRules<'_> {
     /// than its size, and only further appends make retention continue. That excess does not count, because it would
     /// block those appends.
     fn reaches_quota(self, quota: u64) -> bool {
-        let (log, retention) = (self.0, self.0.newest_state().settings().retention_bytes);
+        let log = self.0;
+        let retention = self.0.newest_state().settings().retention_bytes;
         let is_within_retention =
             |bytes: u64| bytes <= quota && log.size().first_to_retain(bytes) <= log.first_retained().next();
         log.record_bytes_at_least() >= quota

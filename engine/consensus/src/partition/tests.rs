@@ -115,7 +115,8 @@ fn give_up_tail(restored: &RestoredState, effects: &mut Effects) -> Option<Repli
 /// Regression: after a second crash, the intact entry after the torn one made the voter wait for an operator.
 #[test]
 fn single_voter_truncates_torn_write_after_second_crash() {
-    let (clock, mut effects) = (Clock::default(), Effects::default());
+    let clock = Clock::default();
+    let mut effects = Effects::default();
     let (mut restored, suspect) = log_with_suspect_entry();
     restored.torn_range(suspect);
     let mut replica = give_up_tail(&restored, &mut effects).expect("the tail is torn");

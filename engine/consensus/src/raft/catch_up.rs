@@ -227,7 +227,8 @@ impl<S: DerivedState> Raft<S> {
         point: &SnapshotPoint<S::Snapshot>,
         effects: &mut Effects,
     ) {
-        let (start, last_removed) = (point.start, self.log().snapshot_point().index);
+        let start = point.start;
+        let last_removed = self.log().snapshot_point().index;
         let has_entry = self.log().contains(start);
         // Never drop an entry that is visible to readers. A peer that retains its entries has removed them only for a
         // committed log start, even if both replicas have forgotten that commit in a restart.

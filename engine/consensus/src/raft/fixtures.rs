@@ -95,7 +95,8 @@ impl DerivedState for EntryList {
     }
 
     fn entries_after_skip(&self, _: ReplicatedMs) -> Result<Vec<EntryMeta>, &'static str> {
-        let (payload_len, is_extended) = (0, false);
+        let payload_len = 0;
+        let is_extended = false;
         Ok(vec![blank_entry(RecordKind::Noop, payload_len, is_extended)])
     }
 
@@ -158,7 +159,8 @@ pub(super) fn start(node: u64, members: Configuration, entries: &[EntryMeta]) ->
 
 /// Returns a data entry whose predecessor has the generation `prev_generation`. Its timestamp is ten times its index.
 pub(super) fn entry(index: u64, generation: u64, prev_generation: u64) -> EntryMeta {
-    let (payload_len, is_extended) = (1, false);
+    let payload_len = 1;
+    let is_extended = false;
     EntryMeta {
         position: position(index, generation),
         prev_generation: Generation(prev_generation),

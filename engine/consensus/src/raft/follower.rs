@@ -117,7 +117,8 @@ impl<S: DerivedState> Raft<S> {
         if self.excluded {
             return;
         }
-        let (wall, disk) = (clock.wall, self.environment.disk);
+        let wall = clock.wall;
+        let disk = self.environment.disk;
         let message = if generation < self.generation {
             let generation = self.generation;
             AssertingMessage::HeartbeatReply { generation, round: 0, matched: Index::ZERO, wall, disk }

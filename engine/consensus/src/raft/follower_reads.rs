@@ -214,7 +214,8 @@ mod tests {
     #[test]
     fn response_serves_only_reads_that_preceded_its_request() {
         // Read 1 arrives before request 1 is sent, and read 2 after it. The response carries the read index 4.
-        let (mut reads, mut effects) = (FollowerReads::default(), Effects::default());
+        let mut reads = FollowerReads::default();
+        let mut effects = Effects::default();
         reads.push(1).unwrap();
         assert_eq!(next_request(&mut reads, 5), Some(1));
         reads.push(2).unwrap();

@@ -28,7 +28,8 @@ impl<S: DerivedState> Raft<S> {
         tidelog_types::Branch::ElectedWithoutVote.mark_if(!self.membership.is_voting());
         self.enter_leader_state(clock, votes, effects);
         // The first entry of a generation always has the extended record header.
-        let (payload_len, is_extended) = (0, true);
+        let payload_len = 0;
+        let is_extended = true;
         self.append_control_entry(clock, blank_entry(RecordKind::Noop, payload_len, is_extended), effects);
         if let Some(mut leading) = self.leading() {
             let to_all = true;

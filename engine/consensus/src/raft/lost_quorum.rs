@@ -285,11 +285,12 @@ mod tests {
     fn recovery_rejects_too_many_learners() {
         let nodes = |ids: core::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
         // Nodes 1 to 3 are voters, and the following nodes are the maximum number of learners.
-        let (added_at, last_node) =
-            (Position::new(Index(1), Generation(1)), 3 + tidelog_types::limits::LEARNERS_MAX as u64);
+        let added_at = Position::new(Index(1), Generation(1));
+        let last_node = 3 + tidelog_types::limits::LEARNERS_MAX as u64;
         let members =
             Configuration::new(nodes(1..=3)).with_members(added_at, &nodes(1..=3), &nodes(4..=last_node));
-        let (mut clock, effects) = (Clock::default(), &mut Effects::default());
+        let mut clock = Clock::default();
+        let effects = &mut Effects::default();
         let mut replica = fixtures::start(1, members, &[]);
         // A recovery needs ten election timeouts without a leader.
         clock.now = clock.now.after(Duration::from_secs(1));

@@ -96,7 +96,8 @@ impl<S: DerivedState> Raft<S> {
                 }
             }
             Observation::HeartbeatAcked(node, heartbeat) => {
-                let (last, timeout) = (self.log().last().index, self.settings.election_timeout);
+                let last = self.log().last().index;
+                let timeout = self.settings.election_timeout;
                 if let Some(progress) = self.state.progress_mut(node) {
                     progress.on_shard_heartbeat_acked(heartbeat, last, timeout);
                 }

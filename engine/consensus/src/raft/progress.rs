@@ -567,7 +567,8 @@ mod tests {
 
     #[test]
     fn resend_timer_starts_when_entries_leave_the_channel() {
-        let (mut progress, wait) = (pipelined(10), Duration::from_nanos(10));
+        let mut progress = pipelined(10);
+        let wait = Duration::from_nanos(10);
         progress.on_entries_sent(LAST, 50, T0);
         progress.queued_at = Monotonic(100);
         progress.retry_if_timed_out(Monotonic(109), wait, wait);
@@ -693,7 +694,8 @@ mod tests {
 
     #[test]
     fn peer_needing_removed_entries_is_probed_periodically() {
-        let (snapshot_point, timeout) = (Index(10), Duration::from_nanos(10));
+        let snapshot_point = Index(10);
+        let timeout = Duration::from_nanos(10);
         let mut progress = Progress::new(LAST, T0, None);
         progress.on_probe_sent(T0);
         progress.on_rejected(Index(20), None, snapshot_point, T0);

@@ -39,7 +39,9 @@ pub(crate) fn majority_value_by<V: Copy, T: Ord + Copy + Default>(voters: &[V], 
     match *voters {
         [only] => value(only),
         [a, b, c] => {
-            let (a, b, c) = (value(a), value(b), value(c));
+            let a = value(a);
+            let b = value(b);
+            let c = value(c);
             a.min(b).max(a.max(b).min(c)) // the median
         }
         _ => majority_value_by_sorting(voters, value),

@@ -138,7 +138,8 @@ mod tests {
     #[test]
     fn read_waits_for_its_round_and_its_index() {
         // The pairs are (round, shard heartbeat). These reads have no shard heartbeat, so only a round confirms them.
-        let (mut reads, mut effects) = (ReadIndexQueue::default(), Effects::default());
+        let mut reads = ReadIndexQueue::default();
+        let mut effects = Effects::default();
         reads.push(ReadRequester::Local(1), (5, 0), Index(3));
         reads.push(ReadRequester::Local(2), (5, 0), Index(3));
         reads.push(ReadRequester::Local(3), (6, 0), Index(4));
@@ -158,7 +159,8 @@ mod tests {
     fn acked_shard_heartbeat_confirms_read_without_round() {
         // The first read waits for round 5 or shard heartbeat 70, and the heartbeat is acknowledged first. For the
         // second read, the round is acknowledged first.
-        let (mut reads, mut effects) = (ReadIndexQueue::default(), Effects::default());
+        let mut reads = ReadIndexQueue::default();
+        let mut effects = Effects::default();
         reads.push(ReadRequester::Local(1), (5, 70), Index(3));
         assert_eq!((reads.round_needed(true), reads.round_needed(false)), (Some(0), Some(5)));
         reads.release_confirmed((4, 69), committed(3), &mut effects);

@@ -94,7 +94,8 @@ impl<S: DerivedState> Raft<S> {
             if valid_count < range.len() {
                 self.incidents.record_malformed("an entry that contradicts the log around it");
             }
-            let (first, last) = (first.position.index, last.position.index);
+            let first = first.position.index;
+            let last = last.position.index;
             self.durability.begin_repair(first, last, self.generation, effects);
             tidelog_types::Branch::EntriesRepaired.mark();
         }

@@ -133,7 +133,8 @@ mod tests {
     #[test]
     fn log_ahead_of_clocks_slews_until_they_catch_up() {
         // The log is 4 s ahead of the clock. Replicated time runs 5% slower, so the clock catches up after 80 s.
-        let (mut timestamps, mut last_timestamp) = (Timestamps::default(), ReplicatedMs(5000));
+        let mut timestamps = Timestamps::default();
+        let mut last_timestamp = ReplicatedMs(5000);
         let mut timestamp_at = |ms: u64| {
             last_timestamp = timestamps.timestamp(clock(ms, 1000 + ms), last_timestamp, &leader(0), |_| None);
             last_timestamp.0

@@ -53,7 +53,9 @@ impl Cluster {
         from: usize,
         input: impl FnOnce(&mut Raft<EntryList>, Clock, &mut Effects) -> T,
     ) -> T {
-        let (raft, clock, mut effects) = (&mut self.replicas[from], clock(self.now_ms), Effects::default());
+        let raft = &mut self.replicas[from];
+        let clock = clock(self.now_ms);
+        let mut effects = Effects::default();
         let result = input(raft, clock, &mut effects);
         // Reporting the newest write as durable completes all earlier writes too, and may cause further writes.
         while let Some(newest_op) = core::mem::take(&mut effects.log_ops).pop() {

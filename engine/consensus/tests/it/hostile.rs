@@ -106,8 +106,8 @@ fn consistent_append() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
                 .map(|(i, content)| {
                     // Each kind has its own fields and no others.
                     let is_data = matches!(content.kind, RecordKind::Data | RecordKind::Truncate);
-                    let (offset, control) =
-                        (end_offset, if is_data { Control::None } else { content.control });
+                    let offset = end_offset;
+                    let control = if is_data { Control::None } else { content.control };
                     end_offset = end_offset.plus(is_data.into());
                     EntryMeta {
                         position: Position::new(Index(prev_index + i), Generation(generation)),
@@ -192,7 +192,8 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
     let initial = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
     let configuration_entries = entries.iter().filter(|entry| entry.kind == RecordKind::Configuration);
     let change_for = |entry: &EntryMeta| {
-        let (index, timestamp) = (entry.position.index, entry.timestamp.0);
+        let index = entry.position.index;
+        let timestamp = entry.timestamp.0;
         // The generated timestamp serves as a random choice between keeping and replacing the voters.
         let voters = if timestamp % 2 == 0 {
             vec![NodeId(1), NodeId(2), NodeId(3)]
@@ -258,7 +259,8 @@ fn run_events(events: Vec<Event>) -> Replica {
     // The highest generation that each node has claimed.
     let mut claimed_generations: BTreeMap<u64, Generation> = BTreeMap::new();
     // `last_run_id` is the run id of the replica's read-index requests, which a real responder would know.
-    let (mut last_read_id, mut last_run_id) = (0, 0);
+    let mut last_read_id = 0;
+    let mut last_run_id = 0;
     for event in events {
         let mut effects = Effects::default();
         let generation_before = replica.generation();
@@ -399,8 +401,11 @@ fn generated_events_reach_every_role() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
-    let (mut leaders, mut with_entries, mut malformed, mut with_snapshot_point, mut with_log_start) =
-        (0, 0, 0, 0, 0);
+    let mut leaders = 0;
+    let mut with_entries = 0;
+    let mut malformed = 0;
+    let mut with_snapshot_point = 0;
+    let mut with_log_start = 0;
     for _ in 0..500 {
         let events = proptest::collection::vec(event(), 40..60).new_tree(&mut runner).unwrap().current();
         let replica = run_events(events);
@@ -451,7 +456,8 @@ fn replica_survives_forged_snapshot_point() {
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
     let replacements = any_replacements();
-    let (mut installed, mut installed_at_high_index) = (0, 0);
+    let mut installed = 0;
+    let mut installed_at_high_index = 0;
     for _ in 0..20_000 {
         let Some(snapshot_point) = forge_snapshot_point(
             encoded_snapshot_point(),

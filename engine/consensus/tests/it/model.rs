@@ -213,7 +213,8 @@ impl Model for ClusterModel {
 
     /// Starts with a leader, and no messages in flight.
     fn init_states(&self) -> Vec<State> {
-        let (voters, seed) = (3, 1);
+        let voters = 3;
+        let seed = 1;
         let mut world = World::new(voters, seed);
         world.nodes.values_mut().for_each(|node| node.disk.omits_hints = true);
         world.advance_time(ELECTION_TIMEOUT * 3);
@@ -230,7 +231,8 @@ impl Model for ClusterModel {
     }
 
     fn actions(&self, state: &State, events: &mut Vec<Event>) {
-        let (world, remaining) = (&state.world, &state.remaining);
+        let world = &state.world;
+        let remaining = &state.remaining;
         if state.violation.is_some() {
             return;
         }
@@ -272,8 +274,9 @@ impl Model for ClusterModel {
     }
 
     fn next_state(&self, previous_state: &State, event: Event) -> Option<State> {
-        let (mut world, mut remaining, mut fingerprints) =
-            (World::clone(&previous_state.world), previous_state.remaining, previous_state.fingerprints);
+        let mut world = World::clone(&previous_state.world);
+        let mut remaining = previous_state.remaining;
+        let mut fingerprints = previous_state.fingerprints;
         let (violation, node) = match catch_violation(|| apply_event(&mut world, &mut remaining, &event)) {
             Ok(event_node) => (None, event_node?),
             Err(reason) => (Some(reason), 0),
@@ -307,7 +310,8 @@ fn search(bounds: Bounds, states_max: usize) {
     let search =
         ClusterModel(bounds).checker().threads(threads).target_state_count(env_states.unwrap_or(states_max));
     let result = search.spawn_bfs().join();
-    let (visited, depth) = (result.unique_state_count(), result.max_depth());
+    let visited = result.unique_state_count();
+    let depth = result.max_depth();
     println!("{bounds:?}: {visited} states, {depth} events deep");
     if let Some(path) = result.discovery("every check holds") {
         let steps = path.into_vec();

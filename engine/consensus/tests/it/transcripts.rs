@@ -139,11 +139,13 @@ impl Interpreter {
             ["carry", node] => self.world.carry(number(node)?),
             ["compact", node] => self.world.compact(number(node)?),
             ["change", node, "voters", voters, "learners", learners] => {
-                let (voters, learners) = (list(voters)?, list(learners)?);
+                let voters = list(voters)?;
+                let learners = list(learners)?;
                 self.last_change = self.world.change_membership(number(node)?, None, &voters, &learners);
             }
             ["change", node, "expect", id, "voters", voters, "learners", learners] => {
-                let (voters, learners) = (list(voters)?, list(learners)?);
+                let voters = list(voters)?;
+                let learners = list(learners)?;
                 self.last_change =
                     self.world.change_membership(number(node)?, Some(Index(number(id)?)), &voters, &learners);
             }
@@ -452,7 +454,8 @@ impl Interpreter {
                 if of_kind { Err(format!("found {found:?}")) } else { Ok(()) }
             }
             ["wire", link_word, message @ ..] => {
-                let (found, expected) = (self.messages_in_flight(link_word)?, message.join(" "));
+                let found = self.messages_in_flight(link_word)?;
+                let expected = message.join(" ");
                 if found.contains(&expected) { Ok(()) } else { Err(format!("found {found:?}")) }
             }
             ["change", expected @ ..] => {

@@ -41,7 +41,8 @@ fn append(
     let high_water = Index(high_water_mark);
     let append =
         Append { generation: Generation(generation), prev, count, high_water, round: 1, frees_space: false };
-    let (from, received) = (Member::initial(NodeId(from)), Entries::from_metas(&entries));
+    let from = Member::initial(NodeId(from));
+    let received = Entries::from_metas(&entries);
     replica.step(
         clock_at(1),
         from,
@@ -73,7 +74,8 @@ fn leader_missing_committed_entries_cannot_truncate_follower() {
     // The contradiction is reported once per generation, not once per message. An append's `prev` can trigger it too.
     assert!(append(&mut replica, 3, 2, position(3, 1), 1, 0).anomalies.is_empty());
     let effects = append(&mut replica, 3, 3, position(3, 2), 0, 0);
-    let (leader, generation) = (NodeId(3), Generation(3));
+    let leader = NodeId(3);
+    let generation = Generation(3);
     let contradicted = Anomaly::Contradicted { leader, generation, index: Index(3), high_water: Index(5) };
     assert_eq!(effects.anomalies, [contradicted]);
     // A leader that has all committed entries is followed.

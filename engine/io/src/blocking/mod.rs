@@ -67,7 +67,8 @@ impl BlockingIo {
         let wake_fd = WakeFd::new(libc::EFD_NONBLOCK).map_err(system_error("eventfd"))?;
         let poller = Poller::new(&wake_fd).map_err(system_error("epoll"))?;
         let sync = options.sync.resolved();
-        let (back_end, disabled_features) = (BackEnd::Blocking, Vec::new());
+        let back_end = BackEnd::Blocking;
+        let disabled_features = Vec::new();
         Ok(BlockingIo {
             files: if options.offload {
                 Files::on_threads(options, &wake_fd)

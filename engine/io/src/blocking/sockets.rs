@@ -66,7 +66,8 @@ impl Poller {
         }
         // Round up, because waking too early would only lead to another wait.
         let millis = timeout.map_or(-1, |timeout| timeout.as_nanos().div_ceil(1_000_000).min(1 << 30) as i32);
-        let (events, capacity) = (self.events.as_mut_ptr(), self.events.len() as i32);
+        let events = self.events.as_mut_ptr();
+        let capacity = self.events.len() as i32;
         // SAFETY: `events` has room for `capacity` events.
         let count = check(unsafe { libc::epoll_wait(self.fd.as_raw_fd(), events, capacity, millis) });
         count.map_or(0, |count| count as usize)
@@ -361,7 +362,8 @@ impl BlockingIo {
     fn try_accept(&mut self, id: u64) {
         while let Some(listener) = self.listeners.get_mut(id) {
             listener.is_queued = false;
-            let (address, raw_fd) = (listener.address, listener.fd.as_raw_fd());
+            let address = listener.address;
+            let raw_fd = listener.fd.as_raw_fd();
             let Some(tag) = listener.accepts.front().copied() else { return };
             let accepted = retry_on_eintr(|| {
                 let flags = libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
@@ -433,7 +435,8 @@ impl BlockingIo {
 impl Conn {
     /// Continues the pending send. Returns its result once it has finished.
     fn try_send(&mut self) -> Option<Result<(), Errno>> {
-        let (fd, flags) = (self.fd.as_raw_fd(), libc::MSG_NOSIGNAL | self.send_flags.get());
+        let fd = self.fd.as_raw_fd();
+        let flags = libc::MSG_NOSIGNAL | self.send_flags.get();
         let (_, data, sent_bytes, _) = self.send.as_mut()?;
         let total_bytes: usize = data.iter().map(|buffer| buffer.len()).sum();
         while self.writable && *sent_bytes < total_bytes {

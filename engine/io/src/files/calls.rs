@@ -44,7 +44,8 @@ impl File {
     }
 
     pub(super) fn allocate(&self, bytes: u64, zeroed: bool) -> Result<(), IoError> {
-        let (fd, mode) = (self.fd.as_raw_fd(), sys::allocate_mode(zeroed));
+        let fd = self.fd.as_raw_fd();
+        let mode = sys::allocate_mode(zeroed);
         // SAFETY: no memory is passed.
         retry_on_eintr(|| check(unsafe { libc::fallocate(fd, mode, 0, bytes as i64) }))
             .map(drop)
@@ -102,7 +103,8 @@ impl File {
 }
 
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), IoError> {
-    let (c_from, c_to) = (c_path("rename", from)?, c_path("rename", to)?);
+    let c_from = c_path("rename", from)?;
+    let c_to = c_path("rename", to)?;
     // SAFETY: both paths are C strings that outlive the call.
     check(unsafe { libc::rename(c_from.as_ptr(), c_to.as_ptr()) })
         .map(drop)

@@ -108,7 +108,8 @@ impl Files {
                 self.call_on(tag, "write", file, ready, move |file| done(file.write(offset, &data, None)))?;
             }
             Op::WriteDurable { file: FileId(id), offset, data } => {
-                let (file, sync) = (self.acquire("write", id)?.clone(), Some(self.sync));
+                let file = self.acquire("write", id)?.clone();
+                let sync = Some(self.sync);
                 let write = move || Outcome::OnFile(id, done(file.write(offset, &data, sync)));
                 // Acknowledgements and votes wait for durable writes, so they overtake reads and snapshots.
                 self.call(tag, /* is_urgent */ true, ready, write);
@@ -200,7 +201,8 @@ impl Files {
         if self.is_abandoned {
             return None;
         }
-        let (now, mut discarded) = (sys::monotonic(), Vec::new());
+        let now = sys::monotonic();
+        let mut discarded = Vec::new();
         let deadline = *self.shutdown_deadline.get_or_insert(now.after(SHUTDOWN_TIMEOUT));
         self.collect(&mut discarded);
         if self.is_idle() && !self.table.is_empty() {

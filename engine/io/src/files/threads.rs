@@ -83,8 +83,9 @@ impl<T: Send + 'static> FileThreads<T> {
     }
 
     fn start_thread(&mut self) -> std::io::Result<()> {
-        let (queue, result_tx, wake_fd) =
-            (Arc::clone(&self.queue), self.result_tx.clone(), self.wake_fd.clone());
+        let queue = Arc::clone(&self.queue);
+        let result_tx = self.result_tx.clone();
+        let wake_fd = self.wake_fd.clone();
         let run = move || {
             crate::cores::unpin();
             while let Some(call) = queue.next() {
@@ -135,7 +136,8 @@ mod tests {
         threads.check_room().unwrap();
         let (started_tx, started_rx) = channel();
         let block_one_thread = |_| {
-            let (started_tx, (release_tx, release_rx)) = (started_tx.clone(), channel::<()>());
+            let started_tx = started_tx.clone();
+            let (release_tx, release_rx) = channel::<()>();
             let call = move || {
                 started_tx.send(()).unwrap();
                 _ = release_rx.recv();

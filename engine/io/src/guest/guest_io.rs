@@ -47,7 +47,8 @@ impl<'a> GuestIo<'a> {
     /// Yields to the host until an event may have occurred, unless there is work already. Returns `true` if a waker was
     /// called.
     fn yield_until_event(&mut self, wait: Wait) -> bool {
-        let (handle, now) = (self.handle, self.inner.clock().now);
+        let handle = self.handle;
+        let now = self.inner.clock().now;
         let timeout = match wait {
             Wait::Until(deadline) | Wait::Briefly(deadline) => deadline.since(now).min(IDLE_MAX),
             Wait::No | Wait::Forever => IDLE_MAX,

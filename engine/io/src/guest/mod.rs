@@ -89,9 +89,11 @@ impl Guest {
             operation: "mapping a stack",
             message: error.to_string(),
         })?;
-        let (task, is_dropped) = (HostTask::default(), Rc::<Cell<bool>>::default());
-        let (guest_wake_fd, host_task, guest_is_dropped) =
-            (wake_fd.clone(), Arc::clone(&task), Rc::clone(&is_dropped));
+        let task = HostTask::default();
+        let is_dropped = Rc::<Cell<bool>>::default();
+        let guest_wake_fd = wake_fd.clone();
+        let host_task = Arc::clone(&task);
+        let guest_is_dropped = Rc::clone(&is_dropped);
         let host_thread = std::thread::current().id();
         // A waker that is called on the host's thread wakes the host's task directly, which saves a system call.
         let waker = wake_fd.waker_with_shortcut(move || {

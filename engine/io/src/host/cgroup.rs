@@ -10,7 +10,8 @@ use std::path::Path;
 /// Returns the lowest memory limit of this process's cgroup and its ancestors. `root` contains the `proc` and `sys`
 /// directories. Version 1 reports a huge number if there is no limit.
 pub(super) fn memory_limit(root: &Path) -> Option<u64> {
-    let (groups, mounts) = (read(&root.join("proc/self/cgroup"))?, read(&root.join("proc/self/mountinfo"))?);
+    let groups = read(&root.join("proc/self/cgroup"))?;
+    let mounts = read(&root.join("proc/self/mountinfo"))?;
     let limits = mounts.lines().filter_map(MountLine::parse).filter_map(|line| {
         // The line of version 2 names no controller.
         let controller = match line.mount.file_system.as_str() {

@@ -51,12 +51,13 @@ impl MountLine {
     /// Parses `36 35 98:0 /root /point options [optional…] - type source super-options`.
     pub(super) fn parse(line: &str) -> Option<MountLine> {
         let (mount_fields, superblock_fields) = line.split_once(" - ")?;
-        let (mut mount_fields, mut superblock_fields) =
-            (mount_fields.split(' '), superblock_fields.split(' '));
+        let mut mount_fields = mount_fields.split(' ');
+        let mut superblock_fields = superblock_fields.split(' ');
         let major_minor = mount_fields.nth(2)?.to_owned();
-        let (mounted_dir, mount_point) = (unescape(mount_fields.next()?), unescape(mount_fields.next()?));
-        let (file_system, source) =
-            (superblock_fields.next()?.to_owned(), unescape(superblock_fields.next()?));
+        let mounted_dir = unescape(mount_fields.next()?);
+        let mount_point = unescape(mount_fields.next()?);
+        let file_system = superblock_fields.next()?.to_owned();
+        let source = unescape(superblock_fields.next()?);
         let mut options: Vec<&str> = mount_fields.next()?.split(',').collect();
         for option in superblock_fields.next()?.split(',') {
             // Skip the superblock's `rw`, because the file system is read-only if either the mount or the superblock

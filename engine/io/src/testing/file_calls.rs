@@ -117,7 +117,8 @@ fn handle_notification(listener: &OwnedFd, on_call: &mut impl FnMut(FileCall)) {
     {
         return;
     }
-    let (number, fd) = (libc::c_long::from(notification.data.nr), notification.data.args[0] as RawFd);
+    let number = libc::c_long::from(notification.data.nr);
+    let fd = notification.data.args[0] as RawFd;
     let is_sync = SYNCS.contains(&number) || UNTARGETED_SYNCS.contains(&number);
     if is_sync {
         on_call(FileCall::Sync(SYNCS.contains(&number).then_some(fd)));
@@ -139,7 +140,8 @@ mod tests {
     #[test]
     fn file_calls_are_reported_before_they_run() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut calls) = (dir.path().join("file"), Vec::new());
+        let path = dir.path().join("file");
+        let mut calls = Vec::new();
         let work = || {
             let mut file = std::fs::File::create(&path).unwrap();
             file.write_all(b"abc")

@@ -97,7 +97,8 @@ impl UringIo {
 
     /// Queues a slot's entries on the main ring.
     pub(super) fn issue_unpolled(&mut self, slot_index: u32) {
-        let (user_data, flags) = (u64::from(slot_index) << 1, self.transfer_flags());
+        let user_data = u64::from(slot_index) << 1;
+        let flags = self.transfer_flags();
         let slot = self.slots.get(slot_index);
         let fd = Fd(self.files.acquired(file_of(&slot.op)).fd.as_raw_fd());
         let mut needs_linked_sync = false;
@@ -107,7 +108,8 @@ impl UringIo {
                 needs_linked_sync = *durable && !dsync;
                 let rw_flags = if dsync { libc::RWF_DSYNC } else { 0 };
                 let entry = if let [buffer] = data.as_slice() {
-                    let (start, bytes) = (buffer.as_ptr(), buffer.len() as u32);
+                    let start = buffer.as_ptr();
+                    let bytes = buffer.len() as u32;
                     opcode::Write::new(fd, start, bytes).offset(*offset).rw_flags(rw_flags).build()
                 } else {
                     slot.iovecs.clear();
@@ -124,7 +126,8 @@ impl UringIo {
                 opcode::Fallocate::new(fd, *bytes).mode(*mode).build()
             }
             SubmittedOp::Read { offset, buffer, .. } => {
-                let (start, bytes) = (buffer.as_mut_ptr(), buffer.len() as u32);
+                let start = buffer.as_mut_ptr();
+                let bytes = buffer.len() as u32;
                 opcode::Read::new(fd, start, bytes).offset(*offset).build().flags(flags)
             }
             _ => unreachable!("socket operation in a file slot"),

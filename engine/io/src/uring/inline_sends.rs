@@ -79,9 +79,12 @@ mod tests {
 
     #[test]
     fn unreported_send_succeeds_and_overdue_send_prevents_sleep() {
-        let (is_supported, buffer_count, bytes) = (true, 1, 100);
+        let is_supported = true;
+        let buffer_count = 1;
+        let bytes = 100;
         let mut sends = InlineSends::new(is_supported);
-        let (successful_slot, short_slot) = (7, 8);
+        let successful_slot = 7;
+        let short_slot = 8;
         let [_, short_user_data] =
             [successful_slot, short_slot].map(|slot| sends.begin(slot, buffer_count, bytes).unwrap());
         assert_eq!(sends.begin(9, BUFFERS_MAX + 1, 2000), None, "too many buffers for one entry");

@@ -306,7 +306,8 @@ impl UringIo {
                 self.on_completion(u64::from(slot_index) << 1, result, 0);
             }
             slot_user_data => {
-                let (slot_index, part) = ((slot_user_data >> 1) as u32, slot_user_data & 1);
+                let slot_index = (slot_user_data >> 1) as u32;
+                let part = slot_user_data & 1;
                 let slot = self.slots.get(slot_index);
                 assert!(slot.pending_completions > 0, "a completion belongs to an operation in flight");
                 slot.pending_completions -= 1;
@@ -460,7 +461,8 @@ impl UringIo {
         }
         let start = sys::monotonic();
         self.ring.enter(kernel_wait);
-        let (woken, now) = (self.wake_fd.end_sleep(), sys::monotonic());
+        let woken = self.wake_fd.end_sleep();
+        let now = sys::monotonic();
         if !woken && now.since(start) >= PAUSE {
             self.last_pause = now;
         }

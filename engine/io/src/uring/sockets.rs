@@ -105,7 +105,8 @@ impl UringIo {
                     return Ok(());
                 }
                 conn.is_sending = true;
-                let (try_zero_copy, try_inline) = (conn.try_zero_copy, self.quiet.is_quiet(quiet_poll));
+                let try_zero_copy = conn.try_zero_copy;
+                let try_inline = self.quiet.is_quiet(quiet_poll);
                 SubmittedOp::Send { conn: id, data, sent: 0, bytes, try_zero_copy, try_inline, quiet_poll }
             }
             Op::Recv { conn: ConnId(id), buffer } => {
@@ -227,7 +228,8 @@ impl UringIo {
             _ => Some(-1),
         };
         let fd = Fd(fd.expect("a socket is not closed while an operation uses it"));
-        let (mut zero_copy_user_data, mut inline_user_data) = (None, None);
+        let mut zero_copy_user_data = None;
+        let mut inline_user_data = None;
         let entry = match &mut slot.op {
             SubmittedOp::Accept { .. } => opcode::Accept::new(fd, std::ptr::null_mut(), std::ptr::null_mut())
                 .flags(libc::SOCK_CLOEXEC)
@@ -395,7 +397,8 @@ impl UringIo {
     /// The result of an accept, or `None` if the peer has already disconnected.
     fn accept_result(&mut self, listener: u64, result: i32) -> Option<Result<Output, IoError>> {
         let listener = self.listeners.get(listener)?;
-        let (address, is_closing) = (listener.address, listener.close_tag.is_some());
+        let address = listener.address;
+        let is_closing = listener.close_tag.is_some();
         if result < 0 {
             return Some(Err(if is_closing {
                 cancelled("accept", address)

@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn buffers_are_held_until_notification_or_leaked() {
-        let (mut sends, buffers) = (ZeroCopySends::new(true), large_buffers());
+        let mut sends = ZeroCopySends::new(true);
+        let buffers = large_buffers();
         for (notification_result, conn_to_disable) in [(0, None), (COPIED, Some(CONN))] {
             let user_data = sends.begin(SLOT, CONN, &buffers, BYTES_MIN).unwrap();
             assert_eq!(
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn zero_copy_requires_large_buffers_and_free_capacity() {
-        let (mut sends, buffers) = (ZeroCopySends::new(true), large_buffers());
+        let mut sends = ZeroCopySends::new(true);
+        let buffers = large_buffers();
         let small_buffers = vec![buffers[0].slice(..1024); BYTES_MIN / 1024];
         assert_eq!(sends.begin(SLOT, CONN, &small_buffers, BYTES_MIN), None);
         assert_eq!(sends.begin(SLOT, CONN, &[buffers[0].slice(1..)], BYTES_MIN - 1), None);
@@ -179,7 +181,8 @@ mod tests {
     #[test]
     fn stuck_receivers_pin_bounded_memory() {
         const SEND_BYTES: usize = 3 << 20;
-        let (mut sends, buffers) = (ZeroCopySends::new(true), [Bytes::from(vec![0; SEND_BYTES])]);
+        let mut sends = ZeroCopySends::new(true);
+        let buffers = [Bytes::from(vec![0; SEND_BYTES])];
         let started = (0..64).filter_map(|conn| sends.begin(SLOT, conn, &buffers, SEND_BYTES));
         assert_eq!(started.count(), 5, "five sends of 3 MiB fit into `PINNED_BYTES_MAX`");
     }

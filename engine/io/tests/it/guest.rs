@@ -82,7 +82,8 @@ fn guest_receives_every_completion_of_burst() {
     for plan in backend_plans() {
         run_guest(Duration::MAX, move |handle| {
             let mut io = handle.open(&plan).unwrap();
-            let (streams, mut completions) = (accept_with_pending_receives(&mut *io, 200), Vec::new());
+            let streams = accept_with_pending_receives(&mut *io, 200);
+            let mut completions = Vec::new();
             io.poll(Wait::No, &mut completions);
             streams.iter().for_each(|mut stream| std::io::Write::write_all(&mut stream, b"x").unwrap());
             let deadline = io.clock().now.after(Duration::from_secs(60));

@@ -132,8 +132,8 @@ fn auto_falls_back_to_blocking_only_without_uring() {
         .expect("the spawned thread does not panic");
     }
     std::thread::spawn(move || {
-        let (auto_plan, explicit_plan) =
-            (plan(), IoPlan::new(Some(BackEnd::Uring), IoOptions::small(), &Storage::default()));
+        let auto_plan = plan();
+        let explicit_plan = IoPlan::new(Some(BackEnd::Uring), IoOptions::small(), &Storage::default());
         forbid(IO_URING_SETUP, libc::ENOMEM);
         assert!(
             auto_plan.open().is_ok(),
@@ -175,9 +175,11 @@ fn writes_fail_after_kernel_out_of_memory_timeout() {
                 .expect("the backend opens");
             let file = open(&mut io, &scratch.path().join("file"), OpenMode::Create);
             forbid(libc::SYS_io_uring_enter, errno);
-            let (tag, data) = (IoTag { class: IoClass::Wal, value: 7 }, vec![zeroed_page(&io)]);
+            let tag = IoTag { class: IoClass::Wal, value: 7 };
+            let data = vec![zeroed_page(&io)];
             io.submit(tag, Op::WriteDurable { file, offset: 0, data });
-            let (start, mut completions) = (io.clock().now, Vec::new());
+            let start = io.clock().now;
+            let mut completions = Vec::new();
             let mut polls = 0;
             while completions.is_empty() {
                 io.poll(Wait::Forever, &mut completions);
@@ -329,7 +331,8 @@ fn preflight_probes_and_measures_host() {
     assert!(preflight.io_uring.is_ok(), "{preflight:?}");
     assert!(!preflight.kernel.is_empty() && !preflight.file_system.name.is_empty());
     assert!(preflight.descriptors.soft <= preflight.descriptors.hard);
-    let (write_bytes, write_count) = (4096, 8);
+    let write_bytes = 4096;
+    let write_count = 8;
     let latency = measure_sync(scratch.path(), write_bytes, write_count).expect("the directory is usable");
     for method in [latency.dsync, latency.fdatasync] {
         assert!(!method.p50.is_zero() && method.p50 <= method.p99 && method.p99 <= method.max, "{latency:?}");
@@ -355,7 +358,8 @@ fn no_wakeup_is_lost() {
         let requested = Arc::new(AtomicU64::new(0));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let waking_thread = {
-            let (requested, acknowledged) = (Arc::clone(&requested), Arc::clone(&acknowledged));
+            let requested = Arc::clone(&requested);
+            let acknowledged = Arc::clone(&acknowledged);
             std::thread::spawn(move || {
                 for round in 1..=ROUNDS {
                     requested.store(round, Ordering::Release);

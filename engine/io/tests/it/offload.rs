@@ -54,9 +54,11 @@ fn blocks_of_this_thread() -> (libc::c_long, libc::c_long) {
 
 /// Runs every kind of file operation, one at a time, so that a single file thread suffices.
 fn run_every_file_operation(io: &mut dyn Io, dir: &Path) {
-    let (pool, mut foreground) = (io.buffers(), Foreground::new(io));
+    let pool = io.buffers();
+    let mut foreground = Foreground::new(io);
     let mut run = |op| foreground.run(op).expect("the operation succeeds");
-    let (path, new_path) = (dir.join("file"), dir.join("renamed"));
+    let path = dir.join("file");
+    let new_path = dir.join("renamed");
     run(Op::CreateDir { path: dir.into() });
     let Output::Opened { file, .. } = run(Op::Open { path: path.clone(), mode: OpenMode::Create }) else {
         panic!("the open returned no file")
@@ -109,8 +111,10 @@ rusty_fork_test! {
 }
 
 fn check_network_during_hang(kind: BackEnd) {
-    let (scratch, mut io) = (scratch_dir(), open_offloading(kind, SyncMode::Dsync));
-    let (page, mut foreground) = (io.buffers().take_zeroed(4096).freeze(), Foreground::new(&mut *io));
+    let scratch = scratch_dir();
+    let mut io = open_offloading(kind, SyncMode::Dsync);
+    let page = io.buffers().take_zeroed(4096).freeze();
+    let mut foreground = Foreground::new(&mut *io);
     let opened = foreground.run(Op::Open { path: scratch.path().join("file"), mode: OpenMode::Create });
     let Ok(Output::Opened { file, .. }) = opened else { panic!("{opened:?}") };
     simulated_hang::set(true);

@@ -75,7 +75,8 @@ fn wakeup_makes_earlier_writes_visible() {
         let state = Arc::new(sleep_state::SleepState::new());
         let message = Arc::new(atomic::AtomicU32::new(0));
         let sender = {
-            let (state, message) = (Arc::clone(&state), Arc::clone(&message));
+            let state = Arc::clone(&state);
+            let message = Arc::clone(&message);
             thread::spawn(move || {
                 message.store(7, atomic::Ordering::Relaxed);
                 assert!(!state.wake(), "the poller is not asleep");

@@ -115,7 +115,8 @@ impl LocalLog {
     /// # Examples
     /// ```
     /// # fn replay(log: &tidelog_local::LocalLog) -> Result<(), tidelog_local::Error> {
-    /// let (group, bytes_max) = (7, 1 << 20);
+    /// let group = 7;
+    /// let bytes_max = 1 << 20;
     /// let mut remaining = log.bounds(group)?;
     /// while !remaining.is_empty() {
     ///     let entries = log.read(group, remaining.clone(), bytes_max).wait()?;

@@ -10,7 +10,8 @@
 //! ```
 //! use tidelog_local::{LocalLog, Options, salvage};
 //! # let temporary = tempfile::tempdir()?;
-//! # let (dir, new_dir) = (temporary.path().join("log"), temporary.path().join("new"));
+//! # let dir = temporary.path().join("log");
+//! # let new_dir = temporary.path().join("new");
 //! # let mut options = Options::new(&dir);
 //! # options.segment_bytes = 1 << 20;
 //! # LocalLog::open(options).wait()?.close().wait()?;
@@ -90,7 +91,8 @@ pub fn survey(dir: impl AsRef<Path>) -> Result<Report, Error> {
 /// # Errors
 /// As [`survey`], plus the errors of a write to the new log. [`Error::Options`] if `target_dir` contains anything else.
 pub fn copy(dir: impl AsRef<Path>, target_dir: impl AsRef<Path>) -> Result<Report, Error> {
-    let (dir, target_dir) = (dir.as_ref(), &std::path::absolute(target_dir).map_err(Error::io)?);
+    let dir = dir.as_ref();
+    let target_dir = &std::path::absolute(target_dir).map_err(Error::io)?;
     let mut io = open_io(target_dir)?;
     identity::check_version(&mut *io, dir)?;
     identity::check_version(&mut *io, target_dir)?;

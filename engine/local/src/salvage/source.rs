@@ -40,8 +40,8 @@ impl CorruptLog {
     pub(super) fn read(io: &mut dyn Io, dir: &Path) -> Result<CorruptLog, Error> {
         // The identity is the file whose name holds the log's id and its newest WAL epoch.
         let (identity, is_reconstructed) = StoreIdentity::find_or_reconstruct(io, dir)?;
-        let (wal_options, close_state) =
-            (identity.wal_options(dir), CleanCloseState::load(io, dir, identity.store_id)?);
+        let wal_options = identity.wal_options(dir);
+        let close_state = CleanCloseState::load(io, dir, identity.store_id)?;
         let mut journal = Journal::new(close_state.as_ref().map(|close| close.state.clone()));
         // Replay the WAL as an open would. `last_valid_record` is the last valid record of the journal, if it is known,
         // and `rejection` is the error with which the open would fail.
@@ -96,7 +96,9 @@ impl CorruptLog {
         let locations: Vec<_> = newest_by_index.values().map(|(_, location)| *location).collect();
         let (read_result, _other_completions) = self.surviving_records.read(io, &locations);
         let records = read_result.map_err(Error::from_open_error)?;
-        let (mut reader, mut lost_changes, mut has_gap) = (CommitReader::default(), Vec::new(), false);
+        let mut reader = CommitReader::default();
+        let mut lost_changes = Vec::new();
+        let mut has_gap = false;
         for (&(position, location), record) in newest_by_index.values().zip(records) {
             // Each record names the generation of its predecessor. If the next record names a newer one, then this
             // record was truncated and its replacement is lost.
@@ -162,9 +164,11 @@ impl CorruptLog {
             for (key, value) in group.scan(&[]) {
                 batch.put(id, key, value);
             }
-            let (mut next_index, mut entries) = (group.bounds().start, self.intact_entries(group).peekable());
+            let mut next_index = group.bounds().start;
+            let mut entries = self.intact_entries(group).peekable();
             while entries.peek().is_some() {
-                let (mut read_batch, mut bytes) = (Vec::new(), 0);
+                let mut read_batch = Vec::new();
+                let mut bytes = 0;
                 while let Some(chunks) = entries.next_if(|_| bytes < READ_BATCH_BYTES) {
                     bytes += chunks.iter().map(|chunk| chunk.bytes).sum::<usize>();
                     read_batch.push(chunks);

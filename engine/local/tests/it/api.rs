@@ -127,7 +127,8 @@ fn pending_disk_reads_are_bounded() {
     // Reopening empties the cache, so each read needs the disk. No read completes, because the log is not ticked.
     harness.recover("with an empty cache");
     let log = harness.log();
-    let (group, bytes_max) = (1, 0);
+    let group = 1;
+    let bytes_max = 0;
     (0..READS_MAX).for_each(|_| drop(log.read(group, 0..1, bytes_max)));
     assert_eq!(log.read(group, 0..1, bytes_max).wait(), Err(Error::TooManyReads));
     // Once the log has worked off the abandoned reads, reads succeed again.

@@ -58,7 +58,8 @@ fn local_log_fails_when_its_files_are_deleted() {
 fn corruption_found_during_recovery_fails_every_open() {
     for corrupts_commit in [false, true] {
         let mut harness = Harness::opened(SEED);
-        let (entry, value) = (random_bytes(&mut harness.random, 64), random_bytes(&mut harness.random, 64));
+        let entry = random_bytes(&mut harness.random, 64);
+        let value = random_bytes(&mut harness.random, 64);
         harness
             .write([(1, Change::Append(0, vec![entry.clone()])), (1, Change::Put("a", value.clone()))])
             .unwrap();

@@ -124,7 +124,9 @@ impl Harness {
     pub(crate) fn new(seed: u64) -> Harness {
         let mut options = Options::new(DIR);
         (options.segment_bytes, options.cache_bytes) = (SEGMENT_BYTES, 4 << 10);
-        let (world, random, history) = (World::new(seed), Random::new(seed), vec![Model::new()]);
+        let world = World::new(seed);
+        let random = Random::new(seed);
+        let history = vec![Model::new()];
         Harness { world, options, random, running: None, history, acknowledged: Arc::default() }
     }
 
@@ -216,9 +218,11 @@ impl Harness {
 
     /// Writes one batch of `(group, change)` pairs to the log and the model. It does not wait for durability.
     pub(crate) fn write(&mut self, changes: impl IntoIterator<Item = (u64, Change)>) -> Result<(), Error> {
-        let (mut model, mut batch) = (self.model().clone(), Batch::new());
+        let mut model = self.model().clone();
+        let mut batch = Batch::new();
         changes.into_iter().for_each(|(group, change)| apply(&mut model, &mut batch, group, change));
-        let (acknowledged, write_number) = (Arc::clone(&self.acknowledged), self.history.len());
+        let acknowledged = Arc::clone(&self.acknowledged);
+        let write_number = self.history.len();
         // An acknowledgement that arrives out of order does not advance the count, and so fails `wait_durable`.
         self.log().write(batch)?.then(move |result| {
             if result.is_ok() {
@@ -243,7 +247,8 @@ impl Harness {
 
     /// Writes a random batch. Some of these batches are larger than a WAL batch.
     pub(crate) fn write_random(&mut self) -> Result<(), Error> {
-        let (mut model, mut changes) = (self.model().clone(), Vec::new());
+        let mut model = self.model().clone();
+        let mut changes = Vec::new();
         let random = &mut self.random;
         for _ in 0..random.between((1, 4)) {
             let group = [0, 1, 2, u64::MAX][random.below(4) as usize];
@@ -295,9 +300,11 @@ impl Harness {
 
     /// Reads the entire content of the log. `purged` is accurate only for a group without entries.
     pub(crate) fn contents(&mut self) -> Result<Model, Error> {
-        let (log, mut model) = (self.log(), Model::new());
+        let log = self.log();
+        let mut model = Model::new();
         for id in log.groups()? {
-            let (bounds, group) = (log.bounds(id)?, model.entry(id).or_default());
+            let bounds = log.bounds(id)?;
+            let group = model.entry(id).or_default();
             let entries = self.block_on(log.read(id, bounds.start..u64::MAX, usize::MAX))?;
             group.entries.extend((bounds.start..).zip(entries));
             group.purged = bounds.start;

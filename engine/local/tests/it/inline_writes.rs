@@ -80,8 +80,10 @@ impl Fixture {
     }
 
     fn with_substitute(open_substitute: impl FnOnce(&mut BlockingIo) -> Option<FileId>) -> Fixture {
-        let (dir, mut io) = (tempfile::tempdir().unwrap(), BlockingIo::open(&IoOptions::small()).unwrap());
-        let (woken, last_wait) = (Arc::default(), Rc::new(Cell::new(Wait::No)));
+        let dir = tempfile::tempdir().unwrap();
+        let mut io = BlockingIo::open(&IoOptions::small()).unwrap();
+        let woken = Arc::default();
+        let last_wait = Rc::new(Cell::new(Wait::No));
         let recording_io = RecordingIo {
             substitute_file: open_substitute(&mut io),
             io,
@@ -217,7 +219,8 @@ fn close_waits_for_inline_write() {
 #[test]
 fn callback_in_inline_batch_runs_on_log_thread_during_close() {
     let mut fixture = Fixture::new();
-    let (callers_write, (result_tx, result_rx)) = (fixture.log.write(Batch::new()).unwrap(), mpsc::channel());
+    let callers_write = fixture.log.write(Batch::new()).unwrap();
+    let (result_tx, result_rx) = mpsc::channel();
     fixture
         .log
         .write(Batch::new())
@@ -225,7 +228,8 @@ fn callback_in_inline_batch_runs_on_log_thread_during_close() {
         .then(move |result| _ = result_tx.send((result, thread::current().id())));
     // This is the log's thread, so `close` cannot wait and only begins the close.
     assert_eq!(fixture.log.close().wait(), Err(Error::WouldDeadlock));
-    let (woken, (write_started_tx, write_started_rx)) = (Arc::clone(&fixture.woken), mpsc::channel());
+    let woken = Arc::clone(&fixture.woken);
+    let (write_started_tx, write_started_rx) = mpsc::channel();
     let on_file_call = move |_| {
         woken.store(false, Ordering::SeqCst);
         write_started_tx.send(()).unwrap();

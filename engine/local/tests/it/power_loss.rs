@@ -31,8 +31,9 @@ fn crash_at_every_operation(seed: u64, script: impl Fn(&mut Harness)) -> usize {
     reference.world.watch_writes(NODE);
     script(&mut reference);
     reference.kill();
-    let (write_shapes, mut suspect_batches, mut is_selected) =
-        (reference.world.take_writes(NODE), 0, crash_point_filter());
+    let write_shapes = reference.world.take_writes(NODE);
+    let mut suspect_batches = 0;
+    let mut is_selected = crash_point_filter();
     for op_index in 0..reference.world.disk_ops(NODE) {
         // The hardest torn write to detect loses a single sector, because the footer and most records survive.
         // `CrashPoint::Sectors` takes a 64-bit mask of the sectors that reach the disk.
@@ -76,8 +77,8 @@ fn power_loss_at_any_operation_leaves_prefix_of_complete_writes() {
 fn write_spanning_several_segments_is_atomic() {
     crash_at_every_operation(SEED, |harness| {
         // The large value exceeds a segment (256 KiB). Errors are ignored, because the power may fail at any point.
-        let (large_value, small_value) =
-            (random_bytes(&mut harness.random, 300_000), random_bytes(&mut harness.random, 100));
+        let large_value = random_bytes(&mut harness.random, 300_000);
+        let small_value = random_bytes(&mut harness.random, 100);
         let _ = harness.append(1, &[100, 100, 100]).and_then(|()| harness.append(3, &[100]));
         harness.wait_durable();
         let _ = harness.write([
@@ -141,7 +142,8 @@ fn power_loss_during_recovery_loses_nothing() {
         harness.discard_unacknowledged();
         harness
     };
-    let (mut reference, mut is_selected) = (crashed_log(), crash_point_filter());
+    let mut reference = crashed_log();
+    let mut is_selected = crash_point_filter();
     open_and_append(&mut reference);
     for op_index in 0..reference.world.disk_ops(NODE) {
         let tears = (0..8).map(|sector| CrashPoint::Sectors(!(1 << sector)));

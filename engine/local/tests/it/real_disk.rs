@@ -26,7 +26,8 @@ fn local_log_locks_its_directory_until_closed() {
     let rejection = LocalLog::open(options(dir.path())).wait().unwrap_err();
     assert_eq!(rejection, Error::Locked { dir: dir.path().join("log"), holder: Some(std::process::id()) });
     // Closing waits for the write.
-    let (second_handle, durable) = (log.clone(), log.write(append(1, 0, vec![1])).unwrap());
+    let second_handle = log.clone();
+    let durable = log.write(append(1, 0, vec![1])).unwrap();
     log.close().wait().unwrap();
     assert_eq!((durable.wait(), second_handle.bounds(1)), (Ok(()), Err(Error::Closed)));
     // Dropping the last handle also waits for the pending write.
@@ -85,7 +86,8 @@ fn callback_can_neither_deadlock_nor_crash_its_log() {
     // A callback runs on the caller's thread if its write is already durable, so repeat until a callback runs on the
     // log's thread. That callback waits for a write, which must fail instead of deadlocking, and then panics.
     let attempts = std::iter::repeat_with(|| {
-        let (callback_log, (result_tx, result_rx)) = (log.clone(), mpsc::channel());
+        let callback_log = log.clone();
+        let (result_tx, result_rx) = mpsc::channel();
         log.write(Batch::new()).unwrap().then(move |_| {
             if std::thread::current().id() != test_thread {
                 result_tx.send(callback_log.write(Batch::new()).unwrap().wait()).unwrap();
@@ -123,7 +125,8 @@ fn open_and_close_can_be_awaited() {
     let dir = tempfile::tempdir().unwrap();
     let log = run(LocalLog::open(options(dir.path()))).unwrap();
     log.write(append(1, 0, vec![1])).unwrap();
-    let (first_close, second_close) = (log.close(), log.close());
+    let first_close = log.close();
+    let second_close = log.close();
     assert_eq!((run(first_close), run(second_close)), (Ok(()), Ok(())));
     assert_eq!(run(LocalLog::open(options(dir.path()))).unwrap().bounds(1), Ok(0..1));
 }

@@ -53,7 +53,8 @@ fn source_files(harness: &Harness) -> Vec<(Option<Vec<u8>>, String)> {
 }
 
 fn assert_open_fails(harness: &mut Harness) {
-    let (files_before, error) = (source_files(harness), harness.open().unwrap_err());
+    let files_before = source_files(harness);
+    let error = harness.open().unwrap_err();
     assert!(matches!(error, Error::Corrupt { .. }) && !error.is_retryable(), "{error}");
     assert!(files_before == source_files(harness), "a failed open changes nothing");
 }
@@ -143,7 +144,8 @@ fn salvage_finds_entries_after_corrupt_header_of_purged_entry() {
 #[test]
 fn salvage_reports_outdated_keys_and_undone_truncations() {
     let (mut harness, _) = populated_log();
-    let (model_before, vote) = (harness.model().clone(), random_bytes(&mut harness.random, 64));
+    let model_before = harness.model().clone();
+    let vote = random_bytes(&mut harness.random, 64);
     write_durably(&mut harness, [(1, Change::Put("a", vote.clone()))]);
     write_durably(
         &mut harness,
@@ -189,7 +191,8 @@ fn salvage_does_not_mistake_truncated_entry_for_its_replacement() {
         // entries, which stay intact on the disk. The next entry reuses the index of the first of them, and is then
         // corrupted.
         harness.append(1, &[4000; 60]).unwrap();
-        let (log, syncs_before) = (harness.log(), harness.log().metrics().unwrap().syncs);
+        let log = harness.log();
+        let syncs_before = harness.log().metrics().unwrap().syncs;
         while log.metrics().unwrap().syncs < syncs_before + 2 && harness.tick() {}
         assert_eq!(harness.recover("the write has no commit"), 1);
         let entry = random_bytes(&mut harness.random, 64);
@@ -217,7 +220,8 @@ fn salvage_handles_any_missing_truncated_or_overwritten_file() {
         } else {
             harness.lose_power()
         }
-        let (image, files) = (harness.world.disk_image(NODE), harness.world.files(NODE));
+        let image = harness.world.disk_image(NODE);
+        let files = harness.world.files(NODE);
         assert!(seed > 1 || files.iter().any(|(path, _)| path.ends_with(".sorted")), "{files:?}");
         assert!(salvage(&mut harness).is_lossless());
         // Remove, truncate or overwrite each file in turn, except for the unused, preallocated segments (`free-*`).
@@ -252,7 +256,8 @@ fn files_of_another_log_are_neither_read_nor_salvaged() {
         harness.close();
         harness
     };
-    let (mut harness, other_harness) = (aged_log(1), aged_log(2));
+    let mut harness = aged_log(1);
+    let other_harness = aged_log(2);
     // Replace that file with the file of the same name from the other log.
     let (path, _) =
         harness.world.files(NODE).into_iter().find(|(path, _)| path.ends_with(".sorted")).unwrap();
@@ -269,8 +274,10 @@ fn power_loss_during_salvage_preserves_source_and_rejects_partial_copy() {
     let (mut harness, entry) = populated_log();
     harness.close();
     harness.corrupt(&entry);
-    let (image, files_before) = (harness.world.disk_image(NODE), source_files(&harness));
-    let (report, op_count) = (copy_log(&harness).unwrap(), harness.world.disk_ops(NODE));
+    let image = harness.world.disk_image(NODE);
+    let files_before = source_files(&harness);
+    let report = copy_log(&harness).unwrap();
+    let op_count = harness.world.disk_ops(NODE);
     assert!(matches!(copy_log(&harness), Err(Error::Options { .. })), "a complete log is not replaced");
     harness.options.dir = NEW_DIR.into();
     let expected = harness.open().and_then(|()| harness.contents()).unwrap();

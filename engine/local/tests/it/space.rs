@@ -154,7 +154,8 @@ fn writers_block_while_disk_hangs() {
     harness.open().unwrap();
     harness.world.hang_disk(NODE, Duration::from_secs(10));
     (0..3).for_each(|_| harness.append(1, &[8000]).unwrap());
-    let (log, mut batch) = (harness.log(), Batch::new());
+    let log = harness.log();
+    let mut batch = Batch::new();
     batch.put(2, "a", "late");
     // The write would have to block, which is impossible here because the test thread is the log's thread.
     assert_eq!(log.write(batch.clone()).unwrap_err(), Error::WouldDeadlock);
@@ -174,7 +175,8 @@ fn writers_block_while_disk_hangs() {
 fn repeated_restarts_succeed_on_full_disk() {
     // The small disk has no spare segments for segment rewrites, which copy live entries out of old segments to free
     // them.
-    let (large_disk, small_disk) = (12 * SEGMENT_BYTES, 11 * SEGMENT_BYTES / 2);
+    let large_disk = 12 * SEGMENT_BYTES;
+    let small_disk = 11 * SEGMENT_BYTES / 2;
     for (capacity, entry_bytes, vote_count) in [
         (large_disk, 8000, 0),
         (large_disk, 8000, 20),

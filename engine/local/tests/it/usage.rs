@@ -10,7 +10,8 @@ use tidelog_local::{Batch, Error};
 
 #[test]
 fn scan_returns_keys_of_one_group_by_prefix() {
-    let (harness, mut batch) = (Harness::opened(SEED), Batch::new());
+    let harness = Harness::opened(SEED);
+    let mut batch = Batch::new();
     batch.put(1, "a", "1").put(1, "b", "2").put(1, "bb", "3").put(1, "c", "4").put(2, "ba", "5");
     harness.log().write(batch).unwrap();
     // Concatenates the values that a scan returns. Group 3 does not exist.
@@ -40,7 +41,8 @@ fn sizes_and_oldest_groups_track_writes_and_purges() {
         .unwrap();
     harness.run_for(Duration::from_secs(1));
     assert_eq!(log.oldest_groups(usize::MAX), Ok(vec![1, 2]));
-    let (size, metrics) = (log.size(1).unwrap(), log.metrics().unwrap());
+    let size = log.size(1).unwrap();
+    let metrics = log.metrics().unwrap();
     assert_eq!(size.entries, 20);
     assert_eq!(size.key_bytes, ("a".len() + "vote".len()) as u64);
     assert_eq!(log.size(3).unwrap().entry_bytes, 0);
@@ -53,7 +55,8 @@ fn sizes_and_oldest_groups_track_writes_and_purges() {
 
 #[test]
 fn metrics_call_in_callback_does_not_deadlock() {
-    let (mut harness, (result_tx, result_rx)) = (Harness::opened(SEED), std::sync::mpsc::channel());
+    let mut harness = Harness::opened(SEED);
+    let (result_tx, result_rx) = std::sync::mpsc::channel();
     let log = harness.log();
     // The callback runs on the log's thread, while that thread holds the lock that `metrics` needs.
     harness.log().write(Batch::new()).unwrap().then(move |_| result_tx.send(log.metrics()).unwrap());

@@ -23,7 +23,8 @@ impl Leases {
             return rejected;
         }
         let claim = Claim::Group(name.clone());
-        let (resource, membership_key) = (resource_id(&name), member_key(&name, &holder));
+        let resource = resource_id(&name);
+        let membership_key = member_key(&name, &holder);
         // Each task of a new group counts as a new resource. An existing group without members is a candidate for
         // eviction, and `free_since` is then the version under which it is listed in `self.free`.
         let (new_resources, free_since) = match self.groups.get(name.as_bytes()) {

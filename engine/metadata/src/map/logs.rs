@@ -180,7 +180,8 @@ impl PartitionMap {
         spec: LogSpec,
         placement_nodes: &PlacementNodes,
     ) -> Result<LogInfo, LogRejection> {
-        let (old_partition_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+        let old_partition_count = log.partitions.len();
+        let replicas = spec.replicas.unwrap_or(log.replicas);
         // Avoid nodes that are known to run no state machine for the log's existing partitions.
         let is_log_only = |node| log.partitions.iter().any(|partition| self.is_log_only(partition, node));
         let nodes = Vec::from_iter(
@@ -233,7 +234,8 @@ impl PartitionMap {
     /// partitions to add.
     fn check_spec(&self, log: &LogInfo, spec: LogSpec, hosts: u32) -> Result<u32, LogRejection> {
         let invalid = |reason: String| Err(LogRejection::Invalid(reason));
-        let (old_partition_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+        let old_partition_count = log.partitions.len();
+        let replicas = spec.replicas.unwrap_or(log.replicas);
         if spec.partitions == 0 {
             return invalid("a log must have at least one partition".into());
         }
@@ -395,7 +397,8 @@ impl PartitionMap {
     /// partition's state, because older settings could remove records that the newer ones retain.
     pub(super) fn report_committed_state(&mut self, partition: PartitionId, committed: DesiredState) -> bool {
         let Some(log) = self.entry(partition).and_then(|entry| self.log(entry.log)) else { return false };
-        let (id, desired) = (log.id, log.desired_state());
+        let id = log.id;
+        let desired = log.desired_state();
         let is_ahead_of_catalog = desired.version < committed.version && committed.version <= self.version;
         if !desired.deleted && (committed.deleted || is_ahead_of_catalog) {
             let mut log = log.clone();

@@ -320,7 +320,8 @@ fn partition_is_not_moved_while_replica_is_replaced() {
 fn replacing_node_does_not_trigger_rebalancing() {
     for is_up in [false, true] {
         let mut cluster = Cluster::new(5, 60, 3);
-        let (lost_node, position) = (NodeId(3), Position::new(Index(9), Generation(1)));
+        let lost_node = NodeId(3);
+        let position = Position::new(Index(9), Generation(1));
         let demoted =
             cluster.map.entries().filter(|(_, entry)| entry.members.contains(lost_node)).take(20).map(
                 |(id, entry)| {

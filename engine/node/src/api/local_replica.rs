@@ -69,7 +69,10 @@ impl LocalReplica {
         // The barrier is a read of which only the offset in the reply is used. A wait time of zero selects the default
         // timeout.
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
-        let (partition, from, to, bytes_max) = (self.id(), Start::First, None, 1);
+        let partition = self.id();
+        let from = Start::First;
+        let to = None;
+        let bytes_max = 1;
         self.request(
             Request::Read(Read::Records { partition, from, to, bytes_max, consistency, wait_policy }),
             |reply| match reply {

@@ -92,7 +92,9 @@ impl Admission {
                 address: address.map(|leader_address| leader_address.to_string()),
             });
         }
-        let (node, configuration, position) = (id.node, core.configuration(), core.configured_at());
+        let node = id.node;
+        let configuration = core.configuration();
+        let position = core.configured_at();
         let reject = |retryable, reason| {
             Err(RequestError::MembersUnchanged { current: position.index, retryable, reason })
         };
@@ -353,10 +355,13 @@ mod tests {
     /// Requests the admission of a node that is waiting with a new data directory, once before and once after its
     /// lookup completes. Returns whether the operator's command may retry after that, and the actions of both requests.
     fn admit(cluster: &Cluster, node: u64, replace: bool) -> (bool, Vec<AdmissionAction>) {
-        let (mut admission, mut actions) = (Admission::default(), Vec::new());
-        let (core, address) = (FakeReplica::leader(&[1, 2, 3]), address(node));
+        let mut admission = Admission::default();
+        let mut actions = Vec::new();
+        let core = FakeReplica::leader(&[1, 2, 3]);
+        let address = address(node);
         let [_, response] = [0, 100].map(|ms| {
-            let (request, core) = ((lookup_id(node, 1), &address, replace), (&core, Some(cluster.map())));
+            let request = (lookup_id(node, 1), &address, replace);
+            let core = (&core, Some(cluster.map()));
             let mut action = None;
             let response = admission.admit(at(ms), request, core, cluster.nodes(), &mut action);
             actions.extend(action);
@@ -396,9 +401,12 @@ mod tests {
     /// next call reported success for the old directory.
     #[test]
     fn call_ignores_lookups_that_began_before_it() {
-        let (cluster, core, address) = (Cluster::new(3, &[]), FakeReplica::leader(&[1, 2, 3]), address(3));
+        let cluster = Cluster::new(3, &[]);
+        let core = FakeReplica::leader(&[1, 2, 3]);
+        let address = address(3);
         let is_replaced = |admission: &mut Admission, call| {
-            let (request, core) = ((lookup_id(3, call), &address, true), (&core, Some(cluster.map())));
+            let request = (lookup_id(3, call), &address, true);
+            let core = (&core, Some(cluster.map()));
             admission.admit(at(0), request, core, cluster.nodes(), &mut None).is_ok()
         };
         let running =
@@ -417,7 +425,8 @@ mod tests {
 
     #[test]
     fn check_members_requires_enough_voters_and_known_connected_nodes() {
-        let (mut cluster, leader) = (Cluster::new(5, &[]), FakeReplica::leader(&[1, 2, 3]));
+        let mut cluster = Cluster::new(5, &[]);
+        let leader = FakeReplica::leader(&[1, 2, 3]);
         [3, 5].into_iter().for_each(|node| cluster.peers.on_disconnected(NodeId(node)));
         let accepts = |voters: &[u64], force| {
             check_members((P, &leader), (&ids(voters), &[], force), None, cluster.nodes()).is_ok()
@@ -430,7 +439,8 @@ mod tests {
     /// Regression test: an operator fixed the cause of a lookup error, and still got the same error again.
     #[test]
     fn permanent_lookup_error_is_not_cached() {
-        let (node, address) = (lookup_id(3, 1), "db3:7301".parse::<Address>().unwrap());
+        let node = lookup_id(3, 1);
+        let address = "db3:7301".parse::<Address>().unwrap();
         let mut admission = Admission::default();
         // Delivers `result`, if any, and looks the node up. An error is reduced to whether it is retryable.
         let mut look_up = |ms, result: Option<LookupResult>| {

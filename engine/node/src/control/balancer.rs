@@ -92,7 +92,8 @@ impl LeaderBalancer {
         if self.drained != drained {
             tracing::info!(drained, "an operator changed the drain state of this node");
             let next_check_at = if drained { now } else { now.after(self.balance_after) };
-            let (disk_state, is_stably_full) = (self.disk_state, self.is_stably_full);
+            let disk_state = self.disk_state;
+            let is_stably_full = self.is_stably_full;
             // `has_cut_link` is recorded again at the next check of the links, which then reschedules the balancer.
             *self = LeaderBalancer {
                 drained,
@@ -371,7 +372,8 @@ mod tests {
     /// A voter that rejects a transfer is not retried at once, so that clients are not blocked every 100 ms.
     #[test]
     fn failed_transfer_backs_off() {
-        let (partition, rejecting_node) = (PartitionId(3), NodeId(2));
+        let partition = PartitionId(3);
+        let rejecting_node = NodeId(2);
         let in_progress = vec![(partition, rejecting_node)];
         let mut balancer = LeaderBalancer { drained: true, in_progress, ..LeaderBalancer::default() };
         // The two closures tell whether this node still leads the partition, and whether it is still transferring.
@@ -440,8 +442,8 @@ mod tests {
 
     #[test]
     fn balancing_avoids_preferred_leader_with_cut_link() {
-        let (cluster, replicas) =
-            (Cluster::new(4, &[&[2, 1, 3]]), replicas([FakeReplica::leader(&[1, 2, 3])]));
+        let cluster = Cluster::new(4, &[&[2, 1, 3]]);
+        let replicas = replicas([FakeReplica::leader(&[1, 2, 3])]);
         let transfers = |reports: &[_]| {
             let links = LinkMonitor::with_reports(at(0), &[], reports);
             let view = BalancerView {

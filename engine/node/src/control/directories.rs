@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn replacement_needs_two_reports_unless_there_is_one_peer() {
-        let (mut peers, other_node_count) = (PeerDirectories::default(), 4);
+        let mut peers = PeerDirectories::default();
+        let other_node_count = 4;
         assert_eq!(
             [2, 2, 3].map(|reporter| peers.on_replaced_report(NodeId(reporter), other_node_count).is_some()),
             [false, false, true]

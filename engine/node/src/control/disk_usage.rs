@@ -78,8 +78,8 @@ impl DiskReporter {
         usage: DiskUsage,
         disk: Option<&Disk>,
     ) -> Option<DiskReport> {
-        let (report_in_map, moved) =
-            (disk.map(|disk| disk.report), disk.map(|disk| disk.moved).unwrap_or_default());
+        let report_in_map = disk.map(|disk| disk.report);
+        let moved = disk.map(|disk| disk.moved).unwrap_or_default();
         // A new report in the map shows that this node's copy is being updated, so the backoff starts over.
         if std::mem::replace(&mut self.report_in_map, report_in_map) != report_in_map {
             self.backoff.doublings = 0;
@@ -114,8 +114,8 @@ mod tests {
     /// updated.
     #[test]
     fn report_missing_from_map_is_repeated_with_backoff() {
-        let (mut reporter, full_disk) =
-            (DiskReporter::default(), DiskUsage { is_full: true, ..DiskUsage::default() });
+        let mut reporter = DiskReporter::default();
+        let full_disk = DiskUsage { is_full: true, ..DiskUsage::default() };
         let mut reports_sent = |from_second, to_second| {
             (from_second..to_second)
                 .filter_map(|second: u64| reporter.report_for_core(at(second * 1000), full_disk, None))
@@ -126,7 +126,8 @@ mod tests {
 
     #[test]
     fn report_includes_move_only_after_shards_have_measured_it() {
-        let (mut reporter, usage) = (DiskReporter::default(), |used| DiskUsage::new(1000, 1000, used));
+        let mut reporter = DiskReporter::default();
+        let usage = |used| DiskUsage::new(1000, 1000, used);
         let moved = MovedBytes { added: 300, removed: 0 };
         let mut disk = Disk {
             report: DiskReport { usage: usage(100), ..Default::default() },

@@ -61,7 +61,8 @@ impl FailureHistory {
         let window = (settings.interval() * WINDOW_INTERVALS).max(ABSENT_AFTER);
         self.series.take_if(|series| series.is_in_run && now.since(series.last_failed_at) > window);
         if is_failing && self.series.is_none() {
-            let (length, longest_run) = (sample.unavailable_for, Duration::ZERO);
+            let length = sample.unavailable_for;
+            let longest_run = Duration::ZERO;
             self.series = Some(Series { length, last_failed_at: now, longest_run, is_in_run: false });
         }
         let Some(series) = &mut self.series else { return false };

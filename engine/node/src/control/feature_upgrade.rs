@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn upgrade_needs_every_member_and_reports_failed_write_once() {
-        let (mut cluster, replicas) = (Cluster::new(2, &[&[1, 2]]), replicas([FakeReplica::leader(&[1, 2])]));
+        let mut cluster = Cluster::new(2, &[&[1, 2]]);
+        let replicas = replicas([FakeReplica::leader(&[1, 2])]);
         let mut upgrade = FeatureUpgrade::default();
         assert!(
             upgrade.request((1, 2), Some(&replicas), cluster.nodes()).is_err(),

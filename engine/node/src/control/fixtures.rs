@@ -132,7 +132,8 @@ impl FakeReplica {
     }
 
     pub(super) fn with_learner(self, node: u64) -> FakeReplica {
-        let (current, position) = (&self.configuration, self.configured_at());
+        let current = &self.configuration;
+        let position = self.configured_at();
         FakeReplica {
             configuration: current.with_members(position, current.voters(), &[NodeId(node)]),
             ..self

@@ -132,8 +132,8 @@ impl LinkMonitor {
     /// Returns a monitor that has had no channel to the `disconnected` nodes from time 0 until `now`. Each of the
     /// `reports` is a sender, a node, and whether the sender has a channel to that node.
     pub(super) fn with_reports(now: Monotonic, disconnected: &[u64], reports: &[(u64, u64, bool)]) -> Self {
-        let (mut links, disconnected) =
-            (LinkMonitor::default(), disconnected.iter().copied().map(NodeId).collect());
+        let mut links = LinkMonitor::default();
+        let disconnected = disconnected.iter().copied().map(NodeId).collect();
         for &(from, node, is_up) in reports {
             links.record(now, NodeId(from), LinkReport { node: NodeId(node), is_up });
         }

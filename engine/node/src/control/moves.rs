@@ -141,7 +141,8 @@ impl MoveExecutor {
         for (partition, request) in map.move_requests() {
             let Some(replica) = replicas.find_leader(partition) else { continue };
             let progress = self.progress_mut(clock.now, partition, (request.number, replica.configured_at()));
-            let (targets, configuration) = (request.targets_and_sources().0, replica.configuration());
+            let targets = request.targets_and_sources().0;
+            let configuration = replica.configuration();
             let is_lagging =
                 |node: &NodeId| !configuration.is_voter(*node) && !replica.has_caught_up(*node, clock);
             let is_already_member = |node: &&NodeId| {
@@ -329,7 +330,8 @@ mod tests {
             stopped_state_machines: vec![NodeId(4)],
             ..FakeReplica::leader(&[1, 2, 3]).with_learner(4)
         };
-        let (replicas, mut moves) = (replicas([leader]), MoveExecutor::default());
+        let replicas = replicas([leader]);
+        let mut moves = MoveExecutor::default();
         let mut cluster = cluster_with_moves(&replicas);
         let [at_start, before_timeout, at_timeout] =
             [0, 9999, 10_000].map(|ms| moves.check(clock(ms), cluster.map(), &replicas, cluster.nodes()));
@@ -346,11 +348,10 @@ mod tests {
     #[test]
     fn voter_is_removed_only_after_catch_up_and_core_confirmation() {
         let caught_up = FakeReplica::leader(&[1, 2, 3]).with_learner(4);
-        let (lagging, caught_up) = (
-            replicas([FakeReplica { lagging: vec![NodeId(4)], ..caught_up.clone() }]),
-            replicas([caught_up]),
-        );
-        let (mut cluster, mut moves) = (cluster_with_moves(&caught_up), MoveExecutor::default());
+        let lagging = replicas([FakeReplica { lagging: vec![NodeId(4)], ..caught_up.clone() }]);
+        let caught_up = replicas([caught_up]);
+        let mut cluster = cluster_with_moves(&caught_up);
+        let mut moves = MoveExecutor::default();
         let actions = moves.check(clock(0), cluster.map(), &lagging, cluster.nodes());
         assert!(actions.changes.is_empty() && actions.to_confirm.is_empty());
         let wait = moves.wait_statuses(at(2000), cluster.map()).next().unwrap();

@@ -141,10 +141,11 @@ impl Planner {
     ) -> BTreeMap<NodeId, NodeState> {
         let nodes: BTreeSet<NodeId> = members.all().chain(core.initial_members.iter().copied()).collect();
         self.observed.retain(|node, _| nodes.contains(node));
-        let (local_node, mut states) = (core.nodes.local_node, BTreeMap::new());
+        let local_node = core.nodes.local_node;
+        let mut states = BTreeMap::new();
         for node in nodes {
-            let (connected_tag, is_lost) =
-                (core.nodes.connected_directory_tag(node), map.is_lost(members, node));
+            let connected_tag = core.nodes.connected_directory_tag(node);
+            let is_lost = map.is_lost(members, node);
             let has_channel = node == local_node || connected_tag.is_some();
             // A node that reports another data directory counts as offline, whatever the other nodes report.
             let is_online = node == local_node
@@ -356,7 +357,8 @@ mod tests {
     fn unreachable_voter_is_replaced_and_timeout_restarts_per_leadership() {
         let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
         cluster.peers.on_disconnected(NodeId(3));
-        let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]).with_learner(4));
+        let mut planner = Planner::default();
+        let core = FakeReplica::leader(&[1, 2, 3]).with_learner(4);
         assert!(check(&mut planner, 0, &cluster, &core).changes.is_empty());
         planner.resign();
         // The new leadership first sees node 3 offline at 200 s, so `UNREACHABLE_AFTER` (300 s) ends at 500 s.
@@ -371,7 +373,8 @@ mod tests {
     #[test]
     fn flapping_node_is_rereplicated_despite_leader_changes() {
         let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
-        let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]).with_learner(4));
+        let mut planner = Planner::default();
+        let core = FakeReplica::leader(&[1, 2, 3]).with_learner(4);
         let is_rereplicated = |second: &u64| {
             match second % 60 {
                 0 => cluster.peers.on_connected(NodeId(3), registration_of(3).incarnation, 1),
@@ -396,7 +399,8 @@ mod tests {
             let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
             cluster.peers.on_disconnected(NodeId(3));
             cluster.links = LinkMonitor::with_reports(at(0), &[3], reports);
-            let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 4]).with_learner(3));
+            let mut planner = Planner::default();
+            let core = FakeReplica::leader(&[1, 2, 4]).with_learner(3);
             for minute in 0..60 {
                 let commands = check(&mut planner, minute * 60_000, &cluster, &core).commands;
                 cluster.apply(commands);
@@ -410,7 +414,8 @@ mod tests {
     #[test]
     fn planning_is_rate_limited_for_large_maps() {
         let mut cluster = Cluster::new(3, &vec![&[1, 2, 3][..]; 4 * PARTITIONS_PER_COOLDOWN]);
-        let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]));
+        let mut planner = Planner::default();
+        let core = FakeReplica::leader(&[1, 2, 3]);
         // Each call changes the map, which calls for a new plan. The cooldown for this map is 4 * 5 ms.
         let postponed_until_at = |ms| {
             cluster.apply([Command::Freeze(!cluster.map().is_frozen())]);
@@ -428,7 +433,8 @@ mod tests {
         let report = DiskReport { usage: DiskUsage::new(1000, 1000, 0), ..DiskReport::default() };
         cluster.apply([Command::ReportDisk { node: NodeId(4), report }]);
         cluster.apply([Command::Drain { node: NodeId(3), drained: true }]);
-        let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 4]).with_learner(3));
+        let mut planner = Planner::default();
+        let core = FakeReplica::leader(&[1, 2, 4]).with_learner(3);
         // The command is never applied, as if it had been lost, so the plan is repeated after `RETRY_INTERVAL`.
         let plans = |ms| matches!(check(&mut planner, ms, &cluster, &core).commands[..], [Command::Plan(_)]);
         assert_eq!([0, 250, 500].map(plans), [true, false, true]);

@@ -83,7 +83,8 @@ impl Reconciler {
         replicas: &impl ReplicaViews,
         actions: &mut ReconcileActions,
     ) {
-        let (mut reports, mut next_check_in) = (Vec::new(), RETRY_INTERVAL);
+        let mut reports = Vec::new();
+        let mut next_check_in = RETRY_INTERVAL;
         self.pending.retain(|&partition, report_at| {
             match next_step(partition, map, replicas) {
                 None => return false,
@@ -111,7 +112,8 @@ fn next_step(
     map: &PartitionMap,
     replicas: &impl ReplicaViews,
 ) -> Option<ReconcileStep> {
-    let (leader, entry) = (replicas.find_leader(partition)?, map.entry(partition)?);
+    let leader = replicas.find_leader(partition)?;
+    let entry = map.entry(partition)?;
     let desired = map.log(entry.log)?.desired_state();
     let Some(committed) = leader.committed_state().filter(|committed| committed.satisfies(&desired)) else {
         return Some(ReconcileStep::Propose(desired));
@@ -133,7 +135,8 @@ mod tests {
 
     #[test]
     fn deletion_is_proposed_immediately_and_reported_once_committed() {
-        let (mut cluster, mut reconciler) = (Cluster::new(3, &[&[1, 2, 3]]), Reconciler::default());
+        let mut cluster = Cluster::new(3, &[&[1, 2, 3]]);
+        let mut reconciler = Reconciler::default();
         let before_deletion = replicas([FakeReplica::leader(&[1, 2, 3])]);
         reconciler.watch(P);
         assert!(
@@ -161,7 +164,8 @@ mod tests {
 
     #[test]
     fn leader_with_stale_catalog_does_not_revert_settings() {
-        let (cluster, mut reconciler) = (Cluster::new(3, &[&[1, 2, 3]]), Reconciler::default());
+        let cluster = Cluster::new(3, &[&[1, 2, 3]]);
+        let mut reconciler = Reconciler::default();
         let committed_state = DesiredState { version: 7, ..DesiredState::default() };
         let with_newer_settings =
             replicas([FakeReplica { committed_state, ..FakeReplica::leader(&[1, 2, 3]) }]);

@@ -37,7 +37,8 @@ impl MemberReporter {
         map: &PartitionMap,
         replicas: &impl ReplicaViews,
     ) -> (Option<Command>, Duration) {
-        let (mut reports, mut next_check_in) = (Vec::new(), RETRY_INTERVAL);
+        let mut reports = Vec::new();
+        let mut next_check_in = RETRY_INTERVAL;
         self.unreported.retain(|partition, (reported_position, repeat_at)| {
             let (Some(replica), Some(entry)) = (replicas.find_leader(*partition), map.entry(*partition))
             else {

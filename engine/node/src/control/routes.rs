@@ -51,7 +51,8 @@ impl RouteCache {
             RouteTarget::Leader(node) => host_index(node).map(PartitionRoute::Leader),
             RouteTarget::Replica(node) => host_index(node).map(PartitionRoute::Replica),
         };
-        let (first, mut partitions) = (live_ids.first().copied().unwrap_or(page_start), Vec::new());
+        let first = live_ids.first().copied().unwrap_or(page_start);
+        let mut partitions = Vec::new();
         for id in live_ids {
             // Routes are indexed by partition id, so fill the gaps that deleted partitions have left.
             partitions.resize(usize::try_from(id - first).unwrap_or(0), PartitionRoute::Unknown);
@@ -94,7 +95,8 @@ mod tests {
 
     #[test]
     fn routes_are_cached_briefly_and_name_only_known_nodes() {
-        let (cluster, mut cache) = (Cluster::new(3, &[&[1, 2, 3]]), RouteCache::default());
+        let cluster = Cluster::new(3, &[&[1, 2, 3]]);
+        let mut cache = RouteCache::default();
         let view = NodeView { map: Some(Arc::new(cluster.map().clone())), ..NodeView::default() };
         let route_at = |(ms, leader)| {
             let target = |_| Some(RouteTarget::Leader(NodeId(leader)));

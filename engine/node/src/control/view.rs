@@ -46,7 +46,8 @@ pub(crate) trait ReplicaView {
     /// The committed members of the partition, or `None` if this replica is not the leader or a membership change is in
     /// progress.
     fn members_if_leader(&self) -> Option<Members> {
-        let (configuration, position) = (self.configuration(), self.configured_at());
+        let configuration = self.configuration();
+        let position = self.configured_at();
         let directory = |node| member_directory_tag(configuration, node).unwrap_or(0);
         (self.is_leader() && self.has_stable_members()).then(|| Members {
             position,

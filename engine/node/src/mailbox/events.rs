@@ -198,7 +198,8 @@ impl HubState {
 /// use tidelog::{config::Config, embedded::Event};
 /// # let dir = tempfile::tempdir()?;
 /// let engine = tidelog::open(Config::single(dir.path())).wait()?;
-/// let (events, mut task_events) = (engine.events(64), engine.events(64));
+/// let events = engine.events(64);
+/// let mut task_events = engine.events(64);
 /// let task = async move {
 ///     while let Some(event) = task_events.recv().await {
 ///         match event {

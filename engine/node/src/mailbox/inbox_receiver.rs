@@ -103,7 +103,8 @@ impl Drop for InboxReceiver {
 pub(crate) fn inbox(capacity: usize, waker: Waker, lifecycle: Arc<Lifecycle>) -> (Inbox, InboxReceiver) {
     let mut receiver = InboxReceiver::detached();
     receiver.lifecycle = Arc::clone(&lifecycle);
-    let (shared, metrics) = (Arc::clone(&receiver.shared), Arc::clone(&receiver.metrics));
+    let shared = Arc::clone(&receiver.shared);
+    let metrics = Arc::clone(&receiver.metrics);
     (Inbox::new(shared, capacity, waker, lifecycle, metrics), receiver)
 }
 

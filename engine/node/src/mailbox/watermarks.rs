@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn watch_reports_commits_and_leadership_changes_until_dropped() {
-        let (shared, counts) =
-            (Arc::<SharedWatermarks>::default(), [(); 2].map(|()| Arc::<WakeCount>::default()));
+        let shared = Arc::<SharedWatermarks>::default();
+        let counts = [(); 2].map(|()| Arc::<WakeCount>::default());
         let [first, _second] =
             counts.each_ref().map(|count| Watch::new(Arc::clone(&shared), Arc::clone(count).into()));
         let take_counts = || counts.each_ref().map(|count| count.0.swap(0, Ordering::Relaxed));

@@ -148,7 +148,8 @@ impl AddressBook {
             return false;
         }
         self.registry.clone_from(map.registry());
-        let (local_node, registry) = (self.local_node, map.registry());
+        let local_node = self.local_node;
+        let registry = map.registry();
         self.registrations
             .retain(|node, announced| *node == local_node || !is_replaced_or_departed(registry, announced));
         self.hints.retain(|node, _| registry.get(*node).is_none_or(|registered| !registered.has_left));
@@ -380,7 +381,8 @@ mod tests {
 
     #[test]
     fn newest_registration_wins_and_seeds_and_hints_are_only_candidates() {
-        let (mut addresses, node_2) = (address_book(), NodeId(2));
+        let mut addresses = address_book();
+        let node_2 = NodeId(2);
         assert!(
             addresses.accept_registration(&registration_of(2, 7, 5, 50))
                 && addresses.accept_registration(&registration_of(2, 7, 6, 40))
@@ -411,8 +413,10 @@ mod tests {
     /// must not revoke the registration of the second, but the current registry must revoke that of the first.
     #[test]
     fn registry_revokes_replaced_registration_unless_stale() {
-        let (mut addresses, node_4) = (address_book(), NodeId(4));
-        let (first, second) = (registration_of(4, 99, 8, 80), registration_of(4, 11, 1, 10));
+        let mut addresses = address_book();
+        let node_4 = NodeId(4);
+        let first = registration_of(4, 99, 8, 80);
+        let second = registration_of(4, 11, 1, 10);
         assert!(
             addresses.accept_registration(&second)
                 && addresses.update_from_map(&map_with_admitted(std::slice::from_ref(&first)))
@@ -434,7 +438,8 @@ mod tests {
 
     #[test]
     fn local_version_rises_above_versions_stored_by_peers() {
-        let (mut addresses, directory) = (address_book(), (Incarnation(7), false));
+        let mut addresses = address_book();
+        let directory = (Incarnation(7), false);
         let version =
             |addresses: &AddressBook| addresses.registration(NodeId(1), directory.0).unwrap().version;
         assert!(

@@ -168,7 +168,8 @@ mod tests {
             match file.step() {
                 FileStep::Run(op) => {
                     names.push(name(&op));
-                    let (kind, (subject, message)) = (IoErrorKind::NotFound, Default::default());
+                    let kind = IoErrorKind::NotFound;
+                    let (subject, message) = Default::default();
                     let result = match op {
                         _ if name(&op) == failing_op => {
                             Err(IoError { kind, operation: "", subject, message })

@@ -285,7 +285,8 @@ impl BootstrapRecord {
 fn check_compatible(local: &Hello, peer: &Hello) -> Result<(), HelloRejected> {
     let node = peer.node;
     if peer.cluster_name != local.cluster_name {
-        let (theirs, ours) = (peer.cluster_name.clone(), local.cluster_name.clone());
+        let theirs = peer.cluster_name.clone();
+        let ours = local.cluster_name.clone();
         return Err(HelloRejected::ClusterName { node, theirs, ours });
     }
     if node == local.node {
@@ -522,7 +523,8 @@ mod tests {
 
     /// Returns the address book of a cluster that has admitted these directories of a node, in order.
     fn address_book(node: u64, incarnations: &[u64]) -> AddressBook {
-        let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
+        let mut core = Core::bootstrap([vec![NodeId(1)]], 1);
+        let mut replaces = None;
         for incarnation in incarnations.iter().copied().map(Incarnation) {
             let registration =
                 Registration { version: 1, address: address(node), topology: Default::default(), key: None };
@@ -567,7 +569,8 @@ mod tests {
     #[test]
     fn both_sides_reject_binary_below_feature_level_in_use() {
         let upgraded = Hello { feature_level: 2, feature_level_used: 2, ..hello(1, 101, true) };
-        let (outdated, addresses) = (hello(2, 102, true), address_book(4, &[]));
+        let outdated = hello(2, 102, true);
+        let addresses = address_book(4, &[]);
         let rejected = Err(HelloRejected::TooOld { node: NodeId(2), theirs: 1, ours: 2 });
         assert_eq!(validate_hello(&upgraded, &addresses, &outdated), rejected);
         assert_eq!(validate_hello(&outdated, &addresses, &upgraded), rejected);
@@ -575,7 +578,8 @@ mod tests {
 
     #[test]
     fn replaced_initial_member_is_rejected_on_original_directory() {
-        let (local, initial_member) = (hello(1, 101, true), hello(3, 103, true));
+        let local = hello(1, 101, true);
+        let initial_member = hello(3, 103, true);
         assert_eq!(
             validate_hello(&local, &address_book(4, &[44]), &initial_member),
             Ok(HelloOutcome::Established)
@@ -593,7 +597,8 @@ mod tests {
 
     #[test]
     fn joining_node_takes_no_part_in_bootstrap() {
-        let (initial_member, joining) = (hello(1, 101, false), hello(3, 33, false));
+        let initial_member = hello(1, 101, false);
+        let joining = hello(3, 33, false);
         let none_admitted = address_book(4, &[]);
         for (local, peer) in [(&initial_member, &joining), (&joining, &initial_member)] {
             assert_eq!(

@@ -162,7 +162,8 @@ mod tests {
     fn created_directories_survive_a_power_loss() {
         // Each seed makes the simulated power loss drop different changes that were not fsynced.
         for world in (0..16).map(World::new) {
-            let (dir, mut io) = (DataDir::new("/data/a/b"), world.boot(1));
+            let dir = DataDir::new("/data/a/b");
+            let mut io = world.boot(1);
             let mut fg = Foreground::new(&mut io);
             dir.create(&mut fg).unwrap();
             for op in dir.create_snapshots(PartitionId(7)) {

@@ -255,8 +255,10 @@ pub(crate) mod tests {
 
     #[test]
     fn largest_identity_fits_page_and_out_of_bounds_is_rejected() {
-        let (max_u64, max_u32) = (u64::MAX, u32::MAX);
-        let (node, incarnation) = (NodeId(max_u64), Incarnation(max_u64));
+        let max_u64 = u64::MAX;
+        let max_u32 = u32::MAX;
+        let node = NodeId(max_u64);
+        let incarnation = Incarnation(max_u64);
         let members = vec![Member { node, incarnation }; BootstrapRecord::MEMBERS_MAX];
         let confirmed = Position::new(Index(max_u64), Generation(max_u64));
         let largest = Identity {

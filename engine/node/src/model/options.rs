@@ -184,7 +184,9 @@ impl Options {
 
 impl From<&Config> for Options {
     fn from(config: &Config) -> Options {
-        let (wal, replication, retention) = (&config.wal, &config.replication, &config.retention);
+        let wal = &config.wal;
+        let replication = &config.replication;
+        let retention = &config.retention;
         let non_zero = |time: Duration| (!time.is_zero()).then_some(time);
         let listed_nodes =
             config.cluster.nodes.iter().filter_map(|node| Some((node.id, node.address(ShardId(0))?)));
@@ -264,7 +266,8 @@ mod tests {
         let options = |extra_toml: &str| {
             Options::from(&Config::parse(&format!("{MINIMAL_CONFIG}{extra_toml}"), "node.toml").unwrap())
         };
-        let (log, retention) = (options("").default_log(), options("").retention);
+        let log = options("").default_log();
+        let retention = options("").retention;
         assert_eq!((log.settings, retention.snapshot_interval), (LogSettings::UNTIL_TRIMMED, None));
         assert_eq!((retention.snapshot_every, retention.follower_bytes), (64 << 20, 64 << 20));
         let configured = options("[retention]\nage = \"7h\"\nbytes = \"1GiB\"\n");

@@ -19,7 +19,8 @@ pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
 pub fn share_partition(local: (ShardId, u32), other: (ShardId, u32)) -> bool {
     // A partition id with both remainders exists if they agree modulo the greatest common divisor of the shard counts.
     // Euclid's algorithm computes that divisor.
-    let (mut divisor, mut remainder) = (local.1.max(1), other.1.max(1));
+    let mut divisor = local.1.max(1);
+    let mut remainder = other.1.max(1);
     while remainder != 0 {
         (divisor, remainder) = (remainder, divisor % remainder);
     }

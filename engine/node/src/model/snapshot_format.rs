@@ -338,7 +338,8 @@ impl SnapshotVerifier {
             (self.header_crc, self.is_stateless) = (Some(u32_at(page, 4)), page[48] == 1);
             self.offset += PAGE_BYTES as u64;
             let covered = Position::new(Index(u64_at(page, 24)), Generation(u64_at(page, 32)));
-            let (cluster, partition) = (u32_at(page, 12), PartitionId(u64_at(page, 16)));
+            let cluster = u32_at(page, 12);
+            let partition = PartitionId(u64_at(page, 16));
             return Ok(VerifiedPart::Header(SnapshotHeader { partition, covered, cluster }));
         };
         if bytes.get(..4) == Some(&TRAILER_MAGIC) {
@@ -440,7 +441,9 @@ mod tests {
     }
 
     fn verify_file(file: &[u8]) -> Result<(Vec<u8>, Vec<u8>), FormatError> {
-        let (mut verifier, mut meta, mut state) = (SnapshotVerifier::default(), Vec::new(), Vec::new());
+        let mut verifier = SnapshotVerifier::default();
+        let mut meta = Vec::new();
+        let mut state = Vec::new();
         loop {
             let from = usize::try_from(verifier.offset()).unwrap().min(file.len());
             let to = (from + CHUNK_BYTES).min(file.len());

@@ -26,7 +26,8 @@
 //! impl StateMachine for Counter {
 //!     fn open(&mut self) -> Result<Stored> {
 //!         if !fs::exists(self.dir.join("state"))? { return Ok(Stored::Empty) }
-//!         let (mut file, mut at) = (File::open(self.dir.join("state"))?, [0; Applied::BYTES]);
+//!         let mut file = File::open(self.dir.join("state"))?;
+//!         let mut at = [0; Applied::BYTES];
 //!         file.read_exact(&mut at)?;
 //!         let at = Applied::from_bytes(&at)?;
 //!         self.install(at, &mut file).map(|()| Stored::At(at))
@@ -330,7 +331,8 @@ impl<'a> Entry<'a> {
 
     /// The position of a state after it has applied this entry.
     pub fn applied(&self) -> Applied {
-        let ((cluster, partition), position) = (self.log, Position::new(self.index, self.generation));
+        let (cluster, partition) = self.log;
+        let position = Position::new(self.index, self.generation);
         Applied { cluster, partition, position, end: self.offsets.end }
     }
 }
@@ -351,7 +353,8 @@ impl Results {
     /// [`crate::Appended::result`], if it is still waiting. The default is an empty result. A result that is longer
     /// than 32 KiB becomes [`NoResult::TooLarge`](crate::NoResult::TooLarge).
     pub fn set(&mut self, entry: &Entry<'_>, result: impl AsRef<[u8]>) {
-        let (result, start) = (result.as_ref(), self.bytes.len());
+        let result = result.as_ref();
+        let start = self.bytes.len();
         let Some(range) = self.slot(entry.index).and_then(|slot| self.ranges.get_mut(slot)) else { return };
         *range = (result.len() <= RESULT_BYTES_MAX).then(|| {
             self.bytes.extend_from_slice(result);
@@ -443,7 +446,8 @@ impl std::fmt::Display for MachineError {
 /// # Examples
 /// ```
 /// use tidelog::state_machine::{files, unpack};
-/// # let (here, there) = (tempfile::tempdir()?, tempfile::tempdir()?);
+/// # let here = tempfile::tempdir()?;
+/// # let there = tempfile::tempdir()?;
 /// let table = here.path().join("000007.sst");
 /// std::fs::write(&table, "rows")?;
 /// let mut snapshot = files([&table])?;
@@ -465,8 +469,10 @@ pub fn files(paths: impl IntoIterator<Item = impl AsRef<Path>>) -> io::Result<Sn
 /// # Examples
 /// ```
 /// use tidelog::state_machine::{files, files_below, unpack};
-/// # let (here, there) = (tempfile::tempdir()?, tempfile::tempdir()?);
-/// # let (here, there) = (here.path(), there.path());
+/// # let here = tempfile::tempdir()?;
+/// # let there = tempfile::tempdir()?;
+/// # let here = here.path();
+/// # let there = there.path();
 /// let tables = ["users/1.sst", "orders/1.sst"];
 /// # for table in tables {
 /// #     std::fs::create_dir(here.join(table).parent().unwrap())?;
@@ -493,7 +499,8 @@ fn insert_name(names: &mut BTreeSet<PathBuf>, name: &Path) -> io::Result<()> {
 
 /// Opens the files, each given as its name in the snapshot and its path on disk.
 fn snapshot_from_files(files: Vec<(PathBuf, PathBuf)>) -> io::Result<Snapshot> {
-    let (mut parts, mut names) = (Vec::new(), BTreeSet::new());
+    let mut parts = Vec::new();
+    let mut names = BTreeSet::new();
     for (name, path) in files {
         insert_name(&mut names, &name)?;
         let name = name.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
@@ -536,9 +543,11 @@ impl Read for SnapshotFileStream {
 pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
     let create = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     create(dir)?;
-    let (mut name_len, mut names) = ([0], BTreeSet::new());
+    let mut name_len = [0];
+    let mut names = BTreeSet::new();
     while snapshot.read(&mut name_len)? > 0 {
-        let (mut name, mut file_len) = (vec![0; name_len[0].into()], [0; 8]);
+        let mut name = vec![0; name_len[0].into()];
+        let mut file_len = [0; 8];
         snapshot.read_exact(&mut name)?;
         snapshot.read_exact(&mut file_len)?;
         let name = PathBuf::from(String::from_utf8(name).map_err(|_| io::ErrorKind::InvalidFilename)?);
@@ -546,8 +555,8 @@ pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
         create(dir.join(&name).parent().unwrap_or(dir))?;
         let file =
             File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(name))?;
-        let (mut file, file_len) =
-            (io::BufWriter::with_capacity(1 << 20, file), u64::from_le_bytes(file_len));
+        let mut file = io::BufWriter::with_capacity(1 << 20, file);
+        let file_len = u64::from_le_bytes(file_len);
         if io::copy(&mut snapshot.take(file_len), &mut file)? < file_len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

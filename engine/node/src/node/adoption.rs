@@ -48,7 +48,8 @@ pub struct Adoption {
 /// # Errors
 /// If there is no valid identity, or it cannot be written.
 pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift_exclusion: bool) -> Result<Adoption, Error> {
-    let (mut fg, dir) = (Foreground::new(io), &DataDir::new(dir));
+    let mut fg = Foreground::new(io);
+    let dir = &DataDir::new(dir);
     let Some(LoadedIdentity { content, file_identity }) = Identity::load(&mut fg, dir)? else {
         let reason = "it has no `identity` file, so it is not a node's data directory. Use the path in [node] data_dir";
         return Err(dir.rejection(reason.into()));

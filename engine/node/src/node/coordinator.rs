@@ -343,7 +343,8 @@ impl Coordinator {
                 Member { node: self.options.node, incarnation: self.shard_identity.identity.incarnation };
             if bootstrapped.members.contains(&local_member) || self.shard_identity.identity.joined && admitted
             {
-                let (bootstrapped, level) = (bootstrapped.clone(), hello.feature_level_used);
+                let bootstrapped = bootstrapped.clone();
+                let level = hello.feature_level_used;
                 return self.become_bootstrapped(io, shard, bootstrapped, level);
             }
             return Ok(());

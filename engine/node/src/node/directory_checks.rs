@@ -108,7 +108,8 @@ pub fn init(config: &Config) -> Result<(), Error> {
         else {
             return check_empty(&mut fg, &options);
         };
-        let (node, cluster) = (identity.node, identity.cluster_name);
+        let node = identity.node;
+        let cluster = identity.cluster_name;
         let reason = format!(
             "it is already initialized for node {node} of cluster {cluster:?}. Nothing was changed. Start the node \
              with `tidelog serve`"

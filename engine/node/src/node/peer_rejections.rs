@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn summary_changes_only_with_the_cause() {
-        let (mut rejections, later) = (PeerRejections::default(), Monotonic(0).after(TIME_TO_LIVE));
+        let mut rejections = PeerRejections::default();
+        let later = Monotonic(0).after(TIME_TO_LIVE);
         rejections.record(Monotonic(0), NodeId(1), "node 1 rejects this node: its disk is new".into());
         rejections.record(Monotonic(0), NodeId(2), "node 2 rejects this node: its disk is new".into());
         rejections.record(later, NodeId(1), "this node rejects node 1: its disk is new".into());

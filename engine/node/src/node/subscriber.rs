@@ -66,7 +66,8 @@ impl ViewSubscriber {
         let was_bootstrapped = shard_identity.identity.bootstrapped.is_some();
         let previous_exclusion = shard_identity.identity.excluded;
         shard_identity.update_from(identity);
-        let (bootstrapped, excluded) = (identity.bootstrapped.is_some(), identity.excluded);
+        let bootstrapped = identity.bootstrapped.is_some();
+        let excluded = identity.excluded;
         if let Some(excluded) = excluded.filter(|_| previous_exclusion.is_none()) {
             shard.exclude(excluded);
         }

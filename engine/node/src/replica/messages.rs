@@ -31,7 +31,8 @@ impl PartitionReplica {
         from: NodeId,
         message: &mut PeerMessage,
     ) -> bool {
-        let (from, body) = (Member { node: from, added_at: message.replicas.from }, &mut message.message);
+        let from = Member { node: from, added_at: message.replicas.from };
+        let body = &mut message.message;
         if !matches!(body, PeerBody::Raft(_) | PeerBody::Repair(_)) {
             self.on_non_log_message(cx, from, body, message.records.pop().unwrap_or_default());
             return true;
@@ -174,7 +175,8 @@ impl PartitionReplica {
         records: &Bytes,
         entries: Entries<'_>,
     ) {
-        let (retention, room) = ((&self.retainer, self.retention_view()), cx.storage.wal.room_to_log_start());
+        let retention = (&self.retainer, self.retention_view());
+        let room = cx.storage.wal.room_to_log_start();
         let count = count_for_full_disk(retention, &append, records, entries.metas, room);
         if count > 0 && !self.writer.is_blocked() {
             let metas = &entries.metas[..count];

@@ -191,7 +191,8 @@ impl PartitionReplica {
     /// has nothing to send or publish until its entries are durable, and it is polled when that happens.
     #[inline]
     pub(crate) fn awaits_only_local_disk(&self) -> bool {
-        let (replica, watermarks) = (&self.replica, self.replica.watermarks());
+        let replica = &self.replica;
+        let watermarks = self.replica.watermarks();
         replica.is_leader()
             && replica.is_sole_member()
             && watermarks.durable < watermarks.last
@@ -389,7 +390,8 @@ impl PartitionReplica {
     /// The slow path of `process_effects`, for steps with effects that a normal append does not have. Executes
     /// everything except log writes.
     fn process_other_effects(&mut self, cx: &mut Context<'_>) {
-        let (effects, peers) = (&mut cx.scratch.effects, &mut cx.network.peers());
+        let effects = &mut cx.scratch.effects;
+        let peers = &mut cx.network.peers();
         effects.send_now.drain(..).for_each(|outgoing| peers.send_immediate(&self.replica, outgoing));
         self.writer.send_when_durable(&self.replica, peers, &mut effects.send_when_durable);
         if take(&mut effects.needs_shard_heartbeat) {
@@ -419,9 +421,10 @@ impl PartitionReplica {
     /// Executes the rare effects: reported problems, role changes and aborted leadership transfers.
     fn process_rare_effects(&mut self, cx: &mut Context<'_>) {
         let effects = &mut cx.scratch.effects;
-        let (problems, transfer_abort_reason) =
-            (take(&mut effects.anomalies), effects.transfer_aborted.take());
-        let (deposed, role_changed) = (effects.deposed.take(), take(&mut effects.role_changed));
+        let problems = take(&mut effects.anomalies);
+        let transfer_abort_reason = effects.transfer_aborted.take();
+        let deposed = effects.deposed.take();
+        let role_changed = take(&mut effects.role_changed);
         for problem in problems {
             cx.outbox.report_problem(self.id, &problem);
         }
@@ -540,7 +543,9 @@ impl PartitionReplica {
             self.read_retry_at = NonZeroU64::new(cx.clock.now.after(READ_RETRY_DELAY).0);
         }
         let ReadError::Corrupt { index, through, .. } = error else { return };
-        let (first, last, location) = (*index, *through, error.to_string());
+        let first = *index;
+        let last = *through;
+        let location = error.to_string();
         match self.replica.log().generation_at(first) {
             Some(generation) => {
                 self.on_corruption_found(cx, CorruptRange { first, last, generation }, &location)
@@ -673,7 +678,8 @@ impl PartitionReplica {
 
     /// Proposes a later log start if the retention requires one, and releases entries that are no longer needed.
     pub(crate) fn enforce_retention(&mut self, cx: &mut Context<'_>) {
-        let (id, now) = (self.id, cx.clock.now);
+        let id = self.id;
+        let now = cx.clock.now;
         // A full disk is no reason to wait, because advancing the log start frees space.
         let may_write = !self.writer.is_blocked() && (cx.storage.wal.is_full() || cx.storage.wal.room() > 0);
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;

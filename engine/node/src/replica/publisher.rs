@@ -114,7 +114,8 @@ mod tests {
             let watermarks = Applier::new(None, Index::ZERO).watermarks(replica);
             (publisher.publish(replica, watermarks).is_some(), publisher.take_members_changed(replica))
         };
-        let (first, later) = (follower(|_| {}), follower(|log| log.hard_state(Generation(2), None)));
+        let first = follower(|_| {});
+        let later = follower(|log| log.hard_state(Generation(2), None));
         assert_eq!([&first, &first, &later].map(&mut poll), [(true, true), (false, false), (true, false)]);
         assert_eq!(shared.leadership().map(|leadership| leadership.generation), Some(Generation(2)));
         publisher.close();

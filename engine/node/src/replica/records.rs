@@ -16,7 +16,8 @@ pub(super) fn encode_record(header: &RecordHeader, payload: &[u8]) -> Bytes {
 /// Encodes a snapshot point as the record that carries it to a peer. `cluster` is the cluster's tag, which every record
 /// carries.
 pub(super) fn snapshot_point_record(cluster: u32, id: PartitionId, snapshot_point: &SnapshotPoint) -> Bytes {
-    let (payload, start) = (snapshot_point.encode(), snapshot_point.start());
+    let payload = snapshot_point.encode();
+    let start = snapshot_point.start();
     let header = RecordHeader {
         index: start.index,
         generation: start.generation,
@@ -31,7 +32,8 @@ pub(super) fn snapshot_point_record(cluster: u32, id: PartitionId, snapshot_poin
 /// Returns how many of the entries, and how many record bytes, are guaranteed to fit in a WAL batch that has room for
 /// a payload of `room_bytes` bytes.
 pub(super) fn fitting_prefix(metas: &[EntryMeta], room_bytes: usize) -> (usize, usize) {
-    let (mut fitting_bytes, mut needed_bytes) = (0, 0);
+    let mut fitting_bytes = 0;
+    let mut needed_bytes = 0;
     for (count, meta) in metas.iter().enumerate() {
         let record_bytes = meta.record_bytes as usize;
         // The batch's footer has a span for each range of entries of one generation, so a change of generation needs

@@ -79,7 +79,8 @@ impl PartitionReplica {
         {
             // A full disk still admits a deletion, because that frees space. Other writes without room wait.
             let bytes = cx.storage.wal.is_full().then(|| deletion_bytes(&first.request)).flatten();
-            let (bytes, budget) = (bytes.ok_or(blocked)?, &mut *cx.storage.full_disk_budget);
+            let bytes = bytes.ok_or(blocked)?;
+            let budget = &mut *cx.storage.full_disk_budget;
             if let Err(error) = admit_deletion(cx.storage.wal, &self.writer, budget, cx.clock.now, bytes) {
                 cx.respond(first.take_reply_to(), Err(error));
                 return Ok(1);
@@ -140,7 +141,8 @@ impl PartitionReplica {
     fn handle_admin(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, admin: &Admin) {
         match *admin {
             Admin::Reconfigure { expected_configuration, ref voters, ref learners, .. } => {
-                let (voters, learners) = (voters.clone(), learners.clone());
+                let voters = voters.clone();
+                let learners = learners.clone();
                 let change = requested_change(
                     &self.replica,
                     cx.network.addresses,
@@ -189,7 +191,8 @@ impl PartitionReplica {
 
     /// Rejects a request that only the leader can handle.
     fn redirect_to_leader(&self, cx: &mut Context<'_>, reply_to: ReplyTo) {
-        let (mut clients, rejection) = (cx.network.clients(), self.replica.redirect().into());
+        let mut clients = cx.network.clients();
+        let rejection = self.replica.redirect().into();
         let error = request_error(&self.replica, &self.repairer, &clients, rejection, None);
         clients.respond(reply_to, Err(error));
     }
@@ -332,8 +335,8 @@ impl PartitionReplica {
         // A quiesced partition sends no heartbeats of its own, so only the heartbeats between the shards show which
         // peers are reachable.
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
-        let (members, is_node_connected) =
-            ((&*change.voters, &*change.learners), |node| cx.network.liveness.is_connected(node, self.id));
+        let members = (&*change.voters, &*change.learners);
+        let is_node_connected = |node| cx.network.liveness.is_connected(node, self.id);
         let copy_check = self.copies.check_membership_change(
             self.machine(),
             cx.clock.now,

@@ -302,8 +302,9 @@ mod tests {
 
     #[test]
     fn replicas_are_polled_once_in_insertion_order() {
-        let (replicas, touched, senders) =
-            (&mut partitions(), &mut TouchedPartitions::default(), &mut WatermarkSenders::default());
+        let replicas = &mut partitions();
+        let touched = &mut TouchedPartitions::default();
+        let senders = &mut WatermarkSenders::default();
         senders.insert(replicas.get_mut(IDS[0]).unwrap());
         assert_eq!(
             polled_after_insert(touched, replicas, &[IDS[1], IDS[0], IDS[1], IDS[2], IDS[0]]),
@@ -316,7 +317,8 @@ mod tests {
 
     #[test]
     fn listed_replica_may_be_removed_or_replaced() {
-        let (replicas, touched) = (&mut partitions(), &mut TouchedPartitions::default());
+        let replicas = &mut partitions();
+        let touched = &mut TouchedPartitions::default();
         for id in [IDS[0], IDS[1]] {
             touched.insert(replicas.get_mut(id).unwrap());
             replicas.remove(id);
@@ -327,8 +329,9 @@ mod tests {
 
     #[test]
     fn replica_is_reported_idle_once_after_unpolled_period() {
-        let (replicas, mut tracker, mut reported_idle) =
-            (&mut partitions(), IdleTracker::default(), Vec::new());
+        let replicas = &mut partitions();
+        let mut tracker = IdleTracker::default();
+        let mut reported_idle = Vec::new();
         // Time advances in tenths of a period. The second replica is last polled at 1.5 periods, so the first entire
         // period without a poll ends at 3.0.
         for tenth in 0..60 {
@@ -343,7 +346,8 @@ mod tests {
 
     #[test]
     fn tick_fires_at_earliest_scheduled_deadline() {
-        let (replicas, mut ticks) = (&mut partitions(), TickQueue::default());
+        let replicas = &mut partitions();
+        let mut ticks = TickQueue::default();
         for (id, at) in [(IDS[1], 50), (IDS[1], 70), (IDS[2], 60), (IDS[2], 40), (IDS[0], 30)] {
             let replica = replicas.get_mut(id).unwrap();
             replica.read_retry_at = std::num::NonZeroU64::new(at);

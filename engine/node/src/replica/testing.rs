@@ -69,7 +69,8 @@ pub(super) fn follower(extend_log: impl FnOnce(&mut RestoredState)) -> Replica {
 /// Returns the leader of a new partition with one voter. `write` gets the log writes of its election, each with its
 /// ticket. They count as durable immediately.
 pub(super) fn leader(mut write: impl FnMut(Ticket, &LogOpKind)) -> Replica {
-    let (mut replica, mut effects) = (replica(1, RestoredState::new()), Effects::default());
+    let mut replica = replica(1, RestoredState::new());
+    let mut effects = Effects::default();
     replica.handle(CLOCK, Input::FirstCampaign, &mut effects);
     while let Some(ticket) = effects.log_ops.last().map(|op| op.ticket) {
         std::mem::take(&mut effects).log_ops.iter().for_each(|op| write(op.ticket, &op.kind));

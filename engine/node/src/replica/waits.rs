@@ -30,7 +30,8 @@ pub(crate) fn wait_status(
     status: &PartitionStatus,
     now: Monotonic,
 ) -> Option<WaitStatus> {
-    let (partition, node) = (status.partition, local_replica.replica.member().node);
+    let partition = status.partition;
+    let node = local_replica.replica.member().node;
     let node_ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Vec<_>>();
     let make_status = |kind: &str, waited: Duration, waits_for: String, command: String| {
         filled!(WaitStatus {

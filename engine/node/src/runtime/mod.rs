@@ -52,7 +52,8 @@ pub(crate) fn prepare(
         Ok::<_, Error>((plan, shard_count, lock))
     })??;
     let rendezvous = Rendezvous::new(shard_count, lock);
-    let (transport, machine_factory) = (Arc::new(transport), Arc::new(Mutex::new(machine_factory)));
+    let transport = Arc::new(transport);
+    let machine_factory = Arc::new(Mutex::new(machine_factory));
     let make_shard = |shard_number| {
         let machine_factory = Arc::clone(&machine_factory);
         let inputs = ShardInputs {

@@ -116,7 +116,8 @@ impl ShardRunner {
 
     /// Runs the shard's event loop until the shard exits.
     fn drive(&self, io: &mut dyn Io, node: &mut Node, owner: ThreadOwner<'_>) -> Result<(), Error> {
-        let (mut wait, mut is_open) = (Wait::No, false);
+        let mut wait = Wait::No;
+        let mut is_open = false;
         while !owner.has_dropped_shard() {
             if !is_open && node.is_ready() {
                 is_open = true;

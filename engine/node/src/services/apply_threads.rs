@@ -166,7 +166,8 @@ impl Pool {
     fn run_worker(&self) {
         enter_node_thread();
         tidelog_io::unpin();
-        let (mut lanes, mut timed_out) = (self.lock(), false);
+        let mut lanes = self.lock();
+        let mut timed_out = false;
         loop {
             let Some(key) = lanes.ready.pop_front() else {
                 if (timed_out && lanes.thread_count > 1) || self.is_shutting_down.load(Ordering::Acquire) {
@@ -264,7 +265,8 @@ impl ApplyThreads {
             self.due_times.insert(key, now.after(Duration::from_nanos(delay_ns)));
         }
         for (key, _) in self.due_times.extract_if(.., |_, at| *at <= now) {
-            let (job, mut foreground) = (self.pool.lock().start_call(key), Foreground::new(io));
+            let job = self.pool.lock().start_call(key);
+            let mut foreground = Foreground::new(io);
             job(&mut CallingThread { pool: &self.pool, shard_io: Some(&mut foreground) });
             other_completions.extend(foreground.finish());
             self.pool.lock().finish_call(key);

@@ -163,7 +163,8 @@ impl DiskMonitor {
             self.lag.previous_write = now.since(completed);
         }
         (self.now, self.oldest_write) = (now, oldest_write);
-        let (age, timeout) = (self.oldest_write_age(), Duration::from_nanos(self.stall_timeout_ns));
+        let age = self.oldest_write_age();
+        let timeout = Duration::from_nanos(self.stall_timeout_ns);
         self.has_lagged = self.is_lagging() || self.has_lagged && now < self.deprioritized_until;
         if self.is_lagging() || self.has_lagged && age >= LAG_MIN {
             self.deprioritize();

@@ -40,7 +40,9 @@ mod tests {
 
     #[test]
     fn disk_full_for_one_day_admits_few_thousand_entries() {
-        let (mut budget, mut now, mut undelayed_count) = (FullDiskBudget::default(), Monotonic(0), 0);
+        let mut budget = FullDiskBudget::default();
+        let mut now = Monotonic(0);
+        let mut undelayed_count = 0;
         while now.since(Monotonic(0)) < Duration::from_secs(86_400) && budget.admitted_count < 10_000 {
             undelayed_count += u32::from(now == Monotonic(0));
             budget.record_entry(now);

@@ -354,8 +354,8 @@ impl Liveness {
         from: PeerShard,
         heartbeat: &ShardHeartbeat,
     ) -> LivenessChanges {
-        let (last_sent_number, wal_epoch_ended) =
-            (self.last_sent_number, self.ends_wal_epoch(from, heartbeat));
+        let last_sent_number = self.last_sent_number;
+        let wal_epoch_ended = self.ends_wal_epoch(from, heartbeat);
         let Ok(i) = self.find_peer(from) else { return LivenessChanges::default() };
         let (_, state) = &mut self.peers[i];
         state.wal_epoch = Some(heartbeat.wal_epoch);
@@ -377,11 +377,13 @@ impl Liveness {
             state.send_times.drain(..i);
             state.in_flight =
                 state.in_flight.filter(|(in_flight_number, _)| *in_flight_number > heartbeat.acked_number);
-            let (number, acked_at) = (heartbeat.acked_number, clock.now);
+            let number = heartbeat.acked_number;
+            let acked_at = clock.now;
             let lease_promise =
                 self.leases.map_or(Duration::ZERO, |leases| leases.safe_promise(heartbeat.lease_promise));
-            let (wall, disk, lease_promised_until) =
-                (heartbeat.wall, heartbeat.disk, sent_at.after(lease_promise));
+            let wall = heartbeat.wall;
+            let disk = heartbeat.disk;
+            let lease_promised_until = sent_at.after(lease_promise);
             state.last_acked =
                 Some(AckedHeartbeat { number, sent_at, acked_at, wall, disk, lease_promised_until });
             changes.acks_started = !std::mem::replace(&mut state.has_acked, true);
@@ -433,7 +435,8 @@ impl Liveness {
 
     /// Takes a peer that has acknowledged none of the heartbeats that were sent within the last election timeout.
     pub(crate) fn take_ack_timeout(&mut self, now: Monotonic) -> Option<PeerShard> {
-        let (timeout, version) = (self.timeout, &mut self.version);
+        let timeout = self.timeout;
+        let version = &mut self.version;
         self.peers.iter_mut().find_map(|(peer, state)| {
             state.last_acked.take_if(|acked| now.since(acked.sent_at) >= timeout)?;
             *version += 1;
@@ -444,7 +447,8 @@ impl Liveness {
     /// The next time at which a heartbeat or a timeout is due, even without any input.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         let never = Monotonic(u64::MAX);
-        let (mut next_send_at, mut oldest_contact) = (self.next_broadcast_at, never);
+        let mut next_send_at = self.next_broadcast_at;
+        let mut oldest_contact = never;
         for (_, state) in &self.peers {
             next_send_at = next_send_at.min(state.read_heartbeat_at(self.interval).unwrap_or(never));
             oldest_contact = oldest_contact.min(state.last_heard.unwrap_or(never));
@@ -579,10 +583,8 @@ impl Liveness {
             while state.ended_roles.len() > ENDED_LEADERSHIPS_MAX
                 || state.leader_marks.len() > LEADER_WATERMARKS_MAX
             {
-                let (ended, watermarks) = (
-                    take_front(&mut state.ended_roles, ENDED_LEADERSHIPS_MAX),
-                    take_front(&mut state.leader_marks, LEADER_WATERMARKS_MAX),
-                );
+                let ended = take_front(&mut state.ended_roles, ENDED_LEADERSHIPS_MAX);
+                let watermarks = take_front(&mut state.leader_marks, LEADER_WATERMARKS_MAX);
                 // The lists do not fit into one message. Only the last message carries the number and the ack.
                 send(*peer, heartbeat(0, 0, ended, watermarks));
             }
@@ -591,8 +593,8 @@ impl Liveness {
             if acked_number > 0 && !lease_promise.is_zero() {
                 self.lease_promises.insert(peer.node, clock.now.after(lease_promise));
             }
-            let (ended, watermarks) =
-                (std::mem::take(&mut state.ended_roles), std::mem::take(&mut state.leader_marks));
+            let ended = std::mem::take(&mut state.ended_roles);
+            let watermarks = std::mem::take(&mut state.leader_marks);
             send(*peer, heartbeat(number, acked_number, ended, watermarks));
             if is_due {
                 (state.heartbeat_requested, state.in_flight) = (false, Some((number, clock.now)));

@@ -90,7 +90,9 @@ mod tests {
     /// Writes 1,000 batches of `bytes`, each of which is ready `pause` after the previous write. `appends` returns the
     /// appends that a batch has at first, and those that arrive if it waits. Returns the number of batches that waited.
     fn waits(bytes: usize, pause: Duration, appends: impl Fn(u32) -> (u32, u32)) -> u32 {
-        let (mut delay, mut now, mut waits) = (PaddingDelay::new(DELAY), Monotonic(0), 0);
+        let mut delay = PaddingDelay::new(DELAY);
+        let mut now = Monotonic(0);
+        let mut waits = 0;
         for (early, late) in (0..1000).map(appends) {
             now = now.after(WRITE_TIME + pause);
             delay.record_appends(early);

@@ -366,7 +366,8 @@ mod tests {
 
     #[test]
     fn reaching_tick_limit_schedules_another_tick() {
-        let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
+        let mut reads = ReadScheduler::new(0);
+        let load = WalLoad::default();
         (0..2).for_each(|_| reads.enqueue(PARTITION, read(1)).unwrap());
         // The first tick leaves a read in the queue, so another tick is due immediately. The second tick leaves none.
         for expected_deadline in [Some(NOW), None] {
@@ -380,7 +381,8 @@ mod tests {
 
     #[test]
     fn peer_read_waits_for_sweep() {
-        let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
+        let mut reads = ReadScheduler::new(0);
+        let load = WalLoad::default();
         let start = |reads: &mut ReadScheduler, peer, urgent| {
             reads.start_for_peer(&load, NOW, (PARTITION, NodeId(peer)), 100, urgent, || Lsn(0)).is_some()
         };
@@ -397,7 +399,9 @@ mod tests {
     /// up.
     #[test]
     fn urgent_read_stays_in_sweep_and_ignores_rate_limit() {
-        let (mut reads, mut load, peer) = (ReadScheduler::new(1), WalLoad::default(), NodeId(2));
+        let mut reads = ReadScheduler::new(1);
+        let mut load = WalLoad::default();
+        let peer = NodeId(2);
         // The WAL is being written, so the limit of one byte per second applies, and the peer has far exceeded it.
         load.observe(NOW, 1);
         reads.charge(&load, NOW, peer, 1 << 20);

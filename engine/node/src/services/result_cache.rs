@@ -26,10 +26,8 @@ pub(crate) struct ResultCache {
 impl ResultCache {
     /// Caches the result of an entry. `None` records that the result is too large.
     pub(crate) fn insert(&mut self, partition: PartitionId, entry: Position, result: Option<&[u8]>) {
-        let (key, cost_bytes) = (
-            (partition, entry.index, entry.generation),
-            ENTRY_OVERHEAD_BYTES + result.map_or(0, <[u8]>::len),
-        );
+        let key = (partition, entry.index, entry.generation);
+        let cost_bytes = ENTRY_OVERHEAD_BYTES + result.map_or(0, <[u8]>::len);
         if self.results.insert(key, result.map(Box::from).ok_or(NoResult::TooLarge)).is_none() {
             self.eviction_order.push_back((key, cost_bytes));
             self.bytes += cost_bytes;
@@ -57,8 +55,8 @@ mod tests {
 
     #[test]
     fn cache_retains_newest_16_mib_of_results() {
-        let (mut cache, position) =
-            (ResultCache::default(), |index| Position::new(Index(index), Generation(1)));
+        let mut cache = ResultCache::default();
+        let position = |index| Position::new(Index(index), Generation(1));
         // Each result costs 16 KiB, so 1024 results fit, and the 1025th evicts the result at index 0.
         (0..=1024).for_each(|index| {
             cache.insert(PartitionId(1), position(index), Some(&[7; (16 << 10) - ENTRY_OVERHEAD_BYTES]))

@@ -143,7 +143,8 @@ mod tests {
     #[test]
     fn low_space_is_reported_once_and_clears_with_hysteresis() {
         let mut space = SpaceMonitor::default();
-        let (needed_bytes, segment_bytes) = (100, 10);
+        let needed_bytes = 100;
+        let segment_bytes = 10;
         let events = [100, 99, 50, 109, 110, 100]
             .map(|free_bytes| space.observe(free_bytes, needed_bytes, segment_bytes));
         assert!(matches!(
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_cap_then_resets() {
-        let (mut space, mut now_secs) = (SpaceMonitor::default(), 0);
+        let mut space = SpaceMonitor::default();
+        let mut now_secs = 0;
         for backoff_secs in [1, 2, 4, 8, 16, 30, 30] {
             space.start_backoff(at(now_secs));
             assert_eq!(space.backoff_until(at(now_secs)), Some(at(now_secs + backoff_secs)));

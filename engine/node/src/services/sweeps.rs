@@ -158,7 +158,8 @@ mod tests {
 
     #[test]
     fn urgent_partition_does_not_wait_for_long_sweep() {
-        let (mut sweeps, urgent_id) = (Sweeps::default(), PartitionId(100));
+        let mut sweeps = Sweeps::default();
+        let urgent_id = PartitionId(100);
         (0..100).for_each(|id| sweeps.enqueue(PEER, PartitionId(id), false, || Lsn(0)));
         // The last partition is queued far after the other 100, and becomes urgent while it waits.
         [false, true]
@@ -174,7 +175,8 @@ mod tests {
 
     #[test]
     fn unused_permit_does_not_block_other_partitions() {
-        let (mut sweeps, id) = (Sweeps::default(), PartitionId(1));
+        let mut sweeps = Sweeps::default();
+        let id = PartitionId(1);
         sweeps.enqueue(PEER, id, false, || Lsn(5));
         sweeps.enqueue(PEER, id, false, || Lsn(9));
         // The partition is admitted once, only for its own peer, and its permit expires with the next advance.

@@ -117,8 +117,9 @@ mod tests {
     /// Returns the bytes read for each of two peers in ten seconds, with one tick per millisecond, while the WAL writes
     /// at `wal_rate`. `rate` is the configured limit, and each peer requests 3 MiB in every tick.
     fn bytes_read(rate: u64, wal_rate: u64) -> u64 {
-        let (mut load, mut catch_up, mut bytes_per_peer) =
-            (WalLoad::default(), CatchUpThrottle::new(rate), 0);
+        let mut load = WalLoad::default();
+        let mut catch_up = CatchUpThrottle::new(rate);
+        let mut bytes_per_peer = 0;
         for ms in 0..10_000 {
             load.observe(at(ms), wal_rate * (ms + 1) / 1000);
             for peer in [2, 3].map(NodeId) {

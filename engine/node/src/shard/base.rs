@@ -308,7 +308,9 @@ impl ShardBase {
 
     /// Lets the monitor scan some more replicas, and gives it the figures for a report if a report is due.
     pub(super) fn run_monitor(&mut self, wal: WalView<'_>) {
-        let (now, open, services) = (self.clock.now, wal.as_open(), self.services.modify());
+        let now = self.clock.now;
+        let open = wal.as_open();
+        let services = self.services.modify();
         if !services.monitor.step_scan(self.clock, open, services.node.map.as_deref()) {
             return;
         }

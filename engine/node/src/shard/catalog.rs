@@ -180,7 +180,8 @@ pub(super) mod tests {
     /// Returns the id of a log's only partition, and the catalogs before its creation, while it exists, and after its
     /// deletion.
     pub(in crate::shard) fn history() -> (PartitionId, [Arc<PartitionMap>; 3]) {
-        let (mut core, log) = (Core::bootstrap([vec![LOCAL_NODE.0]], 1), LogId(7));
+        let mut core = Core::bootstrap([vec![LOCAL_NODE.0]], 1);
+        let log = LogId(7);
         let mut create = Command::create_log(log, "orders", LogSpec::default());
         create.placement_nodes_mut().unwrap().insert(LOCAL_NODE.0, PlacementNode { is_up: true });
         let map_before_create = Arc::new(core.map().clone());

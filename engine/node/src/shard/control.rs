@@ -142,7 +142,8 @@ impl ControlHost<'_> {
 
     /// Reports the node's disk usage to the core, if that is due.
     fn report_disk(&mut self, map: &PartitionMap) {
-        let (now, usage) = (self.clock.now, self.node.disk.filter(|_| self.has_peers(map)));
+        let now = self.clock.now;
+        let usage = self.node.disk.filter(|_| self.has_peers(map));
         self.control
             .commands
             .extend(usage.and_then(|usage| self.control.controller.report_disk(now, map, usage)));
@@ -382,7 +383,8 @@ impl ControlHost<'_> {
             &self.network.addresses,
             &self.control.directories,
         );
-        let (core, mut action) = ((core, core.core().map(Core::map)), None);
+        let core = (core, core.core().map(Core::map));
+        let mut action = None;
         let response = self.control.admission.admit(self.clock.now, request, core, nodes, &mut action);
         match action {
             Some(AdmissionAction::Lookup(lookup, address)) => {
@@ -532,7 +534,8 @@ mod tests {
 
     #[test]
     fn feature_level_raise_is_queued_and_drain_reaches_balancer() {
-        let (options, node) = (Options::from(&Config::single("/data")), NodeView::default());
+        let options = Options::from(&Config::single("/data"));
+        let node = NodeView::default();
         let mut control = ControlPlane::new(&options);
         let mut host = ControlHost {
             control: &mut control,

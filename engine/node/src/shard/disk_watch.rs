@@ -152,7 +152,8 @@ mod tests {
     #[test]
     fn wal_waiting_for_space_opens_only_when_segment_fits() {
         let (world, mut io, options) = sim_node();
-        let (mut disk, mut offline_wal) = (DiskWatch::new(&options, io.clock().now), OfflineWal::Unopened);
+        let mut disk = DiskWatch::new(&options, io.clock().now);
+        let mut offline_wal = OfflineWal::Unopened;
         disk.wait_for_space(io.clock().now, &mut offline_wal, "full".into());
         for (capacity, should_open) in
             [(options.wal.segment_size / 2, false), (options.wal.segment_size * 2, true)]

@@ -54,7 +54,8 @@ impl Shard {
     pub(super) fn follow_catalog(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let (WalState::Open(open), base) = (&mut self.state, &mut self.base) else { return Ok(()) };
         let services = base.services.modify();
-        let (map, is_stopping) = (services.node.map.as_ref(), services.stop.rejects_work());
+        let map = services.node.map.as_ref();
+        let is_stopping = services.stop.rejects_work();
         if let Some(other_completions) = services.replica_manager.follow_catalog(
             io,
             open,
@@ -83,7 +84,8 @@ impl Shard {
         self.base.services.modify().steady_clock.tick(io, newest_timestamp);
         let should_close = matches!(self.base.services.stop, StopState::Finishing { deadline } if self.state.is_drained() || self.base.clock.now >= deadline);
         let close_result = if should_close { self.close(io) } else { Ok(()) };
-        let (base, open) = (&mut self.base, self.state.as_open());
+        let base = &mut self.base;
+        let open = self.state.as_open();
         base.meter.update_disk_metrics(open, &base.services.disk);
         base.publish_metrics(open);
         if base.services.monitor.is_due(base.clock.now) {
@@ -97,7 +99,8 @@ impl Shard {
     /// Returns the name of any work that the last tick has skipped and that the next tick may skip too. By invariant
     /// 49, there must be none. This queries every service, and is meant for the simulator's checkers.
     pub fn missed_work(&self) -> Option<&'static str> {
-        let (base, now) = (&self.base, self.base.clock.now);
+        let base = &self.base;
+        let now = self.base.clock.now;
         let are_metrics_missed = !base.is_housekeeping_due()
             && self
                 .state

@@ -120,10 +120,8 @@ impl Shard {
         open.disk = self.base.services.disk.health.disk_state();
         open.granted_tokens = Arc::clone(&self.base.services.node.granted_tokens);
         open.replicas.running.register_channels(&mut open.liveness, clock, &self.base.network.connected);
-        let (is_first_open, out_of_space_since) = (
-            matches!(self.state, WalState::Offline(OfflineWal::Unopened)),
-            self.state.view().space_wait().map(|wait| wait.since),
-        );
+        let is_first_open = matches!(self.state, WalState::Offline(OfflineWal::Unopened));
+        let out_of_space_since = self.state.view().space_wait().map(|wait| wait.since);
         self.state = WalState::Open(open);
         self.base.handle_non_wal_completions(io, other_completions);
         if let Some(since) = out_of_space_since {

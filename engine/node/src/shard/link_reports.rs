@@ -41,7 +41,8 @@ pub(super) fn exchange(host: &mut ControlHost<'_>, messages: &mut Vec<(NodeId, P
 /// Returns a partition id that belongs to both this shard and `peer`. A message is routed to its shard by its partition
 /// id, whether or not the partition exists.
 fn common_partition(host: &ControlHost<'_>, peer: PeerShard) -> Option<PartitionId> {
-    let (shard, shards) = (u64::from(host.options.shard.get()), u64::from(host.options.shards.max(1)));
+    let shard = u64::from(host.options.shard.get());
+    let shards = u64::from(host.options.shards.max(1));
     (0..u64::from(peer.shards)).map(|n| PartitionId(shard + n * shards)).find(|id| peer.owns_partition(*id))
 }
 
@@ -51,6 +52,7 @@ fn send(
     partition: PartitionId,
     LinkReport { node, is_up }: LinkReport,
 ) {
-    let (message, (replicas, records)) = (PeerBody::Link { node, is_up }, Default::default());
+    let message = PeerBody::Link { node, is_up };
+    let (replicas, records) = Default::default();
     host.network.transport.send(to, PeerMessage { partition, replicas, message, records });
 }

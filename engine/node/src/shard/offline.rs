@@ -88,7 +88,8 @@ impl OfflineShard<'_> {
             }
             self.base.inbox.release_capacity();
         }
-        let (base, wal) = (&mut *self.base, WalView::Offline(self.wal));
+        let base = &mut *self.base;
+        let wal = WalView::Offline(self.wal);
         if base.awaits_siblings() {
             base.poll_siblings(wal);
         }

@@ -85,7 +85,8 @@ impl<T> Scheduled<T> {
 
     /// Derives the schedule from all tasks, at the end of the housekeeping.
     pub(super) fn reschedule(&mut self, now: Monotonic, tasks: impl IntoIterator<Item = Task>) {
-        let (mut deadline, mut due_at) = (now.after(IDLE_INTERVAL), now.after(BUSY_INTERVAL));
+        let mut deadline = now.after(IDLE_INTERVAL);
+        let mut due_at = now.after(BUSY_INTERVAL);
         // Unlike a `for` loop, `for_each` compiles a chain of iterators into one plain loop for each of them.
         tasks.into_iter().for_each(|task| {
             deadline = task.deadline.map_or(deadline, |at| at.min(deadline));

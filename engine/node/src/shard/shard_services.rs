@@ -101,7 +101,8 @@ impl ShardServices {
 
     /// The tasks of these services that need an open WAL.
     fn running_tasks(&self, open: &OpenWal, now: Monotonic) -> [Task; 5] {
-        let (control, has_catalog_steps) = (&self.control, self.replica_manager.has_pending_steps);
+        let control = &self.control;
+        let has_catalog_steps = self.replica_manager.has_pending_steps;
         let is_disk_slow = open.is_blocked() || self.disk.health.stalled_ms() > 0;
         let core = open.core().and_then(PartitionReplica::core);
         [

@@ -16,7 +16,8 @@ pub(super) fn sim_node() -> (World, SimIo, Options) {
 
 /// Polls for `seconds` of simulated time, and passes each completion to `complete`.
 pub(super) fn poll_for(io: &mut SimIo, seconds: u64, mut complete: impl FnMut(&mut SimIo, Completion)) {
-    let (until, mut completions) = (io.clock().now.after(Duration::from_secs(seconds)), Vec::new());
+    let until = io.clock().now.after(Duration::from_secs(seconds));
+    let mut completions = Vec::new();
     while io.clock().now < until {
         io.poll(Wait::Until(until), &mut completions);
         completions.drain(..).for_each(|completion| complete(io, completion));

@@ -56,7 +56,8 @@ fn appends_keep_order_and_rejection_does_not_affect_neighbours() {
 /// a wrong expected offset must still get `Mismatch` instead of `Busy`, which would invite a retry.
 #[test]
 fn packed_append_limit_does_not_mask_permanent_rejection() {
-    let (world, mut limited_options) = (World::new(1), options(default_retention()));
+    let world = World::new(1);
+    let mut limited_options = options(default_retention());
     limited_options.replication.uncommitted_entries = 16;
     let mut process = Process::open_with(&world, limited_options, false).unwrap().unwrap();
     let _in_flight = [(); 16].map(|()| process.inbox.request(append_request("a".into())));
@@ -71,7 +72,8 @@ fn packed_append_limit_does_not_mask_permanent_rejection() {
 
 #[test]
 fn packed_appends_each_count_against_uncommitted_entry_limit() {
-    let (world, mut limited_options) = (World::new(1), options(default_retention()));
+    let world = World::new(1);
+    let mut limited_options = options(default_retention());
     limited_options.replication.uncommitted_entries = 16;
     let mut process = Process::open_with(&world, limited_options, false).unwrap().unwrap();
     let record = |n: u64| Bytes::from(vec![n as u8; 20 * n as usize]);
@@ -167,8 +169,8 @@ fn write_failure_during_blocking_wait_drops_wal_immediately() {
     let _append = process.inbox.request(append_request(Bytes::from_static(b"one")));
     process.wait = Wait::No;
     process.tick().unwrap();
-    let (mut other_completions, until) =
-        (Vec::new(), process.io.clock().now.after(Duration::from_millis(100)));
+    let mut other_completions = Vec::new();
+    let until = process.io.clock().now.after(Duration::from_millis(100));
     while process.io.clock().now < until {
         process.io.poll(Wait::Until(until), &mut other_completions);
     }

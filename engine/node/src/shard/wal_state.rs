@@ -130,8 +130,8 @@ impl OfflineWal {
 
     /// Records that an attempt to open the WAL ran out of space.
     pub(super) fn wait_for_space(&mut self, now: Monotonic, reason: String) {
-        let (since, retry_at) =
-            (self.space_wait().map_or(now, |wait| wait.since), now.after(FORCED_RETRY_AFTER));
+        let since = self.space_wait().map_or(now, |wait| wait.since);
+        let retry_at = now.after(FORCED_RETRY_AFTER);
         *self =
             OfflineWal::NoSpace(SpaceWait { reason, since, retry_at, has_space: false, is_retry_due: false });
     }

@@ -151,7 +151,8 @@ impl Snapshots {
 
     /// Handles a completed snapshot operation.
     pub(crate) fn complete(&mut self, completion: Completion, now: Monotonic) {
-        let (tag, result) = (completion.tag.value, completion.result);
+        let tag = completion.tag.value;
+        let result = completion.result;
         // Each component returns the result as `Err` if the operation is not its own, so that the next one can try.
         let Err(result) = self.sender.complete(tag, result) else { return };
         let Err(result) = self.receiver.complete(tag, result, now) else { return };
@@ -283,7 +284,8 @@ impl Snapshots {
             };
             let Some(partition) = partitions.get_mut(job.partition) else {
                 // The replica has been removed from this shard, so close the file and fail the waiting requests.
-                let (requesters, close_op) = (std::mem::take(&mut job.requesters), job.file.close());
+                let requesters = std::mem::take(&mut job.requesters);
+                let close_op = job.file.close();
                 self.job = None;
                 self.in_flight = close_op.map(|op| (self.tags.submit(cx.storage.io, op), now));
                 for requester in requesters {

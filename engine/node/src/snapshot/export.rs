@@ -124,7 +124,8 @@ impl Exports {
                 log.end_at_least(input.covered.index),
             )
         };
-        let (lane, remainder) = (input.lane, input.state);
+        let lane = input.lane;
+        let remainder = input.state;
         Ok(ExportStream {
             snapshot_id,
             header,
@@ -189,10 +190,11 @@ impl ExportStream {
 
     fn read_chunk(&self, state: CapturedState) -> ExportChunk {
         let extension = Control::Import(Import::SnapshotChunk { number: self.chunk_number }).extension();
-        let (header, remainder) = (RecordHeader { extension, ..self.header }, self.remainder.clone());
+        let header = RecordHeader { extension, ..self.header };
+        let remainder = self.remainder.clone();
         ExportChunk::Reading(self.lane.spawn("read", move |caller| {
-            let (mut state, mut buffer) =
-                (state?.ok_or("the snapshot contains no state")?, vec![0; Import::CHUNK_BYTES]);
+            let mut state = state?.ok_or("the snapshot contains no state")?;
+            let mut buffer = vec![0; Import::CHUNK_BYTES];
             let len =
                 fill(&mut state, &mut buffer, caller.shutdown_flag()).map_err(|error| error.to_string())?;
             remainder.set(Ok(Some(state)));
@@ -251,7 +253,8 @@ fn export_applied(replica: &PartitionReplica) -> Response {
 
 /// Responds with the partition's fencing tokens, cursors and carried set, encoded as entries. See [`Export::Tokens`].
 fn export_tokens(replica: &PartitionReplica) -> Response {
-    let (log, state) = (replica.replica().log(), replica.replica().state());
+    let log = replica.replica().log();
+    let state = replica.replica().state();
     let now = log.newest_timestamp();
     let cursors = state.cursors(now).map(|cursor| Control::Cursor {
         name: cursor.name.pack(),

@@ -340,7 +340,8 @@ impl SnapshotReceiver {
             return false;
         };
         self.pending.remove(&id);
-        let (dir, ops) = (self.data_dir.snapshots(id), self.data_dir.create_snapshots(id));
+        let dir = self.data_dir.snapshots(id);
+        let ops = self.data_dir.create_snapshots(id);
         self.resume_at = now;
         self.job = Some(FetchJob {
             partition: id,
@@ -420,7 +421,8 @@ impl FetchJob {
     }
 
     fn process_chunk(&mut self, cx: &Context<'_>, chunk: IncomingChunk) {
-        let (from, is_continuation) = (chunk.source.0, self.source == Some(chunk.source) && chunk.offset > 0);
+        let from = chunk.source.0;
+        let is_continuation = self.source == Some(chunk.source) && chunk.offset > 0;
         match self.accept_chunk(cx, chunk) {
             Ok(()) => {}
             // The peer has replaced its file, or has started another stream whose first chunk was lost.
@@ -629,7 +631,8 @@ impl FetchJob {
 
     /// Installs the complete, renamed file in the replica.
     fn install(&mut self, cx: &mut Context<'_>, replica: &mut PartitionReplica) {
-        let (partition, meta_bytes) = (self.partition, std::mem::take(&mut self.meta));
+        let partition = self.partition;
+        let meta_bytes = std::mem::take(&mut self.meta);
         let Some((from, covered)) = self.source else { return self.stage = ReceiveStage::Finished };
         // The file may have replaced a corrupt snapshot of this node.
         replica.on_snapshot_written(covered);

@@ -224,7 +224,8 @@ impl SnapshotSender {
                     }
                     return;
                 }
-                let (file, offset) = (open.file, request.offset);
+                let file = open.file;
+                let offset = request.offset;
                 let read_bytes = io_bytes_max(cx.storage.load, now).min(room_bytes / ROOM_MIN * ROOM_MIN / 2);
                 let op = Op::Read { file, offset, buffer: cx.storage.io.buffers().take(read_bytes) };
                 self.submit(cx, tags, op, SenderOp::Read(request));

@@ -117,15 +117,16 @@ impl Encoder {
         bytes_max: usize,
         shutdown: &AtomicBool,
     ) -> io::Result<(Encoder, EncodedParts)> {
-        let (offset, mut totals) = (self.writer.offset(), None);
+        let offset = self.writer.offset();
+        let mut totals = None;
         let mut data = Vec::from_iter((offset == 0).then(|| self.writer.header(buffers)));
         while totals.is_none()
             && (data.is_empty() || self.writer.offset() - offset + CHUNK_BYTES as u64 <= bytes_max as u64)
         {
             let mut buffer = SnapshotWriter::buffer(buffers);
             // The metadata comes first, then the state, and the trailer once both are exhausted.
-            let (mut kind, mut len) =
-                (ChunkKind::Meta, fill(&mut self.meta, payload_of(&mut buffer), shutdown)?);
+            let mut kind = ChunkKind::Meta;
+            let mut len = fill(&mut self.meta, payload_of(&mut buffer), shutdown)?;
             if let Some(state) = self.state.as_mut().filter(|_| len == 0) {
                 (kind, len) = (ChunkKind::State, fill(state, payload_of(&mut buffer), shutdown)?);
                 self.state.take_if(|_| len < CHUNK_PAYLOAD_MAX);

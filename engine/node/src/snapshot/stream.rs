@@ -130,8 +130,8 @@ impl PeerStream {
     fn send(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) -> Result<(), String> {
         self.retry_at = None;
         while let Some(offset) = self.window.next_offset() {
-            let (now, room_bytes) =
-                (cx.clock.now, cx.network.transport.send_capacity(self.to.node, self.partition));
+            let now = cx.clock.now;
+            let room_bytes = cx.network.transport.send_capacity(self.to.node, self.partition);
             if self.chunks.back().is_none_or(|last| last.end == offset) {
                 let bytes_max = io_bytes_max(cx.storage.load, now).min(room_bytes.max(ROOM_MIN) / 2);
                 self.chunks.extend(self.source.poll(cx.storage.io.buffers(), bytes_max)?);

@@ -79,7 +79,8 @@ impl StateMachine for RecordingMachine {
     fn install(&mut self, at: Applied, snapshot: &mut dyn std::io::Read) -> state_machine::Result<()> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
-        let (mut unread_bytes, mut entries) = (&bytes[..], Vec::new());
+        let mut unread_bytes = &bytes[..];
+        let mut entries = Vec::new();
         // An index of zero is the beginning of the padding.
         while let Some((index, tail)) =
             unread_bytes.split_first_chunk::<8>().filter(|(index, _)| **index != [0; 8])
@@ -282,7 +283,8 @@ impl Process {
 }
 
 pub(crate) fn read(from: Start, bytes_max: u32) -> Request {
-    let (consistency, wait_policy) = (ConsistencyLevel::Local, Default::default());
+    let consistency = ConsistencyLevel::Local;
+    let wait_policy = Default::default();
     Request::Read(Read::Records { partition: P, from, to: None, bytes_max, consistency, wait_policy })
 }
 
@@ -445,7 +447,8 @@ fn power_loss_at_any_operation_leaves_old_or_new_snapshot() {
     script.run(&world, &mut process).expect("no power loss");
     let (from, to) = script.crash_range;
     assert!(to - from > 20, "{from}..{to}");
-    let (mut old_snapshot_count, mut new_snapshot_count) = (0, 0);
+    let mut old_snapshot_count = 0;
+    let mut new_snapshot_count = 0;
     for crash_op in from..=to {
         for crash_point in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
             let world = World::new(5);

@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn pauses_only_after_io_that_overlapped_wal_write() {
-        let (mut throttle, mut load) = (SnapshotThrottle::default(), WalLoad::default());
+        let mut throttle = SnapshotThrottle::default();
+        let mut load = WalLoad::default();
         // Returns the pause, and the size of the next operation in chunks.
         let mut step = |now_ms, wal_written_bytes, io_duration| {
             let now = Monotonic(0).after(Duration::from_millis(now_ms));

@@ -83,8 +83,8 @@ mod tests {
 
     #[test]
     fn queued_chunk_is_not_sent_again_at_once() {
-        let (mut window, conditions) =
-            (TransferWindow::default(), SendConditions { is_queued: true, ..CONDITIONS });
+        let mut window = TransferWindow::default();
+        let conditions = SendConditions { is_queued: true, ..CONDITIONS };
         assert_eq!(request(&mut window, 0, CONDITIONS), [0]);
         assert!((0..IGNORED_REPEATS_MAX).all(|_| request(&mut window, 0, conditions).is_empty()));
         assert_eq!(request(&mut window, 0, conditions), [0]);

@@ -17,7 +17,8 @@ fn open(dir: &TempDir, machines: MachineFactory) -> Engine {
 
 #[test]
 fn entries_committed_during_apply_form_one_batch_that_barrier_awaits() {
-    let (dir, store) = (TempDir::new().unwrap(), Store::default());
+    let dir = TempDir::new().unwrap();
+    let store = Store::default();
     let engine = open(&dir, store.factory());
     let log = engine.replica(PartitionId(0));
     store.block_calls("apply");
@@ -26,8 +27,8 @@ fn entries_committed_during_apply_form_one_batch_that_barrier_awaits() {
     appends.extend((0..99).map(|_| log.append("more")));
     // The other partition keeps working, and its second response comes after the entries above have been committed.
     (0..2).for_each(|_| drop(engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap()));
-    let (mut barrier, query) =
-        (log.read_barrier(ConsistencyLevel::Linearizable), log.query("", ConsistencyLevel::Linearizable));
+    let mut barrier = log.read_barrier(ConsistencyLevel::Linearizable);
+    let query = log.query("", ConsistencyLevel::Linearizable);
     (0..2).for_each(|_| drop(engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap()));
     let barrier_while_blocked = poll(&mut barrier);
     store.unblock_calls();
@@ -44,11 +45,12 @@ fn entries_committed_during_apply_form_one_batch_that_barrier_awaits() {
 #[ignore = "it waits for real timeouts: `.ci/long` runs it"]
 fn hung_call_is_reported_and_does_not_block_shutdown() {
     let check_hung_call = |call: &'static str| {
-        let (dir, store) =
-            (TempDir::new().unwrap(), if call == "flush" { Store::default() } else { Store::in_memory() });
+        let dir = TempDir::new().unwrap();
+        let store = if call == "flush" { Store::default() } else { Store::in_memory() };
         let stores = [store.clone(), Store::default()];
         let engine = open(&dir, tidelog::machines(move |name| stores.get(name.id.0 as usize).cloned()));
-        let (log, events) = (engine.replica(PartitionId(0)), engine.events(16));
+        let log = engine.replica(PartitionId(0));
+        let events = engine.events(16);
         log.append("first").wait().unwrap();
         store.block_calls(call);
         let _waiting = (log.query("", ConsistencyLevel::Local), log.snapshot());
@@ -79,7 +81,8 @@ fn hung_call_is_reported_and_does_not_block_shutdown() {
 
 #[test]
 fn panic_on_apply_thread_stops_node_and_drops_state_machine() {
-    let (dir, store) = (TempDir::new().unwrap(), Store::default());
+    let dir = TempDir::new().unwrap();
+    let store = Store::default();
     let engine = open(&dir, store.factory());
     store.shared().panic_on = Some("apply");
     let append_error = engine.replica(PartitionId(0)).append("its last entry").wait().unwrap_err();
@@ -94,7 +97,8 @@ fn panic_on_apply_thread_stops_node_and_drops_state_machine() {
 
 #[test]
 fn only_state_machine_of_deleted_log_is_notified_of_removal() {
-    let (dir, store) = (TempDir::new().unwrap(), Store::default());
+    let dir = TempDir::new().unwrap();
+    let store = Store::default();
     let factory_store = store.clone();
     let engine = open(&dir, tidelog::machines(move |_| Some(factory_store.clone())));
     engine.cluster().create_log("orders", LogOptions::until_trimmed()).wait().unwrap();

@@ -89,8 +89,8 @@ fn copy_check_uses_inode_alone_without_birth_times() {
             world.restore_image_as_copy(NODE, &world.disk_image(NODE));
         }
         let loaded = load_identity(&world);
-        let (recorded_identity, actual_identity) =
-            (loaded.content.identity.file_identity.unwrap(), loaded.file_identity);
+        let recorded_identity = loaded.content.identity.file_identity.unwrap();
+        let actual_identity = loaded.file_identity;
         assert_eq!((recorded_identity.created_ns, actual_identity.created_ns), (None, None));
         assert_eq!(start(&world, options()).is_ok(), recorded_identity.inode == actual_identity.inode);
         reused_inodes += u32::from(recorded_identity.inode == actual_identity.inode);
@@ -208,7 +208,8 @@ fn wal_older_than_identity_is_rejected_until_operator_overrides() {
         let message = start(&world, without_copy_check()).unwrap_err();
         assert!(message.contains("was rolled back") && message.contains("--lift-exclusion"), "{message}");
     }
-    let (apply, lift_exclusion) = (true, true);
+    let apply = true;
+    let lift_exclusion = true;
     adopt(&mut world.boot(NODE), Path::new(DIR), apply, lift_exclusion).unwrap();
     world.crash(NODE);
     start(&world, options()).unwrap();

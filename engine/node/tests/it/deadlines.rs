@@ -68,7 +68,8 @@ fn every_pending_call_is_spawnable_future() {
     spawnable(log.snapshot());
     spawnable(log.wait_for_leader());
     spawnable(async { node.handles.events(1).recv().await });
-    let (mut queue, mut completions) = (node.handles.request_queue(1), Vec::new());
+    let mut queue = node.handles.request_queue(1);
+    let mut completions = Vec::new();
     spawnable(async { queue.next(&mut completions).await });
 }
 
@@ -85,7 +86,8 @@ fn dropped_tails_release_their_slots() {
             .find(|queue| queue.name == "parked_reads")
             .expect("the status lists this queue")
     };
-    let (limit, started_at) = (parked_reads(&node.node).limit, node.now());
+    let limit = parked_reads(&node.node).limit;
+    let started_at = node.now();
     let mut cx = Context::from_waker(Waker::noop());
     // Each round drops its 500 tails, and all rounds together create more tails than the queue holds.
     for _ in 0..limit / 500 + 2 {

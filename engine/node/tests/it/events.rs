@@ -15,7 +15,8 @@ fn next_disk_event(node: &mut SimNode, events: &mut Events) -> Event {
 #[test]
 fn disk_stall_and_recovery_are_reported_with_durations() {
     let mut node = SimNode::open(World::new(1), options());
-    let (timeout, mut events) = (options().replication.stall_timeout(), node.handles.events(8));
+    let timeout = options().replication.stall_timeout();
+    let mut events = node.handles.events(8);
     node.world.hang_disk(NODE, 3 * SECOND);
     let pending = node.log().append("waits");
     let Event::DiskStalled { oldest } = next_disk_event(&mut node, &mut events) else {

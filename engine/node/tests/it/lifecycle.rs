@@ -29,7 +29,8 @@ fn open_with(dir: &TempDir, apply: impl FnMut(&[u8]) + Send + 'static) -> Engine
 fn close_waits_while_another_thread_joins() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let (joining_engine, (sender, join_receiver)) = (engine.clone(), mpsc::channel());
+    let joining_engine = engine.clone();
+    let (sender, join_receiver) = mpsc::channel();
     std::thread::spawn(move || sender.send(joining_engine.ended().wait().is_ok()).unwrap());
     engine.replica(PartitionId(0)).append("a").wait().unwrap();
     engine.close().wait().unwrap();
@@ -60,7 +61,8 @@ fn requests_queued_at_shutdown_get_responses() {
         let engine = open(&dir);
         let (finished_tx, finished_rx) = mpsc::channel();
         for thread in 0..8 {
-            let (partition, finished_tx) = (engine.replica(PartitionId(0)), finished_tx.clone());
+            let partition = engine.replica(PartitionId(0));
+            let finished_tx = finished_tx.clone();
             let mut queue = engine.request_queue(16);
             std::thread::spawn(move || {
                 let mut completions = Vec::new();
@@ -107,7 +109,8 @@ fn requests_queued_after_panic_get_responses() {
     for round in 0..5 {
         let dir = TempDir::new().unwrap();
         let engine = open_with(&dir, move |payload| assert!(payload != b"bad", "deliberate panic"));
-        let (partition, mut queue) = (engine.replica(PartitionId(0)), engine.request_queue(10_000));
+        let partition = engine.replica(PartitionId(0));
+        let mut queue = engine.request_queue(10_000);
         for n in 0..10_000 {
             let payload = if n == 100 * round { "bad" } else { "good" };
             queue.append(&partition, n, payload).unwrap();
@@ -334,7 +337,8 @@ fn engine_uses_little_disk_until_log_grows() {
 fn single_node_sleeps_while_disk_delays_election() {
     use crate::sim_node::{NODE, SimNode, options};
     let mut node = SimNode::start(tidelog_sim::World::new(1), options(), no_machines());
-    let (started_at, mut ticks) = (node.now(), 0);
+    let started_at = node.now();
+    let mut ticks = 0;
     node.world.hang_disk(NODE, Duration::from_secs(5));
     node.run_until(|node| {
         ticks += 1;

@@ -48,7 +48,8 @@ impl Node {
 
     /// Simulates a power loss, and starts the node again.
     fn restart(self) -> Node {
-        let (world, id) = (self.sim.world.clone(), self.log.id());
+        let world = self.sim.world.clone();
+        let id = self.log.id();
         world.crash(NODE);
         drop(self);
         let sim = SimNode::open(world, uncached());
@@ -127,7 +128,8 @@ fn node_exits_when_its_files_are_deleted() {
     for with_append in [false, true] {
         let mut node = Node::create(LogOptions::until_trimmed());
         node.sim.run_for(2 * SECOND);
-        let (world, deleted_at) = (node.sim.world.clone(), node.sim.now());
+        let world = node.sim.world.clone();
+        let deleted_at = node.sim.now();
         world.files(NODE).iter().for_each(|(path, _)| assert!(world.remove(NODE, path)));
         let _append = with_append.then(|| node.log.append("lost"));
         let error = node.sim.run_until_error().to_string();
@@ -148,7 +150,8 @@ fn records_before_corrupt_trim_are_not_served() {
             node.run(|log| log.trim(Offset(7)));
         }
         node.sim.run_for(2 * SECOND);
-        let (world, id) = (node.sim.world.clone(), node.log.id());
+        let world = node.sim.world.clone();
+        let id = node.log.id();
         world.crash(NODE);
         drop(node);
         let is_trim = |bytes: &[u8]| {
@@ -224,7 +227,8 @@ fn seal_ends_appends_and_tails_but_still_deduplicates_retries() {
     let session_ref =
         SessionRef { session: node.run(|log| log.open_session(SessionKey(1))), sequence: Sequence(1) };
     let first_attempt = node.run(|log| log.append_once(session_ref, Batch::from_iter(["a", "b"])));
-    let (mut tail, end) = (node.log.tail(Start::End), Offset(2));
+    let mut tail = node.log.tail(Start::End);
+    let end = Offset(2);
     assert_eq!(node.sim.run(tail.next()), Some(Ok(TailEvent::CaughtUp { end })));
     assert!(ready(tail.poll_next(&mut Context::from_waker(Waker::noop()))).is_none());
     node.sim.run_for(SECOND);
@@ -272,7 +276,8 @@ fn acquire_writer_fences_every_earlier_writer() {
         writer.fence().unwrap()
     });
     node = node.restart();
-    let ([old_fence, new_fence], fenced) = (fences, |fence: Fence| AppendOptions::new().fence(fence));
+    let [old_fence, new_fence] = fences;
+    let fenced = |fence: Fence| AppendOptions::new().fence(fence);
     let outdated_error = RequestError::TokenTooOld { newest: new_fence.token };
     assert_eq!(node.rejection(|log| log.append_with(fenced(old_fence), "old")), outdated_error);
     assert_eq!(node.rejection(|log| log.trim_with(old_fence, Offset(5))), outdated_error);

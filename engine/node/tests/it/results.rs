@@ -96,7 +96,8 @@ fn many_appends_in_flight_each_get_their_own_result() {
     let log = engine.replica(PartitionId(0));
     let threads: Vec<_> = (0..3)
         .map(|thread| {
-            let (log, mut queue) = (log.clone(), engine.request_queue(APPENDS_PER_THREAD as usize));
+            let log = log.clone();
+            let mut queue = engine.request_queue(APPENDS_PER_THREAD as usize);
             std::thread::spawn(move || {
                 for tag in 0..APPENDS_PER_THREAD {
                     queue.append(&log, tag, format!("{thread}/{tag}")).unwrap();
@@ -153,7 +154,8 @@ fn retry_gets_result_of_first_attempt() {
     assert_eq!(result_text(&retry_after_commit).unwrap(), "299 300 record 300");
     assert_eq!(result_text(&node.run(retry_before_commit).unwrap()), result_text(&retry_after_commit));
     for (n, first) in (1..).zip(first_attempts) {
-        let (first, retry) = (node.run(first).unwrap(), node.run(append(n)).unwrap());
+        let first = node.run(first).unwrap();
+        let retry = node.run(append(n)).unwrap();
         assert_eq!(result_text(&first), Some(format!("{} {n} record {n}", n - 1)));
         assert_eq!(retry, first, "applied before the retry arrived");
     }
@@ -241,7 +243,8 @@ fn in_place_batch_reaches_state_machine_and_readers_without_copy() {
     let mut buffer = tidelog::hosting::BufferPool::new(0).take(20_001);
     buffer.truncate(20_001);
     buffer.fill(7);
-    let (payload, log) = (buffer.freeze(), node.log());
+    let payload = buffer.freeze();
+    let log = node.log();
     let batch = tidelog::Batch::from(payload.clone());
     for pending in [batch.clone().in_place(), "small".into(), batch].map(|batch| log.append(batch)) {
         node.run(pending).unwrap();
@@ -261,7 +264,8 @@ fn in_place_batch_reaches_state_machine_and_readers_without_copy() {
 /// queries.
 #[test]
 fn entries_do_not_wait_for_queued_queries() {
-    let (dir, echo) = (TempDir::new().unwrap(), Echo::default());
+    let dir = TempDir::new().unwrap();
+    let echo = Echo::default();
     let engine = open(dir.path(), &echo);
     let log = engine.replica(PartitionId(0));
     let mut queries = Vec::from_iter((0..200).map(|_| log.query("slow", tidelog::ConsistencyLevel::Local)));

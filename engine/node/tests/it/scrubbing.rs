@@ -48,7 +48,8 @@ fn node_with_snapshot(seed: u64, store: &Store) -> (SimNode, String, u64) {
 impl SimNode {
     /// Drives a request until `condition` holds, which may be before or after its response.
     fn run_request_until(&mut self, request: impl Future, condition: impl Fn(&Node) -> bool) {
-        let (mut request, mut has_response) = (pin!(request), false);
+        let mut request = pin!(request);
+        let mut has_response = false;
         self.run_until(|node| {
             has_response = has_response || poll(&mut request).is_ready();
             condition(node).then_some(())
@@ -67,7 +68,8 @@ impl SimNode {
     /// Asserts that the node has found corruption `count` times, last in `path`, and has replaced every such file.
     #[track_caller]
     fn assert_replaced(&self, path: &str, count: usize) {
-        let (status, alarm) = (self.scrub_status(), self.corruption_alarm().unwrap_or_default());
+        let status = self.scrub_status();
+        let alarm = self.corruption_alarm().unwrap_or_default();
         assert!(status.corrupt_files == 0 && status.last.contains(path), "{status:?}");
         assert!(alarm.ends_with(&format!("corruptions found since startup: {count}")), "{alarm}");
     }

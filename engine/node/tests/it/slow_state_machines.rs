@@ -107,7 +107,8 @@ fn shutdown_does_not_wait_for_slow_state_machine() {
 #[test]
 fn tick_ends_after_first_entry_that_exceeds_time_budget() {
     let (mut node, slow) = open(&World::new(1), Duration::from_millis(50));
-    let (log, mut queue) = (node.log(), node.handles.request_queue(64));
+    let log = node.log();
+    let mut queue = node.handles.request_queue(64);
     (0..64).for_each(|n| queue.append(&log, n, "small").unwrap());
     let mut applied_before = 0;
     node.run_until(|_| {

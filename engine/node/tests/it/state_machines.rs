@@ -209,8 +209,8 @@ fn on_disk_state_is_flushed_and_never_copied() {
     node.run_for(2 * SECOND);
     let flushed_records = store.shared().flushed.records;
     node.trim(flushed_records);
-    let (watermarks, flushed_index) =
-        (node.log().watermarks(), store.shared().flushed.last_applied.unwrap().position.index);
+    let watermarks = node.log().watermarks();
+    let flushed_index = store.shared().flushed.last_applied.unwrap().position.index;
     assert!(
         Index(80) < watermarks.flushed
             && watermarks.flushed <= flushed_index
@@ -230,7 +230,8 @@ fn on_disk_state_is_flushed_and_never_copied() {
 fn lagging_state_machine_pauses_at_later_entry_for_snapshot() {
     for store in [Store::default(), Store::in_memory()] {
         let mut node = SimNode::open_with(World::new(1), sim_node::options(), store.factory());
-        let (log, mut appends) = (node.log(), Vec::new());
+        let log = node.log();
+        let mut appends = Vec::new();
         let session = node.run(log.open_session(SessionKey(7))).unwrap();
         store.shared().fail_next = Some(("apply", MachineError::RetryAfter(60 * SECOND)));
         let mut write = |node: &mut SimNode| {
@@ -323,7 +324,8 @@ fn state_of_another_cluster_or_partition_is_rejected() {
 #[test]
 fn state_that_diverges_from_restored_backup_is_rejected() {
     for appends_after_restore in [0, 9] {
-        let (store, world) = (Store::default(), World::new(7));
+        let store = Store::default();
+        let world = World::new(7);
         let mut node = SimNode::open_with(world.clone(), options(), store.factory());
         node.append(3);
         node.stop();
@@ -373,7 +375,8 @@ fn persistent_retry_after_is_reported_in_status() {
 
 #[test]
 fn stop_partition_error_leaves_other_partitions_running() {
-    let (store, options) = (Store::default(), Options { partitions: 2, ..options() });
+    let store = Store::default();
+    let options = Options { partitions: 2, ..options() };
     let mut node = SimNode::open_with(World::new(9), options.clone(), store.factory());
     store.shared().fail_next = Some(("apply", MachineError::StopPartition("its disk is gone".into())));
     assert_eq!(node.run(node.log().append("committed")).unwrap().result, Err(tidelog::NoResult::NotApplied));
@@ -392,7 +395,8 @@ fn stop_partition_error_leaves_other_partitions_running() {
 fn queries_and_barriers_fail_fast_on_stopped_state_machine() {
     let (mut node, store) = open_on_disk(9, options());
     store.shared().fail_next = Some(("apply", MachineError::RetryAfter(SECOND)));
-    let (log, started_at) = (node.log(), node.now());
+    let log = node.log();
+    let started_at = node.now();
     let _append = log.append("committed");
     node.run_for(SECOND / 2);
     store.shared().fail_next = Some(("apply", MachineError::StopPartition("its disk is gone".into())));

@@ -30,7 +30,8 @@ fn build(records: &[StoredRecord<'_>], end: u64) -> Vec<(RecordHeader, Bytes)> {
 
 /// Checks that the entries hold exactly `records`, and returns the offset after each entry.
 fn check_round_trip(records: &[StoredRecord<'_>], end: u64) -> Vec<u64> {
-    let (mut expected, mut ends) = (records.iter(), Vec::new());
+    let mut expected = records.iter();
+    let mut ends = Vec::new();
     for (header, payload) in build(records, end) {
         assert_eq!(header.covered_offsets().start.0, ends.last().copied().unwrap_or(2));
         ends.push(header.covered_offsets().end.0);
@@ -46,7 +47,8 @@ fn check_round_trip(records: &[StoredRecord<'_>], end: u64) -> Vec<u64> {
                 )
             };
             assert_eq!(numbers(&actual), numbers(expected));
-            let (actual, expected) = (actual.view, expected.view);
+            let actual = actual.view;
+            let expected = expected.view;
             assert!(
                 actual.key == expected.key
                     && actual.value == expected.value
@@ -81,7 +83,8 @@ fn entries_cover_ranges_without_survivors() {
 
 #[test]
 fn entries_are_bounded_and_hold_the_largest_native_record() {
-    let (half, largest) = (vec![1; ENTRY_BYTES / 2], Bytes::from(vec![2; PAYLOAD_BYTES_MAX]));
+    let half = vec![1; ENTRY_BYTES / 2];
+    let largest = Bytes::from(vec![2; PAYLOAD_BYTES_MAX]);
     let records = [
         keyed(2, Some(&half)),
         keyed(5, Some(&half)),
@@ -103,7 +106,8 @@ fn compressed_records_stay_compressed() {
 #[cfg(feature = "compression")]
 #[test]
 fn large_batch_with_log_append_time_is_split_and_keeps_its_time() {
-    let (value, mut batch) = (vec![b'x'; ENTRY_BYTES], OpenEntry::default());
+    let value = vec![b'x'; ENTRY_BYTES];
+    let mut batch = OpenEntry::default();
     (0..3).for_each(|delta| batch.push(delta, &keyed(delta, Some(&value)), &mut Vec::new()));
     let (mut payload, batch_bytes) = batch.into_payload(3);
     payload.truncate(batch_bytes);
@@ -116,7 +120,8 @@ fn large_batch_with_log_append_time_is_split_and_keeps_its_time() {
     };
     let mut builder = SetBuilder::new(7, Offset(2));
     visit_entry(&header, &payload.into(), |record| builder.push(&record).unwrap()).unwrap();
-    let (entries, mut records) = (builder.take_entries(), Vec::new());
+    let entries = builder.take_entries();
+    let mut records = Vec::new();
     for (header, chunk, payload) in records_in_buffers(&entries).map(Result::unwrap) {
         visit_entry(&header, &chunk.slice_ref(payload), |record| {
             assert!(record.view.value == Some(&value[..]) && record.view.headers == b"\x02h\x01");

@@ -230,7 +230,8 @@ impl FrameHeader {
 
     #[inline]
     fn check_lengths(&self) -> Result<(), WireError> {
-        let (kind, (meta_max, payload_max)) = (self.kind, self.kind.limits());
+        let kind = self.kind;
+        let (meta_max, payload_max) = self.kind.limits();
         let check = |part, len, max| {
             if len > max { Err(WireError::TooLong { kind, part, len, max }) } else { Ok(()) }
         };
@@ -254,7 +255,8 @@ impl FrameHeader {
         if *version != VERSION {
             return Err(version_error(raw));
         }
-        let (found, computed) = (u32_at(raw, 0), header_checksum(raw));
+        let found = u32_at(raw, 0);
+        let computed = header_checksum(raw);
         if found != computed {
             return Err(WireError::Checksum { part: "header", found, computed });
         }
@@ -266,8 +268,9 @@ impl FrameHeader {
         for (i, field) in fields.iter_mut().enumerate() {
             *field = u64_at(raw, FIELDS_OFFSET + 8 * i);
         }
-        let (meta_len, meta_crc, payload_len) =
-            (u32_at(raw, META_LEN_OFFSET), u32_at(raw, META_CRC_OFFSET), u32_at(raw, PAYLOAD_LEN_OFFSET));
+        let meta_len = u32_at(raw, META_LEN_OFFSET);
+        let meta_crc = u32_at(raw, META_CRC_OFFSET);
+        let payload_len = u32_at(raw, PAYLOAD_LEN_OFFSET);
         let header = FrameHeader { kind, meta_len, meta_crc, payload_len, fields };
         header.check_lengths()?;
         if header.meta_len == 0 && header.meta_crc != 0 {

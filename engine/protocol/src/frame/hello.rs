@@ -174,7 +174,8 @@ impl ServerHello {
         let low_half =
             |word: u64| u32::try_from(word & u64::from(u32::MAX)).map_err(|_| WireError::Field("half"));
         let mut reader = Reader::new(meta);
-        let (name_len, node_count) = (reader.len()?, reader.len()?);
+        let name_len = reader.len()?;
+        let node_count = reader.len()?;
         if node_count > NODES_MAX {
             return Err(WireError::Field("number of nodes"));
         }

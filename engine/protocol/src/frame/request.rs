@@ -61,7 +61,8 @@ pub fn request_head(request_id: u64, request: &Request) -> (FrameKind, [u64; 5])
         }
         Request::Write(Write::OpenSession { partition, key, terms }) => {
             // The truncating casts are intended: they split the 128-bit key into two fields.
-            let (low, high) = (key.0 as u64, (key.0 >> 64) as u64);
+            let low = key.0 as u64;
+            let high = (key.0 >> 64) as u64;
             (FrameKind::OpenSession, [request_id, partition.0, low, high, terms.to_word()])
         }
         Request::Write(Write::Command { command }) => {
@@ -274,7 +275,8 @@ fn decode_wait_policy(
     payload: &[u8],
 ) -> Result<(ConsistencyLevel, WaitPolicy, RecoveryEpoch), WireError> {
     let mut reader = Reader::new(payload);
-    let (consistency, until) = (codes & 0xff, codes >> 8);
+    let consistency = codes & 0xff;
+    let until = codes >> 8;
     let [time, staleness] = [reader.u64()?, reader.u64()?];
     let [cluster, partition, generation, index] =
         [reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?];
@@ -469,8 +471,10 @@ fn decode_query(header: &FrameHeader, payload: &Bytes) -> Result<Read, WireError
 /// # Panics
 /// If the payload exceeds the limit.
 pub fn encode_request(request_id: u64, request: &Request) -> Vec<u8> {
-    let ((kind, fields), meta) = (request_head(request_id, request), request_meta(request));
-    let (payload, mut frame) = (request_payload(request), Vec::new());
+    let (kind, fields) = request_head(request_id, request);
+    let meta = request_meta(request);
+    let payload = request_payload(request);
+    let mut frame = Vec::new();
     put_frame_head(&mut frame, kind, fields, meta.as_slice().as_flattened(), payload.len());
     frame.extend_from_slice(&payload);
     frame.resize(padded(frame.len()), 0);

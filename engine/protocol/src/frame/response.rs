@@ -252,7 +252,8 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
     let [code, count_low, count_middle, count_high] = reader.chunk()?;
     let count = u32::from_le_bytes([count_low, count_middle, count_high, 0]);
     let extra_len = reader.len()?;
-    let (a, b) = (reader.u64()?, reader.u64()?);
+    let a = reader.u64()?;
+    let b = reader.u64()?;
     let extra = reader.bytes(extra_len)?;
     reader.zeros(extra_len.next_multiple_of(8) - extra_len, "response padding")?;
     let (words_used, extra_max) = field_limits(code);
@@ -419,8 +420,10 @@ pub fn decode_records(
     let [request_id, start, end, high_water, staleness] = header.fields;
     let offsets = Offsets { start: Offset(start), end: Offset(end) };
     let mut reader = Reader::new(meta);
-    let (log_start, committed_end, recovery_epoch, sealed) =
-        (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
+    let log_start = reader.u64()?;
+    let committed_end = reader.u64()?;
+    let recovery_epoch = reader.u64()?;
+    let sealed = reader.u64()?;
     if start > end || log_start > committed_end || sealed > 1 || !reader.is_empty() {
         return Err(WireError::Field("response offsets"));
     }

@@ -56,7 +56,8 @@ pub(super) fn decode(
     let host_count = reader.u8()?;
     let mut hosts = Vec::new();
     for _ in 0..host_count {
-        let (node, address) = (NodeId(reader.u64()?), reader.address()?);
+        let node = NodeId(reader.u64()?);
+        let address = reader.address()?;
         let ports: Vec<u16> =
             (0..reader.u8()?).map(|_| reader.chunk().map(u16::from_le_bytes)).collect::<Result<_, _>>()?;
         hosts.push(Host { node, address, ports });

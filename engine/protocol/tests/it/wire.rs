@@ -132,7 +132,8 @@ fn cursor_name() -> impl Strategy<Value = CursorName> {
 fn authority_of_operations_matches_documented_encoding() {
     let encode = |operation| wire::request_payload(&Request::operate(PartitionId(0), operation));
     let fence = Fence { resource: ResourceId::numbered(5), token: 6 };
-    let (authorities, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
+    let authorities = [Authority::None, fence.into(), Authority::Force];
+    let name = "a".parse().unwrap();
     // The first byte is the operation (1: seal). The authority follows as 0 (none), 1 with resource and token, or 2
     // (force).
     assert_eq!(
@@ -299,7 +300,8 @@ prop_compose! {
         expected in prop::option::of(offset_and_epoch()), operation in operation(),
         count in 0..1u32 << 24, bytes in prop::collection::vec(any::<u8>(), 0..200),
     ) -> Request {
-        let (partition, principal) = (PartitionId(partition), tidelog_types::PrincipalId::NONE);
+        let partition = PartitionId(partition);
+        let principal = tidelog_types::PrincipalId::NONE;
         let session = session.map(|(id, sequence)| SessionRef { session: SessionId(id), sequence: Sequence(sequence) });
         let fence = fence.and_then(|(id, token)| Some(Fence { resource: ResourceId::new(id)?, token }));
         let conditions = Some(Conditions { expected, fence }).filter(|conditions| *conditions != Conditions::default());
@@ -343,7 +345,8 @@ prop_compose! {
         node in (1u64..).prop_map(NodeId), address in any::<(std::net::IpAddr, u16)>(), end in position(),
         [voters, learners] in prop::array::uniform2(prop::collection::vec(any::<u64>().prop_map(NodeId), 0..9)),
     ) -> Request {
-        let (partition, generation) = (PartitionId(partition), Generation(generation));
+        let partition = PartitionId(partition);
+        let generation = Generation(generation);
         let requests = [
             Admin::Snapshot { partition },
             Admin::Recover { partition, end, prepared: generation, retained: voters.clone() },
@@ -582,9 +585,12 @@ fn decode_admin_request(body: &[u8]) -> Result<Request, WireError> {
 
 #[test]
 fn admin_requests_match_documented_encoding() {
-    let (partition, node, generation) = (PartitionId(20), NodeId(21), Generation(22));
+    let partition = PartitionId(20);
+    let node = NodeId(21);
+    let generation = Generation(22);
     let end = Position::new(Index(23), Generation(24));
-    let (voters, learners) = (vec![node], Vec::new());
+    let voters = vec![node];
+    let learners = Vec::new();
     // Each body is the number of the request's variant, followed by its fields.
     let requests: [(Admin, &[u8]); 10] = [
         (Admin::Snapshot { partition }, &[0, 20]),
@@ -644,7 +650,8 @@ fn admin_replies_match_documented_encoding() {
         (AdminReply::FeatureLevelRaised { level: 20 }, &[7, 20]),
     ];
     for (reply, extra) in replies {
-        let (response, mut encoded) = (Ok(Reply::Admin(reply)), Vec::new());
+        let response = Ok(Reply::Admin(reply));
+        let mut encoded = Vec::new();
         wire::encode_response(&mut encoded, 7, &response);
         // Byte 8 is the response code (67: admin reply), byte 12 the length of the body, and the body starts at byte
         // 32.

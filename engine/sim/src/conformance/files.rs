@@ -288,7 +288,8 @@ fn directory_operations(h: &mut Harness) {
 fn renamed_while_open(h: &mut Harness) {
     let (file, data) = h.create_with_pages("prepared", 1, 1);
     h.close(file);
-    let (from, to) = (h.path("prepared"), h.path("used"));
+    let from = h.path("prepared");
+    let to = h.path("used");
     let (file, _) = h.open(&from, OpenMode::Read);
     h.run_ok(Op::Rename { from, to: to.clone() });
     let error = h.run_err(Op::WriteDurable { file, offset: 0, data: vec![data] });

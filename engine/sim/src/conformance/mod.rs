@@ -207,7 +207,8 @@ impl<'a> Harness<'a> {
 
     /// Creates a file that contains generated [pages](Self::pages), and returns the file and the data.
     fn create_with_pages(&mut self, name: &str, count: usize, seed: u64) -> (FileId, Bytes) {
-        let (file, data) = (self.create(name), self.pages(count, seed));
+        let file = self.create(name);
+        let data = self.pages(count, seed);
         self.write(file, 0, vec![data.clone()]);
         (file, data)
     }

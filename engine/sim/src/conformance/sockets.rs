@@ -181,7 +181,8 @@ fn quiet_send(h: &mut Harness) {
     let (listener, address) = h.listen();
     let (client, server) = h.connect(listener, address);
     let send_op = || Op::SendQuietly { conn: client, data: vec![Bytes::from_static(b"word")].into() };
-    let (send, deadline) = (h.submit(send_op()), h.setup.io.clock().now.after(Duration::from_millis(20)));
+    let send = h.submit(send_op());
+    let deadline = h.setup.io.clock().now.after(Duration::from_millis(20));
     ensure!(h, h.poll(Wait::Until(deadline)) == 1, "the poll that starts the send returns its completion");
     ensure!(h, h.setup.io.clock().now >= deadline, "the wait lasts until its deadline");
     h.wait_ok(send);
@@ -270,8 +271,8 @@ fn host_name(h: &mut Harness) {
     // The name may have several addresses, and the listener is bound to only one of them. Every connection attempt must
     // still reach it.
     for _ in 0..2 {
-        let (accept, connect) =
-            (h.submit(Op::Accept { listener }), h.submit(Op::Connect { address: address.clone() }));
+        let accept = h.submit(Op::Accept { listener });
+        let connect = h.submit(Op::Connect { address: address.clone() });
         for conn in [h.wait_connected(connect), h.wait_connected(accept)] {
             h.run_ok(Op::Close { conn });
         }

@@ -140,7 +140,8 @@ impl WorldState {
             return self.send_in_order(at, node_id, conn, PacketBody::Reset);
         }
         if let Some(endpoint) = self.endpoint(node_id, conn).filter(|endpoint| !endpoint.broken) {
-            let (to, to_conn) = (endpoint.peer_node, endpoint.peer_conn);
+            let to = endpoint.peer_node;
+            let to_conn = endpoint.peer_conn;
             self.send_packet(
                 at,
                 to,

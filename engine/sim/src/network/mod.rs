@@ -79,7 +79,9 @@ impl WorldState {
     /// Sends a packet that arrives after all earlier packets of the connection.
     fn send_in_order(&mut self, at: u64, node_id: u64, conn: ConnId, body: PacketBody) {
         let Some(endpoint) = self.endpoint(node_id, conn) else { return };
-        let (to, to_conn, last_arrival) = (endpoint.peer_node, endpoint.peer_conn, endpoint.last_arrival);
+        let to = endpoint.peer_node;
+        let to_conn = endpoint.peer_conn;
+        let last_arrival = endpoint.last_arrival;
         let bytes = if let PacketBody::Data(data) = &body { data.len() as u64 } else { 0 };
         let transmission_ns = bytes * 1000 / self.config.network_bytes_per_us;
         let arrival = last_arrival.max(at + self.latency(node_id, to)) + transmission_ns;
@@ -289,7 +291,8 @@ impl WorldState {
     /// for each unit.
     fn fill_outbox(&mut self, node_id: u64, conn: ConnId, data: BufferList) {
         let faults = self.plan.net;
-        let (frame_length, is_frame_protected) = (self.frame_length, self.is_frame_protected);
+        let frame_length = self.frame_length;
+        let is_frame_protected = self.is_frame_protected;
         let WorldState { nodes, random, fault_counts, .. } = self;
         let Some(endpoint) = nodes
             .get_mut(&node_id)
@@ -378,7 +381,8 @@ impl WorldState {
         if is_short_read && len > 1 {
             len = 1 + usize::try_from(random_bits % len as u64).unwrap_or(0);
         }
-        let (mut remaining_bytes, mut crc) = (len, 0);
+        let mut remaining_bytes = len;
+        let mut crc = 0;
         while remaining_bytes > 0 {
             let Some(front) = endpoint.inbox.front_mut() else { break };
             let chunk = front.split_to(front.len().min(remaining_bytes));
@@ -388,7 +392,8 @@ impl WorldState {
             remaining_bytes -= buffer.put(&chunk);
             crc = crc32c::crc32c_append(crc, &chunk);
         }
-        let (peer, peer_conn) = (endpoint.peer_node, endpoint.peer_conn);
+        let peer = endpoint.peer_node;
+        let peer_conn = endpoint.peer_conn;
         let completion = Completion { tag, result: Ok(Output::Received { buffer, bytes: len }) };
         if let Some(process) = self.process(node_id) {
             process.ready.push_back(completion);

@@ -137,7 +137,8 @@ impl WorldState {
     /// behind all of them.
     pub(super) fn send_buffered_bytes(&mut self, at: u64, node_id: u64, conn: ConnId) {
         let Some(peer) = self.endpoint(node_id, conn).map(|endpoint| endpoint.peer_node) else { return };
-        let (path, mut departure) = (self.shaping.path(node_id, peer), at);
+        let path = self.shaping.path(node_id, peer);
+        let mut departure = at;
         while let Some(endpoint) = self.endpoint(node_id, conn)
             && endpoint.unsent > endpoint.sending_bytes
         {

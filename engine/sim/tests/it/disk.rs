@@ -75,7 +75,8 @@ fn error_kind(result: Result<Output, IoError>) -> IoErrorKind {
 
 #[test]
 fn power_loss_keeps_synced_writes_and_may_lose_others() {
-    let (mut survived, mut lost) = (0, 0);
+    let mut survived = 0;
+    let mut lost = 0;
     for seed in 0..60 {
         let (world, mut io, file) = world_with_file(seed, 1);
         // The file starts as one durable page of 1s. Append a page of 2s and fsync it, then overwrite the first page
@@ -332,7 +333,8 @@ fn every_operation_can_be_made_to_fail() {
 
 #[test]
 fn retrying_failed_fsync_may_not_make_data_durable() {
-    let (mut readable_then_lost, mut became_durable) = (false, false);
+    let mut readable_then_lost = false;
+    let mut became_durable = false;
     for seed in 0..60 {
         let (world, mut io, file) = world_with_file(seed, 1);
         // Overwrite the page of 1s with 2s. The first fsync fails, and the retry reports success.
@@ -425,8 +427,8 @@ fn durable_range_is_reported_once() {
 fn torn_write_is_excluded_from_earlier_durable_range() {
     let world = World::new(1);
     let mut io = world.boot(NODE);
-    let (file, other_file) =
-        (create_durable_file(&mut io, "/data/f", 1), create_durable_file(&mut io, "/data/g", 1));
+    let file = create_durable_file(&mut io, "/data/f", 1);
+    let other_file = create_durable_file(&mut io, "/data/g", 1);
     world.watch_durable(NODE);
     // Zero-fill and fsync pages 0 to 5 of both files.
     for file in [file, other_file] {

@@ -189,7 +189,8 @@ fn receiver_that_does_not_read_stalls_sender() {
 fn connect_is_refused_on_closed_port_and_times_out_on_missing_node() {
     let world = World::new(1);
     let mut net = Net::listening(world);
-    let (wrong_port, missing_node) = (net.world.address(2, 7001), net.world.address(9, 7000));
+    let wrong_port = net.world.address(2, 7001);
+    let missing_node = net.world.address(9, 7000);
     net.peer(1).io.submit(IoTag::net(10), Op::Connect { address: wrong_port.into() });
     net.peer(1).io.submit(IoTag::net(11), Op::Connect { address: missing_node.into() });
     net.run_for(SECOND / 2);
@@ -200,7 +201,8 @@ fn connect_is_refused_on_closed_port_and_times_out_on_missing_node() {
 
 #[test]
 fn crash_breaks_connections_immediately_or_after_reboot() {
-    let (mut broken_immediately, mut broken_after_reboot) = (0, 0);
+    let mut broken_immediately = 0;
+    let mut broken_after_reboot = 0;
     for seed in 0..20 {
         let mut net = Net::connected(World::new(seed));
         net.world.crash(2);
@@ -244,7 +246,8 @@ fn kill_resets_connections_and_frees_port() {
 
 #[test]
 fn stalled_stream_is_delivered_or_broken_when_partition_heals() {
-    let (mut delivered, mut broken) = (0, 0);
+    let mut delivered = 0;
+    let mut broken = 0;
     for seed in 0..30 {
         let mut net = Net::connected(World::new(seed));
         net.world.partition(1, 2);
@@ -342,7 +345,8 @@ fn frames_are_dropped_or_duplicated_but_never_torn() {
         .collect();
     assert!(frame_numbers.is_sorted(), "frames must not be reordered");
     let counts = net.world.fault_counts();
-    let (dropped, duplicated) = (counts["frame dropped"], counts["frame duplicated"]);
+    let dropped = counts["frame dropped"];
+    let duplicated = counts["frame duplicated"];
     assert!(dropped > 5 && duplicated > 5 && counts["network delay"] > 5, "{counts:?}");
     assert_eq!(frame_numbers.len() as u64, 200 - dropped + duplicated);
 }
@@ -464,7 +468,8 @@ fn lost_packet_holds_up_later_bytes_for_a_retransmission_timeout() {
 fn connections_share_a_network_card_fairly() {
     let mut net = Net::connected(World::new(1));
     // Node 3 connects to node 1, which then has two connections.
-    let (first_conn, address) = (net.peer(1).conn, net.world.address(1, 7000));
+    let first_conn = net.peer(1).conn;
+    let address = net.world.address(1, 7000);
     net.peer(1).io.submit(LISTEN, Op::Listen { address: address.into() });
     net.peers.insert(3, Peer::new(net.world.boot(3)));
     net.peer(3).io.submit(CONNECT, Op::Connect { address: address.into() });

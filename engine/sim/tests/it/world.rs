@@ -110,7 +110,8 @@ impl Worker {
         }
         match self.rounds % 32 {
             4 => {
-                let (from, to) = ("/data/new".into(), "/data/spare".into());
+                let from = "/data/new".into();
+                let to = "/data/spare".into();
                 self.io.submit(IoTag::wal(DIRECTORY_OP), Op::Rename { from, to });
             }
             12 => self.io.submit(IoTag::wal(DIRECTORY_OP), Op::SyncDir { path: "/data".into() }),
@@ -185,7 +186,8 @@ fn run(seed: u64, seconds: u64) -> RunSummary {
 fn seed_determines_run() {
     let mut hashes = BTreeSet::new();
     for seed in 0..12 {
-        let (first, second) = (run(seed, 20), run(seed, 20));
+        let first = run(seed, 20);
+        let second = run(seed, 20);
         assert_eq!((first.hash, first.events), (second.hash, second.events), "seed {seed}");
         assert!(first.events > 1_000);
         hashes.insert(first.hash);

@@ -45,7 +45,8 @@ fn record_round_trips() {
 /// arguments in the extension.
 #[test]
 fn control_entries_round_trip_through_extension() {
-    let (key, name) = (SessionKey(1 << 124 | 7), "x".repeat(40).parse::<crate::CursorName>().unwrap().pack());
+    let key = SessionKey(1 << 124 | 7);
+    let name = "x".repeat(40).parse::<crate::CursorName>().unwrap().pack();
     // Retention by age, retention by size, quota, maximum record size, and flags.
     let settings = LogSettings::from_words([1, 2, 3, 4, 1]).unwrap();
     for control in [
@@ -147,7 +148,8 @@ fn trusted_header_agrees_with_decoder() {
     for (prev_generation, extension) in
         [(5, None), (4, None), (5, Some(Extension([1; 7]))), (4, Some(Extension([1; 7])))]
     {
-        let (partition, position) = (PartitionId(3), Position::new(Index(9), Generation(5)));
+        let partition = PartitionId(3);
+        let position = Position::new(Index(9), Generation(5));
         let header = RecordHeader {
             index: position.index,
             generation: position.generation,

@@ -286,7 +286,8 @@ impl GrowingBatch {
         header: &RecordHeader,
         records: impl Iterator<Item = &'r [u8]>,
     ) -> usize {
-        let (offset, shape) = (self.offset, RecordShape::of(header));
+        let offset = self.offset;
+        let shape = RecordShape::of(header);
         let payload = &mut self.next_slot(shape.header + shape.payload)[shape.header..];
         tidelog_types::frame_records(payload, records);
         let payload_crc = checksum(payload);
@@ -455,8 +456,8 @@ impl GrowingBatch {
         last_chunk.close(total_len);
         let buffer_count =
             self.chunks.iter().map(Chunk::buffers_max).sum::<usize>() + last_chunk.buffers_max();
-        let (mut pages, mut buffers) =
-            (Vec::with_capacity(buffer_count), OffsetBuffers::with_capacity(buffer_count));
+        let mut pages = Vec::with_capacity(buffer_count);
+        let mut buffers = OffsetBuffers::with_capacity(buffer_count);
         if !self.chunks.is_empty() {
             self.chunks.drain(..).for_each(|chunk| chunk.freeze(&mut pages, &mut buffers));
         }
@@ -521,7 +522,8 @@ mod tests {
     }
 
     fn identity(durable: u64) -> BatchIdentity {
-        let (incarnation, wall) = (INCARNATION, WallMs(1_790_000_000_123));
+        let incarnation = INCARNATION;
+        let wall = WallMs(1_790_000_000_123);
         BatchIdentity {
             incarnation,
             segment_seq: 2,

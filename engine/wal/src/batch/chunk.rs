@@ -97,9 +97,12 @@ impl Chunk {
         let mut copied = self.buffer.freeze();
         // `pages_end` and `buffers_end` say how much of `copied` is already in each list. `start` is the chunk's start
         // plus the borrowed pages so far, so adding it to a position in `copied` gives the offset in the batch.
-        let (mut pages_end, mut buffers_end, mut start) = (0, 0, self.start);
+        let mut pages_end = 0;
+        let mut buffers_end = 0;
+        let mut start = self.start;
         for (offset, bytes) in self.borrowed_buffers {
-            let (borrowed_pages, position) = (whole_pages(&bytes), offset - start);
+            let borrowed_pages = whole_pages(&bytes);
+            let position = offset - start;
             let parts = [
                 copied.slice(pages_end..position + borrowed_pages.start),
                 bytes.slice(borrowed_pages.clone()),

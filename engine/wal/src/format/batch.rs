@@ -154,7 +154,8 @@ impl BatchHeader {
         header.wall = WallMs(fields.u64()?);
         header.older_checkpoint = Lsn(fields.u64()?);
         fields.expect_zeros::<8>()?;
-        let (total_len, footer_offset) = (header.total_len as usize, header.footer_offset as usize);
+        let total_len = header.total_len as usize;
+        let footer_offset = header.footer_offset as usize;
         if !total_len.is_multiple_of(PAGE_BYTES) || total_len == 0 || total_len > BATCH_BYTES_MAX {
             return Err(FormatError::Field("total_len"));
         }

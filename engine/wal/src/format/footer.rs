@@ -66,8 +66,11 @@ impl Span {
     }
 
     fn decode(fields: &mut FieldReader<'_>) -> Result<Span, FormatError> {
-        let (partition, generation, index) = (fields.u64()?, fields.u64()?, fields.u64()?);
-        let (count, offset) = (fields.u32()?, fields.u32()?);
+        let partition = fields.u64()?;
+        let generation = fields.u64()?;
+        let index = fields.u64()?;
+        let count = fields.u32()?;
+        let offset = fields.u32()?;
         let [code] = fields.take::<1>()?;
         fields.expect_zeros::<7>()?;
         if count == 0 || index.checked_add(u64::from(count)).is_none() {
@@ -146,9 +149,12 @@ impl Footer {
         }
         let mut fields = FieldReader::new(bytes);
         fields.take::<8>()?; // the magic and the checksum
-        let (incarnation, segment_seq, lsn, batch_seq) =
-            (fields.u64()?, fields.u64()?, fields.u64()?, fields.u64()?);
-        let (current_count, echo_count) = (fields.u32()? as usize, fields.u32()? as usize);
+        let incarnation = fields.u64()?;
+        let segment_seq = fields.u64()?;
+        let lsn = fields.u64()?;
+        let batch_seq = fields.u64()?;
+        let current_count = fields.u32()? as usize;
+        let echo_count = fields.u32()? as usize;
         if current_count > BATCH_BYTES_MAX / SPAN_BYTES || echo_count > BATCH_BYTES_MAX / SPAN_BYTES {
             return Err(FormatError::Field("spans"));
         }
@@ -157,7 +163,8 @@ impl Footer {
             FOOTER_MAGIC,
             bytes.get(8..footer_bytes(current_count + echo_count)).ok_or(FormatError::Short)?,
         )?;
-        let (echo_batch_seq, header_crc) = (fields.u64()?, fields.u32()?);
+        let echo_batch_seq = fields.u64()?;
+        let header_crc = fields.u32()?;
         fields.expect_zeros::<4>()?;
         let mut decode_spans =
             |count| (0..count).map(|_| Span::decode(&mut fields)).collect::<Result<Vec<_>, _>>();

@@ -107,6 +107,7 @@ pub(crate) fn check_magic_and_crc(
     if fields.take::<4>()? != magic {
         return Err(FormatError::Magic);
     }
-    let (found, computed) = (fields.u32()?, crc32c::crc32c(checksummed_bytes));
+    let found = fields.u32()?;
+    let computed = crc32c::crc32c(checksummed_bytes);
     if found == computed { Ok(found) } else { Err(FormatError::Checksum { found, computed }) }
 }

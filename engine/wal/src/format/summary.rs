@@ -93,7 +93,8 @@ impl SummaryHeader {
         if version != SUMMARY_VERSION {
             return Err(FormatError::Version(version));
         }
-        let (chunk, chunk_count) = (fields.u32()?, fields.u32()?);
+        let chunk = fields.u32()?;
+        let chunk_count = fields.u32()?;
         fields.expect_zeros::<4>()?;
         if chunk >= chunk_count {
             return Err(FormatError::Field("chunk"));
@@ -116,7 +117,8 @@ pub fn encode_summary<'a>(
     chunk_bytes_max: usize,
 ) -> Vec<(ChunkStart, Vec<u8>)> {
     let mut chunks: Vec<(ChunkStart, Vec<u8>)> = Vec::new();
-    let (mut body, mut group) = (Vec::new(), Vec::new());
+    let mut body = Vec::new();
+    let mut group = Vec::new();
     let mut previous_partition = 0;
     let body_bytes_max = chunk_bytes_max.saturating_sub(SUMMARY_HEADER_BYTES + 2 * SPAN_BYTES_MAX);
     let mut chunk_start = None;
@@ -125,8 +127,11 @@ pub fn encode_summary<'a>(
         while !remaining_spans.is_empty() {
             // Encode as many spans of this group as fit. If none fits, the chunk ends here, unless it is still empty.
             // Each span is encoded as differences from the previous span, whose values these variables hold.
-            let (mut index, mut generation, mut offset) = (0, 0, 0);
-            let (mut encoded_spans, mut boundary) = (0, Boundary::default());
+            let mut index = 0;
+            let mut generation = 0;
+            let mut offset = 0;
+            let mut encoded_spans = 0;
+            let mut boundary = Boundary::default();
             for span in remaining_spans {
                 if body.len() + group.len() + SPAN_BYTES_MAX > body_bytes_max
                     && (encoded_spans > 0 || !body.is_empty())
@@ -223,7 +228,9 @@ fn for_each_group(
 /// Decodes the spans of one partition.
 fn decode_group(fields: &mut FieldReader<'_>, mut visit: impl FnMut(SummarySpan)) -> Result<(), FormatError> {
     let span_count = fields.count()?;
-    let (mut index, mut generation, mut offset) = (0u64, 0, 0);
+    let mut index = 0u64;
+    let mut generation = 0;
+    let mut offset = 0;
     let mut boundary = Boundary::default();
     for _ in 0..span_count {
         let first = index.checked_add(fields.varint()?).ok_or(FormatError::Field("first"))?;

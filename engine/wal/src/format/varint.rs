@@ -69,7 +69,8 @@ mod tests {
                 let mut out = Vec::new();
                 put(&mut out, value);
                 prop_assert_eq!(FieldReader::new(&out).varint(), Ok(value));
-                let (value, from) = (value >> 1, from >> 1);
+                let value = value >> 1;
+                let from = from >> 1;
                 let mut out = Vec::new();
                 put_delta(&mut out, value, from);
                 prop_assert_eq!(FieldReader::new(&out).delta(from), Ok(value));

@@ -115,7 +115,8 @@ impl PartitionLog {
             return;
         }
         self.is_span_closed = false;
-        let (first, generation) = (position.index, position.generation);
+        let first = position.index;
+        let generation = position.generation;
         // Prefer the timestamp of the previous entry, because that is the tighter bound: a search by time then never
         // reads the span before the one that holds its target.
         let before = Boundary { time: last_time.unwrap_or(before.time), ..before };
@@ -145,7 +146,8 @@ impl PartitionLog {
             self.generation_starts.push(GenerationStart { first, generation: last.generation });
         }
         let count = u32::try_from(last.index.0.saturating_sub(first.0) + 1).unwrap_or(u32::MAX);
-        let (generation, before) = (last.generation, Boundary::UNKNOWN);
+        let generation = last.generation;
+        let before = Boundary::UNKNOWN;
         self.spans.push_back(LookupSpan {
             first,
             generation,
@@ -250,7 +252,8 @@ impl PartitionLog {
         }
         let slot = self.spans.partition_point(|s| s.first < index);
         if !self.try_extend_span(slot, position, lsn, bytes, batch_lsn) {
-            let (first, generation) = (index, position.generation);
+            let first = index;
+            let generation = position.generation;
             let span = LookupSpan {
                 first,
                 generation,
@@ -319,8 +322,9 @@ impl PartitionLog {
     ) {
         let Some(slot) = self.refs.partition_point(|r| r.first <= first).checked_sub(1) else { return };
         let old_ref = self.refs[slot];
-        let (entries_before, entries_after, total_entries) =
-            (first.0 - old_ref.first.0, ref_last.0 - last.0, ref_last.0 + 1 - old_ref.first.0);
+        let entries_before = first.0 - old_ref.first.0;
+        let entries_after = ref_last.0 - last.0;
+        let total_entries = ref_last.0 + 1 - old_ref.first.0;
         let (remaining_bytes, remaining_entries) = if bytes == 0 {
             (old_ref.bytes, total_entries)
         } else {
@@ -351,7 +355,8 @@ impl PartitionLog {
         target: Lsn,
         ref_counts: &mut impl SegmentRefCounts,
     ) -> bool {
-        let (mut from, mut has_switched) = (range.first, false);
+        let mut from = range.first;
+        let mut has_switched = false;
         while let Some((first, last, ref_last)) = self.next_range_in(range.source, from, range.last) {
             let existing_boundary = self.boundary_at(first).map_or(Boundary::UNKNOWN, |boundary| *boundary);
             let before = if first == range.first {
@@ -520,7 +525,8 @@ impl PartitionLog {
         ref_counts: &mut impl SegmentRefCounts,
     ) {
         let is_replaced = |s: &LookupSpan| base <= s.lsn && s.lsn < end && !s.is_corrupt();
-        let (mut refs, mut next_index) = (SmallVec::<[SegmentRef; 2]>::new(), None);
+        let mut refs = SmallVec::<[SegmentRef; 2]>::new();
+        let mut next_index = None;
         for span in self.spans.iter().filter(|s| is_replaced(s)) {
             // A ref that began below the low-water mark would outlive the entries above the mark, and pin its segment
             // needlessly.
@@ -535,7 +541,8 @@ impl PartitionLog {
         if next_index.is_none() {
             return;
         }
-        let (extends_previous, is_estimated) = (false, false);
+        let extends_previous = false;
+        let is_estimated = false;
         refs.into_iter()
             .for_each(|new_ref| self.insert_ref(new_ref, extends_previous, is_estimated, ref_counts));
         self.spans.iter().filter(|s| is_replaced(s)).for_each(|_| ref_counts.release(base));
@@ -665,7 +672,8 @@ mod tests {
 
     #[test]
     fn contiguous_records_share_a_span() {
-        let (mut log, mut ref_counts) = (PartitionLog::default(), Counts::default());
+        let mut log = PartitionLog::default();
+        let mut ref_counts = Counts::default();
         for i in 0..10u64 {
             append(&mut log, position(i + 1, 1), Lsn(8320 + i * 64), 64, Lsn(8192), &mut ref_counts);
         }
@@ -686,7 +694,8 @@ mod tests {
 
     #[test]
     fn trimmed_log_retains_generation_before_first_entry() {
-        let (mut log, mut ref_counts) = (PartitionLog::default(), Counts::default());
+        let mut log = PartitionLog::default();
+        let mut ref_counts = Counts::default();
         for (index, generation) in [(1, 1), (2, 1), (3, 2), (4, 5)] {
             append(
                 &mut log,
@@ -727,7 +736,8 @@ mod tests {
     /// still referenced its segment. Once that segment was reclaimed, the WAL failed to open.
     #[test]
     fn move_drops_span_remainder_below_low_water_mark() {
-        let (mut log, mut ref_counts) = (PartitionLog::default(), Counts::default());
+        let mut log = PartitionLog::default();
+        let mut ref_counts = Counts::default();
         for i in 0..4u64 {
             append(&mut log, position(i + 1, 1), Lsn(8320 + i * 64), 64, Lsn(8192), &mut ref_counts);
         }
@@ -742,7 +752,8 @@ mod tests {
 
     #[test]
     fn truncation_to_low_water_mark_releases_all_segments() {
-        let (mut log, mut ref_counts) = (PartitionLog::default(), Counts::default());
+        let mut log = PartitionLog::default();
+        let mut ref_counts = Counts::default();
         for index in 1..=3 {
             append(&mut log, position(index, 1), Lsn(8192 + index * 64), 64, Lsn(8192), &mut ref_counts);
         }
@@ -760,11 +771,14 @@ mod tests {
         /// others append an entry. `amount` and `operand` are random arguments whose meaning depends on the action.
         #[test]
         fn index_agrees_with_reference_model(script in proptest::collection::vec((0u8..11, 1u64..2000, 0u64..40), 1..160)) {
-            let (mut log, mut ref_counts) = (PartitionLog::default(), Counts::default());
+            let mut log = PartitionLog::default();
+            let mut ref_counts = Counts::default();
             let mut model: Vec<(u64, u64)> = Vec::new();
             let mut low_water = 1;
             let mut summarised_segments = std::collections::BTreeSet::new();
-            let (mut lsn, mut batch, mut generation) = (8192 + 128, 8192, 1);
+            let mut lsn = 8192 + 128;
+            let mut batch = 8192;
+            let mut generation = 1;
             for (action, amount, operand) in script {
                 if lsn % SEGMENT_BYTES > SEGMENT_BYTES - 300_000 {
                     batch = (lsn / SEGMENT_BYTES + 1) * SEGMENT_BYTES + 8192;
@@ -801,7 +815,9 @@ mod tests {
                         let first = log.refs.iter().find(|r| r.segment.0 == source * SEGMENT_BYTES).map_or(1, |r| r.first.0);
                         let (first, last, target) = (first + operand % 3, first + operand, 1000 + amount % 3 + 3 * source);
                         let boundary_before = |index| Boundary::before(&entry(position(index, 0)));
-                        let (source, before, after) = (Lsn(source * SEGMENT_BYTES), boundary_before(first), boundary_before(last + 1));
+                        let source = Lsn(source * SEGMENT_BYTES);
+                        let before = boundary_before(first);
+                        let after = boundary_before(last + 1);
                         let range = CopiedRange { first: Index(first), last: Index(last), source, bytes: 640, before, after };
                         for index in first..=last {
                             if log.next_range_in(source, Index(index), Index(index)).is_some() {

@@ -128,7 +128,8 @@ mod tests {
     /// Creates 100,000 partitions one after the other, of which only the newest 1,000 exist at any time.
     #[test]
     fn memory_is_proportional_to_live_partitions() {
-        let (mut logs, mut files) = (PartitionIndexes::default(), SegmentTable::default());
+        let mut logs = PartitionIndexes::default();
+        let mut files = SegmentTable::default();
         for id in 1000..101_000 {
             logs.get_or_create(PartitionId(id));
             logs.remove(PartitionId(id - 1000), &mut files);

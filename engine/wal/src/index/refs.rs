@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn shared_list_capacity_stays_close_to_length() {
-        let (mut refs, mut shared_copy) = (Refs::default(), Refs::default());
+        let mut refs = Refs::default();
+        let mut shared_copy = Refs::default();
         for i in 0..600 {
             if i % 50 == 0 {
                 shared_copy = refs.clone();

@@ -35,7 +35,9 @@ impl Seek {
     /// is none. `start` returns the first index and the boundary of a start point. Start points with an unknown
     /// boundary are skipped.
     pub(crate) fn floor(self, count: usize, start: impl Fn(usize) -> Option<(Index, Boundary)>) -> Index {
-        let (mut from, mut to, mut floor) = (0, count, Index::ZERO);
+        let mut from = 0;
+        let mut to = count;
+        let mut floor = Index::ZERO;
         while from < to {
             let middle = from.midpoint(to);
             let start_if_known = |i| Some((i, start(i).filter(|start| start.1 != Boundary::UNKNOWN)?));

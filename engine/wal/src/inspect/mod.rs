@@ -479,7 +479,8 @@ impl Inspector<'_> {
     ) -> Result<(), OpenError> {
         let Some(source) = scanner.current_source() else { return Ok(()) };
         let bytes = scanner.batch_bytes(disk, header)?;
-        let (file, offset) = (source.path.as_path(), source.offset(header.lsn));
+        let file = source.path.as_path();
+        let offset = source.offset(header.lsn);
         let footer = footer_of(bytes.get(header.footer_offset as usize..).unwrap_or_default(), header);
         self.report.batches += 1;
         (self.visit)(Item::Batch { file, offset, header, footer: footer.as_ref() });
@@ -488,7 +489,8 @@ impl Inspector<'_> {
             if record.kind != RecordKind::Pad {
                 self.cluster_tag.get_or_insert(record.cluster);
             }
-            let (lsn, offset) = (header.lsn.plus(record_offset as u64), offset + record_offset as u64);
+            let lsn = header.lsn.plus(record_offset as u64);
+            let offset = offset + record_offset as u64;
             (self.visit)(Item::Record { file, offset, lsn, header: &record, payload });
         }
         Ok(())

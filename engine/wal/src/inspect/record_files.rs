@@ -64,9 +64,11 @@ impl RecordFile {
         options: &Options,
         segment: &SegmentFile,
     ) -> Result<Option<Vec<(PartitionId, LookupSpan)>>, OpenError> {
-        let (mut spans, base) = (Vec::new(), self.base);
+        let mut spans = Vec::new();
+        let base = self.base;
         for chunk in segment.summary.iter().flatten() {
-            let (offset, page_offset) = (chunk.lsn.0 - base.0, chunk.lsn.0 as usize % PAGE_BYTES);
+            let offset = chunk.lsn.0 - base.0;
+            let page_offset = chunk.lsn.0 as usize % PAGE_BYTES;
             let bytes = self.reader.view(
                 disk,
                 offset - page_offset as u64,
@@ -133,7 +135,8 @@ pub(super) fn visit_all(
         let Some(last_chunk) = segment.summary.iter().flatten().last() else { continue };
         let file_base = if is_sorted(base) { base } else { name::summary_of(base) };
         let file = &options.dir.join(name::file(file_base));
-        let (stored_bytes, live_bytes) = (segment.stats.stored_bytes, segment.stats.live_bytes);
+        let stored_bytes = segment.stats.stored_bytes;
+        let live_bytes = segment.stats.live_bytes;
         let corruption = if is_sorted(base) || directory.summaries.contains(&base) {
             report.sorted_segments += usize::from(is_sorted(base));
             report.bytes += last_chunk.end().0 - file_base.0;
@@ -192,7 +195,9 @@ pub(super) fn intact_entries(
     let mut intact_spans = SegmentSpans::default();
     RecordFile::with_open(disk, options, base, |disk, record_file| {
         record_file.visit_entries(disk, options, segment, &mut |lsn, header, _| {
-            let (first, generation, bytes) = (header.index, header.generation, header.record_bytes() as u32); // a record's length fits in `u32`
+            let first = header.index;
+            let generation = header.generation;
+            let bytes = header.record_bytes() as u32; // a record's length fits in `u32`
             let before = crate::format::Boundary::before(header);
             let span = LookupSpan {
                 first,

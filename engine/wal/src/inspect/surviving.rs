@@ -118,7 +118,8 @@ impl SurvivingEntries {
     }
 
     fn search(&mut self, disk: &mut BlockingDisk<'_>) -> Result<(), OpenError> {
-        let (options, mut references) = (self.options.clone(), BatchReferences::default());
+        let options = self.options.clone();
+        let mut references = BatchReferences::default();
         let directory = list_directory(disk, &options.dir)?;
         for segment in &directory.segments {
             self.search_segment(disk, segment, &mut references)?;
@@ -177,9 +178,12 @@ impl SurvivingEntries {
         references: &mut BatchReferences,
     ) -> Result<(), OpenError> {
         let (file, len) = disk.open(&segment.path, OpenMode::Read)?;
-        let (mut reader, mut offset, incarnation) = (ReadAhead::new(file, len), 0, self.options.incarnation);
+        let mut reader = ReadAhead::new(file, len);
+        let mut offset = 0;
+        let incarnation = self.options.incarnation;
         while offset < len {
-            let (lsn, page) = (segment.base.plus(offset), reader.view(disk, offset, PAGE_BYTES)?.to_vec());
+            let lsn = segment.base.plus(offset);
+            let page = reader.view(disk, offset, PAGE_BYTES)?.to_vec();
             if let Some(header) = BatchHeader::decode(&page)
                 .ok()
                 .filter(|header| (header.incarnation, header.lsn) == (incarnation, lsn))
@@ -230,7 +234,8 @@ impl SurvivingEntries {
         mut next_lsn: Lsn,
     ) -> Result<Lsn, OpenError> {
         let (file, len) = disk.open(&self.options.dir.join(name::file(base)), OpenMode::Read)?;
-        let (mut reader, mut found_records) = (ReadAhead::new(file, len), Vec::new());
+        let mut reader = ReadAhead::new(file, len);
+        let mut found_records = Vec::new();
         while let Some(bytes) = record_bytes(reader.view(disk, next_lsn.0 - base.0, 2 * HEADER_BYTES)?) {
             match RecordHeader::decode_record(reader.view(disk, next_lsn.0 - base.0, bytes)?) {
                 Ok((record, payload)) if Owner::of(&self.options).owns_record(&record, payload) => {

@@ -859,7 +859,9 @@ mod tests {
     impl Harness {
         /// Returns an allocator as it is after recovery, with the active segment.
         fn opened(allocate_from: u64, supported: &'static [AllocationMethod]) -> (Harness, Segment) {
-            let (node, shard, incarnation) = (NodeId(1), ShardId(0), Incarnation(1));
+            let node = NodeId(1);
+            let shard = ShardId(0);
+            let incarnation = Incarnation(1);
             let options = Options { allocate_from, ..Options::new("wal", node, shard, incarnation) };
             let header = SegmentHeader::nth(0, SEGMENT_BYTES);
             let pool = tidelog_sim::World::new(1).boot(1).buffers();

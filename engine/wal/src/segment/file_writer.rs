@@ -217,10 +217,12 @@ mod tests {
     /// Regression test for simulation seed 1040587: the file stayed under its final name until the next recovery.
     #[test]
     fn failed_rename_removes_the_file_under_both_names() {
-        let (mut writer, base) = (FileWriter::new("wal".into(), BufferPool::new(0)), Lsn(1 << 62));
+        let mut writer = FileWriter::new("wal".into(), BufferPool::new(0));
+        let base = Lsn(1 << 62);
         writer.create(base);
         writer.finish(base, &[]);
-        let (mut renamed, mut removed) = (Vec::new(), Vec::new());
+        let mut renamed = Vec::new();
+        let mut removed = Vec::new();
         while let Some(op) = writer.next_operation() {
             let mut result = Ok(Output::Done);
             match op {

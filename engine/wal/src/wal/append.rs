@@ -223,7 +223,8 @@ impl Wal {
             let record_lsn = batch_lsn.plus(offset as u64);
             let before = Boundary { offset: meta.offset, time: meta.timestamp };
             log.append(meta.position, before, record_lsn, record.len() as u32, batch_lsn, &mut shared.files);
-            let (generation, index) = (meta.position.generation, meta.position.index);
+            let generation = meta.position.generation;
+            let index = meta.position.index;
             let span = EntrySpan { partition, generation, index, offset, kind: meta.kind };
             shared.growing.add_entry_span(log, &span);
             shared.stats.copied_bytes += payload.len() as u64;

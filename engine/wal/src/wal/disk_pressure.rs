@@ -101,7 +101,11 @@ mod tests {
 
     #[test]
     fn allowances_shrink_with_free_space() {
-        let (needed_bytes, growth_bytes, live_bytes, slack_bytes, partitions) = (30, 100, 1000, 40, 5);
+        let needed_bytes = 30;
+        let growth_bytes = 100;
+        let live_bytes = 1000;
+        let slack_bytes = 40;
+        let partitions = 5;
         // Returns (tolerated garbage, copy ratio, bytes retained per partition for lagging replicas).
         let limits = |free_bytes, is_exhausted| {
             let pressure = DiskPressure::new(free_bytes, is_exhausted, needed_bytes, growth_bytes);

@@ -63,8 +63,10 @@ impl Wal {
     }
 
     fn next_idle_limits(&self) -> IdleLimits {
-        let (shared, lsn) = (&self.shared, self.shared.growing.lsn);
-        let (idle_deadline, busy_deadline) = (self.earliest_timer(true), self.earliest_timer(false));
+        let shared = &self.shared;
+        let lsn = self.shared.growing.lsn;
+        let idle_deadline = self.earliest_timer(true);
+        let busy_deadline = self.earliest_timer(false);
         let until = Monotonic::earliest([idle_deadline, self.checkpoints.due_at(shared)]);
         let mut until_lsn = self.checkpoints.due_lsn(shared);
         if lsn == shared.active.header.start() {
@@ -98,7 +100,8 @@ impl Wal {
 
     /// Computes [`Self::deadline`] without using the deadlines cached in `idle_limits`.
     pub(super) fn compute_deadline(&self) -> Option<Monotonic> {
-        let (shared, is_idle) = (&self.shared, self.shared.is_idle());
+        let shared = &self.shared;
+        let is_idle = self.shared.is_idle();
         if !shared.events.is_empty() {
             return Some(shared.clock.now);
         }

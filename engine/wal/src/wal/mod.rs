@@ -266,7 +266,8 @@ impl Wal {
     /// Counters and gauges.
     #[inline]
     pub fn stats(&self) -> Stats {
-        let ((segments, sorted_segments), totals) = (self.shared.files.counts(), self.shared.files.totals());
+        let (segments, sorted_segments) = self.shared.files.counts();
+        let totals = self.shared.files.totals();
         Stats {
             segments,
             sorted_segments,
@@ -612,7 +613,9 @@ impl Wal {
         let FrozenBatch { extent, pages, buffers, tickets } =
             self.shared.freeze(self.checkpoints.references(), flags);
         let op = self.register_batch(&extent, pages, buffers);
-        let (seq, bytes, now) = (extent.pointer.seq, extent.bytes, self.shared.clock.now);
+        let seq = extent.pointer.seq;
+        let bytes = extent.bytes;
+        let now = self.shared.clock.now;
         // Only a batch with tickets counts as foreground traffic, because only then is a caller waiting for it.
         if self.shared.writes.register(&extent, tickets, now) {
             self.rewriter.record_traffic(bytes, now);

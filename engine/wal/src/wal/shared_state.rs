@@ -539,7 +539,9 @@ impl SharedState {
         // Copies and new entries never share a footer span, because a corrupt batch is replayed from its spans.
         // `(0, 0)` means that the partition has no span that its next record may extend.
         log.footer_span = (0, 0);
-        let (partition, generation, index) = (header.partition, header.generation, header.index);
+        let partition = header.partition;
+        let generation = header.generation;
+        let index = header.index;
         let span = EntrySpan { partition, generation, index, offset, kind: header.kind };
         self.growing.add_entry_span(log, &span);
         log.footer_span = (0, 0);

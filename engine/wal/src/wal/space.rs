@@ -94,7 +94,8 @@ impl SpaceState {
     /// Decides whether the disk is full, by comparing the prepared segments with the reserve. Returns whether that has
     /// changed.
     pub(super) fn update(&mut self, options: &Options, usage: SpaceUsage, now: Monotonic) -> bool {
-        let (segment_bytes, checkpoint_bytes) = (options.segment_bytes, usage.checkpoint_bytes);
+        let segment_bytes = options.segment_bytes;
+        let checkpoint_bytes = usage.checkpoint_bytes;
         // The segments that the retained checkpoints occupy need no reserve. Otherwise a WAL without entries could stay
         // full.
         let checkpoint_segments =

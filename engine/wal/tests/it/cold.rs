@@ -144,7 +144,8 @@ fn scrub_and_verify_detect_exactly_the_batches_lost_before_gap() {
 /// Power fails at random while the idle log is rewritten and segments are reclaimed out of order.
 #[test]
 fn idle_log_next_to_busy_log_survives_random_crashes() {
-    let (mut rewrites, mut gaps) = (0, 0);
+    let mut rewrites = 0;
+    let mut gaps = 0;
     for seed in seeds(3) {
         let _seed_guard = SeedGuard(seed);
         let mut random = Random::new(seed);

@@ -141,7 +141,8 @@ fn flipped_bits_are_reported_and_repaired() {
     let all_batches = batches(&mut harness);
     assert!(all_batches.len() > 12);
     let mut random = Random::new(1);
-    let (mut repaired, mut intact) = (0, 0);
+    let mut repaired = 0;
+    let mut intact = 0;
     for (batch_number, (file, offset, len, span_count)) in all_batches.iter().enumerate() {
         // Bytes in the batch header, in the records, and at the end of the batch.
         for byte in [0, 9, 70, 100, 130, 150, 194, 300, 512, 520, 580, 700, len - 1, random.below(*len)] {
@@ -169,7 +170,8 @@ fn flipped_bits_are_reported_and_repaired() {
 #[ignore = "a search: `.ci/long` runs it"]
 fn slice_of_all_flipped_bytes_is_survived() {
     let all_batches = batches(&mut closed_wal(20));
-    let (mut intact, mut repaired) = (0u64, 0u64);
+    let mut intact = 0u64;
+    let mut repaired = 0u64;
     for (batch_number, (file, offset, len, _)) in all_batches.iter().enumerate() {
         for byte in (0..*len).skip((batch_number + common::slice()) % common::SLICES).step_by(common::SLICES)
         {
@@ -225,7 +227,8 @@ fn adjacent_corrupt_batches_are_distinguished() {
 fn lost_and_misdirected_batches_are_detected() {
     let mut harness = closed_wal(5);
     let all_batches = batches(&mut harness);
-    let (mut corrupt, mut unknown) = (0, 0);
+    let mut corrupt = 0;
+    let mut unknown = 0;
     for batch_number in 1..all_batches.len() - 1 {
         let (file, offset, len, span_count) = &all_batches[batch_number];
         for source_batch in [None, Some(batch_number - 1), Some(batch_number + 1)] {
@@ -580,7 +583,9 @@ fn read_never_returns_corrupt_data() {
 #[test]
 fn walk_reports_all_segments_batches_and_records() {
     let mut harness = closed_wal(14);
-    let (mut segments, mut records, mut batch_ends) = (0, Vec::new(), Vec::new());
+    let mut segments = 0;
+    let mut records = Vec::new();
+    let mut batch_ends = Vec::new();
     let report = harness.walk(|item| match item {
         Item::Segment { .. } => segments += 1,
         Item::Batch { header, footer, .. } => {

@@ -44,7 +44,8 @@ fn high_water_marks_get_no_separate_batch_under_load() {
         1,
         Options { checkpoint_every: 1 << 30, segment_bytes: 64 << 20, ..tiny_options() },
     );
-    let (start, batches_before) = (harness.time(), harness.wal().stats().batches);
+    let start = harness.time();
+    let batches_before = harness.wal().stats().batches;
     let mut entries = 0;
     while harness.time().since(start) < Duration::from_secs(1) {
         harness.write(0, &[7; 100]);
@@ -66,7 +67,8 @@ fn high_water_marks_get_no_separate_batch_under_load() {
 #[test]
 fn high_water_marks_of_all_active_partitions_are_written() {
     let options = Options { segment_bytes: 8 << 20, batch_bytes_max: 512 << 10, ..no_checkpoint_options() };
-    let (mut harness, partitions) = (ModelHarness::opened(1, options), 0..300);
+    let mut harness = ModelHarness::opened(1, options);
+    let partitions = 0..300;
     for index in 1..=50 {
         // The WAL's timers do not run meanwhile, because an idle WAL would write all marks at once.
         let next_round_at = harness.time().after(Duration::from_millis(20));
@@ -420,7 +422,8 @@ fn random_runs(seed: u64, options: Options, partitions: u64, payload_max: u64, f
 #[test]
 fn random_runs_recover() {
     for seed in seeds(150) {
-        let (partitions, payload_max) = (4, 3000);
+        let partitions = 4;
+        let payload_max = 3000;
         random_runs(seed, tiny_options(), partitions, payload_max, None);
     }
 }
@@ -428,7 +431,8 @@ fn random_runs_recover() {
 #[test]
 fn random_runs_recover_with_allocated_segments() {
     for seed in seeds(30) {
-        let (partitions, payload_max) = (4, 3000);
+        let partitions = 4;
+        let payload_max = 3000;
         random_runs(
             seed,
             Options { in_flight_max: 1 + (seed as usize % 4), ..common::allocating_options() },
@@ -443,7 +447,8 @@ fn random_runs_recover_with_allocated_segments() {
 fn random_runs_recover_with_large_records() {
     let options = Options { segment_bytes: 1 << 20, batch_bytes_max: 256 << 10, ..tiny_options() };
     for seed in seeds(25) {
-        let (partitions, payload_max) = (2, 100_000);
+        let partitions = 2;
+        let payload_max = 100_000;
         random_runs(seed, options.clone(), partitions, payload_max, None);
     }
 }
@@ -454,7 +459,8 @@ fn random_runs_recover_with_large_records() {
 #[test]
 fn random_runs_recover_with_batches_in_flight() {
     for seed in seeds(80).chain([2071, 2146, 3266, 4221, 4979, 5301]) {
-        let (partitions, payload_max) = (3, 2000);
+        let partitions = 3;
+        let payload_max = 2000;
         random_runs(
             seed,
             Options { in_flight_max: 1 + (seed as usize % 4), ..tiny_options() },
@@ -477,7 +483,8 @@ fn random_runs_recover_from_disk_errors() {
             name_error: Rate::per_million(5_000),
             ..DiskFaults::NONE
         };
-        let (partitions, payload_max) = (3, 2000);
+        let partitions = 3;
+        let payload_max = 2000;
         random_runs(seed, tiny_options(), partitions, payload_max, Some(faults));
     }
 }

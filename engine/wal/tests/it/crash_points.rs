@@ -121,9 +121,12 @@ fn crash_recovery(harness: &mut ModelHarness, op: u64, crash_point: CrashPoint) 
 #[test]
 #[ignore = "a search: `.ci/long` runs it"]
 fn slice_of_repeated_recovery_crashes_recovers() {
-    let (exhaustive_every, third_crash_stride) = (2, 5);
+    let exhaustive_every = 2;
+    let third_crash_stride = 5;
     let op_count = crash_cases().last().unwrap().op + 1;
-    let (mut first_recoveries_crashed, mut second_recoveries_crashed, mut recovery_ops_max) = (0u64, 0u64, 0);
+    let mut first_recoveries_crashed = 0u64;
+    let mut second_recoveries_crashed = 0u64;
+    let mut recovery_ops_max = 0;
     for (case_number, op) in (0..op_count).enumerate().skip(slice()).step_by(SLICES) {
         let first_crash = CrashCase { seed: 1, op, crash_point: CRASH_POINTS[case_number % 3] };
         // Learn the recovery's operations from an undisturbed run.

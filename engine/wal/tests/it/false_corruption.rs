@@ -21,7 +21,9 @@ fn move_workload(harness: &mut ModelHarness, seed: u64) {
             let _ = harness.append_entry(partition, &vec![7; 200 + 150 * (seed % 3) as usize]);
         }
         harness.wait_until_durable();
-        let (partitions, count, keep) = (1, 90 + 10 * (seed % 4), 2);
+        let partitions = 1;
+        let count = 90 + 10 * (seed % 4);
+        let keep = 2;
         append_and_trim(harness, partitions, count, keep);
         if !harness.is_running() {
             return;
@@ -118,7 +120,8 @@ fn batches(harness: &mut ModelHarness) -> Vec<Batch> {
 fn slice_of_unreadable_moved_copies_at_tail_recovers() {
     // One run tries only every 23rd disk operation. The seed and the slice number select which.
     let stride = 23;
-    let (mut recovered, mut with_losses) = (0, 0);
+    let mut recovered = 0;
+    let mut with_losses = 0;
     for seed in 1..=14u64 {
         let (first_op, end_op) = {
             let mut harness = new_harness(seed);
@@ -189,8 +192,8 @@ fn failed_read_reports_all_entries_after_corrupt_header() {
     harness.wait_until_durable();
     harness.write(1, &[1; 10]);
     let range = harness.read(0, 1, 1, 1).unwrap();
-    let (bytes, meta) =
-        (range.buffers.concat(), record::records(&range.buffers[0]).next().unwrap().unwrap().1.meta());
+    let bytes = range.buffers.concat();
+    let meta = record::records(&range.buffers[0]).next().unwrap().unwrap().1.meta();
     let file = format!("{DIR}/0000000000000000.wal");
     let raw = harness.world.read_raw(NODE, &file).unwrap();
     // A byte in the first entry's record header, which has 64 bytes and precedes the payload.
@@ -227,7 +230,8 @@ fn failed_read_reports_all_entries_after_corrupt_header() {
 /// scrubber used to retry the read forever.
 #[test]
 fn truncated_segment_is_reported_as_corrupt() {
-    let (scrub_rate, scrub_every) = (1 << 30, Duration::from_secs(60));
+    let scrub_rate = 1 << 30;
+    let scrub_every = Duration::from_secs(60);
     // These options rule out segment rewrites, so the live entries stay in the first segment.
     let defaults = new_harness(3).options;
     let options =
@@ -236,7 +240,9 @@ fn truncated_segment_is_reported_as_corrupt() {
     for partition in 10..16 {
         harness.write(partition, &[7; 3000]);
     }
-    let (partitions, count, keep) = (1, 150, 2);
+    let partitions = 1;
+    let count = 150;
+    let keep = 2;
     append_and_trim(&mut harness, partitions, count, keep);
     harness.idle_for(Duration::from_millis(100));
     let file = common::segments(&harness)[0].clone();

@@ -44,7 +44,8 @@ fn fail_each_operation(options: &Options) {
         assert!(harness.wal().stats().segments >= 2, "the script rolls to a new segment");
         harness.world.disk_ops(NODE)
     };
-    let (mut wal_failures, mut open_failures) = (0, 0);
+    let mut wal_failures = 0;
+    let mut open_failures = 0;
     for failing_op in 0..op_count {
         for fault in [
             DiskFault::WriteError,
@@ -450,8 +451,8 @@ fn allocated_segments_take_their_space_without_being_written() {
         let harness = ModelHarness::opened(4, options);
         (harness.world.disk_used(NODE), harness.world.disk_written(NODE))
     };
-    let ((used_zero_filling, written_zero_filling), (used_allocating, written_allocating)) =
-        (used_and_written_bytes(tiny_options()), used_and_written_bytes(allocating_options()));
+    let (used_zero_filling, written_zero_filling) = used_and_written_bytes(tiny_options());
+    let (used_allocating, written_allocating) = used_and_written_bytes(allocating_options());
     assert_eq!(used_allocating, used_zero_filling);
     assert!(
         written_zero_filling >= used_zero_filling && written_allocating < used_zero_filling / 10,
@@ -474,7 +475,8 @@ fn growing_wal_zero_fills_only_for_small_batches() {
         assert!(harness.check_all_entries());
         (harness.world.disk_written(NODE) - written_before) as f64 / harness.wal().stats().bytes as f64
     };
-    let (with_small_batches, with_large_batches) = (write_amplification(10_000), write_amplification(50_000));
+    let with_small_batches = write_amplification(10_000);
+    let with_large_batches = write_amplification(50_000);
     assert!(
         with_small_batches > 1.7 && with_large_batches < 1.1,
         "write amplification: {with_small_batches} with small batches, {with_large_batches} with large ones"

@@ -71,7 +71,8 @@ fn catalog_mark_deletion_and_creation_survive_corruption() {
         }
         for _ in 0..3 {
             harness.io = None;
-            let (mut io, mut replayed) = (harness.world.boot(NODE), ReplayRecorder::default());
+            let mut io = harness.world.boot(NODE);
+            let mut replayed = ReplayRecorder::default();
             let (mut wal, ..) = Wal::open(&mut io, no_checkpoint_options(), &mut replayed).unwrap();
             assert_eq!(wal.partitions().collect::<Vec<_>>(), [PartitionId(9)]);
             assert_eq!(wal.catalog_mark().index, Index(7));

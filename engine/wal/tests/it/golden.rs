@@ -252,16 +252,21 @@ fn batch_matches_documented_example() {
     let u64_fields: Vec<_> = (16..80).step_by(8).map(|offset| read_le(&bytes, offset, 8)).collect();
     assert_eq!(u64_fields, [0x1122_3344_5566_7788, 2, 2, 0x40_4000, 6, 0x40_2000, 0x40_3000, 0]);
     let u32_fields: Vec<_> = (80..104).step_by(4).map(|offset| read_le(&bytes, offset, 4)).collect();
-    let (total_len, footer_offset, record_count, records_crc) =
-        (u32_fields[0], u32_fields[1] as usize, u32_fields[2], u32_fields[3]);
+    let total_len = u32_fields[0];
+    let footer_offset = u32_fields[1] as usize;
+    let record_count = u32_fields[2];
+    let records_crc = u32_fields[3];
     assert_eq!((total_len, footer_offset, record_count, u32_fields[5]), (8192, 4096, 2, 0)); // the last field is reserved
     assert_eq!(read_le(&bytes, 104, 8), 1_790_000_000_123, "wall_ms");
 
-    let (mut offset, mut headers, mut records) = (128, Vec::new(), Vec::new());
+    let mut offset = 128;
+    let mut headers = Vec::new();
+    let mut records = Vec::new();
     for _ in 0..record_count {
         let (fields, payload, len) = decode_record(&bytes[offset..]);
         headers.extend_from_slice(&bytes[offset..offset + 64]);
-        let ((_, kind), (_, index)) = (fields[0], fields[4]);
+        let (_, kind) = fields[0];
+        let (_, index) = fields[4];
         records.push((offset, kind, index, payload));
         offset += len;
     }
@@ -271,8 +276,8 @@ fn batch_matches_documented_example() {
 
     // The footer lists the batch's own records as spans, and then *echoes* the spans of the batch before it.
     assert_eq!(&bytes[footer_offset..footer_offset + 4], b"TLfo");
-    let (own_spans, echo_spans) =
-        (read_le(&bytes, footer_offset + 40, 4) as usize, read_le(&bytes, footer_offset + 44, 4) as usize);
+    let own_spans = read_le(&bytes, footer_offset + 40, 4) as usize;
+    let echo_spans = read_le(&bytes, footer_offset + 44, 4) as usize;
     let end = footer_offset + 64 + 40 * (own_spans + echo_spans);
     assert_eq!(read_le(&bytes, footer_offset + 4, 4), u64::from(crc(&bytes[footer_offset + 8..end])));
     assert_eq!(read_le(&bytes, footer_offset + 8, 8), 0x1122_3344_5566_7788, "store_id");

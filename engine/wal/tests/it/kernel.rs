@@ -12,7 +12,8 @@ const PARTITION: PartitionId = PartitionId(3);
 
 /// Waits for at least one I/O completion, and returns the WAL's events.
 fn wait_for_events(wal: &mut Wal, io: &mut dyn Io) -> Vec<WalEvent> {
-    let (mut completions, mut events) = (Vec::new(), Vec::new());
+    let mut completions = Vec::new();
+    let mut events = Vec::new();
     io.poll(Wait::Forever, &mut completions);
     for completion in completions {
         wal.complete(io, completion, &mut events);
@@ -45,7 +46,8 @@ fn write_and_read_back(back_end: BackEnd, allocate_from: u64) {
     // The hard state takes ticket 1, so entry `n` has ticket `n + 1`.
     wal.append_hard_state(Ticket(1), PARTITION, Generation(1), None).unwrap();
     let count = 600;
-    let (mut appended, mut durable) = (0, 0);
+    let mut appended = 0;
+    let mut durable = 0;
     while durable < count {
         // At most 24 entries wait for durability at a time.
         while appended < count && appended < durable + 24 {

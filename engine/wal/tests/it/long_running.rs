@@ -19,7 +19,9 @@ const KEEP_ALL: u64 = 1 << 40;
 #[test]
 fn trimmed_wal_stays_small() {
     let mut harness = ModelHarness::opened(1, tiny_options());
-    let (partitions, count, keep) = (2, 400, 8);
+    let partitions = 2;
+    let count = 400;
+    let keep = 8;
     append_and_trim(&mut harness, partitions, count, keep);
     harness.idle_for(Duration::from_millis(200));
     let stats = harness.wal().stats();
@@ -85,7 +87,9 @@ fn reads_succeed_despite_corrupt_summary() {
 fn recovery_falls_back_to_previous_checkpoint() {
     let with_corrupt_checkpoints = |count: usize| {
         let mut harness = ModelHarness::opened(4, tiny_options());
-        let (partitions, entries, keep) = (2, 300, 8);
+        let partitions = 2;
+        let entries = 300;
+        let keep = 8;
         append_and_trim(&mut harness, partitions, entries, keep);
         harness.close();
         let checkpoints_on_disk = checkpoints(&mut harness);
@@ -184,9 +188,11 @@ fn segments_are_recycled_long_before_budget_is_reached() {
         peak_segments
     };
     write_and_trim(&mut harness, 800);
-    let (written_before, stats_before) = (harness.world.disk_written(NODE), harness.wal().stats());
+    let written_before = harness.world.disk_written(NODE);
+    let stats_before = harness.wal().stats();
     let peak_segments = write_and_trim(&mut harness, 1200);
-    let (written_after, stats_after) = (harness.world.disk_written(NODE), harness.wal().stats());
+    let written_after = harness.world.disk_written(NODE);
+    let stats_after = harness.wal().stats();
     assert!(stats_after.reclaimed >= 6, "{stats_after:?}");
     // The harness stores the payloads in its checkpoints. That makes checkpoints large, and so several segments apart.
     // Segments are therefore reclaimed in bursts.
@@ -209,7 +215,8 @@ fn segments_are_recycled_long_before_budget_is_reached() {
 fn live_segment_does_not_block_reclaiming_later_segments() {
     let mut harness = ModelHarness::opened(24, tiny_options());
     // Partition 1 is never trimmed. It takes half of the first segments, and next to nothing of the later ones.
-    let (partitions, keep) = (1, 2);
+    let partitions = 1;
+    let keep = 2;
     for _ in 0..60 {
         harness.append_entry(1, &[1; 3000]).unwrap();
         append_and_trim(&mut harness, partitions, 1, keep);
@@ -236,7 +243,9 @@ fn live_segment_does_not_block_reclaiming_later_segments() {
 #[test]
 fn segments_ended_by_restarts_are_reclaimed_under_load() {
     let mut harness = ModelHarness::opened(25, Options { segment_bytes: 2 << 20, ..tiny_options() });
-    let (partitions, count, keep) = (1, 40, 2);
+    let partitions = 1;
+    let count = 40;
+    let keep = 2;
     let mut segment_counts = Vec::new();
     for _ in 0..24 {
         harness.write(1, b"never trimmed");
@@ -340,11 +349,14 @@ fn random_long_runs_recover() {
                 if !harness.is_running() {
                     break;
                 }
-                let (partitions, payload_max) = (5, 4000);
+                let partitions = 5;
+                let payload_max = 4000;
                 harness.random_step(&mut random, partitions, payload_max);
             }
             if harness.is_alive() && random.coin() {
-                let (partitions, count, keep) = (2, 30, 3);
+                let partitions = 2;
+                let count = 30;
+                let keep = 3;
                 append_and_trim(&mut harness, partitions, count, keep);
             }
             match random.below(3) {

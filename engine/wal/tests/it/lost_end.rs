@@ -74,7 +74,8 @@ fn end_overwritten_by_earlier_batches_is_rejected() {
     let mut harness = written_wal(1, 0);
     harness.close();
     let batches = batches(&mut harness);
-    let ((file, source, _), (_, target, _)) = (&batches[1], &batches[batches.len() - 8]);
+    let (file, source, _) = &batches[1];
+    let (_, target, _) = &batches[batches.len() - 8];
     let bytes = harness.world.read_raw(NODE, file).unwrap();
     assert!(harness.world.write_raw(NODE, file, *target, &bytes[*source as usize..][..64 << 10]));
     assert_eq!(harness.verify().unwrap().findings, [], "the lost batches are not reported as a torn write");

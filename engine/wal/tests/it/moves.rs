@@ -16,7 +16,8 @@ struct Copies {
 }
 
 fn read_copies(harness: &mut ModelHarness, partition: u64, first: u64, last: u64) -> Copies {
-    let (mut bytes, mut next_index) = (Vec::new(), first);
+    let mut bytes = Vec::new();
+    let mut next_index = first;
     while next_index <= last {
         // Entries that are not adjacent may take several reads.
         let range = harness.read(partition, next_index, last, 1 << 20).unwrap();
@@ -123,8 +124,8 @@ fn later_copy_takes_precedence() {
     harness.close();
     let copy_locations = locations(&mut harness, 1, 2);
     assert_eq!(copy_locations.len(), 2, "two equal copies: {copy_locations:?}");
-    let ((earlier_file, earlier_offset), (later_file, later_offset)) =
-        (&copy_locations[0], &copy_locations[1]);
+    let (earlier_file, earlier_offset) = &copy_locations[0];
+    let (later_file, later_offset) = &copy_locations[1];
     harness.open().unwrap();
     assert!(harness.world.flip_bit(NODE, earlier_file, earlier_offset + 100));
     assert!(harness.check_all_entries(), "the entry is read from its later copy");
@@ -178,7 +179,9 @@ fn appending_copies_survives_every_crash_point() {
         script(&mut harness, &copies);
         (first_op, harness.world.disk_ops(NODE), harness.world.take_writes(NODE))
     };
-    let (mut crashes, mut with_one_copy, mut with_more_copies) = (0, 0, 0);
+    let mut crashes = 0;
+    let mut with_one_copy = 0;
+    let mut with_more_copies = 0;
     for op in first_op..end_op {
         let mut crash_points = vec![CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
         let shape = shapes.iter().find(|shape: &&WriteShape| shape.number == op);

@@ -130,8 +130,8 @@ fn read_racing_truncation_returns_no_truncated_entries() {
     // A later batch evicts the entries from the cache, so that the reads go to the disk.
     harness.write(1, b"evicts it");
     assert!(read_cached(harness.wal(), 0, 1, 1, 100).is_none());
-    let (full_read, truncated_read) =
-        (harness.start_read(0, 1, 20, 1 << 20), harness.start_read(0, 8, 12, 1 << 20));
+    let full_read = harness.start_read(0, 1, 20, 1 << 20);
+    let truncated_read = harness.start_read(0, 8, 12, 1 << 20);
     assert_eq!(harness.wal().stats().reads, 2);
     harness.append_hard_state(0, 2, 0).unwrap();
     harness.truncate(0, 5).unwrap();
@@ -201,7 +201,8 @@ fn read_amplification(readers: u64) -> u64 {
         // Start one read for each lagging partition.
         let partitions_read: Vec<u64> = lagging
             .inspect(|&partition| {
-                let (first, last) = (Index(next_index[partition as usize]), Index(ENTRIES));
+                let first = Index(next_index[partition as usize]);
+                let last = Index(ENTRIES);
                 let wal = harness.wal.as_mut().unwrap();
                 wal.read_with_locality(
                     harness.io.as_mut().unwrap(),

@@ -249,7 +249,9 @@ fn has_room(harness: &mut ModelHarness) -> bool {
 #[test]
 #[ignore = "a search: `.ci/long` runs it"]
 fn reclaim_waits_for_reference_unless_no_batch_fits() {
-    let (mut referenced_first, mut no_room, mut stuck) = (0, 0, 0);
+    let mut referenced_first = 0;
+    let mut no_room = 0;
+    let mut stuck = 0;
     // Each case is (seed, number of hard states, whether voting continues).
     let fill_levels = (20..90).flat_map(|hard_states| [(1, hard_states, false), (1, hard_states, true)]);
     // If both checkpoints barely fit, the disk's timing decides whether the last batch references the second one.
@@ -328,7 +330,8 @@ fn assert_resumes(harness: &mut ModelHarness, context: &str) {
 fn scrubbed_wal(entries: u64, idle_time: Duration) -> ModelHarness {
     let options = Options { scrub_rate: 64 << 20, scrub_every: Duration::from_secs(10), ..tiny_options() };
     let mut harness = ModelHarness::opened(13, options);
-    let (partitions, keep) = (1, 4);
+    let partitions = 1;
+    let keep = 4;
     append_and_trim(&mut harness, partitions, entries, keep);
     harness.idle_for(idle_time);
     harness
@@ -341,7 +344,8 @@ fn scrubbed_wal(entries: u64, idle_time: Duration) -> ModelHarness {
 #[test]
 fn recovery_starts_after_corruption_with_unknown_contents() {
     let build_wal = |entries| scrubbed_wal(entries, Duration::from_millis(20));
-    let (mut with_older_reference, mut opened) = (0, 0);
+    let mut with_older_reference = 0;
+    let mut opened = 0;
     for entries in (120..200).step_by(7) {
         let mut harness = build_wal(entries);
         harness.close();

@@ -32,7 +32,8 @@ fn restarts_succeed_after_corruption_of_any_recent_batch() {
     let batches = closed_with_checkpoint().batches();
     let mut superseded = 0;
     for (file, offset, header) in batches.iter().rev().take(4) {
-        let (offset, len) = (*offset, header.total_len as usize);
+        let offset = *offset;
+        let len = header.total_len as usize;
         for fault in 0..5 {
             println!("{file}: fault {fault} in the batch at {offset}");
             let mut harness = closed_with_checkpoint();

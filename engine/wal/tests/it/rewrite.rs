@@ -60,7 +60,8 @@ fn live_entries_are_copied_once_and_then_read_efficiently() {
     while harness.stats().rewrites < 8 {
         harness.write((0..100).chain(0..100));
     }
-    let (stats, written) = (harness.stats(), harness.world.disk_written(NODE) - written_before);
+    let stats = harness.stats();
+    let written = harness.world.disk_written(NODE) - written_before;
     let sorted_bytes = stats.live_bytes + stats.garbage_bytes - stats.unsorted_bytes;
     assert!(stats.unsorted_bytes <= 2 * harness.options.interleaved_budget, "{stats:?}");
     assert!(
@@ -275,7 +276,8 @@ fn source_outlives_both_checkpoints_that_need_it() {
     let mut harness = after_first_rewrite(1);
     // A corrupt summary makes a sorted segment the source of a rewrite. Recovery never replays a sorted segment, so it
     // depends on the checkpoint to find these entries.
-    let (source, rewrites_before) = (largest_sorted_segment(&harness), harness.stats().rewrites);
+    let source = largest_sorted_segment(&harness);
+    let rewrites_before = harness.stats().rewrites;
     corrupt_summary(&mut harness, &source);
     harness.check_all_entries();
     harness.run_until(|harness| {
@@ -589,7 +591,8 @@ fn rewrite_requests_no_tick_while_caller_delays_batch() {
 #[test]
 fn full_disk_is_freed_repeatedly() {
     for seed in seeds(8) {
-        let (_seed_guard, mut random) = (SeedGuard(seed), Random::new(seed));
+        let _seed_guard = SeedGuard(seed);
+        let mut random = Random::new(seed);
         let budget = [8 * SMALL_SEGMENT_BYTES, u64::MAX][seed as usize % 2];
         let mut harness = SyntheticHarness::new(
             seed,
@@ -744,7 +747,8 @@ fn completely_full_disk_is_freed_using_spares() {
 fn random_runs_with_rewrites_recover() {
     let mut rewrites = 0;
     for seed in seeds(24) {
-        let (_seed_guard, mut random) = (SeedGuard(seed), Random::new(seed));
+        let _seed_guard = SeedGuard(seed);
+        let mut random = Random::new(seed);
         let options = Options {
             interleaved_budget: random.below(6) * SMALL_SEGMENT_BYTES,
             in_flight_max: 1 + seed as usize % 3,

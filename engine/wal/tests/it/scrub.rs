@@ -163,7 +163,9 @@ fn any_flipped_byte_is_detected_and_repaired() {
     let all_batches = long_wal_batches(&options);
     // Leave out the last few batches, so that each corrupted batch has a later batch that records its fsync.
     let known_durable: Vec<&Batch> = all_batches.iter().take(all_batches.len() - 3).collect();
-    let (mut lost, mut moved, mut superseded) = (0, 0, 0);
+    let mut lost = 0;
+    let mut moved = 0;
+    let mut superseded = 0;
     for (batch_number, batch) in known_durable.iter().enumerate().step_by(5) {
         // Two bytes in the batch header, and one each in the first record's header, after that header, and in the
         // footer.
@@ -376,8 +378,10 @@ fn segment_with_corrupt_summary_and_page_is_salvaged() {
     let options = scrub_options();
     let mut harness = long_wal(&options);
     harness.close();
-    let (all_batches, summary_files) = (batches(&mut harness), summaries(&harness));
-    let (mut lost, mut tried) = (0, 0);
+    let all_batches = batches(&mut harness);
+    let summary_files = summaries(&harness);
+    let mut lost = 0;
+    let mut tried = 0;
     for file in &summary_files {
         let in_segment: Vec<&Batch> =
             all_batches.iter().filter(|batch| batch.file == segment_of(file)).collect();
@@ -415,7 +419,8 @@ fn segment_scan_handles_unreadable_truncation() {
     let options = scrub_options();
     let mut harness = long_wal(&options);
     harness.close();
-    let (all_batches, summary_files) = (batches(&mut harness), summaries(&harness));
+    let all_batches = batches(&mut harness);
+    let summary_files = summaries(&harness);
     let truncation = all_batches.iter().find(|batch| batch.kinds.contains(&RecordKind::Truncate)).unwrap();
     let file = summary_files
         .iter()
@@ -482,7 +487,8 @@ fn scrub_respects_rate_limit() {
     while harness.wal().scrub_stats().passes == passes {
         harness.idle_for(Duration::from_millis(1));
     }
-    let (start, mut bytes) = (harness.time(), 0);
+    let start = harness.time();
+    let mut bytes = 0;
     while harness.wal().scrub_stats().passes == passes + 1 {
         bytes = bytes.max(harness.wal().scrub_stats().bytes);
         harness.idle_for(Duration::from_millis(1));

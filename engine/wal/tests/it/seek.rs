@@ -13,8 +13,8 @@ use tidelog_wal::{Options, ReadError, Seek};
 
 /// Seeks to every `step`th entry, from the last one down. Returns the maximum number of disk reads that one seek took.
 fn max_reads_per_seek(harness: &mut ModelHarness, partition: u64, step: usize) -> u64 {
-    let (low_water, last) =
-        (harness.partition(partition).low_water.max(1), harness.partition(partition).last().index.0);
+    let low_water = harness.partition(partition).low_water.max(1);
+    let last = harness.partition(partition).last().index.0;
     let mut max_reads = 0;
     for index in (low_water..=last).rev().step_by(step) {
         for (seek, expected) in harness.seeks(partition, index) {
@@ -69,7 +69,9 @@ fn seek_finds_entries_after_rewrite_and_trim() {
         ModelHarness::opened(2, Options { cache_bytes_max: 0, interleaved_budget: 0, ..tiny_options() });
     for _ in 0..12 {
         (0..5).for_each(|_| _ = harness.append_entry(7, &[7; 100]));
-        let (partitions, count, keep) = (1, 8, 2);
+        let partitions = 1;
+        let count = 8;
+        let keep = 2;
         scripts::append_and_trim(&mut harness, partitions, count, keep);
     }
     harness.set_high_water(7, 10);
@@ -146,7 +148,8 @@ fn ten_readers_of_old_entries_share_their_disk_reads() {
         }
         let mut disk_bytes_of = |readers: usize| {
             harness.idle_for(Duration::from_secs(3));
-            let (bytes_before, mut positions) = (harness.wal().stats().disk_read_bytes, vec![1; readers]);
+            let bytes_before = harness.wal().stats().disk_read_bytes;
+            let mut positions = vec![1; readers];
             while let Some(slowest) = positions.iter().copied().min().filter(|slowest| *slowest < 200) {
                 // All readers that are at most a page ahead of the slowest read at the same time.
                 let due = (0..readers).filter(|reader| positions[*reader] < slowest + 4);
@@ -163,7 +166,8 @@ fn ten_readers_of_old_entries_share_their_disk_reads() {
             }
             harness.wal().stats().disk_read_bytes - bytes_before
         };
-        let (one, ten) = (disk_bytes_of(1), disk_bytes_of(10));
+        let one = disk_bytes_of(1);
+        let ten = disk_bytes_of(10);
         assert!(one >= 200 * 3000 && ten <= one + one / 2, "{one} and {ten} bytes");
     }
 }

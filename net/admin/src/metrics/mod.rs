@@ -158,7 +158,8 @@ fn shard_label(report: &ShardReport) -> (&'static str, String) {
 
 impl Collector for NodeMetrics {
     fn encode(&self, mut out: DescriptorEncoder<'_>) -> Result {
-        let (out, version) = (&mut out, vec![("version", env!("CARGO_PKG_VERSION").into())]);
+        let out = &mut out;
+        let version = vec![("version", env!("CARGO_PKG_VERSION").into())];
         family(out, ("tidelog_build_info", Gauge, "The version of Tidelog, as a label."), [(version, 1.0)])?;
         family(out, ("tidelog_live", Gauge, "1 if /livez passes."), [(Labels::new(), self.is_live.into())])?;
         family(
@@ -240,8 +241,10 @@ impl Collector for NodeMetrics {
         for (name, scale, help, histogram_of) in HISTOGRAMS {
             let mut family = out.encode_descriptor(name, help, None, MetricType::Histogram)?;
             for report in &self.reports {
-                let (histogram, labels) = (histogram_of(report), [shard_label(report)]);
-                let (sum, buckets) = (histogram.sum() as f64 / scale, power_of_two_buckets(histogram, scale));
+                let histogram = histogram_of(report);
+                let labels = [shard_label(report)];
+                let sum = histogram.sum() as f64 / scale;
+                let buckets = power_of_two_buckets(histogram, scale);
                 family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(
                     sum,
                     histogram.count(),

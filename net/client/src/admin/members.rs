@@ -120,13 +120,15 @@ impl Admin {
     /// `keeps_replicas`, the node only gives up its leaderships, until it is restarted. Draining the last undrained
     /// node is rejected.
     pub fn drain(&self, node: NodeId, keeps_replicas: bool) -> Pending<DrainProgress> {
-        let (drained, moves_replicas) = (true, !keeps_replicas);
+        let drained = true;
+        let moves_replicas = !keeps_replicas;
         Pending::from_future(self.start_call().drain(node, drained, moves_replicas))
     }
 
     /// Lets a drained node lead and host partitions again.
     pub fn undrain(&self, node: NodeId) -> Pending<DrainProgress> {
-        let (drained, moves_replicas) = (false, true);
+        let drained = false;
+        let moves_replicas = true;
         Pending::from_future(self.start_call().drain(node, drained, moves_replicas))
     }
 
@@ -269,8 +271,8 @@ impl AdminCall {
         // Ask every node that the client knows, and every seed address that belongs to none of them.
         let targets =
             seeds.cloned().map(Target::Address).chain(known_nodes.keys().copied().map(Target::Node));
-        let (mut pending, mut statuses): (Vec<_>, Vec<NodeStatus>) =
-            (targets.map(request_status).collect(), Vec::new());
+        let mut pending: Vec<_> = targets.map(request_status).collect();
+        let mut statuses: Vec<NodeStatus> = Vec::new();
         // A node that is down must not delay the others.
         std::future::poll_fn(|cx| {
             let mut index = 0;
@@ -421,8 +423,9 @@ impl AdminCall {
                 Err(_) if moves_replicas => 0,
                 Err(error) => return Err(retry_later(error.to_string())),
             };
-            let (mut progress, mut remaining_bytes) =
-                (DrainProgress { leaderships, movable_replicas: None, unmovable_replicas: None }, 0);
+            let mut progress =
+                DrainProgress { leaderships, movable_replicas: None, unmovable_replicas: None };
+            let mut remaining_bytes = 0;
             if moves_replicas && drained {
                 // A replica stays if its partition has more replicas than there are hosts for them.
                 let unmovable = self

@@ -78,7 +78,8 @@ impl DiscardedEntries {
         committed_to: u64,
     ) -> Option<DiscardedEntries> {
         // The range may begin at an index that the chosen log uses for another entry.
-        let (mut first, mut last) = (retained_end.index.next(), committed_to);
+        let mut first = retained_end.index.next();
+        let mut last = committed_to;
         let retained_commit = commits.highest_in(chosen, retained_end);
         let misses_commit = retained_commit < commits.highest();
         if misses_commit {
@@ -417,7 +418,8 @@ fn can_skip_corrupt_entries(replicas: &[(u64, &PartitionStatus)]) -> bool {
         replicas.iter().any(|(_, replica)| replica.applied.is_some() || replica.missing_state);
     // No replica can catch up across a corrupt entry, so all must have the same entries already.
     let are_logs_equal = replicas.windows(2).all(|pair| {
-        let ((_, left), (_, right)) = (pair[0], pair[1]);
+        let (_, left) = pair[0];
+        let (_, right) = pair[1];
         (log_end(left), left.corrupt_entries) == (log_end(right), right.corrupt_entries)
     });
     are_logs_equal && !has_state_machine
@@ -612,7 +614,8 @@ impl RecoveryPlan {
         }
         let mut orphans = find_orphans(&survey);
         orphans.retain(|orphan| selected.contains(&orphan.partition));
-        let (nodes, serving_nodes) = (ReplicaIndex::new(&survey.statuses), survey.serving());
+        let nodes = ReplicaIndex::new(&survey.statuses);
+        let serving_nodes = survey.serving();
         let plan_partition = |partition| PartitionPlan::new(partition, &nodes, survey.map.get(&partition));
         // Every node is a member of the consistent core, so its missing members are the cluster's unreachable nodes.
         // Such a node may have a newer map than all others, or a replica that no map lists.
@@ -668,7 +671,8 @@ impl RecoveryPlan {
     /// # Errors
     /// If the consent does not cover all of the plan. Nothing is changed in that case.
     pub fn accept(&self, consent: &Consent) -> Result<Recovery, RecoveryError> {
-        let (Consent { lost, plan: consented_id }, nodes) = (consent, &self.survey.statuses);
+        let Consent { lost, plan: consented_id } = consent;
+        let nodes = &self.survey.statuses;
         let is_wrongly_declared_lost = |node: &&NodeStatus| {
             lost.contains(&node.node.get()) && node.partitions.iter().any(|replica| !replica.excluded)
         };
@@ -687,7 +691,8 @@ impl RecoveryPlan {
             return Err(RecoveryError::new(reason, "review the new plan with `tidelog recover plan`"));
         }
         for plan in &self.partitions {
-            let (partition, undeclared) = (PartitionId(plan.partition), &plan.unreachable - lost);
+            let partition = PartitionId(plan.partition);
+            let undeclared = &plan.unreachable - lost;
             if plan.also_led_by.is_some() {
                 let reason = format!("split brain: partition {partition} has two logs that serve clients");
                 return Err(RecoveryError::new(reason, "`tidelog recover plan` names their leaders"));
@@ -712,7 +717,8 @@ impl RecoveryPlan {
         if let Some(plan) =
             self.partitions.iter().find(|plan| consented_id.is_none() && plan.continues_alone())
         {
-            let (partition, kept_to) = (PartitionId(plan.partition), plan.kept_to);
+            let partition = PartitionId(plan.partition);
+            let kept_to = plan.kept_to;
             let reason = match plan.skips_corrupt_entries {
                 true => format!("partition {partition} can continue only by skipping corrupt entries"),
                 false => format!(

@@ -111,7 +111,9 @@ impl ChosenReplica {
         } else if highest_generation > self.target_generation {
             self.target_generation = Generation(highest_generation.get().saturating_add(ELECTION_MARGIN));
         }
-        let (partition, chosen, generation) = (PartitionId(id), NodeId(self.node), self.target_generation);
+        let partition = PartitionId(id);
+        let chosen = NodeId(self.node);
+        let generation = self.target_generation;
         let prepare =
             |node: u64| ClientRequest::prepare_recovery(partition, NodeId(node), generation, chosen);
         // The chosen replica enters the new recovery epoch first. Within that epoch, all replicas are prepared at once,
@@ -215,7 +217,9 @@ impl Recovery {
     /// # Errors
     /// If a replica's log has changed since the plan was made.
     pub fn next(&mut self, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
-        let (nodes, mut combined_step, mut finished) = (ReplicaIndex::new(nodes), None, Vec::new());
+        let nodes = ReplicaIndex::new(nodes);
+        let mut combined_step = None;
+        let mut finished = Vec::new();
         for (&id, task) in &mut self.tasks {
             let Some(step) = task.next_step(id, &nodes)? else {
                 finished.push(id);
@@ -290,7 +294,8 @@ fn rejoin_step(
     if !leader.outgoing.is_empty() || leader.high_water < leader.configuration {
         return Some(RecoveryStep::new("a membership change is in progress", []));
     }
-    let (voters, learners) = (node_set(&leader.voters), node_set(&leader.learners));
+    let voters = node_set(&leader.voters);
+    let learners = node_set(&leader.learners);
     let change_members_step = |waits_for: &str, voters: Nodes, learners: Nodes| {
         let ids = |nodes: Nodes| nodes.into_iter().map(NodeId).collect::<Vec<_>>();
         let expected_configuration = leader.configuration;

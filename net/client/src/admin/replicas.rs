@@ -16,7 +16,8 @@ pub(super) struct ReplicaIndex<'a> {
 
 impl<'a> ReplicaIndex<'a> {
     pub(super) fn new(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> ReplicaIndex<'a> {
-        let (nodes, mut by_partition) = (Vec::from_iter(nodes), BTreeMap::<_, Vec<_>>::new());
+        let nodes = Vec::from_iter(nodes);
+        let mut by_partition = BTreeMap::<_, Vec<_>>::new();
         for node in &nodes {
             for replica in &node.partitions {
                 by_partition.entry(replica.partition.get()).or_default().push((node.node.get(), replica));

@@ -15,9 +15,11 @@ fn ids(nodes: &[u64]) -> Vec<NodeId> {
 /// committed entry at `high_water` is corrupt.
 fn node(node: u64, role: ReplicaRole, last: (u64, u64), high_water: u64, corrupt_entries: u64) -> NodeStatus {
     let (last_generation, last_index) = last;
-    let (last_generation, last, high_water) =
-        (Generation(last_generation), Index(last_index), Index(high_water));
-    let (node, voters) = (NodeId(node), ids(&[1, 2, 3, 4, 5]));
+    let last_generation = Generation(last_generation);
+    let last = Index(last_index);
+    let high_water = Index(high_water);
+    let node = NodeId(node);
+    let voters = ids(&[1, 2, 3, 4, 5]);
     let generation = last_generation;
     let corruption =
         (corrupt_entries > 0).then(|| filled!(CorruptionStatus { index: high_water, generation }));
@@ -155,7 +157,8 @@ fn plan_chooses_newest_intact_log() {
     };
     let outlook = |nodes: &[NodeStatus]| partition_plan_for(nodes).outcome;
     // The arguments are: node ID, role, (generation, index) of the last entry, commit index, corrupt entries.
-    let (long, newer) = (node(1, Follower, (2, 90), 70, 0), node(2, Candidate, (3, 80), 75, 0));
+    let long = node(1, Follower, (2, 90), 70, 0);
+    let newer = node(2, Candidate, (3, 80), 75, 0);
     let corrupt = node(3, Follower, (3, 95), 95, 1);
     assert_eq!(summary(&[long.clone(), newer.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 75));
     assert_eq!(summary(&[newer.clone(), corrupt.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 95));
@@ -369,7 +372,8 @@ fn recovery_waits_until_every_survivor_is_leaderless() {
 /// A consistent core with five voters and the maximum number of learners loses three voters.
 #[test]
 fn retained_replicas_are_capped_at_learner_limit() {
-    let (voters, learners_max) = ([201, 202, 203, 204, 205], tidelog_types::limits::LEARNERS_MAX);
+    let voters = [201, 202, 203, 204, 205];
+    let learners_max = tidelog_types::limits::LEARNERS_MAX;
     let mut nodes: Vec<_> =
         (1..=learners_max as u64).chain([201, 202]).map(|id| survivor(id, &voters, 90)).collect();
     let mut recovery = plan_for(&nodes).accept_with_lost([203, 204, 205]).unwrap();
@@ -452,8 +456,8 @@ fn survivor_with_log(id: u64, high_water: u64, ends: &[(u64, u64)]) -> NodeStatu
 
 /// Returns the chosen node, the discarded entries, and the nodes that the recovery retains as learners.
 fn recovery_summary(nodes: &[NodeStatus]) -> (u64, Option<(u64, u64, bool)>, Vec<NodeId>) {
-    let (plan, mut recovery) =
-        (partition_plan_for(nodes), plan_for(nodes).accept_with_lost([3, 4, 5]).unwrap());
+    let plan = partition_plan_for(nodes);
+    let mut recovery = plan_for(nodes).accept_with_lost([3, 4, 5]).unwrap();
     let Request::Admin(Admin::Recover { retained, .. }) =
         advance_to_recover_request(&mut recovery, &mut nodes.to_vec())
     else {
@@ -477,8 +481,8 @@ fn plan_chooses_newer_log_only_if_it_has_the_committed_entries() {
 /// Node 1 knows that entry 90 of generation 2 is committed. Node 2 has entries of generation 3 from index 86 on.
 #[test]
 fn plan_reports_committed_entries_that_longer_log_replaces() {
-    let (informed, stale) =
-        (survivor_with_log(1, 90, &[(2, 90)]), survivor_with_log(2, 80, &[(2, 85), (3, 95)]));
+    let informed = survivor_with_log(1, 90, &[(2, 90)]);
+    let stale = survivor_with_log(2, 80, &[(2, 85), (3, 95)]);
     // Node 1 cannot follow node 2 with its log, because it would reject a leader that contradicts a committed entry.
     let loss = (2, Some((86, 90, true)), vec![]);
 

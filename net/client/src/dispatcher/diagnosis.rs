@@ -21,7 +21,8 @@ impl Dispatcher {
         if self.connections.is_any_up() {
             return Ok(self.directory.cluster_name().to_owned());
         }
-        let (now, mut attempts) = (io.clock().now, Vec::new());
+        let now = io.clock().now;
+        let mut attempts = Vec::new();
         for address in self.directory.known_addresses().iter().copied() {
             let state = self.directory.state(address);
             let status = state.map_or(ConnectStatus::Pending, |state| state.connect_status);

@@ -68,7 +68,8 @@ use tidelog_types::{Address, Monotonic, NodeId};
 /// let mut client = Dispatcher::new(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]));
 /// let request = ClientRequest::append(PartitionId(0), "hello");
 /// client.submit(io.as_mut(), request, 1).expect("a new client has room");
-/// let (mut completions, mut results) = (Vec::new(), Vec::new());
+/// let mut completions = Vec::new();
+/// let mut results = Vec::new();
 /// while results.is_empty() {
 ///     client.flush(io.as_mut());
 ///     io.poll(client.deadline().map_or(Wait::Forever, Wait::Until), &mut completions);

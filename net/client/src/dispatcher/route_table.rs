@@ -250,7 +250,8 @@ impl RouteTable {
         for (partition, partition_route, address) in
             routes.known().filter(|(partition, ..)| may_exist(bootstrap_count, *partition))
         {
-            let (key, address) = (RouteKey::Leader(partition), directory.resolve_wildcard(address, sender));
+            let key = RouteKey::Leader(partition);
+            let address = directory.resolve_wildcard(address, sender);
             if let PartitionRoute::Replica(host) | PartitionRoute::Leader(host) = partition_route {
                 directory.expect_node(address, routes.hosts[usize::from(host)].node);
             }

@@ -173,7 +173,8 @@ impl Dispatcher {
             let failure = ConnectionFailure::new(ConnectStatus::Unresponsive, REASON);
             return self.on_connection_lost(io, connection_key, failure);
         }
-        let (address, route) = (connection.address, self.routes.entry(pending.route));
+        let address = connection.address;
+        let route = self.routes.entry(pending.route);
         route.record_miss(address, self.directory.known_addresses());
         route.start_backoff(io.clock().now, self.options.back_off, Duration::ZERO, io.random());
         self.directory.record_outcome(address, REASON);

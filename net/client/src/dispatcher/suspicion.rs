@@ -133,8 +133,9 @@ impl Dispatcher {
             // Otherwise the suspected node would remain the known leader, and the client would never try a node that
             // knows the new one.
             self.routes.entry(route).record_miss(suspected_address, self.directory.known_addresses());
-            let (from, consistency, wait_policy) =
-                (Start::End, ConsistencyLevel::Linearizable, WaitPolicy::default());
+            let from = Start::End;
+            let consistency = ConsistencyLevel::Linearizable;
+            let wait_policy = WaitPolicy::default();
             let lane = 0;
             self.submit_internal(
                 route,
@@ -167,7 +168,8 @@ impl Dispatcher {
             .map(|(key, _, address)| (key, address))
             .collect();
         for (key, address) in abandoned_appends {
-            let (address, leader) = (&self.directory[address], &self.directory[leader]);
+            let address = &self.directory[address];
+            let leader = &self.directory[leader];
             let reason = format!(
                 "{address} stopped responding after it received the request, and {leader} is the leader now"
             );

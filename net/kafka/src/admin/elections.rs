@@ -21,14 +21,16 @@ const RESULT_BYTES: usize = 128;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) async fn elect(client: &Client<'_>, request: elect_leaders::Request) -> elect_leaders::Response {
-    let (node, election_type) = (&client.gateway.node, request.election_type);
+    let node = &client.gateway.node;
+    let election_type = request.election_type;
     let deadline = node.now().after(admin_timeout(request.timeout_ms));
     let admission = client.require_admin().and(match election_type {
         PREFERRED | UNCLEAN => Ok(()),
         _ => Err(Code::INVALID_REQUEST),
     });
     // No list requests all partitions.
-    let (catalog, is_for_all) = (node.fresh_catalog().await, request.topics.is_none());
+    let catalog = node.fresh_catalog().await;
+    let is_for_all = request.topics.is_none();
     let mut memory = client.reservation_for(Purpose::Description);
     if is_for_all && admission.is_ok() {
         memory.await_room(catalog.map.partition_count() * RESULT_BYTES).await;

@@ -31,8 +31,10 @@ async fn describe_dir(client: &Client<'_>, requested: Option<&[Topic<i32>]>) -> 
     let node = &client.gateway.node;
     let requested =
         requested.map(|topics| BTreeSet::from_iter(flatten(topics).map(|(name, index)| (name, *index))));
-    let (catalog, mut topics) = (node.catalog(), BTreeMap::<&str, Vec<Partition>>::new());
-    let (mut next_partition, mut free_bytes) = (Some(PartitionId(0)), None);
+    let catalog = node.catalog();
+    let mut topics = BTreeMap::<&str, Vec<Partition>>::new();
+    let mut next_partition = Some(PartitionId(0));
+    let mut free_bytes = None;
     while let Some(first) = next_partition {
         let request = Request::Read(Read::Status { first, partitions_max: PAGE_PARTITIONS_MAX });
         let request = client.authorize(request).await.map_err(|rejection| match rejection.code {
@@ -53,7 +55,8 @@ async fn describe_dir(client: &Client<'_>, requested: Option<&[Topic<i32>]>) -> 
             let Some(log) = catalog.map.log(entry.log).and_then(|log| catalog.topic(&log.name)) else {
                 continue;
             };
-            let (name, index) = (&*log.name, entry.number.cast_signed());
+            let name = &*log.name;
+            let index = entry.number.cast_signed();
             if requested.as_ref().is_none_or(|requested| requested.contains(&(name, index))) {
                 let partition = Partition { index, bytes: replica.bytes.cast_signed(), ..Default::default() };
                 topics.entry(name).or_default().push(partition);

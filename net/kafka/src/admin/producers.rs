@@ -24,7 +24,8 @@ pub(crate) async fn describe(
 ) -> describe_producers::Response {
     let node = &client.gateway.node;
     let catalog = node.catalog_with(flatten(&request.topics).map(|(name, index)| (name, *index))).await;
-    let (deadline, mut memory) = (node.now().after(TIMEOUT), client.reservation_for(Purpose::Response));
+    let deadline = node.now().after(TIMEOUT);
+    let mut memory = client.reservation_for(Purpose::Response);
     let mut results = Vec::new();
     for (name, &index) in flatten(&request.topics) {
         let timeout = deadline.since(node.now());
@@ -45,8 +46,8 @@ async fn producers_of(
     timeout: Duration,
     memory: &mut Reservation<'_>,
 ) -> Result<Vec<Producer>, Rejection> {
-    let (node, (_, id)) =
-        (&client.gateway.node, client.partition(catalog, &[PermissionKind::ReadLogs], name, index)?);
+    let node = &client.gateway.node;
+    let (_, id) = client.partition(catalog, &[PermissionKind::ReadLogs], name, index)?;
     let replica = node.handles.replica(id);
     node.leader_generation(&replica).ok_or(Code::NOT_LEADER)?;
     if timeout.is_zero() {

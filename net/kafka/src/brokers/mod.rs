@@ -95,7 +95,8 @@ impl Brokers {
         let answers = view.answers(map, local_node.known_leader(PartitionId::CORE));
         let brokers = answers.hosts().filter_map(|Host { node, address, .. }| {
             let address = lock(&self.addresses).get(&listener.settings, *node, address)?;
-            let (host, rack) = (address.host(), map.nodes().zone(*node).map(String::from));
+            let host = address.host();
+            let rack = map.nodes().zone(*node).map(String::from);
             Some((*node, Broker { id: broker_id(*node), host, port: address.port().into(), rack }))
         });
         let brokers = brokers.collect();
@@ -119,7 +120,8 @@ impl Brokers {
     /// Ticks the view with the state of the local node, and acts on its decisions.
     async fn tick(&self, local_node: &LocalNode) {
         loop {
-            let (map, reports) = (local_node.catalog().map, local_node.handles.reports());
+            let map = local_node.catalog().map;
+            let reports = local_node.handles.reports();
             let core = local_node.handles.replica(PartitionId::CORE).watermarks();
             let local = LocalState {
                 map: &map,

@@ -23,8 +23,8 @@ pub(super) struct ProbeId {
 impl ProbeId {
     /// Returns the probe whose routes contain `partition`.
     fn covering(host: &Host, partition: PartitionId) -> ProbeId {
-        let (shard, page) =
-            (partition.0 % (1 + host.ports.len() as u64), partition.0 / Routes::PARTITIONS_MAX as u64);
+        let shard = partition.0 % (1 + host.ports.len() as u64);
+        let page = partition.0 / Routes::PARTITIONS_MAX as u64;
         ProbeId { node: host.node, shard, page }
     }
 }

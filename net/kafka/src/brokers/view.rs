@@ -215,7 +215,8 @@ impl Answers<'_> {
     /// replica, if there is one and its shard runs. Any other node than this one is only a hint, which is safe, because
     /// a broker that is not the leader rejects the requests.
     pub(super) fn leader(&self, partition: PartitionId, local_leader: Option<NodeId>) -> Option<NodeId> {
-        let (entry, peers) = (self.map.entry(partition)?, &self.view.peers);
+        let entry = self.map.entry(partition)?;
+        let peers = &self.view.peers;
         let is_other = |node: &NodeId| *node != self.view.local_node;
         // A replica on a stalled disk does not campaign, so it keeps naming a leader that has gone silent.
         let known_leader = local_leader

@@ -28,7 +28,8 @@ impl Cycle<'_> {
 
     /// Notes the keys of the dirty batches below the backlog's limit, and returns the offset at which the cycle ends.
     pub(super) async fn scan(&mut self) -> Result<Offset, Failure> {
-        let (start, limit) = (self.backlog.dirty.start, self.backlog.limit);
+        let start = self.backlog.dirty.start;
+        let limit = self.backlog.limit;
         let mut end = start;
         while end < limit {
             let page = self.read(end).await?;
@@ -61,8 +62,10 @@ impl Cycle<'_> {
 
     /// Appends the carried entries of the cycle with this `number`, which cover `offsets`.
     pub(super) async fn carry(&mut self, number: u64, offsets: Offsets) -> Result<(), Failure> {
-        let (mut builder, mut last_appended_at) = (SetBuilder::new(number, offsets.start), ReplicatedMs(0));
-        let (mut rest, needs_windows) = (offsets, self.survivors.has_missed_keys());
+        let mut builder = SetBuilder::new(number, offsets.start);
+        let mut last_appended_at = ReplicatedMs(0);
+        let mut rest = offsets;
+        let needs_windows = self.survivors.has_missed_keys();
         while !rest.is_empty() {
             let window = if needs_windows { self.scan_window(rest).await? } else { rest };
             last_appended_at = last_appended_at.max(self.carry_window(&mut builder, window).await?);
@@ -75,7 +78,8 @@ impl Cycle<'_> {
     /// Returns the first window of `offsets`, and fills the table with the newest offsets of that window's keys.
     async fn scan_window(&mut self, offsets: Offsets) -> Result<Offsets, Failure> {
         self.survivors.forget_keys();
-        let (mut from, mut window_end) = (offsets.start, None);
+        let mut from = offsets.start;
+        let mut window_end = None;
         while from < offsets.end {
             let page = self.read(from).await?;
             for (header, payload) in page.entries_below(offsets.end) {
@@ -96,7 +100,8 @@ impl Cycle<'_> {
         builder: &mut SetBuilder,
         window: Offsets,
     ) -> Result<ReplicatedMs, Failure> {
-        let (mut from, mut last_appended_at) = (window.start, ReplicatedMs(0));
+        let mut from = window.start;
+        let mut last_appended_at = ReplicatedMs(0);
         while from < window.end {
             let page = self.read(from).await?;
             let unread = page.offsets.start..window.end;

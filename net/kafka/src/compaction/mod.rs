@@ -34,7 +34,8 @@ const KEYS_MEMORY_DIVISOR: usize = 4;
 
 /// Compacts the partitions that this node leads whenever they need it. Never returns.
 pub(crate) async fn run(node: &LocalNode) {
-    let (mut schedules, mut throttle) = (BTreeMap::new(), Throttle::new(node.options.compaction_rate));
+    let mut schedules = BTreeMap::new();
+    let mut throttle = Throttle::new(node.options.compaction_rate);
     loop {
         node.time.sleep(TICK).await;
         let partitions = compacted_partitions(&node.catalog().map, node.id);
@@ -61,7 +62,8 @@ fn compacted_partitions(map: &PartitionMap, node: NodeId) -> BTreeSet<PartitionI
 
 /// Runs a cycle on a partition if this node leads it, and a cycle is due.
 async fn visit(node: &LocalNode, id: PartitionId, schedule: &mut Schedule, throttle: &mut Throttle) {
-    let (map, replica) = (node.catalog().map, node.handles.replica(id));
+    let map = node.catalog().map;
+    let replica = node.handles.replica(id);
     let Some(log) = map.entry(id).and_then(|entry| map.log(entry.log)) else { return };
     let Some(policy) = Policy::of(log).filter(|_| node.leader_generation(&replica).is_some()) else { return };
     let high_water = replica.watermarks().high_water;
@@ -92,7 +94,8 @@ async fn compact_if_due(
     (policy, settings_version): (Policy, u64),
     high_water: Index,
 ) -> Result<Option<Offsets>, Failure> {
-    let (node, id) = (leader.node, leader.replica.id());
+    let node = leader.node;
+    let id = leader.replica.id();
     let description = leader.describe().await?;
     if description.settings_version != settings_version {
         return Err("the partition and this node's catalog have different settings".into());
@@ -129,7 +132,8 @@ async fn compact_if_due(
     if !has_disk_space(&node.catalog().map, id, node.id, set_bytes.saturating_mul(2)) {
         return Err(format!("the disks have too little space for a copy of {set_bytes} bytes").into());
     }
-    let (offsets, random) = (Offsets { start: description.bounds.start, end }, node.random());
+    let offsets = Offsets { start: description.bounds.start, end };
+    let random = node.random();
     let number = (random ^ random >> 64) as u64;
     cycle.carry(number, offsets).await?;
     let compaction = Compaction {
@@ -152,8 +156,8 @@ async fn observe(
     high_water: Index,
 ) -> Result<Observation, Failure> {
     let Description { bounds, bytes, carried: set, time, ref cursors, .. } = *description;
-    let (at, dirty) =
-        (leader.node.now(), Offsets { start: set.map_or(bounds.start, |set| set.end), end: bounds.end });
+    let at = leader.node.now();
+    let dirty = Offsets { start: set.map_or(bounds.start, |set| set.end), end: bounds.end };
     let mut oldest_dirty = schedule.oldest_dirty(dirty.start);
     if oldest_dirty.is_none() && !dirty.is_empty() {
         let page = leader.read(dirty.start.into(), 1).await?;

@@ -44,7 +44,8 @@ impl Backlog {
     /// dirty records are compacted. So the cycle must free at least the size of a set, and the rest must be large
     /// enough for another cycle.
     pub(super) fn may_divide_at(&self, end: Offset) -> bool {
-        let (taken_bytes, set_bytes) = (self.dirty_bytes_below(end), self.set_bytes());
+        let taken_bytes = self.dirty_bytes_below(end);
+        let set_bytes = self.set_bytes();
         let rest_bytes = self.dirty_bytes_below(self.limit).saturating_sub(taken_bytes);
         taken_bytes >= set_bytes && rest_bytes >= set_bytes.saturating_add(taken_bytes)
     }
@@ -93,7 +94,8 @@ impl Policy {
         let Some(oldest_age_ms) = oldest_age_ms.filter(|age_ms| *age_ms >= self.lag_ms()) else {
             return false;
         };
-        let (dirty_bytes, set_bytes) = (backlog.dirty_bytes_below(backlog.limit), backlog.set_bytes());
+        let dirty_bytes = backlog.dirty_bytes_below(backlog.limit);
+        let set_bytes = backlog.set_bytes();
         let is_worthwhile = dirty_bytes >= DIRTY_BYTES_MIN.min(self.compaction.segment_bytes)
             || oldest_age_ms >= self.compaction.segment_ms;
         let exceeds_ratio =

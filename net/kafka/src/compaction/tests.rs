@@ -51,7 +51,8 @@ fn record(offset: u64, key: Option<&'static str>, has_value: bool) -> StoredReco
 
 #[test]
 fn cycle_is_due_by_ratio_lag_or_quota() {
-    let (half_dirty, less_dirty) = (backlog(MIB, 0), backlog(MIB / 2, 0));
+    let half_dirty = backlog(MIB, 0);
+    let less_dirty = backlog(MIB / 2, 0);
     assert_eq!([half_dirty, less_dirty].map(|backlog| due_at(&policy(&[]), &backlog)), [Some(5), None]);
     assert_eq!(due_at(&policy(&[("min.cleanable.dirty.ratio", "0.3")]), &less_dirty), Some(5));
     assert_eq!(due_at(&policy(&[("min.compaction.lag.ms", "30000")]), &half_dirty), Some(30));
@@ -83,7 +84,8 @@ fn backlog_is_divided_only_into_parts_that_outweigh_their_sets() {
 
 #[test]
 fn expired_tombstone_causes_a_cycle_unless_a_cursor_is_in_the_set() {
-    let (policy, backlog) = (policy(&[("delete.retention.ms", "8000")]), backlog(0, 1000));
+    let policy = policy(&[("delete.retention.ms", "8000")]);
+    let backlog = backlog(0, 1000);
     assert_eq!(due_at(&policy, &backlog), Some(11));
     assert_eq!(due_at(&policy, &Backlog { limit: Offset(99), ..backlog }), None);
 }
@@ -129,8 +131,10 @@ fn table_of_keys_is_bounded() {
 
 #[test]
 fn idle_partition_is_inspected_only_after_a_change_or_when_a_cycle_is_due() {
-    let (policy, mut schedule) = (policy(&[("max.compaction.lag.ms", "50000")]), Schedule::default());
-    let (time, high_water) = (ReplicatedMs(0), Index(9));
+    let policy = policy(&[("max.compaction.lag.ms", "50000")]);
+    let mut schedule = Schedule::default();
+    let time = ReplicatedMs(0);
+    let high_water = Index(9);
     assert!(schedule.needs_inspection((&policy, 1), high_water, at(0)));
     schedule
         .on_idle(Observation { at: at(0), time, high_water, valid_for: None, backlog: backlog(1, 0) }, at(0));
@@ -144,7 +148,8 @@ fn idle_partition_is_inspected_only_after_a_change_or_when_a_cycle_is_due() {
 
 #[test]
 fn failed_cycles_back_off() {
-    let (policy, mut schedule) = (policy(&[]), Schedule::default());
+    let policy = policy(&[]);
+    let mut schedule = Schedule::default();
     for factor in [1, 2, 4] {
         schedule.on_failed(at(0));
         let first_inspection =

@@ -401,8 +401,8 @@ impl Group {
         info.assignment = previous.map(|previous| previous.assignment.clone()).unwrap_or_default();
         self.check_capacity(cx, info.bytes().saturating_sub(previous.map_or(0, StoredMember::bytes)))?;
 
-        let (was_empty, replaces_static_member) =
-            (self.is_empty(), existing_id.as_ref().is_some_and(|existing_id| *existing_id != id));
+        let was_empty = self.is_empty();
+        let replaces_static_member = existing_id.as_ref().is_some_and(|existing_id| *existing_id != id);
         // A known member rejoins without a rebalance if its subscription is unchanged. The exceptions are the leader of
         // a stable group, which rejoins to request a new assignment, and a static member whose old ID may be in the
         // assignment that the leader is computing.
@@ -605,8 +605,8 @@ impl Group {
         request: &sync_group::Request,
     ) -> Result<ResponseReceiver<sync_group::Response>, Code> {
         self.heartbeat(cx, &request.member, request.instance.as_deref(), request.generation)?;
-        let (protocol_type, protocol) =
-            (Some(self.current.protocol_type.clone()), Some(self.current.protocol.clone()));
+        let protocol_type = Some(self.current.protocol_type.clone());
+        let protocol = Some(self.current.protocol.clone());
         let has_other_type = request.protocol_type.is_some() && request.protocol_type != protocol_type;
         let has_other_protocol = request.protocol.is_some() && request.protocol != protocol;
         if has_other_type || has_other_protocol {
@@ -623,10 +623,8 @@ impl Group {
             self.phase = Phase::Stable;
             self.write_membership(cx);
         }
-        let (receiver, response) = (
-            register_waiter(&mut self.member(&request.member, None)?.sync_waiter),
-            sync_group::Response { protocol_type, protocol, ..Default::default() },
-        );
+        let receiver = register_waiter(&mut self.member(&request.member, None)?.sync_waiter);
+        let response = sync_group::Response { protocol_type, protocol, ..Default::default() };
         for member in self
             .members
             .values_mut()
@@ -659,10 +657,9 @@ impl Group {
     /// Expires sessions and rebalance phases whose deadlines have passed. A member that is waiting for a response does
     /// not expire, because it cannot send heartbeats.
     pub(crate) fn tick(&mut self, cx: Context) {
-        let (member_count_before, sync_timed_out) = (
-            self.members.len(),
-            matches!(self.phase, Phase::CompletingRebalance { deadline } if cx.now >= deadline),
-        );
+        let member_count_before = self.members.len();
+        let sync_timed_out =
+            matches!(self.phase, Phase::CompletingRebalance { deadline } if cx.now >= deadline);
         self.pending_members.retain(|_, expires_at| cx.now < *expires_at);
         self.members.retain(|_, member| {
             let is_waiting = member.join_waiter.is_some() || member.sync_waiter.is_some();

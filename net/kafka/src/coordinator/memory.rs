@@ -120,7 +120,8 @@ impl Memory {
         });
         let mut abandoned_bytes: usize =
             groups.iter().filter(|group| group.has_offsets).map(|group| group.bytes).sum();
-        let (mut shortage, mut victims) = (self.shortage(owner), Vec::new());
+        let mut shortage = self.shortage(owner);
+        let mut victims = Vec::new();
         for group in groups {
             abandoned_bytes -= if group.has_offsets { group.bytes } else { 0 };
             if shortage == 0 || group.has_offsets && abandoned_bytes < PROTECTED_BYTES {

@@ -181,7 +181,8 @@ impl Coordinator {
 
     /// Appends the journal's batches, and reports their outcomes to it.
     async fn append_batches(&self, node: &LocalNode) -> Result<(), Code> {
-        let (key, mut fence) = (SessionKey(node.random()), None);
+        let key = SessionKey(node.random());
+        let mut fence = None;
         loop {
             let (offset, batch) = std::future::poll_fn(|cx| {
                 self.appender.register(cx.waker());

@@ -84,7 +84,8 @@ impl Commit {
     /// offset. Records appended since then are all newer than the commit, so the offset is lowered to the first such
     /// record.
     pub fn resume_offset(&self, log: LogId, partition: &Partition) -> tidelog_node::Pending<i64> {
-        let (offset, from) = (self.offset, Start::Time(ReplicatedMs(self.time_ms + 1)));
+        let offset = self.offset;
+        let from = Start::Time(ReplicatedMs(self.time_ms + 1));
         let first_newer = (log != self.log).then(|| read(partition, from, 1, ConsistencyLevel::Linearizable));
         tidelog_node::Pending::from_future(async move {
             let Some(first_newer) = first_newer else { return Ok(offset) };
@@ -225,7 +226,8 @@ pub(super) fn replay(
 /// # Errors
 /// Fails if the read fails, a coordinator trims the log during the read, or a record cannot be decoded.
 pub fn read_groups(partition: &Partition) -> tidelog_node::Pending<BTreeMap<String, StoredGroup>> {
-    let (mut groups, mut reader) = (BTreeMap::<String, StoredGroup>::new(), partition.read(..));
+    let mut groups = BTreeMap::<String, StoredGroup>::new();
+    let mut reader = partition.read(..);
     tidelog_node::Pending::from_future(async move {
         while let Some(record) = reader.next().await.transpose()? {
             let recovery_epoch = record.generation.recovery_epoch();

@@ -18,7 +18,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// A log whose settings were ever altered is left alone, because its number may be an operator's choice. The command
 /// fails if an operator alters the log first.
 fn growth_command(map: &PartitionMap) -> Option<Command> {
-    let (log, replicas) = (map.log_named(LogName::GROUPS)?, map.default_replicas());
+    let log = map.log_named(LogName::GROUPS)?;
+    let replicas = map.default_replicas();
     let is_unaltered = log.version == map.entry(log.partitions.get(0)?)?.created_version;
     if !is_unaltered || log.replicas >= replicas {
         return None;

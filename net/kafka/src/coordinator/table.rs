@@ -62,7 +62,8 @@ impl GroupTable {
     }
 
     fn context(&self, now: Monotonic) -> Context {
-        let (time_ms, is_log_writable) = (self.expiry.timestamp_ms(now), self.journal.is_writable());
+        let time_ms = self.expiry.timestamp_ms(now);
+        let is_log_writable = self.journal.is_writable();
         Context { now, time_ms, is_log_writable, room: Room::default() }
     }
 
@@ -81,10 +82,12 @@ impl GroupTable {
             stored.membership.owner = client;
             Group::new(stored, now)
         });
-        let (owner, old_usage) = (group.stored.membership.owner, group.usage());
+        let owner = group.stored.membership.owner;
+        let old_usage = group.usage();
         let result = f(group, Context { room: self.memory.room(owner), ..cx });
         queue_changes(&mut self.journal, now, name, group);
-        let (usage, is_rejected) = (group.usage(), matches!(result, Err(NO_ROOM)));
+        let usage = group.usage();
+        let is_rejected = matches!(result, Err(NO_ROOM));
         if group.is_dead() {
             self.groups.remove(name);
         }

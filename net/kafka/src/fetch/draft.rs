@@ -113,7 +113,8 @@ impl Draft {
             self.partitions.get_mut(&slot).expect("a partition is added when it is visited");
         records.reserve(page.records.iter().map(|buffer| buffer.len()).sum());
         for (header, payload) in batches::data_entries(page)? {
-            let (old_len, offsets) = (records.len(), header.covered_offsets());
+            let old_len = records.len();
+            let offsets = header.covered_offsets();
             // A compaction cycle has ended since the previous read, and this entry repeats records of the response.
             if old_len > 0 && offsets.start < *next_offset {
                 break;
@@ -231,7 +232,8 @@ mod tests {
 
     #[test]
     fn error_ends_wait_and_is_reported_only_without_records() {
-        let (mut draft, bounds) = (draft(500, 0), Offsets::new(Offset::ZERO, 1));
+        let mut draft = draft(500, 0);
+        let bounds = Offsets::new(Offset::ZERO, 1);
         for (slot, records) in [(Slot(1), vec![]), (Slot(2), vec![0])] {
             draft.add_partition(slot, 0, 100);
             draft.partition(slot).outcome = Outcome { bounds: Ok(bounds), records, redirect: None };

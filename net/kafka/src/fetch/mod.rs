@@ -147,7 +147,8 @@ impl<'a> Fetcher<'a> {
     /// Sends a consumer in another zone to the followers there, for the partitions that have been visited. They have
     /// been read first, because only an offset in range may be redirected.
     fn redirect(&mut self, zone: &str, draft: &mut Draft) {
-        let (gateway, now) = (self.client.gateway, self.client.gateway.node.now());
+        let gateway = self.client.gateway;
+        let now = self.client.gateway.node.now();
         if !self.redirects.are_allowed(now) {
             return;
         }
@@ -198,7 +199,8 @@ impl<'a> Fetcher<'a> {
     /// Subscribes to a partition if necessary, and arms the subscription. Returns whether the draft is known to have
     /// all of the partition's records.
     fn visit(&mut self, slot: Slot, catalog: Option<&Catalog>, draft: &mut Draft) -> Result<bool, Code> {
-        let (node, partition) = (&self.client.gateway.node, self.session.partition(slot));
+        let node = &self.client.gateway.node;
+        let partition = self.session.partition(slot);
         draft.add_partition(slot, partition.offset, partition.max_bytes);
         if let Some(catalog) = catalog {
             let (_, id) = self.client.partition(
@@ -221,14 +223,15 @@ impl<'a> Fetcher<'a> {
 
     /// Records a partition's error, and ends its subscription. The next request starts over with that partition.
     fn fail(&mut self, slot: Slot, code: Code, draft: &mut Draft) {
-        let (Client { gateway, listener, .. }, reader) =
-            (self.client, self.session.partition(slot).reader.take());
+        let Client { gateway, listener, .. } = self.client;
+        let reader = self.session.partition(slot).reader.take();
         draft.fail(slot, code);
         // After `NOT_LEADER`, franz-go and kcat stay with their follower for minutes, because the leader has not changed.
         if let Some(reader) = reader.filter(|_| code == Code::NOT_LEADER && self.accepts_redirects)
             && (self.is_nearby || self.rejections.on_rejection(reader.partition(), gateway.node.now()))
         {
-            let (node, map) = (&gateway.node, gateway.node.catalog().map);
+            let node = &gateway.node;
+            let map = gateway.node.catalog().map;
             let leader = gateway.brokers.with_layout(node, listener, &map, |layout| {
                 layout.leader(reader.partition()).map(|broker| broker.id)
             });
@@ -251,9 +254,11 @@ impl<'a> Fetcher<'a> {
     /// again.
     async fn read_partitions(&mut self, slots: &[Slot], draft: &mut Draft, memory: &mut Reservation<'_>) {
         let node = &self.client.gateway.node;
-        let (mut slots, mut may_wait) = (slots.iter().copied().peekable(), true);
+        let mut slots = slots.iter().copied().peekable();
+        let mut may_wait = true;
         while slots.peek().is_some() {
-            let (mut reads, mut expected_bytes) = (Vec::new(), draft.used_bytes());
+            let mut reads = Vec::new();
+            let mut expected_bytes = draft.used_bytes();
             while reads.len() < CONCURRENT_READS_MAX
                 && let Some(&slot) = slots.peek()
             {
@@ -299,7 +304,8 @@ impl<'a> Fetcher<'a> {
         draft: &mut Draft,
     ) -> Result<bool, Code> {
         let node = &self.client.gateway.node;
-        let (from, mut follower_timeout) = (draft.next_offset(slot), self.follower_timeout);
+        let from = draft.next_offset(slot);
+        let mut follower_timeout = self.follower_timeout;
         let page = self.reader(slot).finish_read(node, from, read, &mut follower_timeout).await;
         self.follower_timeout = follower_timeout;
         let Some(page) = page? else { return Ok(false) };

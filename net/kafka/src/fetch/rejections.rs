@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn successful_read_restarts_the_delay() {
-        let (mut rejections, partition) = (RecentRejections::default(), PartitionId(7));
+        let mut rejections = RecentRejections::default();
+        let partition = PartitionId(7);
         assert!(!rejections.on_rejection(partition, START));
         rejections.on_success(partition);
         assert!(!rejections.on_rejection(partition, START.after(REDIRECT_DELAY)));

@@ -147,7 +147,8 @@ impl<R> Session<R> {
                 let slot = *slots.entry(index).or_insert(Slot(rank));
                 let partition = self.partitions.entry(slot).or_insert_with(|| {
                     self.due.insert(slot);
-                    let (topic, last_reported) = (Rc::clone(&name), Err(Code::NOT_LEADER));
+                    let topic = Rc::clone(&name);
+                    let last_reported = Err(Code::NOT_LEADER);
                     Box::new(Partition { topic, index, offset, max_bytes, reader: None, rank, last_reported })
                 });
                 if partition.offset != offset {

@@ -40,7 +40,8 @@ pub(crate) async fn store(client: &Client<'_>, request: offset_commit::Request) 
             .await;
         let commit = |group: &mut Group, cx: Context| {
             group.validate_commit(cx, &request.member, request.instance.as_deref(), request.generation)?;
-            let (mut seen, mut commits) = (BTreeSet::new(), Vec::new());
+            let mut seen = BTreeSet::new();
+            let mut commits = Vec::new();
             let codes = Vec::from_iter(flatten(&request.topics).map(|(name, requested)| {
                 let log = readable_topic(client, &catalog, name, requested.index)?;
                 let metadata = requested.metadata.as_deref().unwrap_or_default();
@@ -107,8 +108,8 @@ async fn committed_offsets(
     client: &Client<'_>,
     request: &offset_fetch::Request,
 ) -> Result<BTreeMap<TopicPartition, Commit>, Code> {
-    let (node, handle) =
-        (&client.gateway.node, GroupHandle::open(client, &request.group, DESCRIBE_GROUP).await?);
+    let node = &client.gateway.node;
+    let handle = GroupHandle::open(client, &request.group, DESCRIBE_GROUP).await?;
     let mut memory = client.reservation_for(Purpose::Response);
     memory.grow(handle.with_group(|group, _| Ok(group.stored.offset_bytes))?).await;
     let requested_partitions = request
@@ -119,7 +120,8 @@ async fn committed_offsets(
         requested_partitions.as_ref().is_none_or(|partitions| partitions.contains(&(name, *index)))
     })?;
     handle.coordinator.confirm(node).await?;
-    let (catalog, commit_count_before) = (node.fresh_catalog().await, commits.len());
+    let catalog = node.fresh_catalog().await;
+    let commit_count_before = commits.len();
     commits.retain(|(name, index), commit| {
         catalog.partition(name, *index).is_some_and(|(log, _)| log.topic_id() == commit.topic)
     });
@@ -141,10 +143,8 @@ async fn committed_offsets(
 /// Handles OffsetDelete.
 pub(crate) async fn delete(client: &Client<'_>, request: offset_delete::Request) -> offset_delete::Response {
     let delete = async {
-        let (handle, catalog) = (
-            GroupHandle::open(client, &request.group, WRITE_GROUP).await?,
-            client.gateway.node.fresh_catalog().await,
-        );
+        let handle = GroupHandle::open(client, &request.group, WRITE_GROUP).await?;
+        let catalog = client.gateway.node.fresh_catalog().await;
         let delete = |group: &mut Group, cx| {
             group.tick(cx);
             if group.is_dead() {

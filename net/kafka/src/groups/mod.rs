@@ -154,8 +154,8 @@ async fn create_offsets_topic(gateway: &Gateway) -> Result<(), Rejection> {
         replicas: None,
         settings: LogSettings { require_fence: true, ..LogSettings::UNTIL_TRIMMED },
     };
-    let (log, properties) =
-        (LogId(gateway.node.random()), [("cleanup.policy".into(), "compact".into())].into());
+    let log = LogId(gateway.node.random());
+    let properties = [("cleanup.policy".into(), "compact".into())].into();
     let command = Command::CreateTopic {
         log,
         name: LogName::GROUPS.into(),
@@ -188,7 +188,8 @@ pub(crate) async fn join(
         protocols,
         reason: _,
     } = request;
-    let (is_new, is_static) = (member.is_empty(), instance.is_some());
+    let is_new = member.is_empty();
+    let is_static = instance.is_some();
     let id = if is_new {
         format!("{:.100}-{:032x}", instance.as_deref().unwrap_or(client_id), client.gateway.node.random())
     } else {
@@ -229,14 +230,15 @@ pub(crate) async fn join(
         let delay = client.gateway.node.options.rebalance_delay;
         let receiver = handle.with_group(|group, cx| group.join(cx, join_request, delay))?;
         let mut response = receiver.await.or(Err(Code::NOT_COORDINATOR))??;
-        let (generation, bytes_of) = (response.generation, |members: &Vec<join_group::Member>| {
+        let generation = response.generation;
+        let bytes_of = |members: &Vec<join_group::Member>| {
             let instance_bytes =
                 |member: &join_group::Member| member.instance.as_ref().map_or(0, String::len);
             members
                 .iter()
                 .map(|member| member.id.len() + instance_bytes(member) + member.metadata.len())
                 .sum()
-        });
+        };
         let _memory =
             handle.reserve(&mut response.members, bytes_of, |group| group.member_list_in(generation)).await?;
         let is_durable = handle.await_membership().await?;
@@ -257,7 +259,9 @@ pub(crate) async fn join(
 
 pub(crate) async fn sync(client: &Client<'_>, request: sync_group::Request) -> sync_group::Response {
     let sync = async {
-        let (name, member, generation) = (request.group.clone(), request.member.clone(), request.generation);
+        let name = request.group.clone();
+        let member = request.member.clone();
+        let generation = request.generation;
         let handle = GroupHandle::open(client, &name, WRITE_GROUP).await?;
         let receiver = handle.with_group(move |group, cx| group.sync(cx, &request))?;
         let mut response = receiver.await.or(Err(Code::NOT_COORDINATOR))??;
@@ -320,11 +324,13 @@ pub(crate) async fn describe(
     request: describe_groups::Request,
 ) -> describe_groups::Response {
     // All waits come first, because the descriptions are not charged yet.
-    let (mut handles, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut handles = Vec::new();
+    let mut seen = BTreeSet::new();
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
         handles.push((name, GroupHandle::open(client, name, DESCRIBE_GROUP).await));
     }
-    let (mut groups, mut free_bytes) = (Vec::new(), client.gateway.ledger().description_reserve_bytes());
+    let mut groups = Vec::new();
+    let mut free_bytes = client.gateway.ledger().description_reserve_bytes();
     for (name, handle) in handles {
         let describe = |group: &mut Group, _| {
             if free_bytes == 0 {
@@ -350,10 +356,8 @@ pub(crate) async fn describe(
 }
 
 pub(crate) async fn list(client: &Client<'_>, request: list_groups::Request) -> list_groups::Response {
-    let (mut response, states) = (
-        list_groups::Response::default(),
-        BTreeSet::from_iter(request.states.iter().map(|state| state.to_lowercase())),
-    );
+    let mut response = list_groups::Response::default();
+    let states = BTreeSet::from_iter(request.states.iter().map(|state| state.to_lowercase()));
     if !request.types.is_empty() && !request.types.iter().any(|it| it.eq_ignore_ascii_case(GROUP_TYPE)) {
         return response;
     }

@@ -152,8 +152,8 @@ impl Ledger {
 
     /// Adds a connection. The returned receiver completes when the connection must be closed for its memory.
     pub(crate) fn connect(&mut self, account: PrincipalId) -> (ConnectionId, oneshot::Receiver<()>) {
-        let (id, (closer, must_close)) =
-            (ConnectionId { account, number: self.next_number() }, oneshot::channel());
+        let id = ConnectionId { account, number: self.next_number() };
+        let (closer, must_close) = oneshot::channel();
         let connection = Connection {
             usage: Default::default(),
             transfers: [None; 2],
@@ -181,7 +181,8 @@ impl Ledger {
     /// Grows a claim if it is its turn and there is room. `is_within_share` says whether the client's account allows
     /// `bytes` more in the claim's pool.
     pub(crate) fn try_grow(&mut self, claim: &mut Claim, bytes: usize, is_within_share: bool) -> bool {
-        let (queue, ticket) = (claim.queue(), claim.ticket.unwrap_or(u64::MAX));
+        let queue = claim.queue();
+        let ticket = claim.ticket.unwrap_or(u64::MAX);
         if !claim.has_overdraft && self.waiters.range((queue, 0)..(queue, ticket)).next().is_some() {
             return false;
         }
@@ -258,7 +259,8 @@ impl Ledger {
 
     /// Sets the size of a claim without checking for room.
     pub(crate) fn set(&mut self, claim: &mut Claim, bytes: usize) {
-        let (old_bytes, index) = (std::mem::replace(&mut claim.bytes, bytes), claim.purpose as usize);
+        let old_bytes = std::mem::replace(&mut claim.bytes, bytes);
+        let index = claim.purpose as usize;
         self.usage[index] = self.usage[index] - old_bytes + bytes;
         let usage = &mut self.connection(claim.connection).usage[index];
         *usage = *usage - old_bytes + bytes;

@@ -69,7 +69,8 @@ mod tests {
     /// Moves 1 MiB, `burst_bytes` at once and then `bytes_per_second`. Returns the first second in which the transfer
     /// is late, and the first in which it has expired.
     fn late_and_expired(burst_bytes: usize, bytes_per_second: usize) -> [Option<usize>; 2] {
-        let (mut transfer, mut first_seconds) = (Transfer::new(1 << 20, Monotonic(0)), [None; 2]);
+        let mut transfer = Transfer::new(1 << 20, Monotonic(0));
+        let mut first_seconds = [None; 2];
         for second in (0..1000).take_while(|second| burst_bytes + second * bytes_per_second < 1 << 20) {
             let now = Monotonic(0).after(Duration::from_secs(second as u64));
             transfer.advance(burst_bytes + second * bytes_per_second, now);

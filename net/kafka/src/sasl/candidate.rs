@@ -69,9 +69,7 @@ fn decoy(users: &Users, name: &str, mechanism: Option<ScramMechanism>) -> Verifi
             *byte = JAVA_SALT_DIGITS[usize::from(*byte) % JAVA_SALT_DIGITS.len()];
         }
     }
-    let (iterations, key) = (
-        model.map_or(*Verifier::ITERATIONS.start(), |model| model.iterations),
-        vec![0; mechanism.key_bytes()],
-    );
+    let iterations = model.map_or(*Verifier::ITERATIONS.start(), |model| model.iterations);
+    let key = vec![0; mechanism.key_bytes()];
     Verifier { mechanism, iterations, salt, stored_key: key.clone(), server_key: key }
 }

@@ -99,7 +99,8 @@ impl Conversation {
         let authorization_id =
             if authorization.is_empty() { "" } else { value_of(Some(authorization), "a=")? };
         let mut attributes = client_first.split(',');
-        let (name, client_nonce) = (value_of(attributes.next(), "n=")?, value_of(attributes.next(), "r=")?);
+        let name = value_of(attributes.next(), "n=")?;
+        let client_nonce = value_of(attributes.next(), "r=")?;
         self.claim(name, authorization_id)?;
         let verifier = Candidate::look_up(access, name, self.mechanism).verifier;
         let nonce = format!("{client_nonce}{:032x}", self.server_nonce);
@@ -112,7 +113,8 @@ impl Conversation {
     fn check_proof(&self, token: &str, challenge: &Challenge, access: &Access) -> Answer {
         let (client_final, proof) = token.rsplit_once(",p=").ok_or(MALFORMED)?;
         let mut attributes = client_final.split(',');
-        let (_binding, nonce) = (value_of(attributes.next(), "c=")?, value_of(attributes.next(), "r=")?);
+        let _binding = value_of(attributes.next(), "c=")?;
+        let nonce = value_of(attributes.next(), "r=")?;
         // librdkafka before 2.6.1 puts its own nonce in front once more.
         if !nonce.ends_with(&challenge.nonce) {
             return Err("the nonce is not that of this login");
@@ -142,10 +144,11 @@ mod tests {
     fn scram_sha_256_matches_example_of_rfc() {
         let salt = BASE64.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap();
         let verifier = scram::verifier_of_password(ScramMechanism::Sha256, b"pencil", salt, 4096);
-        let (mut core, change) = (Core::default(), UserChange::Set(vec![verifier], DecoyKey::default()));
+        let mut core = Core::default();
+        let change = UserChange::Set(vec![verifier], DecoyKey::default());
         core.apply(tidelog_types::Position::ZERO, &Command::User { name: "user".into(), change }.encode());
-        let (access, mut conversation) =
-            (core.map().access(), Conversation::new("SCRAM-SHA-256", 10).unwrap());
+        let access = core.map().access();
+        let mut conversation = Conversation::new("SCRAM-SHA-256", 10).unwrap();
         let (server_first, _) = conversation.answer(b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO", access).unwrap();
         let own_nonce = format!("rOprNGfwEbeRWgbNEkqO{}a", "0".repeat(31));
         assert_eq!(server_first, format!("r={own_nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096"));

@@ -188,8 +188,9 @@ struct Request {
 impl Request {
     fn parse(frame: Bytes) -> Option<Request> {
         let mut rest = Decoder::new(frame);
-        let (key, version, correlation_id) =
-            (i16::read(&mut rest)?, i16::read(&mut rest)?, i32::read(&mut rest)?);
+        let key = i16::read(&mut rest)?;
+        let version = i16::read(&mut rest)?;
+        let correlation_id = i32::read(&mut rest)?;
         let _client_id = Option::<String>::read(&mut rest)?;
         Some(Request { key, version, correlation_id, rest })
     }

@@ -79,7 +79,8 @@ pub(super) fn is_password(verifier: &Verifier, password: &[u8]) -> bool {
 
 /// Checks a client's proof for `transcript` (the RFC's *AuthMessage*), and returns the server's signature if it is valid.
 pub(super) fn check_proof(verifier: &Verifier, transcript: &str, proof: &[u8]) -> Option<Vec<u8>> {
-    let (mechanism, transcript) = (verifier.mechanism, transcript.as_bytes());
+    let mechanism = verifier.mechanism;
+    let transcript = transcript.as_bytes();
     let client_signature = sign(mechanism, &verifier.stored_key, transcript);
     let client_key = Vec::from_iter(proof.iter().zip(&client_signature).map(|(left, right)| left ^ right));
     let is_valid = bool::from(hash(mechanism, &client_key)[..].ct_eq(&verifier.stored_key[..]));

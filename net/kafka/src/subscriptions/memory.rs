@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn client_without_memory_is_forgotten() {
-        let (mut memory, principal) = (SubscriptionMemory::new(1000), PrincipalId::of("shop"));
+        let mut memory = SubscriptionMemory::new(1000);
+        let principal = PrincipalId::of("shop");
         assert_eq!([(0, 10), (10, 0)].map(|(old, new)| memory.resize(principal, old, new)), [10, 0]);
         assert!(memory.used_bytes == 0 && memory.client_bytes.is_empty());
     }

@@ -220,7 +220,8 @@ impl Subscription<'_> {
 
 impl Drop for Subscription<'_> {
     fn drop(&mut self) {
-        let (partitions, id) = (&mut lock(&self.subscriptions.registry).partitions, self.replica.id());
+        let partitions = &mut lock(&self.subscriptions.registry).partitions;
+        let id = self.replica.id();
         let Some(watched) = partitions.get_mut(&id) else { return };
         watched.armed.remove(&self.key);
         watched.subscription_count -= 1;

@@ -147,7 +147,8 @@ impl TimeIndex {
     /// finds no answer, its records must be [added](Self::add_read) before the next call. A lookup has no other state,
     /// so one that is interrupted loses no work.
     pub(crate) fn next_step(&self, target: Target, end: Offset) -> Option<Step> {
-        let (mut next, mut highest) = (self.bounds.start, None::<Step>);
+        let mut next = self.bounds.start;
+        let mut highest = None::<Step>;
         for span in &self.spans {
             if next >= end || span.offsets.start > next {
                 break;

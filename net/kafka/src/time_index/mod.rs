@@ -124,7 +124,8 @@ async fn rebuild_page(
     index: &Mutex<TimeIndex>,
     target: Target,
 ) -> Option<Result<(), Code>> {
-    let (replica, from) = (node.handles.replica(partition), lock(index).first_gap(target)?);
+    let replica = node.handles.replica(partition);
+    let from = lock(index).first_gap(target)?;
     node.leader_generation(&replica)?;
     let slice_start = std::cell::Cell::new(node.now());
     let pause = async |_: Monotonic| {
@@ -166,8 +167,8 @@ mod tests {
     #[test]
     fn only_the_largest_indexes_are_coarsened() {
         let indexes = Vec::from_iter([100, 800, 100].map(|count| {
-            let (mut index, summary) =
-                (TimeIndex::default(), Summary { max_ms: 0, bytes: index::SPAN_BYTES });
+            let mut index = TimeIndex::default();
+            let summary = Summary { max_ms: 0, bytes: index::SPAN_BYTES };
             for offset in 0..count {
                 index.add_appended(
                     RecoveryEpoch(0),

@@ -43,9 +43,12 @@ pub(crate) async fn scan_page(
     let add = |start, end, summary| {
         lock(index).add_read(page.bounds.recovery_epoch, Span { offsets: Offsets { start, end }, summary });
     };
-    let (mut start, mut summary) = (from, Summary::EMPTY);
+    let mut start = from;
+    let mut summary = Summary::EMPTY;
     for (header, payload) in batches::data_entries(&page)? {
-        let (started_at, mut first_match, mut max_ms) = (node.now(), None, i64::MIN);
+        let started_at = node.now();
+        let mut first_match = None;
+        let mut max_ms = i64::MIN;
         let stored_bytes = header.record_bytes();
         let decoded_bytes = visit_timestamps(&header, &payload, from, |offset, timestamp_ms| {
             max_ms = max_ms.max(timestamp_ms);

@@ -195,7 +195,8 @@ impl TopicConfig {
             (Some(setting), Some(value)) => {
                 let value =
                     setting.normalize(value).map_err(|valid| invalid(name, &format!("must be {valid}")))?;
-                let (majority, replicas) = (self.majority(), self.replicas);
+                let majority = self.majority();
+                let replicas = self.replicas;
                 if name == MIN_INSYNC_REPLICAS && value.parse().is_ok_and(|min: u32| min > majority) {
                     let reason = format!(
                         "must be at most {majority}, because Tidelog acknowledges a batch once a majority of the \
@@ -247,7 +248,8 @@ impl TopicConfig {
     /// Describes the configs with their effective values. The synonyms show the value that was set, and the default.
     pub(crate) fn describe(&self, with_synonyms: bool) -> impl Iterator<Item = Config> {
         SETTINGS.iter().filter_map(move |setting| {
-            let (name, set_value) = (setting.name, self.overrides.get(setting.name).map(String::as_str));
+            let name = setting.name;
+            let set_value = self.overrides.get(setting.name).map(String::as_str);
             let value = match name {
                 MIN_INSYNC_REPLICAS => self.majority().to_string(),
                 MAX_MESSAGE_BYTES => format_limit(self.limit(name)),

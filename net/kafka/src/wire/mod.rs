@@ -116,7 +116,8 @@ impl Decoder {
     /// Skips the tagged fields that end each struct in a flexible version. The gateway uses none of them.
     fn skip_tags(&mut self) -> Option<()> {
         for _ in 0..if self.is_flexible { self.varint()? } else { 0 } {
-            let (_tag, length) = (self.varint()?, self.varint()?);
+            let _tag = self.varint()?;
+            let length = self.varint()?;
             self.take(length).and(self.count_elements(1))?;
         }
         Some(())

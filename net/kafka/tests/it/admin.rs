@@ -27,10 +27,8 @@ fn metadata_lists_preferred_leader_first() {
     let harness = &mut Harness::new(1, 3, &[]);
     harness.run(harness.net.cluster.alter_log(TOPIC, LogChange::new().partitions(6))).unwrap();
     harness.wait(SECOND);
-    let (log, partitions) = (
-        harness.run(harness.net.cluster.open_log(TOPIC)).unwrap(),
-        harness.call(1, &metadata_request(TOPIC)).topics.remove(0).partitions,
-    );
+    let log = harness.run(harness.net.cluster.open_log(TOPIC)).unwrap();
+    let partitions = harness.call(1, &metadata_request(TOPIC)).topics.remove(0).partitions;
     let map = harness.cluster.config_and_handles(NodeId(1)).1.catalog().map.unwrap();
     let preferred = log.info().partitions.iter().map(|id| map.entry(id).unwrap().preferred_leader.0 as i32);
     assert_eq!(Vec::from_iter(partitions.iter().map(|it| it.replicas[0])), Vec::from_iter(preferred));
@@ -41,8 +39,8 @@ fn metadata_lists_preferred_leader_first() {
 fn election_returns_leadership_to_preferred_leader_and_is_never_unclean() {
     let harness = &mut Harness::new(1, 3, &[NO_BALANCING]);
     harness.wait(SECOND);
-    let (log, replicas) =
-        (harness.log(), harness.call(1, &metadata_request(TOPIC)).topics[0].partitions[0].replicas.clone());
+    let log = harness.log();
+    let replicas = harness.call(1, &metadata_request(TOPIC)).topics[0].partitions[0].replicas.clone();
     let [preferred, other, third] = replicas[..] else { panic!("{replicas:?}") };
     for topics in [Some(single_partition(0)), None] {
         // A new leader accepts a transfer once its peers have reported their disks' health.
@@ -95,7 +93,8 @@ fn new_leader_describes_latest_epoch_of_each_producer() {
     }
     harness.lose_power(old_leader);
     harness.wait(5 * SECOND);
-    let (leader, request) = (harness.leader(), describe_producers::Request { topics: single_partition(0) });
+    let leader = harness.leader();
+    let request = describe_producers::Request { topics: single_partition(0) };
     let producers = harness.call(leader, &request).topics.remove(0).partitions.remove(0).producers;
     assert_eq!(
         Vec::from_iter(producers.iter().map(|it| (it.id, it.epoch, it.last_sequence))),

@@ -81,7 +81,9 @@ fn produce(
 
 /// Fetches the whole topic, and decodes it as a Kafka consumer does, without any code of the gateway.
 fn consume(harness: &mut Harness) -> Records {
-    let (leader, mut position, mut records) = (harness.leader(), 0, Records::new());
+    let leader = harness.leader();
+    let mut position = 0;
+    let mut records = Records::new();
     loop {
         let response = harness.call(leader, &fetch_request(position, 1 << 20));
         let fetch::PartitionData { code, records: mut batches, .. } =
@@ -94,11 +96,13 @@ fn consume(harness: &mut Harness) -> Records {
             // Skip the partition leader epoch and the magic.
             let mut batch = batches.split_to(length as usize).slice(5..);
             assert_eq!(batch.get_u32(), tidelog_types::checksum(&batch));
-            let (_attributes, last_offset_delta) = (batch.get_u16(), batch.get_i32());
+            let _attributes = batch.get_u16();
+            let last_offset_delta = batch.get_i32();
             batch.advance(30); // the timestamps and the producer
             for _ in 0..batch.get_u32() {
                 let mut fields = take_nullable(&mut batch).unwrap().slice(1..);
-                let (_timestamp_delta, offset_delta) = (take_varint(&mut fields), take_varint(&mut fields));
+                let _timestamp_delta = take_varint(&mut fields);
+                let offset_delta = take_varint(&mut fields);
                 let key_value = (take_nullable(&mut fields), take_nullable(&mut fields));
                 records.insert((base_offset + offset_delta) as u64, key_value);
             }
@@ -128,7 +132,8 @@ fn survivors(records: &Records) -> Records {
 
 #[test]
 fn compacted_topic_keeps_newest_values_at_their_offsets_on_every_replica() {
-    let (mut harness, mut produced) = (start(1), Records::new());
+    let mut harness = start(1);
+    let mut produced = Records::new();
     let log = harness.log();
     harness.run(log.append("no key")).unwrap();
     produced.insert(0, (None, Some("no key".into())));
@@ -154,7 +159,8 @@ fn compacted_topic_keeps_newest_values_at_their_offsets_on_every_replica() {
 
 #[test]
 fn records_from_a_cursor_on_are_not_compacted() {
-    let (mut harness, mut produced) = (start(2), Records::new());
+    let mut harness = start(2);
+    let mut produced = Records::new();
     let log = harness.log();
     harness.run(log.set_cursor("reader", Offset(0))).unwrap();
     (0..4).for_each(|_| produce(&mut harness, &mut produced, 0..10, 10));
@@ -170,7 +176,8 @@ fn records_from_a_cursor_on_are_not_compacted() {
 
 #[test]
 fn more_keys_than_the_table_holds_are_compacted_into_one_set() {
-    let (mut harness, mut produced) = (start(4), Records::new());
+    let mut harness = start(4);
+    let mut produced = Records::new();
     let log = harness.log();
     harness.run(log.set_cursor("writer", Offset(0))).unwrap();
     // The table holds 43,690 keys. Each of the two windows has keys that are overwritten at the end.
@@ -189,7 +196,8 @@ fn more_keys_than_the_table_holds_are_compacted_into_one_set() {
 
 #[test]
 fn native_read_that_a_cycle_overtakes_misses_no_key() {
-    let (mut harness, mut produced) = (start(5), Records::new());
+    let mut harness = start(5);
+    let mut produced = Records::new();
     (0..3).for_each(|key| produce(&mut harness, &mut produced, key..key + 1, 10));
     let mut reader = harness.log().read(..).at_most(1);
     assert_eq!(harness.run(reader.next()).unwrap().unwrap().offset, Offset(0));
@@ -201,7 +209,8 @@ fn native_read_that_a_cycle_overtakes_misses_no_key() {
 
 #[test]
 fn read_from_a_time_before_a_cycle_begins_at_the_next_record() {
-    let (mut harness, mut produced) = (start(6), Records::new());
+    let mut harness = start(6);
+    let mut produced = Records::new();
     let log = harness.log();
     produce(&mut harness, &mut produced, 0..1, 10);
     let appended_at = harness.run(log.read(..).try_collect::<Vec<_>>()).unwrap()[0].timestamp;
@@ -215,7 +224,8 @@ fn read_from_a_time_before_a_cycle_begins_at_the_next_record() {
 
 #[test]
 fn power_loss_during_a_cycle_loses_no_key() {
-    let (mut harness, mut produced) = (start(3), Records::new());
+    let mut harness = start(3);
+    let mut produced = Records::new();
     let id = harness.log().id();
     produce(&mut harness, &mut produced, 0..200, 1000);
     // The throttle pauses a cycle between its carried entry and its log start, which are its only two entries.

@@ -109,7 +109,8 @@ fn all_kafka_configs_are_stored_and_survive_synchronization_by_mirror_maker() {
     let log = harness.run(harness.net.cluster.open_log("copy")).unwrap().info().clone();
     let mut properties = log.properties.clone();
     properties.insert(tidelog_metadata::LogInfo::TOPIC_ID.into(), "f".repeat(32));
-    let (expected, settings) = (log.version, log.settings);
+    let expected = log.version;
+    let settings = log.settings;
     let command = tidelog_metadata::Command::AlterTopic { log: log.id, expected, settings, properties };
     harness.run(harness.net.cluster.clone().execute_log_command(command)).unwrap();
     // MirrorMaker sets the configs that its source has set, and resets all others that the source knows.
@@ -125,7 +126,8 @@ fn all_kafka_configs_are_stored_and_survive_synchronization_by_mirror_maker() {
 #[test]
 fn alter_configs_resets_configs_that_it_does_not_list() {
     let harness = &mut Harness::new(1, 1, &[]);
-    let (old, new) = ([("retention.ms", "-1"), ("segment.ms", "5")], [("retention.bytes", "1000000")]);
+    let old = [("retention.ms", "-1"), ("segment.ms", "5")];
+    let new = [("retention.bytes", "1000000")];
     harness.call(1, &create_request("t", &old));
     let resource =
         alter_configs::Resource { kind: TOPIC_RESOURCE, name: "t".into(), configs: settings(&new) };

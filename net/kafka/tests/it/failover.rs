@@ -25,7 +25,9 @@ enum Work {
 /// Runs a client that is as hard to move as a real one can be, and counts its successful requests. It has no timeouts.
 /// It asks the broker that it is connected to where to go, and tries another one only if that closes the connection.
 async fn run_client(net: &Network, mut broker: i32, work: Work, successes: &Cell<u64>) {
-    let (mut connection, mut offset, mut listed) = (net.connect(broker), 0, vec![broker]);
+    let mut connection = net.connect(broker);
+    let mut offset = 0;
+    let mut listed = vec![broker];
     loop {
         net.pause().await;
         let result = match work {
@@ -69,7 +71,8 @@ async fn run_client(net: &Network, mut broker: i32, work: Work, successes: &Cell
 /// Makes one broker both the leader of `TOPIC` and the group's coordinator, starts clients there, and injects `fault`.
 /// Checks that all clients work again within `FAILOVER_MAX`. Returns that broker.
 fn assert_clients_move(harness: &mut Harness, fault: impl FnOnce(&mut Harness, i32)) -> i32 {
-    let (broker, net) = (harness.coordinator(), harness.net.clone());
+    let broker = harness.coordinator();
+    let net = harness.net.clone();
     let log = harness.log();
     harness.run(log.transfer_leadership(Some(node(broker)))).unwrap();
     let clients = [Work::Produce, Work::Fetch, Work::Commit].map(|work| (work, Cell::new(0)));
@@ -208,7 +211,8 @@ fn healthy_partition_serves_while_core_has_no_quorum() {
 #[test]
 fn broker_cut_off_from_core_leader_keeps_serving_even_after_restart() {
     let harness = &mut Harness::new(1, 3, &[]);
-    let (core_leader, log) = (harness.cluster.leader(PartitionId::CORE), harness.log());
+    let core_leader = harness.cluster.leader(PartitionId::CORE);
+    let log = harness.log();
     harness.run(log.transfer_leadership(Some(core_leader))).unwrap();
     let broker = core_leader.0 as i32 % 3 + 1;
     harness.wait(SECOND);

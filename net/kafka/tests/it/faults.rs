@@ -42,14 +42,14 @@ struct History {
 /// Runs an idempotent producer that keeps five batches in flight, and resends all five after any failure.
 async fn produce(net: &Network, history: &History, producer: i64) {
     // There is no broker 0, so the first attempt fails and the producer looks up the leader.
-    let (mut connection, mut next_sequence, mut last_offset) = (net.connect(0), 0, -1);
+    let mut connection = net.connect(0);
+    let mut next_sequence = 0;
+    let mut last_offset = -1;
     while !history.should_stop.get() {
-        let (values, mut offsets) = (
-            Vec::from_iter(
-                (next_sequence..next_sequence + 5).map(|sequence| format!("{producer}/{sequence}")),
-            ),
-            Vec::new(),
+        let values = Vec::from_iter(
+            (next_sequence..next_sequence + 5).map(|sequence| format!("{producer}/{sequence}")),
         );
+        let mut offsets = Vec::new();
         while offsets.len() < 5 {
             offsets.clear();
             (next_sequence..).zip(&values).for_each(|(sequence, value)| {
@@ -89,11 +89,12 @@ async fn consume(net: &Network, history: &History, member_id: &mut String) -> Op
     let sync_response =
         coordinator.call(&sync_request(to_result(join_response.code, &join_response).ok()?)).await?;
     assert_eq!(to_result(sync_response.code, sync_response.assignment).ok()?, *member_id);
-    let (last_known_commit, mut next_offset) =
-        (history.committed_offset.get(), fetch_committed_offset(coordinator).await?.ok()?.max(0));
+    let last_known_commit = history.committed_offset.get();
+    let mut next_offset = fetch_committed_offset(coordinator).await?.ok()?.max(0);
     assert!(next_offset >= last_known_commit, "the committed offset went backwards");
     let partition_leader = &mut net.connect(net.leader().await);
-    let (mut session, mut session_epoch) = (0, 0);
+    let mut session = 0;
+    let mut session_epoch = 0;
     loop {
         net.pause().await;
         to_result(coordinator.call(&heartbeat_request(&join_response)).await?.code, ()).ok()?;
@@ -129,12 +130,11 @@ async fn consume(net: &Network, history: &History, member_id: &mut String) -> Op
 fn acknowledged_records_are_consumed_once_and_commits_never_regress() {
     const BROKERS: i32 = 3;
     for seed in 0..3 * rounds() {
-        let (mut harness, mut random, history) = (
-            Harness::new(seed, BROKERS, &[]),
-            Random::new(seed),
-            &History { active_producers: 2.into(), ..Default::default() },
-        );
-        let (net, log) = (&harness.net.clone(), harness.log());
+        let mut harness = Harness::new(seed, BROKERS, &[]);
+        let mut random = Random::new(seed);
+        let history = &History { active_producers: 2.into(), ..Default::default() };
+        let net = &harness.net.clone();
+        let log = harness.log();
         let run_member = async |mut member_id| loop {
             consume(net, history, &mut member_id).await;
         };
@@ -158,7 +158,8 @@ fn acknowledged_records_are_consumed_once_and_commits_never_regress() {
                     run_for(&mut harness, SECOND / 5000);
                 }
             }
-            let (node, mut powered_off) = (1 + random.below(3) as i32, Vec::new());
+            let node = 1 + random.below(3) as i32;
+            let mut powered_off = Vec::new();
             // Inject one fault: a power loss of one node or of all nodes, a network partition, or a leadership
             // transfer.
             match random.below(4) {

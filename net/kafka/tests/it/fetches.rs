@@ -98,7 +98,8 @@ impl Consumer {
 #[test]
 fn idle_partitions_are_fetched_without_their_shard() {
     let harness = &mut broker_with_partitions(50, &[]);
-    let (mut consumer, mut sessionless) = (Consumer::open(harness, 1, 50), harness.net.connect(1));
+    let mut consumer = Consumer::open(harness, 1, 50);
+    let mut sessionless = harness.net.connect(1);
     harness.run(sessionless.call(&request(0, from_start(50)))).unwrap();
     // Any read would now wait until the pause ends.
     harness.cluster.world().pause(1, 2 * SECOND);
@@ -167,7 +168,8 @@ fn partitions_are_served_in_order_of_request_and_in_turn_within_session() {
 #[test]
 fn session_reports_trim_deletion_and_recreation_of_idle_partition() {
     let harness = &mut Harness::new(1, 1, &[]);
-    let (log, cluster) = (harness.log(), harness.net.cluster.clone());
+    let log = harness.log();
+    let cluster = harness.net.cluster.clone();
     (0..2).for_each(|_| produce_to(harness, 1, 0, "old"));
     let mut consumer = Consumer::open(harness, 1, 1);
     assert_eq!(bounds(&consumer.call(harness, request(0, [(0, 2)]))), []);
@@ -190,7 +192,8 @@ fn session_reports_trim_deletion_and_recreation_of_idle_partition() {
 #[test]
 fn session_follows_topic_that_was_recreated_between_two_requests() {
     let harness = &mut Harness::new(1, 1, &[]);
-    let (mut consumer, cluster) = (Consumer::open(harness, 1, 1), harness.net.cluster.clone());
+    let mut consumer = Consumer::open(harness, 1, 1);
+    let cluster = harness.net.cluster.clone();
     harness.run(cluster.delete_log(TOPIC)).unwrap();
     harness.wait(5 * SECOND);
     harness.run(cluster.create_log(TOPIC, LogOptions::until_trimmed())).unwrap();
@@ -202,7 +205,8 @@ fn session_follows_topic_that_was_recreated_between_two_requests() {
 #[test]
 fn waiting_session_learns_of_lost_leadership_and_resumes_when_it_returns() {
     let harness = &mut Harness::new(1, 3, &[]);
-    let (leader, log) = (harness.leader(), harness.log());
+    let leader = harness.leader();
+    let log = harness.log();
     let mut consumer = Consumer::open(harness, leader, 1);
     consumer.send(request(LONG_WAIT_MS, []));
     // A leader that is cut off steps down without any commit.

@@ -46,7 +46,8 @@ fn fetch(
 #[test]
 fn consumer_is_sent_to_follower_in_its_zone_and_follows_the_log_there() {
     let (harness, leader, follower) = &mut cluster_in_zones();
-    let (leader, follower) = (*leader, *follower);
+    let leader = *leader;
+    let follower = *follower;
     for (broker, request, expected) in [
         (leader, request_near(follower, 0), Ok((follower, vec![]))),
         (leader, request_near(follower, 1), Ok((follower, vec![]))),
@@ -73,7 +74,8 @@ fn consumer_is_sent_to_follower_in_its_zone_and_follows_the_log_there() {
 fn consumer_that_ignores_not_leader_is_redirected_to_the_leader() {
     let (harness, leader, follower) = &mut cluster_in_zones();
     let connection = &mut harness.net.connect(*follower);
-    let (rejected, redirected) = (Err(Code::NOT_LEADER), Ok((*leader, vec![])));
+    let rejected = Err(Code::NOT_LEADER);
+    let redirected = Ok((*leader, vec![]));
     // A rejection long ago does not count, and a redirect starts the wait again.
     for (pause, expected) in
         [(0, &rejected), (60, &rejected), (2, &rejected), (2, &redirected), (1, &rejected)]
@@ -86,7 +88,8 @@ fn consumer_that_ignores_not_leader_is_redirected_to_the_leader() {
 #[test]
 fn leader_serves_consumer_that_comes_back_or_whose_follower_is_down() {
     let (harness, leader, follower) = &mut cluster_in_zones();
-    let (connection, request) = (&mut harness.net.connect(*leader), request_near(*follower, 0));
+    let connection = &mut harness.net.connect(*leader);
+    let request = request_near(*follower, 0);
     assert_eq!(fetch(harness, connection, &request), Ok((*follower, vec![])));
     harness.wait(2 * SECOND);
     assert_eq!(fetch(harness, connection, &request), Ok((-1, vec![0])));
@@ -98,7 +101,8 @@ fn leader_serves_consumer_that_comes_back_or_whose_follower_is_down() {
 #[test]
 fn follower_that_cannot_keep_up_sends_its_consumer_back() {
     let (harness, leader, follower) = &mut cluster_in_zones();
-    let (connection, request) = (&mut harness.net.connect(*follower), request_near(*follower, 1));
+    let connection = &mut harness.net.connect(*follower);
+    let request = request_near(*follower, 1);
     let first_request = fetch::Request { session_epoch: 0, ..request.clone() };
     let session = harness.run(connection.call(&first_request)).unwrap().session;
     assert_ne!(session, 0);

@@ -32,7 +32,8 @@ fn move_coordinator(harness: &mut Harness, broker: i32) {
 fn fill_disks(harness: &mut Harness, brokers: &[i32]) {
     let world = harness.cluster.world().clone();
     brokers.iter().for_each(|id| world.set_capacity(*id as u64, Some(world.disk_used(*id as u64))));
-    let (log, record) = (harness.log(), bytes::Bytes::from(vec![7; 1 << 20]));
+    let log = harness.log();
+    let record = bytes::Bytes::from(vec![7; 1 << 20]);
     while harness.run(log.within(2 * SECOND).append(record.clone())).is_ok() {}
 }
 

@@ -11,7 +11,8 @@ use tidelog_types::LogName;
 
 /// Starts a cluster with only broker 1, and waits until that broker is the group's coordinator.
 fn single_broker(settings: &[(&str, &str)]) -> Harness {
-    let (seed, brokers) = (1, 1);
+    let seed = 1;
+    let brokers = 1;
     let mut harness = Harness::new(seed, brokers, settings);
     harness.coordinator();
     harness
@@ -157,7 +158,8 @@ fn group_log_shrinks_but_retains_old_offset() {
 #[test]
 fn isolated_coordinator_rejects_offset_commit_and_fetch() {
     for is_commit in [false, true] {
-        let (seed, brokers) = (1, 3);
+        let seed = 1;
+        let brokers = 3;
         let harness = &mut Harness::new(seed, brokers, &[]);
         let broker = harness.coordinator();
         assert_eq!(commit(harness, broker, &Default::default(), 5), Code::NONE);

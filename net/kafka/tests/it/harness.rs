@@ -97,7 +97,8 @@ impl Socket for ServerEnd {
     }
 
     fn poll_write(&self, cx: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        let (link, unsent_bytes) = (&self.link, buffers.iter().map(|it| it.len()).sum::<usize>());
+        let link = &self.link;
+        let unsent_bytes = buffers.iter().map(|it| it.len()).sum::<usize>();
         let byte_count = unsent_bytes.min(link.window.get().unwrap_or(usize::MAX));
         link.window.update(|window| window.map(|bytes| bytes - byte_count));
         link.held_bytes[1].set(unsent_bytes - byte_count);
@@ -167,7 +168,8 @@ impl Network {
     }
 
     pub(crate) fn connect_from(&self, broker: i32, origin: Origin, link: Rc<Link>) -> Connection {
-        let ((requests, request_receiver), (response_sender, responses)) = (unbounded(), unbounded());
+        let (requests, request_receiver) = unbounded();
+        let (response_sender, responses) = unbounded();
         if let Some(listener) = self.listeners.borrow().get(&broker) {
             _ = listener.unbounded_send(ServerEnd {
                 received: RefCell::new((Bytes::new(), request_receiver)),
@@ -254,8 +256,8 @@ impl Harness {
     pub(crate) fn start(&mut self, broker: i32) {
         self.cluster.start(NodeId(broker as u64));
         let cluster = self.cluster.client_on(NodeId(broker as u64)).cluster();
-        let ((config, handles), (listener, new_connections)) =
-            (self.cluster.config_and_handles(NodeId(broker as u64)), unbounded::<ServerEnd>());
+        let (config, handles) = self.cluster.config_and_handles(NodeId(broker as u64));
+        let (listener, new_connections) = unbounded::<ServerEnd>();
         let mut config = config.clone();
         self.gateway_settings.iter().for_each(|(key, value)| config.set(key, value).unwrap());
         let listeners = self.listeners(&config);
@@ -298,7 +300,8 @@ impl Harness {
 
     /// Runs the simulation until `future` completes.
     pub(crate) fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
-        let (mut future, mut output) = (Box::pin(future), None);
+        let mut future = Box::pin(future);
+        let mut output = None;
         self.run_until(&mut || {
             output = (&mut future).now_or_never();
             output.is_some()
@@ -406,8 +409,8 @@ pub(crate) fn fetch_request(offset: i64, max_bytes: i32) -> fetch::Request {
 
 /// Returns the offsets and values of the records in a Fetch response.
 pub(crate) fn fetched_records(response: fetch::Response) -> Result<Vec<(i64, String)>, Code> {
-    let (fetch::PartitionData { code, mut records, .. }, mut values) =
-        (response.topics[0].partitions[0].clone(), Vec::new());
+    let fetch::PartitionData { code, mut records, .. } = response.topics[0].partitions[0].clone();
+    let mut values = Vec::new();
     while let (Ok(offset), Ok(length)) = (records.try_get_i64(), records.try_get_u32()) {
         // Skip the partition leader epoch (4 bytes) and the magic (1 byte). The CRC comes next.
         let mut batch = records.split_to(length as usize).slice(5..);
@@ -468,7 +471,8 @@ pub(crate) fn encode_batch(
     count: usize,
     records: &[u8],
 ) -> Bytes {
-    let (count, timestamp) = (count as i32, 1000i64.to_be_bytes());
+    let count = count as i32;
+    let timestamp = 1000i64.to_be_bytes();
     let producer_fields =
         [&producer.to_be_bytes()[..], &epoch.to_be_bytes(), &sequence.to_be_bytes()].concat();
     // The part that the CRC covers: the attributes, the last offset delta, the base and max timestamps, the producer's

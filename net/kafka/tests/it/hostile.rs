@@ -15,7 +15,9 @@ fn send(harness: &mut Harness, bytes: &[u8]) -> Vec<bytes::Bytes> {
 
 #[test]
 fn unsupported_api_versions_request_gets_version_0_response() {
-    let (seed, brokers, unsupported_version) = (1, 1, 9);
+    let seed = 1;
+    let brokers = 1;
+    let unsupported_version = 9;
     let response = send(
         &mut Harness::new(seed, brokers, &[]),
         &encode_request(&api_versions::Request::default(), unsupported_version),
@@ -32,11 +34,10 @@ fn unsupported_api_versions_request_gets_version_0_response() {
 #[test]
 fn fuzzed_requests_harm_no_client_and_leak_no_memory() {
     // The limits are small, so that leaked memory or connections would soon make requests fail.
-    let (seed, brokers) = (1, 1);
-    let (mut harness, mut random) = (
-        Harness::new(seed, brokers, &[("kafka.memory", "16MiB"), ("kafka.connections", "2")]),
-        Random::new(seed),
-    );
+    let seed = 1;
+    let brokers = 1;
+    let mut harness = Harness::new(seed, brokers, &[("kafka.memory", "16MiB"), ("kafka.connections", "2")]);
+    let mut random = Random::new(seed);
     harness.coordinator();
     fn all_versions<C: ApiRequest>(request: C) -> Vec<Vec<u8>> {
         C::API.versions.map(|version| encode_request(&request, version)).collect()
@@ -54,7 +55,9 @@ fn fuzzed_requests_harm_no_client_and_leak_no_memory() {
         all_versions(commit_request(non_member, 1)),
     ]
     .concat();
-    let (mut response_count, mut stored_count, attempts) = (0, 0, 1500 * rounds() as usize);
+    let mut response_count = 0;
+    let mut stored_count = 0;
+    let attempts = 1500 * rounds() as usize;
     for _ in 0..attempts {
         // Overwrite one byte of a valid request, and one byte of two valid records.
         let [frame, records] = [frames[random.below(frames.len())].clone(), encode_records(&["one", "two"])]
@@ -73,8 +76,8 @@ fn fuzzed_requests_harm_no_client_and_leak_no_memory() {
     // Some of the corrupt inputs must have been accepted, and some rejected.
     assert!((1..attempts).contains(&response_count) && (1..attempts).contains(&stored_count));
     // The broker still accepts and serves a large record, and every stored record is readable.
-    let (log, last_offset) =
-        (harness.log(), harness.produce(1, batch(NO_PRODUCER, &[&"x".repeat(1 << 20)])).unwrap());
+    let log = harness.log();
+    let last_offset = harness.produce(1, batch(NO_PRODUCER, &[&"x".repeat(1 << 20)])).unwrap();
     assert_eq!(fetched_records(harness.call(1, &fetch_request(last_offset, 1))).unwrap().len(), 1);
     assert_eq!(harness.run(log.read(..).all()).unwrap().len() as i64, last_offset + 1);
 }

@@ -30,7 +30,8 @@ fn broker_reports_addresses_that_peers_announce_for_the_clients_listener() {
     assert_eq!(brokers_on("new"), ["new-1:9095"]);
     let outside = brokers_on("outside");
     assert_eq!(outside, ["own:1", "peer:30002", "peer:30003"]);
-    let (coordinator, request) = (harness.coordinator(), coordinator_request());
+    let coordinator = harness.coordinator();
+    let request = coordinator_request();
     let response = harness.run(connect(harness, "outside").call(&request)).unwrap().coordinators.remove(0);
     assert_eq!(
         (response.node, &format!("{}:{}", response.host, response.port)),

@@ -48,8 +48,8 @@ fn receive<C: ApiRequest>(login: &mut Login, request: &C, version: i16, access: 
 
 impl Exchange {
     fn begin(mechanism: &str, version: Option<i16>, server_nonce: u128) -> Exchange {
-        let (mut login, request) =
-            (Login::new(server_nonce), sasl_handshake::Request { mechanism: mechanism.into() });
+        let mut login = Login::new(server_nonce);
+        let request = sasl_handshake::Request { mechanism: mechanism.into() };
         let step = receive(&mut login, &request, version.is_some().into(), &Access::default());
         assert!(matches!(step.progress, Progress::Incomplete));
         Exchange { login, version }
@@ -101,7 +101,8 @@ proptest! {
         extensions in "(,[a-z]{2,9}=[a-z]{1,9}){0,2}",
         repeats_nonce in any::<bool>(),
     ) {
-        let (access, mut exchange) = (&access_after([add_shop(1)]), Exchange::begin(mechanism.name(), version, server_nonce));
+        let access = &access_after([add_shop(1)]);
+        let mut exchange = Exchange::begin(mechanism.name(), version, server_nonce);
         let first_bare = format!("n=shop,r={nonce}{extensions}");
         let client = ScramClient { first_bare, ..ScramClient::new(mechanism, "shop", SALTED_PASSWORD) };
         let (server_first, is_logged_in) = exchange.send(&client.first(), access);
@@ -122,7 +123,8 @@ proptest! {
         // `None` cuts the message off at the position.
         flipped_bits in proptest::option::of(1..=u8::MAX),
     ) {
-        let (access, mut exchange) = (&access_after([add_shop(1)]), Exchange::begin(mechanism.name(), version, 1));
+        let access = &access_after([add_shop(1)]);
+        let mut exchange = Exchange::begin(mechanism.name(), version, 1);
         let alter = |mut message: Vec<u8>, is_chosen: bool| {
             // The first byte of the header has a second valid value, and the proof does not cover it.
             let index = 1 + position.index(message.len() - 1);
@@ -157,7 +159,8 @@ proptest! {
             (BASE64.decode(salt).unwrap(), challenge.replace(salt, ""), failure.response.concat())
         };
         let access = &access_after([add_shop(1)]);
-        let (known, unknown) = (attempt("shop", access), attempt(&name, access));
+        let known = attempt("shop", access);
+        let unknown = attempt(&name, access);
         prop_assert_eq!((&unknown.1, &unknown.2), (&known.1, &known.2));
         prop_assert!(unknown.0.len() == SALT.len() && unknown.0.iter().all(u8::is_ascii_alphanumeric));
         // Like a real salt, it is the same at each attempt, differs between names, and cannot be predicted.
@@ -187,8 +190,8 @@ fn scram_login_fails_if_user_loses_access_after_challenge() {
         Command::User { name: "shop".into(), change: UserChange::Remove },
         Command::Account { name: "shop".into(), change: AccountChange::Revoke },
     ] {
-        let (client, mut exchange) =
-            (ScramClient::new(Sha256, "shop", SALTED_PASSWORD), Exchange::begin(Sha256.name(), None, 1));
+        let client = ScramClient::new(Sha256, "shop", SALTED_PASSWORD);
+        let mut exchange = Exchange::begin(Sha256.name(), None, 1);
         let (server_first, _) = exchange.send(&client.first(), &access_after([add_shop(1)]));
         assert!(!exchange.send(&client.finish(&server_first, "").0, &access_after([add_shop(1), change])).1);
     }

@@ -132,10 +132,9 @@ fn removed_user_loses_its_connections_but_new_password_closes_none() {
     assert!(connections.iter_mut().all(|connection| is_served(harness, connection)));
     assert!(try_login(harness, 2, SALTED_PASSWORD).is_err() && try_login(harness, 2, b"new").is_ok());
     // The gateways do not run between the two changes, so they never see the cluster without the user.
-    let (core, verifier) = (
-        harness.cluster.client().consistent_core(),
-        tidelog_kafka::sasl::verifier_of_salted_password(ScramMechanism::Sha512, b"new", vec![1], 4096),
-    );
+    let core = harness.cluster.client().consistent_core();
+    let verifier =
+        tidelog_kafka::sasl::verifier_of_salted_password(ScramMechanism::Sha512, b"new", vec![1], 4096);
     for change in [UserChange::Remove, UserChange::Set(vec![verifier], DecoyKey::default())] {
         harness.cluster.run(core.change_user("shop", change)).unwrap();
     }

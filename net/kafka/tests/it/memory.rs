@@ -47,7 +47,8 @@ async fn slow_call(
     bytes_per_second: usize,
 ) -> bool {
     let Connection { requests, mut responses } = net.connect_over(1, Rc::clone(link));
-    let (mut send_bytes, mut response) = (burst_bytes, Vec::new());
+    let mut send_bytes = burst_bytes;
+    let mut response = Vec::new();
     loop {
         let chunk = request.split_to(send_bytes.min(request.len()));
         // An empty chunk would be the end of the stream.
@@ -73,7 +74,8 @@ async fn slow_call(
 #[test]
 fn frame_headers_reserve_no_memory() {
     let mut harness = broker("16MiB");
-    let (net, headers) = (harness.net.clone(), [MIB, 6 * MIB].map(|bytes| upload(bytes).slice(..12)));
+    let net = harness.net.clone();
+    let headers = [MIB, 6 * MIB].map(|bytes| upload(bytes).slice(..12));
     let frozen = Vec::from_iter(headers.iter().cycle().take(20).map(|header| {
         let connection = net.connect(1);
         connection.requests.unbounded_send(header.clone()).unwrap();
@@ -89,13 +91,15 @@ fn frame_headers_reserve_no_memory() {
 /// The hostile clients ask for several times the budget, and reconnect as soon as they are closed.
 #[test]
 fn well_behaved_clients_are_served_within_budget_beside_slow_clients() {
-    let (ordinary, large) = (upload(MIB - KIB), upload(9 * MIB));
+    let ordinary = upload(MIB - KIB);
+    let large = upload(9 * MIB);
     let fetch = frame(&fetch::Request { max_wait_ms: 30_000, ..fetch_request(0, 1) });
     // Frozen clients and those that move a byte a second hold memory for two or three seconds at a time. At 128 KiB/s, a
     // client is just fast enough to keep a megabyte for eight. A well-behaved client waits for three such rounds at most.
     for (bytes_per_second, wait_max) in [(0, 9 * SECOND), (1, 9 * SECOND), (128 * KIB, 27 * SECOND)] {
         let mut harness = broker("32MiB");
-        let (net, peak_bytes) = (&harness.net.clone(), Cell::new(0));
+        let net = &harness.net.clone();
+        let peak_bytes = Cell::new(0);
         let hostile_requests =
             [vec![(&ordinary, 40 * KIB); 8], vec![(&large, 2 * MIB); 10], vec![(&fetch, KIB); 12]].concat();
         let links = Vec::from_iter(hostile_requests.iter().map(|_| Rc::<Link>::default()));
@@ -112,7 +116,8 @@ fn well_behaved_clients_are_served_within_budget_beside_slow_clients() {
             }
         };
         let well_behaved = async {
-            let (mut connection, value) = (net.connect(1), "x".repeat(100_000));
+            let mut connection = net.connect(1);
+            let value = "x".repeat(100_000);
             net.cluster.backend().clock().sleep(SECOND).await;
             for offset in 1..=3 {
                 let (response, time) = timed(net, connection.call(&metadata_request(TOPIC))).await;
@@ -194,7 +199,8 @@ fn large_description_of_groups_is_split_by_retriable_errors() {
 #[test]
 fn slow_client_is_not_closed_while_nobody_needs_its_memory() {
     let mut harness = broker("16MiB");
-    let (net, fetch) = (&harness.net.clone(), frame(&fetch_request(0, 1)));
+    let net = &harness.net.clone();
+    let fetch = frame(&fetch_request(0, 1));
     // The first two calls take longer than a minute. A byte a second is too slow even for an idle broker.
     let calls = [(upload(160 * KIB), 2 * KIB), (fetch.clone(), 12 * KIB), (upload(160 * KIB), 1), (fetch, 1)];
     let calls = calls.map(async |(request, bytes_per_second)| {
@@ -207,7 +213,8 @@ fn slow_client_is_not_closed_while_nobody_needs_its_memory() {
 #[test]
 fn partly_received_requests_do_not_deadlock() {
     let mut harness = broker("16MiB");
-    let (net, request) = (&harness.net.clone(), upload(6 * MIB));
+    let net = &harness.net.clone();
+    let request = upload(6 * MIB);
     let calls =
         (0..8).map(async |_| slow_call(net, &Rc::default(), request.clone(), 100 * KIB, 8 * MIB).await);
     let timeout = pin!(net.cluster.backend().clock().sleep(300 * SECOND));
@@ -233,12 +240,13 @@ fn requests_that_cannot_fit_the_budget_are_rejected() {
 #[test]
 fn long_polls_give_their_memory_back() {
     let mut harness = broker("16MiB");
-    let (net, fetch) = (&harness.net.clone(), fetch::Request { max_wait_ms: 30_000, ..fetch_request(1, 1) });
+    let net = &harness.net.clone();
+    let fetch = fetch::Request { max_wait_ms: 30_000, ..fetch_request(1, 1) };
     // Connections that subscribe to ever fewer partitions use up the memory for subscriptions.
     let counts = (0..13).rev().flat_map(|exponent| [1 << exponent; 2]);
     let _subscribers = Vec::from_iter(counts.map(|count| {
-        let (mut connection, mut request) =
-            (net.connect(1), fetch::Request { max_wait_ms: 0, ..fetch.clone() });
+        let mut connection = net.connect(1);
+        let mut request = fetch::Request { max_wait_ms: 0, ..fetch.clone() };
         request.topics[0].partitions =
             Vec::from_iter((0..count).map(|index| fetch::Partition { index, ..Default::default() }));
         harness.run(connection.call(&request)).unwrap();

@@ -56,7 +56,9 @@ fn kafka_and_native_readers_see_same_records_and_offsets() {
 #[test]
 fn large_batches_replicate_and_native_read_pages_stay_bounded() {
     let mut harness = Harness::new(1, 3, &[]);
-    let (leader, log, large_value) = (harness.leader(), harness.log(), "x".repeat(1 << 20));
+    let leader = harness.leader();
+    let log = harness.log();
+    let large_value = "x".repeat(1 << 20);
     // A batch may have at most 16 MiB after decompression.
     assert_eq!(harness.produce(leader, gzip_batch(&[&*large_value; 16])), Err(Code::MESSAGE_TOO_LARGE));
     for batch in vec![gzip_batch(&[&*large_value; 9]); 3] {
@@ -72,7 +74,8 @@ fn large_batches_replicate_and_native_read_pages_stay_bounded() {
 #[test]
 fn kafka_format_is_rejected_from_native_clients_and_state_machine_logs() {
     let mut harness = Harness::new(1, 1, &[]);
-    let (log, valid_batch) = (harness.log(), batch(NO_PRODUCER, &["a"]));
+    let log = harness.log();
+    let valid_batch = batch(NO_PRODUCER, &["a"]);
     // A native client appends a Kafka batch as it is stored, without the 21 bytes up to and including the CRC.
     assert!(
         harness
@@ -98,8 +101,9 @@ fn kafka_format_is_rejected_from_native_clients_and_state_machine_logs() {
 
 #[test]
 fn producer_sequence_and_epoch_checks_survive_failover() {
-    let (mut harness, max_sequence, out_of_order) =
-        (Harness::new(1, 3, &[]), i32::MAX, Err(Code::OUT_OF_ORDER_SEQUENCE));
+    let mut harness = Harness::new(1, 3, &[]);
+    let max_sequence = i32::MAX;
+    let out_of_order = Err(Code::OUT_OF_ORDER_SEQUENCE);
     // Each batch has two records, and the leader loses power after each batch.
     for (epoch, sequence, expected) in [
         (0, max_sequence, Ok(0)),
@@ -131,7 +135,8 @@ fn producer_sequence_and_epoch_checks_survive_failover() {
 #[test]
 fn new_epoch_of_known_producer_starts_at_sequence_0() {
     let mut harness = Harness::new(1, 3, &[]);
-    let (leader, out_of_order) = (harness.leader(), Err(Code::OUT_OF_ORDER_SEQUENCE));
+    let leader = harness.leader();
+    let out_of_order = Err(Code::OUT_OF_ORDER_SEQUENCE);
     assert_eq!(
         [(7, 0, 0), (7, 1, 1)].map(|fields| harness.produce(leader, batch(fields, &["a"]))),
         [Ok(0), out_of_order]
@@ -158,7 +163,8 @@ fn log_append_time_is_replicated_time_for_producers_consumers_and_lookups() {
         value,
     }];
     let resources = vec![incremental_alter_configs::Resource { kind: 2, name: TOPIC.into(), changes }];
-    let (leader, log) = (harness.leader(), harness.log());
+    let leader = harness.leader();
+    let log = harness.log();
     harness.call(leader, &incremental_alter_configs::Request { resources, validate_only: false });
     let produce = |harness: &mut Harness, sequence| {
         harness.wait(SECOND);
@@ -173,7 +179,8 @@ fn log_append_time_is_replicated_time_for_producers_consumers_and_lookups() {
     harness.lose_power(leader);
     harness.wait(5 * SECOND);
     assert_eq!([0, 1].map(|sequence| produce(&mut harness, sequence)), times);
-    let (leader, native_records) = (harness.leader(), harness.run(log.read(..).all()).unwrap());
+    let leader = harness.leader();
+    let native_records = harness.run(log.read(..).all()).unwrap();
     for (offset, timestamp) in (0..).zip(times) {
         let record = &native_records[offset as usize];
         assert_eq!([record.timestamp.0 as i64, record.kafka.as_ref().unwrap().timestamp_ms], [timestamp; 2]);
@@ -194,7 +201,8 @@ fn log_append_time_is_replicated_time_for_producers_consumers_and_lookups() {
 #[test]
 fn rejected_first_batch_is_not_overtaken() {
     let mut harness = Harness::new(1, 3, &[]);
-    let (next_leader, log) = (harness.leader() % 3 + 1, harness.log());
+    let next_leader = harness.leader() % 3 + 1;
+    let log = harness.log();
     harness.wait(SECOND);
     assert_eq!(harness.produce(next_leader, batch((7, 0, 0), &["a"])), Err(Code::NOT_LEADER));
     harness.run(log.transfer_leadership(Some(NodeId(next_leader as u64)))).unwrap();
@@ -207,7 +215,8 @@ fn rejected_first_batch_is_not_overtaken() {
 #[test]
 fn small_batch_does_not_overtake_backpressured_batch() {
     let mut harness = Harness::new(1, 1, &[("test_hooks", "replication.uncommitted_bytes=4MiB")]);
-    let (mut connection, large_value) = (harness.net.connect(1), "x".repeat(1500 << 10));
+    let mut connection = harness.net.connect(1);
+    let large_value = "x".repeat(1500 << 10);
     // Three large batches exceed the limit on uncommitted bytes, so one must wait while the small batch would still
     // fit. The producer ID -1 is non-idempotent. The sequence numbers are chosen to equal the expected offsets.
     for (first_sequence, producer) in [(0, -1), (4, 7), (8, 7)] {

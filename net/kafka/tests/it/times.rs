@@ -52,8 +52,11 @@ fn look_up_at_leader(harness: &mut Harness, timestamp: i64) -> Result<(i64, i64)
 
 #[test]
 fn lookups_by_time_are_exact_after_trims_failovers_and_restarts() {
-    let (mut harness, mut random) = (Harness::new(1, 3, &[]), Random::new(1));
-    let (log, mut timestamps, mut start) = (harness.log(), Vec::new(), 0);
+    let mut harness = Harness::new(1, 3, &[]);
+    let mut random = Random::new(1);
+    let log = harness.log();
+    let mut timestamps = Vec::new();
+    let mut start = 0;
     for round in 0..4 {
         let leader = harness.leader();
         for _ in 0..3 {
@@ -155,7 +158,8 @@ fn lookup_in_old_timestamps_reads_little_and_is_retriable_while_index_is_rebuilt
 
     // The disk hangs in the middle of a rebuild, for longer than a request waits.
     restart(&mut harness);
-    let (mut connection, node) = (harness.net.connect(1), handles(&harness));
+    let mut connection = harness.net.connect(1);
+    let node = handles(&harness);
     let bytes_before = node.metrics().read_bytes;
     connection.send(&request(MAX_TIMESTAMP));
     harness.run(std::future::poll_fn(|_| {

@@ -68,11 +68,12 @@ fn compacted_topic_has_no_retention_and_unknown_configs_are_rejected() {
 #[test]
 fn metadata_reports_new_leader_and_unknown_topic() {
     let mut harness = Harness::new(1, 5, &[]);
-    let (old_leader, log) = (harness.leader(), harness.log());
+    let old_leader = harness.leader();
+    let log = harness.log();
     harness.lose_power(old_leader);
     harness.wait(8 * SECOND);
-    let (new_leader, running_brokers) =
-        (harness.cluster.leader(log.id()).0 as i32, Vec::from_iter((1..=5).filter(|it| *it != old_leader)));
+    let new_leader = harness.cluster.leader(log.id()).0 as i32;
+    let running_brokers = Vec::from_iter((1..=5).filter(|it| *it != old_leader));
     for broker in &running_brokers {
         let response = harness.call(*broker, &metadata_request(TOPIC));
         assert!(
@@ -152,7 +153,8 @@ fn compacted_topic_reports_records_without_key() {
     // The second record is encoded by hand, in zigzag varints: length 6, no attributes, timestamp delta 0, offset delta
     // 1, a null key, an empty value and no headers.
     let keyed_and_keyless = [encode_records(&["a"]), vec![12, 0, 0, 2, 1, 0, 0]].concat();
-    let (attributes, record_count) = (0, 2);
+    let attributes = 0;
+    let record_count = 2;
     let response = &harness
         .call(1, &produce_request(encode_batch(NO_PRODUCER, attributes, record_count, &keyed_and_keyless)))
         .topics[0]

@@ -98,7 +98,8 @@ pub(crate) fn work(
     let log = &client.partition_by_id(job.partition);
     let session = log.open_session(session_key).wait()?;
     let mut writer = Writer { log, next_in_session: SessionRef { session, sequence: Sequence(1) } };
-    let (mut progress, mut completed_parts) = (Progress::default(), Vec::new());
+    let mut progress = Progress::default();
+    let mut completed_parts = Vec::new();
     loop {
         let core = client.consistent_core();
         let mut membership = core.join(job.name.as_str(), job.parts, job.timeout).wait()?;

@@ -180,7 +180,8 @@ impl Accounts {
         existing_id: AccountId,
         is_idle: bool,
     ) -> Option<impl Ord + use<>> {
-        let (new, old) = (self.get(new_id), self.get(existing_id));
+        let new = self.get(new_id);
+        let old = self.get(existing_id);
         let may_evict = match (new.limits.rank, old.limits.rank) {
             (Rank::Guest, Rank::Client | Rank::Admin) => false,
             (Rank::Client | Rank::Admin, Rank::Guest) => true,
@@ -273,7 +274,8 @@ impl Accounts {
     }
 
     fn admit_principal(&mut self, id: AccountId, cost: Cost, wire_bytes: usize) -> Result<(), Throttle> {
-        let (now, is_contended) = (self.now, self.is_contended(id));
+        let now = self.now;
+        let is_contended = self.is_contended(id);
         let limiter = &self.get(id).limiter;
         let result =
             limiter.check(now).and(self.check_pool(id, Pool::Requests, cost.bytes)).and(match cost.pool {
@@ -314,7 +316,8 @@ impl Accounts {
     /// Charges CPU time that has already been used or allowed, and bytes that are being sent.
     #[inline]
     pub(crate) fn charge(&mut self, id: AccountId, work_ns: u64, wire_bytes: usize) {
-        let (now, is_contended) = (self.now, self.is_contended(id));
+        let now = self.now;
+        let is_contended = self.is_contended(id);
         self.limiter(id)
             .into_iter()
             .for_each(|limiter| limiter.charge(now, is_contended, work_ns, wire_bytes));

@@ -138,7 +138,9 @@ impl Pools {
         pool: Pool,
         amount: usize,
     ) -> bool {
-        let (client_usage, used, capacity) = (client_usage[pool], self.used[pool], self.capacity(pool));
+        let client_usage = client_usage[pool];
+        let used = self.used[pool];
+        let capacity = self.capacity(pool);
         let share = FairShare {
             client_usage: (client_usage + amount) as u64,
             total_usage: (used + amount) as u64,

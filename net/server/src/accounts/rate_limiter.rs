@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn write_window_waits_for_responses_but_not_for_stuck_partition() {
-        let (mut limiter, started_at) = (RateLimiter::default(), Monotonic(5 * PERIOD_NS));
+        let mut limiter = RateLimiter::default();
+        let started_at = Monotonic(5 * PERIOD_NS);
         limiter.begin_write(started_at, WRITE_WINDOW_CONTENDED);
         // The write fills the contended window in period 5 and gets no response, so it blocks periods 5 and 6.
         let may_write =

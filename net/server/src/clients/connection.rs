@@ -344,7 +344,8 @@ mod tests {
         let mut buffer = inbound.lend_buffer();
         let bytes = buffer.put(&sent_bytes);
         inbound.return_buffer(buffer, bytes);
-        let (mut kinds, mut responses) = (Vec::new(), Vec::new());
+        let mut kinds = Vec::new();
+        let mut responses = Vec::new();
         while let Some(header) = inbound.frame().unwrap() {
             kinds.push(header.kind);
             match header.kind {
@@ -435,7 +436,8 @@ mod tests {
     /// Regression: a database with 1,000 logs could not open a writer for each.
     #[test]
     fn session_limit_is_per_partition_and_tracking_is_bounded() {
-        let (mut connection, hour) = (ClientConnection::new(Monotonic(0)), Duration::from_secs(3600));
+        let mut connection = ClientConnection::new(Monotonic(0));
+        let hour = Duration::from_secs(3600);
         let mut open =
             |id, key| connection.try_open_session(PartitionId(id), SessionKey(key), Monotonic(0), 2, hour);
         assert!((1..10_000).all(|id| open(id, 0).is_ok()));

@@ -384,7 +384,8 @@ impl ClientServer {
     fn process_frames(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Result<(), WireError> {
         while let (Some(client), Some(connection)) = (self.clients.get_mut(key), cx.connections.get_mut(key))
         {
-            let (pipe, in_flight) = (&mut connection.pipe, client.requests.in_flight());
+            let pipe = &mut connection.pipe;
+            let in_flight = client.requests.in_flight();
             if in_flight >= self.limits.requests_in_flight_max
                 || client.requests.in_flight_bytes() >= self.limits.request_bytes_in_flight_max
             {
@@ -456,7 +457,8 @@ impl ClientServer {
         header: &FrameHeader,
     ) -> Result<bool, WireError> {
         let Some(client) = self.clients.get_mut(key) else { return Ok(false) };
-        let (account, client_ref) = (client.account, |request| ClientRef { connection: key.0, request });
+        let account = client.account;
+        let client_ref = |request| ClientRef { connection: key.0, request };
         if header.kind == FrameKind::Cancel {
             let [request_id, 0, 0, 0, 0] = header.fields else {
                 return Err(WireError::Field("unused fields of a cancel request"));
@@ -486,7 +488,8 @@ impl ClientServer {
         checked: CheckedRequest,
     ) -> Result<(), Throttle> {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
-        let (account, now) = (client.account, self.accounts.now);
+        let account = client.account;
+        let now = self.accounts.now;
         // A coalesced append counts against the byte rate as if its appends were sent separately.
         let wire_bytes = || match checked.decoded.request.as_coalesced() {
             Some(batch) => batch
@@ -522,8 +525,10 @@ impl ClientServer {
                 client.requests.close_session(partition, key);
             }
             (_, &Request::Write(Write::OpenSession { partition, key, .. })) => {
-                let (max, expiry) = (self.limits.sessions_per_connection_max, self.limits.session_expiry);
-                let (scope, limit) = (SessionScope::Connection, max as u64);
+                let max = self.limits.sessions_per_connection_max;
+                let expiry = self.limits.session_expiry;
+                let scope = SessionScope::Connection;
+                let limit = max as u64;
                 let retry_after = client.requests.try_open_session(partition, key, now, max, expiry).err();
                 rejection =
                     retry_after.map(|retry_after| RequestError::SessionsFull { scope, limit, retry_after });
@@ -553,7 +558,8 @@ impl ClientServer {
             return;
         };
         connection.pipe.track_partial_frame(self.accounts.now);
-        let (account, buffer_bytes) = (client.account, connection.pipe.inbound.next_buffer_bytes());
+        let account = client.account;
+        let buffer_bytes = connection.pipe.inbound.next_buffer_bytes();
         let was_paused =
             std::mem::replace(&mut client.pause_reason, PauseReason::NotPaused) == PauseReason::UploadMemory;
         if buffer_bytes > CLIENT_BUFFER.1 {
@@ -562,8 +568,8 @@ impl ClientServer {
                 self.uploads.insert(self.last_upload_id, (account, key));
                 self.last_upload_id
             });
-            let (extra_bytes, this_upload) =
-                (buffer_bytes.saturating_sub(client.charged_usage[Pool::Uploads]), Some(&(account, key)));
+            let extra_bytes = buffer_bytes.saturating_sub(client.charged_usage[Pool::Uploads]);
+            let this_upload = Some(&(account, key));
             // Uploads hold memory while they wait for more, so they could deadlock. The oldest upload of all therefore
             // always proceeds, and the oldest upload of each account may exceed the account's share.
             let is_within_share =
@@ -590,13 +596,15 @@ impl ClientServer {
     /// Charges further work for a request, and returns whether the shard may do that work.
     /// See [`ClientTransport::charge`](tidelog_node::internal::transport::ClientTransport::charge).
     pub(crate) fn charge(&mut self, client_ref: ClientRef, work: Work) -> bool {
-        let (key, now) = (SlabKey(client_ref.connection), self.accounts.now);
+        let key = SlabKey(client_ref.connection);
+        let now = self.accounts.now;
         let Some(client) = self.clients.get_mut(key) else {
             // The client has disconnected, so nobody is waiting for the response. Release a read and let the shard drop
             // it. Forwarding is allowed, because the shard would respond to the request even if it were denied.
             return matches!(work, Work::Forward(_)) || !self.release_orphan(client_ref);
         };
-        let (account, pending) = (client.account, &mut client.requests.pending);
+        let account = client.account;
+        let pending = &mut client.requests.pending;
         if let Work::Forward(slots) = work {
             let is_allowed = self.accounts.check_pool(account, Pool::Forwards, slots).is_ok();
             pending.record_forward(client_ref.request, slots);
@@ -637,7 +645,8 @@ impl ClientServer {
             self.release_orphan(to);
             return;
         };
-        let (account, pending) = (client.account, client.requests.pending.remove(to.request));
+        let account = client.account;
+        let pending = client.requests.pending.remove(to.request);
         match &response {
             Err(error) => self.counters.record_error(error, pending.request_count),
             Ok(_) if is_append => self.counters.record_append(pending.arrived_at, pending.request_count),
@@ -660,7 +669,8 @@ impl ClientServer {
     /// Parks a read to be retried later if the account cannot afford its response. Returns `true` in that case, and the
     /// caller drops the response.
     fn park_if_over_budget(&mut self, to: ClientRef, response: &Response) -> bool {
-        let (key, now) = (SlabKey(to.connection), self.accounts.now);
+        let key = SlabKey(to.connection);
+        let now = self.accounts.now;
         let Some(client) = self.clients.get_mut(key) else { return false };
         let (account, Some(read)) = (client.account, client.requests.pending.read_mut(to.request)) else {
             return false;
@@ -798,7 +808,8 @@ impl ClientServer {
             client.is_in_read_queue = false;
             return Ok(false);
         };
-        let (account, now) = (client.account, self.accounts.now);
+        let account = client.account;
+        let now = self.accounts.now;
         self.accounts.check_pool(account, Pool::Responses, read.response_bytes)?;
         // The response to a retried query is small and needs room in the request pool. That pool may be full of such
         // queries, so wait only if other responses are pending that will free memory.
@@ -903,8 +914,10 @@ impl ClientServer {
         now: Monotonic,
     ) -> Option<&'static str> {
         let ClientState { requests, pause_reason, account, .. } = self.clients.get(key)?;
-        let (pipe, limits) = (&cx.connections.get(key)?.pipe, &self.limits);
-        let (since_received, since_sent) = (now.since(pipe.last_received), now.since(pipe.last_sent));
+        let pipe = &cx.connections.get(key)?.pipe;
+        let limits = &self.limits;
+        let since_received = now.since(pipe.last_received);
+        let since_sent = now.since(pipe.last_sent);
         if *pause_reason != PauseReason::NotPaused && !pipe.is_receiving() && pipe.is_peer_closed(cx.io) {
             return Some("the client disconnected while reading from it was paused");
         }
@@ -1039,8 +1052,8 @@ mod tests {
 
     #[test]
     fn response_is_sent_quietly_if_nothing_awaits_completion() {
-        let (mut harness, mut server) =
-            (Harness::new(), ClientServer::new(Limits::default(), Default::default()));
+        let mut harness = Harness::new();
+        let mut server = ClientServer::new(Limits::default(), Default::default());
         let (key, _) = connect(&mut harness, &mut server);
         send_requests(&mut harness, &mut server, key, 1);
         let client_ref = drain_requests(&mut harness)[0];
@@ -1051,8 +1064,8 @@ mod tests {
     #[test]
     fn new_client_evicts_only_idle_connection() {
         let limits = Limits { client_connections_max: 2, ..Limits::default() };
-        let (mut harness, mut server) =
-            (Harness::new(), ClientServer::new(limits.clone(), Default::default()));
+        let mut harness = Harness::new();
+        let mut server = ClientServer::new(limits.clone(), Default::default());
         let [busy, idle] = [(); 2].map(|()| connect(&mut harness, &mut server).0);
         send_requests(&mut harness, &mut server, busy, 1);
         assert_eq!(connect(&mut harness, &mut server).1, FrameKind::Rejected);

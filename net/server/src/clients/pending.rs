@@ -155,7 +155,8 @@ impl PendingRequests {
     ) {
         self.usage.update(&PoolUsage::default(), &pending.usage());
         let Request::Read(read) = request else { return };
-        let (is_parked, mut deadline) = (response_bytes > 0, pending.arrived_at);
+        let is_parked = response_bytes > 0;
+        let mut deadline = pending.arrived_at;
         if let Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. } = read
             && !wait_policy.time.is_zero()
         {
@@ -294,8 +295,8 @@ impl PendingRequests {
             wait_policy.time =
                 wait_policy.time.min(retained.deadline.since(now).max(Duration::from_millis(50)));
         }
-        let (read, bytes) =
-            (retained.read.clone(), u32::try_from(retained.response_bytes).unwrap_or(u32::MAX));
+        let read = retained.read.clone();
+        let bytes = u32::try_from(retained.response_bytes).unwrap_or(u32::MAX);
         self.update(key, |pending| pending.response_bytes = bytes);
         Some((key.0, Request::Read(read)))
     }

@@ -141,7 +141,8 @@ impl BulkLane {
     /// Moves all frames into `send_buffer`, and returns the number of their messages and their bytes.
     #[inline]
     fn take(&mut self, send_buffer: &mut SendBuffer, [epoch, batch]: [u64; 2]) -> (usize, usize) {
-        let (mut slots, mut buffers) = (0, 0);
+        let mut slots = 0;
+        let mut buffers = 0;
         while let Some(frame) = self.lane.frames.pop_front() {
             let meta = self.lane.slots[slots..][..frame.slots].as_flattened();
             let records = &self.records[buffers..][..frame.buffers];
@@ -282,7 +283,8 @@ impl Lanes {
     /// The size of a partition's next append. See `PeerTransport::append_capacity`.
     #[inline]
     pub(crate) fn append_capacity(&self, partition: PartitionId) -> usize {
-        let (queued_bytes, budget_bytes) = (self.waiting.bytes_of(partition), self.budget.bytes());
+        let queued_bytes = self.waiting.bytes_of(partition);
+        let budget_bytes = self.budget.bytes();
         let capacity = self.send_capacity(partition);
         if capacity < LARGE_PAYLOAD_BYTES && self.bulk_bytes > 0 {
             let reserve = self.remaining_capacity().saturating_sub(HEADER_BYTES + 2 * SLOT_BYTES);
@@ -433,11 +435,12 @@ mod tests {
     fn transfer(lanes: &mut Lanes, reassembly: &mut Reassembly) -> (usize, Vec<(u64, Bytes)>) {
         let mut sent = Bytes::from(lanes.take_send(true, [0; 2]).concat());
         lanes.on_sent();
-        let (bytes, mut appends) = (sent.len(), Vec::new());
+        let bytes = sent.len();
+        let mut appends = Vec::new();
         while let Some(header) = FrameHeader::decode(&sent).unwrap() {
             let mut frame = sent.split_to(header.frame_bytes()).split_off(HEADER_BYTES);
-            let (meta, payload) =
-                (frame.split_to(header.meta_padded()), frame.split_to(header.payload_len as usize));
+            let meta = frame.split_to(header.meta_padded());
+            let payload = frame.split_to(header.payload_len as usize);
             let payload = match header.kind {
                 FrameKind::Fragment => {
                     reassembly.push(&BufferPool::new(0), &header, &payload).unwrap().map(|it| it.1)
@@ -454,7 +457,8 @@ mod tests {
 
     #[test]
     fn large_messages_leave_in_fragments_and_arrive_intact_in_order() {
-        let (mut lanes, mut reassembly) = (slow_lanes(16 << 20), Reassembly::default());
+        let mut lanes = slow_lanes(16 << 20);
+        let mut reassembly = Reassembly::default();
         let mut queued = Vec::new();
         for (partition, bytes) in
             [(1, 100), (1, 300_001), (2, 200_000), (1, 64), (3, 40_000), (2, 70_000), (3, 9)]
@@ -483,7 +487,8 @@ mod tests {
 
     #[test]
     fn partitions_with_a_backlog_take_turns() {
-        let (mut lanes, mut reassembly) = (slow_lanes(16 << 20), Reassembly::default());
+        let mut lanes = slow_lanes(16 << 20);
+        let mut reassembly = Reassembly::default();
         [1, 1, 1, 2, 2, 3].into_iter().for_each(|partition| assert!(lanes.push(append(partition, BUDGET))));
         let order = [(); 6].map(|()| transfer(&mut lanes, &mut reassembly).1[0].0);
         assert_eq!(order, [1, 2, 3, 1, 2, 1]);
@@ -491,7 +496,8 @@ mod tests {
 
     #[test]
     fn small_append_is_accepted_and_sent_next_although_many_partitions_fill_the_queue() {
-        let (mut lanes, mut reassembly) = (slow_lanes(1 << 20), Reassembly::default());
+        let mut lanes = slow_lanes(1 << 20);
+        let mut reassembly = Reassembly::default();
         for partition in 1..100 {
             while lanes.append_capacity(PartitionId(partition)) >= LARGE_PAYLOAD_BYTES {
                 assert!(lanes.push(append(partition, 100_000)));
@@ -543,7 +549,8 @@ mod tests {
 
     fn kinds(send: &[Bytes]) -> Vec<FrameKind> {
         let sent_bytes = send.concat();
-        let (mut offset, mut frame_kinds) = (0, Vec::new());
+        let mut offset = 0;
+        let mut frame_kinds = Vec::new();
         while let Some(header) = FrameHeader::decode(&sent_bytes[offset..]).unwrap() {
             frame_kinds.push(header.kind);
             offset += header.frame_bytes();
@@ -571,7 +578,8 @@ mod tests {
 
     /// Returns, for each *Append* frame, the partition and the record bytes of each of its messages.
     fn appends(send: &[Bytes]) -> Vec<Vec<(u64, usize)>> {
-        let (mut sent_bytes, mut frames) = (Bytes::from(send.concat()), Vec::new());
+        let mut sent_bytes = Bytes::from(send.concat());
+        let mut frames = Vec::new();
         while let Some(header) = FrameHeader::decode(&sent_bytes).unwrap() {
             let mut frame = sent_bytes.split_to(header.frame_bytes()).split_off(HEADER_BYTES);
             let meta = frame.split_to(header.meta_padded());
@@ -584,7 +592,8 @@ mod tests {
     #[test]
     fn small_appends_share_frames_and_large_appends_do_not() {
         let mut lanes = fast_lanes(64 << 20, 1000);
-        let (half, large) = (LARGE_PAYLOAD_BYTES / 2, LARGE_PAYLOAD_BYTES);
+        let half = LARGE_PAYLOAD_BYTES / 2;
+        let large = LARGE_PAYLOAD_BYTES;
         let frames = [vec![(1, 64), (2, 192), (1, half)], vec![(3, half)], vec![(4, large)], vec![(5, 64)]];
         frames.iter().flatten().for_each(|&(partition, bytes)| assert!(lanes.push(append(partition, bytes))));
         assert_eq!(appends(&lanes.take_send(true, [0; 2])), frames);

@@ -208,7 +208,8 @@ impl PeerNetwork {
         partition: PartitionId,
     ) -> Option<Congestion> {
         let key = self.channel_key(self.endpoint_for(to, partition))?;
-        let (channel, pipe) = (self.channels.get(key)?, &connections.get(key)?.pipe);
+        let channel = self.channels.get(key)?;
+        let pipe = &connections.get(key)?.pipe;
         (channel.congested_at.is_some() || is_receiving_bulk(pipe)).then(|| {
             // The lanes do not know the partitions of the send in flight, so a blocked send counts for all of them.
             let is_blocked = pipe.is_sending()
@@ -377,7 +378,8 @@ impl PeerNetwork {
             RejectionCode::ProtocolViolation,
             &format!("protocol violation: {reason}"),
         );
-        let (now, random) = (cx.io.clock().now, cx.io.random());
+        let now = cx.io.clock().now;
+        let random = cx.io.random();
         if let Some(peer) = self.peers.get_mut(&endpoint) {
             peer.back_off_fully(now, random);
         }
@@ -464,7 +466,9 @@ impl PeerNetwork {
                 return false;
             }
             let node = endpoint.0;
-            let (local_node, heartbeat, nonce) = (self.options.node, self.options.heartbeat, io.random());
+            let local_node = self.options.node;
+            let heartbeat = self.options.heartbeat;
+            let nonce = io.random();
             self.peers.insert(endpoint, Peer::new(local_node, node, heartbeat, io.clock().now, nonce));
         }
         true
@@ -768,7 +772,8 @@ impl PeerNetwork {
             return;
         }
         if (is_first_hello || bootstrapped_now) && !self.is_connected(endpoint) {
-            let (now, random) = (cx.io.clock().now, cx.io.random());
+            let now = cx.io.clock().now;
+            let random = cx.io.random();
             self.peers.get_mut(&endpoint).into_iter().for_each(|peer| peer.dial_soon(now, random));
         }
         let Some(local) = &self.hello else { return };
@@ -899,7 +904,8 @@ impl PeerNetwork {
             cx.events.push(TransportEvent::PeerEpochsChanged(self.peer_epochs.clone()));
         }
         if !std::mem::replace(&mut channel.established, true) {
-            let (remote, tls) = (connection.remote(), connection.pipe.has_layer());
+            let remote = connection.remote();
+            let tls = connection.pipe.has_layer();
             tracing::info!(%node, %remote, tls, "channel up");
             let Some(shard) = channel.peer() else { return };
             let process_nonce = channel.hello.as_ref().map_or(0, |hello| hello.process_nonce);
@@ -944,7 +950,8 @@ impl PeerNetwork {
         if is_stale || rejection.code == Some(RejectionCode::Duplicate) {
             return;
         }
-        let (now, random) = (cx.io.clock().now, cx.io.random());
+        let now = cx.io.clock().now;
+        let random = cx.io.random();
         if let Some(peer) = endpoint.and_then(|endpoint| self.peers.get_mut(&endpoint)) {
             match rejection.code {
                 // The peer is at its connection limit for now.
@@ -1008,7 +1015,8 @@ impl PeerNetwork {
             let reason = format!("this node rejects node {peer_node}: {reason}");
             cx.events.push(TransportEvent::Rejected { node: peer_node, reason, exclusion: None });
         }
-        let (now, random) = (cx.io.clock().now, cx.io.random());
+        let now = cx.io.clock().now;
+        let random = cx.io.random();
         if let Some(peer) = dialled_endpoint.and_then(|endpoint| self.peers.get_mut(&endpoint)) {
             peer.back_off_fully(now, random);
         }
@@ -1037,14 +1045,16 @@ impl PeerNetwork {
     /// Handles a connection that the other end closed, or that broke.
     pub(crate) fn on_disconnect(&mut self, cx: &mut NetContext<'_>, key: SlabKey, error: Option<&IoError>) {
         let Some(channel) = self.channels.get(key) else { return };
-        let (endpoint, established) = (channel.endpoint(), channel.established);
+        let endpoint = channel.endpoint();
+        let established = channel.established;
         if let Some(error) = error
             .filter(|_| cx.connections.get(key).is_some_and(|connection| connection.pipe.has_layer_failed()))
         {
             if channel.probe.is_some() {
                 return self.finish_probe(cx, key, Err(error.message.clone()));
             }
-            let (node, reason) = (endpoint.unwrap_or_default().0, error.message.clone());
+            let node = endpoint.unwrap_or_default().0;
+            let reason = error.message.clone();
             if cx.connections.is_new_warning(format!("node {node}"), &reason) {
                 tracing::warn!(%node, reason, "no connection to a peer");
             }
@@ -1106,8 +1116,10 @@ impl PeerNetwork {
         key: SlabKey,
         now: Monotonic,
     ) -> Option<&'static str> {
-        let (channel, connection) = (self.channels.get_mut(key)?, cx.connections.get(key)?);
-        let (pipe, timeout) = (&connection.pipe, self.options.channel_timeout);
+        let channel = self.channels.get_mut(key)?;
+        let connection = cx.connections.get(key)?;
+        let pipe = &connection.pipe;
+        let timeout = self.options.channel_timeout;
         if channel.probe.is_some() {
             return (connection.age(now) >= timeout).then_some("timed out waiting for the handshake");
         }
@@ -1285,7 +1297,8 @@ impl PeerNetwork {
             .filter(|_| lists_nodes)
             .map(|(node, address)| (node, address.clone()))
             .collect();
-        let (hello, to_shard) = (local.introduction(), local.shard);
+        let hello = local.introduction();
+        let to_shard = local.shard;
         Some(PeerHello {
             hello,
             attempt,

@@ -407,9 +407,12 @@ mod tests {
     fn both_ends_keep_same_connection_after_simultaneous_dial() {
         // Node 1 and node 2 have dialled each other. Each has `dialled_node` set on the connection that it dialled.
         // `by_1_on_2` is the connection that node 1 dialled, as node 2 sees it.
-        let (by_1_on_1, by_2_on_1) = (channel(true, 7, 20, 2), channel(false, 3, 20, 2));
-        let (by_1_on_2, by_2_on_2) = (channel(false, 7, 10, 1), channel(true, 3, 10, 1));
-        let (hello_1, hello_2) = (&hello(1, 10, true), &hello(2, 20, true));
+        let by_1_on_1 = channel(true, 7, 20, 2);
+        let by_2_on_1 = channel(false, 3, 20, 2);
+        let by_1_on_2 = channel(false, 7, 10, 1);
+        let by_2_on_2 = channel(true, 3, 10, 1);
+        let hello_1 = &hello(1, 10, true);
+        let hello_2 = &hello(2, 20, true);
         assert!(
             by_1_on_1.replaces(&by_2_on_1, hello_1, NO_SILENCE, ELECTION_TIMEOUT)
                 && !by_2_on_1.replaces(&by_1_on_1, hello_1, NO_SILENCE, ELECTION_TIMEOUT)
@@ -462,7 +465,8 @@ mod tests {
             hello: Some(hello(peer, process, false)),
             ..channel(dialled, 1, process, peer)
         };
-        let (impostor, initial_member) = (unbootstrapped(false, 66, 3), unbootstrapped(true, 30, 3));
+        let impostor = unbootstrapped(false, 66, 3);
+        let initial_member = unbootstrapped(true, 30, 3);
         assert!(!impostor.is_sufficient(local) && initial_member.is_sufficient(local));
         assert!(
             initial_member.replaces(&impostor, local, NO_SILENCE, ELECTION_TIMEOUT)
@@ -470,10 +474,12 @@ mod tests {
         );
         // Node 3 keeps the connection of node 1 until node 1 is bootstrapped. Then it needs its own.
         let local = &hello(3, 30, false);
-        let (by_1, by_1_bootstrapped) = (unbootstrapped(false, 10, 1), channel(false, 1, 10, 1));
+        let by_1 = unbootstrapped(false, 10, 1);
+        let by_1_bootstrapped = channel(false, 1, 10, 1);
         assert!(by_1.is_sufficient(local) && !by_1_bootstrapped.is_sufficient(local));
         assert!(channel(true, 1, 10, 1).replaces(&by_1_bootstrapped, local, NO_SILENCE, ELECTION_TIMEOUT));
-        let (bootstrapped, by_3) = (&hello(1, 10, true), unbootstrapped(false, 30, 3));
+        let bootstrapped = &hello(1, 10, true);
+        let by_3 = unbootstrapped(false, 30, 3);
         assert!(
             by_3.replaces(&unbootstrapped(true, 30, 3), bootstrapped, NO_SILENCE, ELECTION_TIMEOUT),
             "node 1 reaches the same decision"
@@ -483,7 +489,8 @@ mod tests {
     /// A connect to an address that drops packets hangs for minutes.
     #[test]
     fn unreachable_address_does_not_delay_new_address() {
-        let (now, address) = (Monotonic(0), |port: u16| format!("db:{port}").parse::<Address>().unwrap());
+        let now = Monotonic(0);
+        let address = |port: u16| format!("db:{port}").parse::<Address>().unwrap();
         let mut peer = Peer::new(NodeId(1), NodeId(2), Duration::from_millis(50), now, 9);
         peer.set_addresses(vec![address(1), address(2)], now, 0);
         let ports: Vec<u16> =

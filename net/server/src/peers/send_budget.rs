@@ -104,7 +104,8 @@ mod tests {
     const NOW: Monotonic = Monotonic(0);
 
     fn measured(packets: u64, segment_bytes: u32, round_trip_us: u64) -> SendBudget {
-        let (bytes, round_trip) = (packets * u64::from(segment_bytes), Duration::from_micros(round_trip_us));
+        let bytes = packets * u64::from(segment_bytes);
+        let round_trip = Duration::from_micros(round_trip_us);
         let mut budget = SendBudget::default();
         budget.measure(Some(CongestionWindow { bytes, segment_bytes, round_trip }), NOW);
         budget

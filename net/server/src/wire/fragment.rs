@@ -110,7 +110,8 @@ mod tests {
 
     /// Returns the payloads that these fragments complete. Each byte is ten times its frame's number plus its offset.
     fn reassemble(fragments: &[(u8, u8)]) -> Vec<Vec<u8>> {
-        let (mut reassembly, pool) = (Reassembly::default(), BufferPool::new(0));
+        let mut reassembly = Reassembly::default();
+        let pool = BufferPool::new(0);
         let push = |&(frame, offset): &(u8, u8)| {
             let payload = [10 * frame + offset, 10 * frame + offset + 1];
             reassembly.push(&pool, &header(frame.into(), offset.into()), &payload).unwrap()

@@ -177,7 +177,8 @@ pub type AddressedMessage = (PartitionId, ReplicaPair, PeerBody);
 #[inline]
 fn take_addressed(slots: &mut &[u8]) -> Result<(AddressedMessage, usize), WireError> {
     let mut slot = take_slot(slots)?;
-    let (partition, mut replicas) = (word(slot, 1), ReplicaPair::default());
+    let partition = word(slot, 1);
+    let mut replicas = ReplicaPair::default();
     if slot.starts_with(&[REPLICA_PAIR]) {
         replicas = decode_replica_pair(slot)?;
         slot = take_slot(slots)?;
@@ -185,8 +186,8 @@ fn take_addressed(slots: &mut &[u8]) -> Result<(AddressedMessage, usize), WireEr
             return Err(WireError::Field("partition of the message after a replica pair"));
         }
     }
-    let (partition, share) =
-        (PartitionId(partition), usize::try_from(word(slot, 0) >> 32).unwrap_or(usize::MAX));
+    let partition = PartitionId(partition);
+    let share = usize::try_from(word(slot, 0) >> 32).unwrap_or(usize::MAX);
     Ok(((partition, replicas, decode_message(partition, slot)?), share))
 }
 
@@ -295,7 +296,8 @@ fn raft_message((code, flag, generation, words): MessageFields) -> Result<(Messa
         }
         HEARTBEAT_REPLY => {
             let disk = DiskState { oldest_write_age_ms: d, health: decode_health(e)? };
-            let (matched, wall) = (Index(b), WallMs(c));
+            let matched = Index(b);
+            let wall = WallMs(c);
             (
                 Message::Asserting(AssertingMessage::HeartbeatReply {
                     generation,

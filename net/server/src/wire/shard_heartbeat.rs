@@ -68,10 +68,8 @@ pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
 pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<ShardHeartbeat, WireError> {
     let [_, _, wal_epoch, number, acked_number] = header.fields;
     let mut reader = Reader::new(meta);
-    let (wall, disk) = (
-        WallMs(reader.u64()?),
-        DiskState { oldest_write_age_ms: reader.u64()?, health: decode_health(reader.u64()?)? },
-    );
+    let wall = WallMs(reader.u64()?);
+    let disk = DiskState { oldest_write_age_ms: reader.u64()?, health: decode_health(reader.u64()?)? };
     let lease_promise = Duration::from_micros(reader.u64()?);
     let ended_count = usize::try_from(reader.u64()?).unwrap_or(usize::MAX);
     if ended_count > ENDED_LEADERSHIPS_MAX {

@@ -177,7 +177,9 @@ fn impostor_with_same_node_id_gets_no_channel() {
     let mut cluster = Cluster::connected(8);
     // A fourth process claims to be node 2, with a different data directory.
     let impostor = Hello { incarnation: Incarnation(55), ..hello(2) };
-    let (machine, peers, run_ms) = (4, [1, 2, 3], 2000);
+    let machine = 4;
+    let peers = [1, 2, 3];
+    let run_ms = 2000;
     let (_, events) = Impostor::start(&cluster, machine, &peers, impostor).run(&mut cluster, run_ms);
     assert!(events.is_empty(), "{events:?}");
     assert!(cluster.all_up());
@@ -190,7 +192,8 @@ fn impostor_with_same_node_id_gets_no_channel() {
 #[test]
 fn duplicate_process_is_rejected_while_first_is_alive() {
     let mut cluster = Cluster::connected(9);
-    let (machine, peers) = (4, [1, 2, 3]);
+    let machine = 4;
+    let peers = [1, 2, 3];
     let mut second_process =
         Impostor::start(&cluster, machine, &peers, Hello { process_nonce: 4242, ..hello(2) });
     let up_count_before = cluster.nodes[&1].up_count;
@@ -329,7 +332,8 @@ fn stuck_peer_uses_bounded_memory_and_heartbeats_overtake_bulk() {
     let mut cluster = cluster.with_nodes(hello);
     cluster.until(2 * SECOND, Cluster::all_up);
     cluster.world.pause(2, Duration::from_secs(20));
-    let (mut accepted_count, mut accepted_bytes) = (0u64, 0);
+    let mut accepted_count = 0u64;
+    let mut accepted_bytes = 0;
     let budget = cluster.limits.peer_bytes_max;
     // A quarter of the budget is reserved for small appends.
     let unreserved = budget / 4 * 3;

@@ -175,7 +175,8 @@ fn client_retries_until_leader_is_elected() {
 fn client_finds_leader_despite_redirect_loop() {
     for leader in 1..=3 {
         let mut cluster = start_cluster(leader, leader);
-        let (first_follower, second_follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let first_follower = leader % 3 + 1;
+        let second_follower = (leader + 1) % 3 + 1;
         cluster.node(first_follower).mode = StubMode::Follower(Some(second_follower));
         cluster.node(second_follower).mode = StubMode::Follower(Some(first_follower));
         call(&mut cluster, CLIENT, non_idempotent_append(1), 2 * SECOND).unwrap();
@@ -512,7 +513,8 @@ fn seeds_from_two_clusters_require_cluster_name() {
                 match call(&mut cluster, SECOND_CLIENT, non_idempotent_append(n), SECOND) {
                     Ok(_) => assert!(is_served),
                     Err(Error::Rejected(error)) if !is_served => {
-                        let (reason, wrong_address) = (error.to_string(), cluster.address(1).to_string());
+                        let reason = error.to_string();
+                        let wrong_address = cluster.address(1).to_string();
                         assert!(
                             reason.contains("different clusters") && reason.contains(&wrong_address),
                             "{reason}"

@@ -201,7 +201,8 @@ fn wrong_shard_forwards_coalesced_appends_in_order() {
     let wrong_shard = log.at(tidelog_client::reads::Target::Address(nodes.addresses(1)[0].clone()));
     // Shard 0 redirects the client to shard 1 for a while, and then forwards the requests to that shard itself.
     let first_offset = wait_for("forwarding", || wrong_shard.append("x").wait().ok()).offsets.end.0;
-    let (mut queue, mut results) = (client.request_queue(16), Vec::new());
+    let mut queue = client.request_queue(16);
+    let mut results = Vec::new();
     // `n` is both the tag that identifies the result and the length of the record.
     (0..16).for_each(|n| queue.append(&wrong_shard, n, vec![7; n as usize]).unwrap());
     while results.len() < 16 {

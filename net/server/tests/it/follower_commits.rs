@@ -40,8 +40,8 @@ fn longest_lag(
     let log = cluster.client().partition_by_id(PARTITION);
     let lag = |pause_ms| {
         cluster.run_for(Duration::from_millis(pause_ms));
-        let (index, acknowledged_at) =
-            (cluster.run(log.append("x")).unwrap().position.index, cluster.world().now());
+        let index = cluster.run(log.append("x")).unwrap().position.index;
+        let acknowledged_at = cluster.world().now();
         after_append(cluster);
         cluster.until(|it| (it.replica(node, PARTITION).watermarks().high_water >= index).then_some(()));
         Duration::from_nanos(cluster.world().now() - acknowledged_at)
@@ -52,7 +52,8 @@ fn longest_lag(
 #[test]
 fn tail_at_a_follower_gets_each_record_within_a_round_trip_even_after_a_failover() {
     let mut cluster = start_cluster(|_| tidelog::embedded::no_machines());
-    let (old_leader, follower) = (cluster.leader(PARTITION), a_follower(&mut cluster));
+    let old_leader = cluster.leader(PARTITION);
+    let follower = a_follower(&mut cluster);
     let log = cluster.client().partition_by_id(PARTITION);
     let mut tail = log.at(Target::Node(follower)).tail(Start::First);
     assert!(matches!(cluster.run(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));

@@ -110,7 +110,8 @@ fn embedded_appends_succeed_while_their_node_transfers_its_leadership() {
 fn writers_preserve_order_across_leader_failover() {
     const SENDS: usize = 3000;
     let mut nodes = Nodes::start(3);
-    let (leader, client) = (nodes.leader(), nodes.client());
+    let leader = nodes.leader();
+    let client = nodes.client();
     let handles =
         [nodes.engine(follower(&nodes)).partition_by_id(PARTITION), client.partition_by_id(PARTITION)];
     // The writers are shared, so neither fences the other.

@@ -181,7 +181,8 @@ fn every_connection_in_burst_is_accepted_or_rejected() {
         }
     }
     cluster.run(SECOND);
-    let (mut accepted, mut rejected) = (0, 0);
+    let mut accepted = 0;
+    let mut rejected = 0;
     for n in 1..=100 {
         match rejection(&cluster, n) {
             Some(frame) => {

@@ -100,7 +100,8 @@ fn new_address_needs_dial_back_and_never_displaces_live_channel() {
 /// Updates nodes 1 to 3 as if the consistent core had admitted these directories of node 4, each replacing the previous
 /// one.
 fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
-    let (mut core, mut replaces) = (Core::bootstrap([vec![NodeId(1)]], 1), None);
+    let mut core = Core::bootstrap([vec![NodeId(1)]], 1);
+    let mut replaces = None;
     for incarnation in directories.iter().copied() {
         let registration = DirectoryRegistration {
             node: NodeId(4),
@@ -142,7 +143,8 @@ fn probe(cluster: &mut Cluster, node: u64, address: SocketAddr) -> Result<Option
 #[test]
 fn waiting_node_is_found_admitted_and_replaced() {
     let mut cluster = cluster_with_waiting_node();
-    let (address_4, address_2) = (cluster.address(4), cluster.address(2));
+    let address_4 = cluster.address(4);
+    let address_2 = cluster.address(2);
     assert_eq!(probe(&mut cluster, 4, address_4), Ok(Some(DIRECTORY)));
     assert_eq!(probe(&mut cluster, 2, address_2), Ok(None), "a member does not reveal its directory");
     assert!(probe(&mut cluster, 5, address_4).unwrap_err().contains("found node 4 at that address"));
@@ -320,7 +322,8 @@ fn rejection_of_outdated_hello_does_not_exclude_node() {
         cluster.raw_endpoint_mut(machine).send(conn_number, &bytes);
         cluster.until(SECOND, |c| c.is_closed(machine, conn_number));
     };
-    let (address_1, address_3) = (cluster.address(1), cluster.address(3));
+    let address_1 = cluster.address(1);
+    let address_3 = cluster.address(3);
     let first_conn = cluster.raw_endpoint_mut(1).listen(address_1);
     cluster.start(hello(2));
     cluster.until(SECOND, |c| {

@@ -59,8 +59,8 @@ impl Nodes {
     ) -> Nodes {
         let free_addresses = |count| Vec::from_iter((0..count).map(|_| free_address()));
         let member = |(id, count): (u64, &usize)| InitialMember::new(NodeId(id), free_addresses(*count));
-        let (dir, initial_members) =
-            (tempfile::tempdir().unwrap(), (1..).zip(address_counts).map(member).collect());
+        let dir = tempfile::tempdir().unwrap();
+        let initial_members = (1..).zip(address_counts).map(member).collect();
         Nodes { dir, initial_members, nodes: BTreeMap::new(), adjust_config: Box::new(adjust_config) }
     }
 

@@ -180,7 +180,8 @@ fn collect_tail(
     tail: impl Iterator<Item = Result<TailEvent, impl std::fmt::Debug>>,
     last_payload: &str,
 ) -> Vec<(u64, String)> {
-    let (mut records, mut caught_up_count) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut caught_up_count = 0;
     for event in tail {
         match event {
             Ok(TailEvent::Record(record)) => {

@@ -33,7 +33,8 @@ fn client_receives_state_machine_results() {
     let state_machines =
         |_| tidelog::machines(|partition| (partition.id == PARTITION).then(|| PreviousPayload(Vec::new())));
     // Only the first of the two partitions has a state machine.
-    let (seed, node_count) = (1, 1);
+    let seed = 1;
+    let node_count = 1;
     let mut cluster = TestCluster::with(seed, node_count, &[("cluster.partitions", "2")], state_machines);
     let log = cluster.client().partition_by_id(PARTITION);
     let mut append_and_get_result = |payload: &'static [u8]| cluster.run(log.append(payload)).unwrap().result;

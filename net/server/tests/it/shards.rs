@@ -93,7 +93,9 @@ fn nodes_with_different_shard_counts_form_one_cluster() {
 
     // A client may read any partition from any node, and every node has all acknowledged records.
     for (partition, id) in (0..PARTITIONS).flat_map(|partition| (1..=3).map(move |id| (partition, id))) {
-        let (mut payloads, mut next_offset, mut end_offset) = (Vec::new(), Offset(0), Offset(1));
+        let mut payloads = Vec::new();
+        let mut next_offset = Offset(0);
+        let mut end_offset = Offset(1);
         while next_offset < end_offset {
             let read = client
                 .partition_by_id(PartitionId(partition))
@@ -165,7 +167,8 @@ fn reads_waiting_at_wrong_shard_do_not_block_others() {
     const READS: usize = 4400;
     let nodes = start(&[2], |config| config.limits = Config::single(&config.node.data_dir).limits);
     // The address is that of shard 0, but shard 1 owns the partition.
-    let (partition, address) = (PartitionId(1), nodes.addresses(1)[0].socket().unwrap());
+    let partition = PartitionId(1);
+    let address = nodes.addresses(1)[0].socket().unwrap();
     let connect = || {
         Client::connect(ClientOptions::new(vec![address]).timeout(LONG_TIMEOUT).in_flight_max(READS)).unwrap()
     };

@@ -49,7 +49,8 @@ fn clones_share_entries_and_write_each_record_once_through_a_failover() {
 #[test]
 fn writer_stays_open_until_its_last_clone_is_closed() {
     let (mut cluster, log, writer) = cluster_with_writer(WriterOptions::exclusive());
-    let (closed_first, dropped) = (writer.clone(), writer.clone());
+    let closed_first = writer.clone();
+    let dropped = writer.clone();
     drop(dropped.try_send("1").unwrap());
     drop(dropped);
     cluster.run(closed_first.close()).unwrap();

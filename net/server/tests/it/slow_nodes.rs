@@ -135,7 +135,9 @@ fn non_idempotent_appends_at_deposed_leader_end_as_unknown() {
             let Some(Err(error @ Error::Unknown { .. })) = result_of(&cluster, n) else {
                 panic!("{n}: {:?}", outcomes(&cluster))
             };
-            let (text, old_leader, new_leader) = (error.to_string(), cluster.address(1), cluster.address(2));
+            let text = error.to_string();
+            let old_leader = cluster.address(1);
+            let new_leader = cluster.address(2);
             assert!(
                 text.contains(&old_leader.to_string())
                     && text.contains(&format!("{new_leader} is the leader")),

@@ -68,8 +68,10 @@ fn bulk_appends_succeed_over_several_connections() {
         let options = server.client_options().connections_per_node(4).in_flight_max(2000);
         let client = Client::connect_over(back_end, options).unwrap();
         let mut queue = client.raw_queue();
-        let (mut next_tag, mut completed_count, mut seen_offsets, mut results) =
-            (0, 0, BTreeSet::new(), Vec::new());
+        let mut next_tag = 0;
+        let mut completed_count = 0;
+        let mut seen_offsets = BTreeSet::new();
+        let mut results = Vec::new();
         while completed_count < 50_000u64 {
             while next_tag < 50_000 {
                 let request =
@@ -105,7 +107,8 @@ fn appends_succeed_with_one_in_flight_per_connection() {
         for lane in 0..100 {
             queue.request(lane, append_on_lane(lane)).unwrap();
         }
-        let (mut completed_count, mut results) = (0, Vec::new());
+        let mut completed_count = 0;
+        let mut results = Vec::new();
         while completed_count < 10_000 {
             queue.wait(None, &mut results);
             for result in results.drain(..) {
@@ -160,8 +163,8 @@ fn caller_driven_client(server: &Nodes) -> Client {
 fn background_thread_serves_request_that_driving_caller_leaves() {
     let server = start(BackEnd::Blocking);
     for _ in 0..20 {
-        let (client, (drop_sender, drop_receiver)) =
-            (caller_driven_client(&server), std::sync::mpsc::channel());
+        let client = caller_driven_client(&server);
+        let (drop_sender, drop_receiver) = std::sync::mpsc::channel();
         let append = client.partition_by_id(PARTITION).append(Bytes::from_owner(DropReporter(drop_sender)));
         // The caller is not waiting for the append, so only the background thread can receive the response.
         drop_receiver.recv_timeout(LONG_TIMEOUT).unwrap();
@@ -221,7 +224,8 @@ fn dropped_client_finishes_appends_but_abandons_waiting_reads() {
         panic!("expected a read request")
     };
     *wait_policy = WaitPolicy { time: Duration::from_secs(30), until: Until::FirstRecord };
-    let (tail_read, append) = (client.request(read), client.partition_by_id(PARTITION).append("last"));
+    let tail_read = client.request(read);
+    let append = client.partition_by_id(PARTITION).append("last");
     drop(client);
     append.wait().unwrap();
     let tail_read = tail_read.wait();
@@ -273,7 +277,8 @@ fn stopped_server_yields_unknown_or_unavailable() {
 
 #[test]
 fn start_reports_address_in_use() {
-    let (server, dir) = (start(BackEnd::Blocking), tempfile::tempdir().unwrap());
+    let server = start(BackEnd::Blocking);
+    let dir = tempfile::tempdir().unwrap();
     let mut config = Config::single(dir.path());
     config.cluster.nodes[0].addresses = server.addresses(1).to_vec();
     let error = tidelog::open(config).wait().unwrap_err().to_string();

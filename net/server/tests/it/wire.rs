@@ -71,10 +71,14 @@ fn rare_messages_match_documented_encoding() {
         slot.resize(64, 0);
         wire::decode_messages(&slot).next().unwrap().map(|(_, _, message)| message)
     };
-    let (immediate, repair) = (|it| PeerBody::Raft(Message::Immediate(it)), PeerBody::Repair);
+    let immediate = |it| PeerBody::Raft(Message::Immediate(it));
+    let repair = PeerBody::Repair;
     // Each field gets a different number from 20 on, so that it can be recognized in the expected bytes.
-    let (generation, first, other_generation) = (Generation(20), Index(21), Generation(22));
-    let (last, requested_at) = (Position::new(first, other_generation), tidelog_types::Monotonic(20));
+    let generation = Generation(20);
+    let first = Index(21);
+    let other_generation = Generation(22);
+    let last = Position::new(first, other_generation);
+    let requested_at = tidelog_types::Monotonic(20);
     let vote_reply = AssertingMessage::VoteReply { generation, granted: true, wall: WallMs(23) };
     let messages: [(PeerBody, &[u8]); 19] = [
         (immediate(ImmediateMessage::PreVote { generation, last }), &[0, 0, 0, 20, 21, 22]),
@@ -191,12 +195,14 @@ fn message() -> impl Strategy<Value = PeerBody> {
 /// parameter of their own.
 fn all_messages(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bool) -> Vec<PeerBody> {
     use {AssertingMessage as A, ImmediateMessage as I, RepairMessage as R, SnapshotMessage as S};
-    let (generation, index, wall) = (Generation(generation), Index(c), WallMs(b));
+    let generation = Generation(generation);
+    let index = Index(c);
+    let wall = WallMs(b);
     let immediate = |it| PeerBody::Raft(Message::Immediate(it));
     let asserting = |it| PeerBody::Raft(Message::Asserting(it));
     let health = if flag { DiskHealth::Stalled } else { DiskHealth::Deprioritized };
-    let (disk, committed) =
-        (DiskState { oldest_write_age_ms: a, health }, Position::new(Index(b), generation));
+    let disk = DiskState { oldest_write_age_ms: a, health };
+    let committed = Position::new(Index(b), generation);
     let copies = [StateCopy::LogOnly, StateCopy::Stopped, StateCopy::Incomplete, StateCopy::Usable(index)];
     vec![
         immediate(I::PreVote { generation, last }),
@@ -362,7 +368,8 @@ proptest! {
             wire::set_share(&mut slot, *share);
             slot
         });
-        let (meta, payload): (Vec<u8>, Bytes) = (meta.collect(), (0..payload_len).collect());
+        let meta: Vec<u8> = meta.collect();
+        let payload: Bytes = (0..payload_len).collect();
         let records: Result<Vec<_>, _> = wire::decode_appends(&meta, payload.clone()).map(|append| append.map(|(_, records)| records)).collect();
         let is_valid = matches!(shares.split_last(), Some((0, others)) if !others.contains(&0) && others.iter().sum::<u32>() < payload_len.into());
         prop_assert_eq!(records.is_ok(), is_valid);

@@ -37,7 +37,8 @@ fn three_configs(dir: &tempfile::TempDir, subnet: &str) -> [Config; 3] {
 
 /// Returns the whole HTTP response.
 fn http_get(address: SocketAddr, path: &str) -> String {
-    let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+    let mut stream = TcpStream::connect(address).unwrap();
+    let mut response = String::new();
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
     stream.read_to_string(&mut response).unwrap();
     response

@@ -10,7 +10,8 @@ use tidelog::{Offset, PartitionId};
 fn every_call_can_block() {
     let dir = tempfile::tempdir().unwrap();
     let engine = tidelog::open(small_config(&dir)).wait().unwrap();
-    let (log, mut events) = (engine.partition_by_id(PartitionId(0)), engine.events(1));
+    let log = engine.partition_by_id(PartitionId(0));
+    let mut events = engine.events(1);
     engine.wait_serving(|_| {}).wait().unwrap();
     log.writer().wait().unwrap().send("a").wait().unwrap().wait().unwrap();
     assert_eq!(log.read(..).wait().unwrap().len(), 1);
@@ -26,7 +27,8 @@ fn every_call_can_be_awaited() {
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
         let engine = tidelog::open(small_config(&dir)).await.unwrap();
-        let (log, mut events) = (engine.partition_by_id(PartitionId(0)), engine.events(1));
+        let log = engine.partition_by_id(PartitionId(0));
+        let mut events = engine.events(1);
         engine.wait_serving(|_| {}).await.unwrap();
         log.writer().await.unwrap().send("a").await.unwrap().await.unwrap();
         assert_eq!(log.read(..).await.unwrap().len(), 1);
@@ -46,7 +48,8 @@ fn block_on(future: impl Future<Output = ()> + Send) {
             self.0.unpark();
         }
     }
-    let (mut future, waker) = (std::pin::pin!(future), Waker::from(Arc::new(Unpark(std::thread::current()))));
+    let mut future = std::pin::pin!(future);
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     while future.as_mut().poll(&mut Context::from_waker(&waker)) == Poll::Pending {
         std::thread::park();
     }

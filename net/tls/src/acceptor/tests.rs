@@ -26,7 +26,8 @@ impl Ca {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         let ca = Ca { dir: tempfile::tempdir().unwrap(), issuer };
-        let (mut params, key) = (params_for("broker", Some("orders/node/1")), KeyPair::generate().unwrap());
+        let mut params = params_for("broker", Some("orders/node/1"));
+        let key = KeyPair::generate().unwrap();
         params.subject_alt_names.push(SanType::DnsName("broker".try_into().unwrap()));
         let certificate = params.signed_by(&key, &ca.issuer).unwrap();
         for (name, pem) in
@@ -42,7 +43,8 @@ impl Ca {
     }
 
     fn acceptor(&self, clients: ClientCertificates, allow_tls12: bool) -> Arc<Acceptor> {
-        let (certificate, key) = (self.path("certificate"), self.path("key"));
+        let certificate = self.path("certificate");
+        let key = self.path("key");
         Acceptor::load(AcceptorSettings { certificate, key, clients, allow_tls12 }).unwrap()
     }
 
@@ -71,7 +73,8 @@ impl Ca {
         version: &'static SupportedProtocolVersion,
         holder: Option<Holder>,
     ) -> Result<Option<String>, String> {
-        let (provider, mut roots) = (Arc::new(provider()), RootCertStore::empty());
+        let provider = Arc::new(provider());
+        let mut roots = RootCertStore::empty();
         roots.add(self.issuer.der().clone()).unwrap();
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_protocol_versions(&[version]).unwrap().with_root_certificates(roots);
@@ -85,10 +88,12 @@ impl Ca {
             None => builder.with_no_client_auth(),
         };
         let mut client = ClientConnection::new(Arc::new(config), "broker".try_into().unwrap()).unwrap();
-        let (mut server, mut echo) = (acceptor.accept(), [0; 5]);
+        let mut server = acceptor.accept();
+        let mut echo = [0; 5];
         client.writer().write_all(b"hello").unwrap();
         for _ in 0..4 {
-            let (mut sent, mut frames) = (Vec::new(), Vec::new());
+            let mut sent = Vec::new();
+            let mut frames = Vec::new();
             while client.wants_write() {
                 client.write_tls(&mut sent).unwrap();
             }
@@ -129,7 +134,8 @@ fn client_without_certificate_gets_tls_1_2_only_if_allowed() {
 
 #[test]
 fn common_name_identifies_client_of_listeners_own_ca() {
-    let (ca, client_ca) = (Ca::new(), Ca::new());
+    let ca = Ca::new();
+    let client_ca = Ca::new();
     let acceptor = ca.acceptor(ClientCertificates::ByCommonName { ca: client_ca.path("ca") }, true);
     for version in [&TLS12, &TLS13] {
         let connect = |holder| ca.connect(&acceptor, version, holder);
@@ -166,7 +172,8 @@ fn clusters_ca_is_not_trusted_for_common_names() {
 
 #[test]
 fn acceptor_switches_to_new_files_only_once_they_match() {
-    let (old, new) = (Ca::new(), Ca::new());
+    let old = Ca::new();
+    let new = Ca::new();
     let acceptor = old.acceptor(ClientCertificates::NotRequested, false);
     let mut pems = acceptor.settings.read().unwrap();
     std::fs::rename(new.path("certificate"), old.path("certificate")).unwrap();

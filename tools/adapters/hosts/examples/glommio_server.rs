@@ -19,7 +19,9 @@ fn main() -> server::ServerResult {
             let mut buffer = vec![0; server::DATAGRAM_BYTES];
             loop {
                 let (len, client_address) = socket.recv_from(&mut buffer).await.map_err(Error::from)?;
-                let (record, replica, socket) = (buffer[..len].to_vec(), replica.clone(), socket.clone());
+                let record = buffer[..len].to_vec();
+                let replica = replica.clone();
+                let socket = socket.clone();
                 let serve = async move {
                     socket.send_to(&server::append_and_respond(&replica, record).await, client_address).await
                 };

@@ -31,7 +31,8 @@ async fn run_workload(
 ) -> Metrics {
     let replica = engine.replica(PartitionId(0));
     sleep(duration.min(Duration::from_secs(2))).await; // let the node preallocate its WAL segments
-    let (started_at, cpu_at_start) = (Instant::now(), cpu_time());
+    let started_at = Instant::now();
+    let cpu_at_start = cpu_time();
     let run_writer = async |_| {
         let mut latencies = Vec::new();
         while started_at.elapsed() < duration {
@@ -43,12 +44,14 @@ async fn run_workload(
     };
     let mut latencies = futures_util::future::join_all((0..writers).map(run_writer)).await.concat();
     sleep(duration.saturating_sub(started_at.elapsed())).await;
-    let (cpu_used, elapsed) = (cpu_time() - cpu_at_start, started_at.elapsed());
+    let cpu_used = cpu_time() - cpu_at_start;
+    let elapsed = started_at.elapsed();
     engine.stop();
     engine.ended().await.expect("the node stops cleanly");
     latencies.sort();
-    let (records, cpu_secs, elapsed_secs) =
-        (latencies.len() as f64, cpu_used.as_secs_f64(), elapsed.as_secs_f64());
+    let records = latencies.len() as f64;
+    let cpu_secs = cpu_used.as_secs_f64();
+    let elapsed_secs = elapsed.as_secs_f64();
     let p50 = latencies.get(latencies.len() / 2).map_or(f64::NAN, Duration::as_secs_f64);
     [records / elapsed_secs, p50 * 1e6, cpu_secs * 1e6 / records, cpu_secs * 100.0 / elapsed_secs]
 }
@@ -63,7 +66,8 @@ fn run_inline(executable: &str, dir: &Path, writers: usize, duration: Duration) 
     let round = &serde_json::from_slice::<serde_json::Value>(&output.stdout)?["rounds"][0];
     let metric =
         |path| round.pointer(path).and_then(|value| value.as_f64()).ok_or("the report lacks a figure");
-    let (rate, cpu_us_per_record) = (metric("/records_per_s")?, metric("/cpu_us_per_record")?);
+    let rate = metric("/records_per_s")?;
+    let cpu_us_per_record = metric("/cpu_us_per_record")?;
     // CPU µs per second, divided by 1e4, is the usage in percent of a core.
     Ok([rate, metric("/latency_us/p50")?, cpu_us_per_record, rate * cpu_us_per_record / 1e4])
 }

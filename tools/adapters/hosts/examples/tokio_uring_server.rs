@@ -20,7 +20,9 @@ fn main() -> server::ServerResult {
                 let received;
                 (received, buffer) = socket.recv_from(buffer).await;
                 let (len, client_address) = received?;
-                let (record, replica, socket) = (buffer[..len].to_vec(), replica.clone(), socket.clone());
+                let record = buffer[..len].to_vec();
+                let replica = replica.clone();
+                let socket = socket.clone();
                 tokio_uring::spawn(async move {
                     socket.send_to(server::append_and_respond(&replica, record).await, client_address).await
                 });

@@ -31,7 +31,8 @@ pub async fn run_with(mut shard: Shard, mut tick: impl FnMut(&mut Shard) -> Next
     let mut readiness_watcher =
         glommio::spawn_local(watch_readiness(shard.readiness_as()?, Rc::clone(&waker_slot)));
     let _sleep_limiter = glommio::spawn_local(limit_sleep());
-    let (mut timer, mut timer_deadline) = (Timer::new(Duration::ZERO), Instant::now());
+    let mut timer = Timer::new(Duration::ZERO);
+    let mut timer_deadline = Instant::now();
     loop {
         // Tick on every poll, because requests from this thread only wake the task and do not signal the descriptor.
         let until_not_idle = poll_fn(|cx| {

@@ -65,8 +65,8 @@ async fn compare(dir: &Path, duration: Duration, rounds: usize) -> Result<()> {
         for (store, store_results) in STORES.iter().zip(&results) {
             let [min_rate, median_rate, max_rate] =
                 [0, rounds / 2, rounds - 1].map(|rank| store_results[rank].records_per_s);
-            let (p50, p99) =
-                (store_results[rounds / 2].p50.as_micros(), store_results[rounds / 2].p99.as_micros());
+            let p50 = store_results[rounds / 2].p50.as_micros();
+            let p99 = store_results[rounds / 2].p99.as_micros();
             // Tidelog's median rate, relative to that of this store.
             let ratio = results[0][rounds / 2].records_per_s / median_rate;
             println!(

@@ -74,7 +74,8 @@ async fn serve(dir: &Path, id: u64, config: Config, store: impl RaftLogStorage<T
         raft.initialize(BTreeSet::from([1, 2, 3])).await?;
     }
     let _ = std::fs::remove_file(socket_path(dir, id));
-    let (listener, metrics_watch) = (UnixListener::bind(socket_path(dir, id))?, raft.wait(None));
+    let listener = UnixListener::bind(socket_path(dir, id))?;
+    let metrics_watch = raft.wait(None);
     let mut raft_failure =
         std::pin::pin!(metrics_watch.metrics(|metrics| metrics.running_state.is_err(), "a failure"));
     loop {
@@ -109,11 +110,14 @@ async fn serve_connection(mut stream: UnixStream, raft: Raft, machine: StateMach
 /// Measures a closed-loop workload of 1 KiB records: each of `writers` tasks waits for its record before it sends the
 /// next.
 async fn measure(raft: &Raft, writers: u64, duration: Duration) -> Result<Round> {
-    let (measure_from, payload) = (Instant::now() + WARM_UP, Bytes::from(vec![7; 1024]));
+    let measure_from = Instant::now() + WARM_UP;
+    let payload = Bytes::from(vec![7; 1024]);
     let spawn_writer = |writer| {
-        let (raft, payload) = (raft.clone(), payload.clone());
+        let raft = raft.clone();
+        let payload = payload.clone();
         tokio::spawn(async move {
-            let (mut latencies, mut number) = (Vec::new(), 0);
+            let mut latencies = Vec::new();
+            let mut number = 0;
             loop {
                 let sent_at = Instant::now();
                 number += 1;

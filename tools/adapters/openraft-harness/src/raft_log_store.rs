@@ -116,7 +116,8 @@ impl RaftLogStorage<Types> for RaftLogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let log = self.log();
-        let (purged, last) = (log.log_state().purged(), log.log_state().last());
+        let purged = log.log_state().purged();
+        let last = log.log_state().last();
         Ok(LogState { last_purged_log_id: purged.map(|id| id.0), last_log_id: last.map(|id| id.0) })
     }
 

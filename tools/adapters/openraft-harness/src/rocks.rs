@@ -63,7 +63,8 @@ impl RocksStore {
     }
 
     async fn write_durably(&self, fill: impl FnOnce(&mut WriteBatch)) -> io::Result<()> {
-        let ((sender, receiver), mut batch) = (Types::oneshot(), WriteBatch::default());
+        let (sender, receiver) = Types::oneshot();
+        let mut batch = WriteBatch::default();
         fill(&mut batch);
         self.write(batch, IOFlushed::signal(sender))?;
         receiver.await.map_err(io::Error::other)?
@@ -97,8 +98,8 @@ impl RaftLogStorage<Types> for RocksStore {
     type LogReader = RocksStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let (purged, last_entry) =
-            (self.get(PURGED)?, self.entries(INDEX_END, IteratorMode::End).next().transpose()?);
+        let purged = self.get(PURGED)?;
+        let last_entry = self.entries(INDEX_END, IteratorMode::End).next().transpose()?;
         Ok(LogState {
             last_purged_log_id: purged,
             last_log_id: last_entry.map(|entry| entry.log_id).or(purged),

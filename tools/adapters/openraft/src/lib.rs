@@ -132,10 +132,12 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         I: IntoIterator<Item = C::Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut first_index, mut entry_byte_ranges) = (None, Vec::new());
+        let mut first_index = None;
+        let mut entry_byte_ranges = Vec::new();
         self.encode_buffer.clear();
         for entry in entries {
-            let (index, start) = (entry.index(), self.encode_buffer.len());
+            let index = entry.index();
+            let start = self.encode_buffer.len();
             // The indexes must be consecutive, so the n-th entry has the index `first_index + n`.
             if index.checked_sub(*first_index.get_or_insert(index)) != Some(entry_byte_ranges.len() as u64) {
                 let message = format!("the entry with index {index} does not follow the one before it");
@@ -168,7 +170,8 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         if self.reader.get::<LogIdOf<C>>(PURGED)?.is_some_and(|purged| purged.index() > log_id.index()) {
             return Ok(());
         }
-        let (first_retained, encoded_log_id) = (log_id.index().saturating_add(1), encode(&log_id)?);
+        let first_retained = log_id.index().saturating_add(1);
+        let encoded_log_id = encode(&log_id)?;
         let durable = self
             .write(|batch, group| batch.purge_to(group, first_retained).put(group, PURGED, encoded_log_id))
             .await?;

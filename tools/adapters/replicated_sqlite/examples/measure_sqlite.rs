@@ -90,8 +90,8 @@ impl Cluster {
         self.nodes.pop().unwrap().close().wait().unwrap();
         std::fs::remove_dir_all(self.dir.join("2")).unwrap();
         self.nodes.push(self.start(2, /* joins */ true));
-        let (started_at, client) =
-            (Instant::now(), Client::connect(ClientOptions::new(self.addresses[..2].to_vec())).unwrap());
+        let started_at = Instant::now();
+        let client = Client::connect(ClientOptions::new(self.addresses[..2].to_vec())).unwrap();
         Admin::new(client).replace(NodeId(3), self.addresses[2].into()).wait().unwrap();
         while self.nodes[2]
             .replica(PARTITION)
@@ -111,7 +111,9 @@ fn statement(number: usize) -> String {
 /// Keeps `writers` statements in flight while `should_continue` returns true for the elapsed time. Returns their sorted
 /// latencies.
 fn write(log: &Partition, writers: usize, should_continue: impl Fn(Duration) -> bool) -> Vec<Duration> {
-    let (started_at, mut in_flight, mut latencies) = (Instant::now(), VecDeque::new(), Vec::new());
+    let started_at = Instant::now();
+    let mut in_flight = VecDeque::new();
+    let mut latencies = Vec::new();
     for number in (0..).take_while(|_| should_continue(started_at.elapsed())) {
         in_flight.push_back((Instant::now(), log.append(statement(number))));
         if in_flight.len() == writers {
@@ -136,7 +138,8 @@ fn measure_standalone(dir: &Path, batch_size: usize) -> f64 {
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; {CREATE_TABLE_SQL}"
         ))
         .unwrap();
-        let (started_at, mut executed) = (Instant::now(), 0);
+        let started_at = Instant::now();
+        let mut executed = 0;
         while started_at.elapsed() < ROUND_DURATION {
             let transaction = db.unchecked_transaction().unwrap();
             (executed..executed + batch_size)
@@ -181,8 +184,8 @@ fn measure_throughput(cluster: &Cluster) {
 /// Measures how much a slow state machine raises the p99 latency of another partition on the same nodes, and reports
 /// whether it causes elections.
 fn measure_slow_state_machine(cluster: &Cluster) {
-    let (slow_partition, other_partition) =
-        (cluster.move_leader_to_first_node(PARTITION), cluster.move_leader_to_first_node(PartitionId(1)));
+    let slow_partition = cluster.move_leader_to_first_node(PARTITION);
+    let other_partition = cluster.move_leader_to_first_node(PartitionId(1));
     // The generation changes with every election.
     let generations =
         || [0, 1].map(|id| cluster.nodes[0].replica(PartitionId(id)).leadership().unwrap().generation);
@@ -228,7 +231,8 @@ fn measure_large_state(cluster: &mut Cluster, mebibytes: u64) {
         started_at.elapsed().as_secs_f64()
     );
 
-    let (started_at, copy) = (Instant::now(), cluster.dir.join("copy"));
+    let started_at = Instant::now();
+    let copy = cluster.dir.join("copy");
     std::fs::copy(cluster.dir.join("0/state/db"), &copy)
         .and_then(|_| std::fs::File::open(&copy)?.sync_all())
         .unwrap();
@@ -239,7 +243,8 @@ fn measure_large_state(cluster: &mut Cluster, mebibytes: u64) {
         "a plain copy: {copy_secs:.1} s; a replacement: {idle_replace_secs:.1} s, {:.2} of its rate",
         copy_secs / idle_replace_secs
     );
-    let (log, is_done) = (cluster.move_leader_to_first_node(PARTITION), AtomicBool::new(false));
+    let log = cluster.move_leader_to_first_node(PARTITION);
+    let is_done = AtomicBool::new(false);
     let baseline_p99 = p99_secs(&write(&log, 1, |elapsed| elapsed < 3 * ROUND_DURATION));
     let (loaded_replace_secs, p99_during_replace) = std::thread::scope(|scope| {
         let load = scope.spawn(|| p99_secs(&write(&log, 1, |_| !is_done.load(Relaxed))));

@@ -60,7 +60,8 @@ impl Database {
 
     /// Executes a client's statement. Returns the rows of a query, or the number of rows that a write changed.
     pub fn run(&self, sql: &[u8], is_write: bool) -> rusqlite::Result<String> {
-        let (db, changes_before) = (self.db(), self.db().total_changes());
+        let db = self.db();
+        let changes_before = self.db().total_changes();
         self.is_client_statement.store(true, Relaxed);
         let rows = db.prepare(&String::from_utf8_lossy(sql)).and_then(|mut statement| {
             // Reject a write that was sent as a query, and a query that was sent as a write.

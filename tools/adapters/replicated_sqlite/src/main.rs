@@ -16,7 +16,9 @@ const USAGE: &str = "usage: replicated_sqlite new|start|replace DIR NODE [BASE_P
 
 /// Reads one SQL statement per line, and responds to each with one line. Every node accepts both reads and writes.
 fn serve(mut socket: &TcpStream, cluster: &Cluster) -> std::io::Result<()> {
-    let (mut lines, mut sql, mut cached_log) = (BufReader::new(socket), String::new(), None);
+    let mut lines = BufReader::new(socket);
+    let mut sql = String::new();
+    let mut cached_log = None;
     // A line may have up to 1 MiB. A longer line ends the connection.
     while lines.by_ref().take(1 << 20).read_line(&mut sql)? > 0 && sql.ends_with('\n') {
         let sql = std::mem::take(&mut sql);
@@ -44,7 +46,8 @@ fn serve(mut socket: &TcpStream, cluster: &Cluster) -> std::io::Result<()> {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let mode = args.next().filter(|mode| ["new", "start", "replace"].contains(&&mode[..])).ok_or(USAGE)?;
-    let (dir, id) = (PathBuf::from(args.next().ok_or(USAGE)?), args.next().ok_or(USAGE)?.parse::<u16>()?);
+    let dir = PathBuf::from(args.next().ok_or(USAGE)?);
+    let id = args.next().ok_or(USAGE)?.parse::<u16>()?;
     let base_port = args.next().map_or(Ok(7100), |port| port.parse())?;
     let address = move |offset: u16| SocketAddr::from(([127, 0, 0, 1], base_port + offset));
 
@@ -66,7 +69,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     });
     let engine = tidelog::open_with(config, state_machines).wait()?;
 
-    let (listener, cluster) = (TcpListener::bind(address(10 + id))?, engine.cluster());
+    let listener = TcpListener::bind(address(10 + id))?;
+    let cluster = engine.cluster();
     std::thread::spawn(move || {
         if mode == "replace" {
             // Ask the other two nodes to replace this node's old membership with the new, empty node.

@@ -76,7 +76,8 @@ fn results_and_reads_stay_correct_through_100_kills() {
     let base_port = (20_000 + std::process::id() as u16 % 500 * 20..).step_by(20).find(is_free).unwrap();
     let mut nodes = [1, 2, 3].map(|node| Some(start("new", dir.path(), node, base_port)));
     execute(base_port, 0, "CREATE TABLE IF NOT EXISTS counters (id INTEGER PRIMARY KEY, count, padding)");
-    let (stop, increments) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let increments = AtomicU64::new(0);
     let run_client = |id: u64| {
         execute(base_port, id, &format!("INSERT OR IGNORE INTO counters VALUES ({id}, 0, '')"));
         for count in (0..).take_while(|_| !stop.load(SeqCst)) {

@@ -40,7 +40,8 @@ impl Subject for Bug {
 
     /// Returns a random statement. Some violate constraints, and those of the last two arms must always be rejected.
     fn record(&self, random: &mut Random) -> Vec<u8> {
-        let (id, amount) = (random.below(12), random.below(100));
+        let id = random.below(12);
+        let amount = random.below(100);
         match random.below(12) {
             0 => "CREATE TABLE IF NOT EXISTS accounts (id INTEGER PRIMARY KEY, balance CHECK (balance >= 0))"
                 .into(),

@@ -73,7 +73,8 @@ async fn main() -> Result<()> {
     for (((_, name), latencies), medians) in
         CASES.iter().zip(&mut latencies_by_case).zip(round_medians_by_case)
     {
-        let (p50, p99) = (percentile(latencies, 50), percentile(latencies, 99));
+        let p50 = percentile(latencies, 50);
+        let p99 = percentile(latencies, 99);
         println!(
             "{name:28} {:7} {p50:9.3} {p99:9.3} {:13.3}  {medians:.3?}",
             latencies.len(),
@@ -102,7 +103,8 @@ async fn measure(
         Case::ExplicitFlush => with_native_wal(None),
     };
     let db = builder.build().await?;
-    let (mut latencies, start) = (Vec::new(), Instant::now());
+    let mut latencies = Vec::new();
+    let start = Instant::now();
     while latencies.len() < 2 || start.elapsed() < duration {
         let put_started_at = Instant::now();
         let write = db.put(latencies.len().to_be_bytes(), [7; VALUE_BYTES]).await?;

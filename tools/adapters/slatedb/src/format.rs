@@ -150,7 +150,8 @@ impl BatchAssembler {
         if !chunk.is_last {
             return Ok(None);
         }
-        let (mut bytes, mut rows) = (Bytes::from(std::mem::take(self).bytes), Vec::new());
+        let mut bytes = Bytes::from(std::mem::take(self).bytes);
+        let mut rows = Vec::new();
         while !bytes.is_empty() {
             rows.push(decode_row(&mut bytes).ok_or("ends a write batch with a malformed row")?);
         }
@@ -159,15 +160,19 @@ impl BatchAssembler {
 }
 
 fn decode_row(bytes: &mut Bytes) -> Option<RowEntry> {
-    let (flags, seq) = (bytes.try_get_u8().ok()?, bytes.try_get_u64_le().ok()?);
+    let flags = bytes.try_get_u8().ok()?;
+    let seq = bytes.try_get_u64_le().ok()?;
     let mut read_timestamp = |flag| (flags & flag != 0).then(|| bytes.try_get_i64_le()).transpose().ok();
-    let (create_ts, expire_ts) = (read_timestamp(HAS_CREATION)?, read_timestamp(HAS_EXPIRY)?);
-    let (key_len, value_len) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+    let create_ts = read_timestamp(HAS_CREATION)?;
+    let expire_ts = read_timestamp(HAS_EXPIRY)?;
+    let key_len = bytes.try_get_u64_le().ok()?;
+    let value_len = bytes.try_get_u64_le().ok()?;
     let mut take = |length| {
         let length = usize::try_from(length).ok().filter(|length| *length <= bytes.len())?;
         Some(bytes.split_to(length))
     };
-    let (key, value) = (take(key_len)?, take(value_len)?);
+    let key = take(key_len)?;
+    let value = take(value_len)?;
     let value = match flags & !(HAS_CREATION | HAS_EXPIRY) {
         VALUE => ValueDeletable::Value(value),
         MERGE => ValueDeletable::Merge(value),

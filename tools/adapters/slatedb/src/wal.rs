@@ -38,7 +38,8 @@ impl TidelogWal {
     /// The first writer creates the log with the cluster's default replication factor. To use other options, create the
     /// log beforehand.
     pub fn new(cluster: Cluster, log: &str, path: impl Into<Path>) -> TidelogWal {
-        let (timeout, buffer_bytes) = (Duration::from_secs(30), 16 << 20);
+        let timeout = Duration::from_secs(30);
+        let buffer_bytes = 16 << 20;
         TidelogWal { cluster, log: log.into(), path: path.into(), timeout, buffer_bytes }
     }
 
@@ -89,7 +90,8 @@ impl TidelogWal {
     /// database that is configured with the wrong log does not fence that log's writer.
     async fn acquire_writer(&self, manifest: &VersionedManifest) -> Result<Writer, WalError> {
         let to_wal_error = |error: AdapterError| error.into_wal_error(&self.log);
-        let (replay_from, epoch) = (manifest.replay_after_wal_id(), manifest.writer_epoch());
+        let replay_from = manifest.replay_after_wal_id();
+        let epoch = manifest.writer_epoch();
         // A WAL file id is an end offset, so the log must reach the highest id that the manifest mentions.
         let required_end = manifest.next_wal_sst_id().saturating_sub(1).max(replay_from);
         let partition = match self.find_partition(required_end).await.map_err(to_wal_error)? {
@@ -136,7 +138,8 @@ impl WriterInit for TidelogWal {
         manifest.refresh().await?;
         let writer = acquire_result?;
         // Replay up to the end of the log at the acquisition, which includes everything that earlier writers committed.
-        let (replay_from, replay_to) = (manifest.replay_after_wal_id(), writer.end().0);
+        let replay_from = manifest.replay_after_wal_id();
+        let replay_to = writer.end().0;
         let replay =
             BatchIterator::new(self.clone(), Some(writer.partition().clone()), replay_from, Some(replay_to));
         let writer = BatchWriter::start(self, writer);

@@ -66,7 +66,9 @@ struct SentBatch {
 impl BatchWriter {
     /// Spawns the reporter on the current runtime. The reporter exits when the WAL is closed or dropped.
     pub(crate) fn start(wal: &TidelogWal, writer: Writer) -> BatchWriter {
-        let (next_offset, log, buffer_bytes) = (writer.end().0, Arc::clone(&wal.log), wal.buffer_bytes);
+        let next_offset = writer.end().0;
+        let log = Arc::clone(&wal.log);
+        let buffer_bytes = wal.buffer_bytes;
         let status = WalStatus {
             closed_reason: None,
             estimated_bytes: 0,
@@ -74,8 +76,8 @@ impl BatchWriter {
             last_flushed_seq: None,
             buffered_wal_entries_count: 0,
         };
-        let ((commands, queue), (status_sender, reported_status)) =
-            (mpsc::unbounded_channel(), watch::channel(status.clone()));
+        let (commands, queue) = mpsc::unbounded_channel();
+        let (status_sender, reported_status) = watch::channel(status.clone());
         let observer = Observer(Arc::new(Mutex::new(WriterStatus { status, listeners: Vec::new() })));
         tokio::spawn(
             Reporter { log: Arc::clone(&log), observer: observer.clone(), status_sender }.run(queue),
@@ -144,8 +146,9 @@ impl WalWriter for BatchWriter {
 
     async fn flush(&mut self) -> Result<WalFlushResult, WalError> {
         self.status()?;
-        let (wal_id, mut reported_status, log) =
-            (self.last_batch_id, self.reported_status.clone(), Arc::clone(&self.log));
+        let wal_id = self.last_batch_id;
+        let mut reported_status = self.reported_status.clone();
+        let log = Arc::clone(&self.log);
         let completion = Box::pin(async move {
             let is_durable = |status: &WalStatus| status.last_flushed_wal_id >= wal_id;
             match reported_status
@@ -249,7 +252,8 @@ impl Reporter {
     fn publish(&self, event: fn(WalStatus) -> WalEvent, update: impl FnOnce(&mut WalStatus)) {
         let mut guard = self.observer.lock();
         update(&mut guard.status);
-        let (status, listeners) = (guard.status.clone(), guard.listeners.clone());
+        let status = guard.status.clone();
+        let listeners = guard.listeners.clone();
         drop(guard);
         listeners.iter().for_each(|listener| listener(event(status.clone())));
         self.status_sender.send_replace(status);

@@ -66,7 +66,8 @@ impl FaultyBucket {
             cluster: cluster.client().cluster(),
             state: Arc::new(state.into()),
         };
-        let (mut faulty_destination, cluster) = (Destination::new(), bucket.cluster.clone());
+        let mut faulty_destination = Destination::new();
+        let cluster = bucket.cluster.clone();
         faulty_destination.store = Store::new(Arc::new(bucket.clone()), "bucket", move |delay| {
             let cluster = cluster.clone();
             async move { cluster.backend().clock().sleep(delay).await }
@@ -120,8 +121,8 @@ impl FaultyBucket {
             return Err(Error::PermissionDenied { path: mutation.0.into(), source: "read-only".into() });
         }
         // A mutation without a payload is a deletion.
-        let (id, is_delayed_deletion) =
-            (self.random_below(u64::MAX), mutation.1.is_none() && self.state().delays_deletions);
+        let id = self.random_below(u64::MAX);
+        let is_delayed_deletion = mutation.1.is_none() && self.state().delays_deletions;
         self.state().in_flight.insert(id, mutation);
         if is_delayed_deletion {
             return Ok(None);
@@ -159,7 +160,8 @@ impl ObjectStore for FaultyBucket {
     }
 
     fn list(&self, dir: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (bucket, dir) = (self.clone(), dir.cloned());
+        let bucket = self.clone();
+        let dir = dir.cloned();
         async move { bucket.network_hop().await.map(|()| bucket.objects.list(dir.as_ref())) }
             .try_flatten_stream()
             .boxed()

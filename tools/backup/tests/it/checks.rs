@@ -29,12 +29,14 @@ fn patch_manifest(destination: &Destination, field: &str, value: Value) {
 
 #[test]
 fn invalid_manifest_is_rejected_without_changes() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 2, 10);
     destination.back_up(&mut source);
-    let (mut target, (path, original_manifest), out_of_range) =
-        (start_cluster(1, 5, no_state_machines), destination.file(".json"), 1u64 << 62);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    let (path, original_manifest) = destination.file(".json");
+    let out_of_range = 1u64 << 62;
     let logs_before = target.run(target.client().cluster().list_logs());
     // Each value is impossible, or contradicts the saved records 0..6. `last` is the hash of the last entry. `chunks`
     // lists the files of a snapshot, and here names a file of records instead.
@@ -70,7 +72,8 @@ fn invalid_manifest_is_rejected_without_changes() {
 /// restore counts twice. The files need not exist, because the restore takes their sizes from their names.
 #[test]
 fn restore_that_would_fill_disk_is_rejected() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 1, 10);
     destination.back_up(&mut source);
@@ -89,7 +92,8 @@ fn restore_that_would_fill_disk_is_rejected() {
 
 #[test]
 fn future_timestamps_are_rejected_up_front_or_clamped() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 1, 10);
     // The second batch is written at 100 s, which is in the future for a target whose clock is at 5 s.
@@ -100,7 +104,8 @@ fn future_timestamps_are_rejected_up_front_or_clamped() {
     assert_fails_with(destination.restore(&mut target, RestoreOptions::default()), "Nothing was changed");
     destination.restore(&mut target, RestoreOptions { clamp_times: true, ..Default::default() }).unwrap();
     let restored = open_log(&mut target, "default");
-    let (actual, expected) = (log_content(&mut target, &restored), log_content(&mut source, &log));
+    let actual = log_content(&mut target, &restored);
+    let expected = log_content(&mut source, &log);
     // The first batch is unchanged. The last record has its original payload, but an earlier timestamp.
     assert!(
         actual[..3] == expected[..3]
@@ -111,7 +116,8 @@ fn future_timestamps_are_rejected_up_front_or_clamped() {
 
 #[test]
 fn abort_restore_needs_no_backup_or_leader() {
-    let (mut source, destination) = (start_cluster(3, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(3, 0, no_state_machines);
+    let destination = Destination::new();
     let log = create_log(&mut source, "single", LogOptions::until_trimmed().replicas(1));
     append_batches(&mut source, &log, 2, 10);
     destination.back_up(&mut source);
@@ -132,9 +138,11 @@ fn abort_restore_needs_no_backup_or_leader() {
 
 #[test]
 fn users_are_restored_with_their_verifiers_and_decoy_key() {
-    let (mut source, mut target, destination) =
-        (start_cluster(1, 0, no_state_machines), start_cluster(1, 5, no_state_machines), Destination::new());
-    let (core, key) = (source.client().consistent_core(), vec![7; 32]);
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    let destination = Destination::new();
+    let core = source.client().consistent_core();
+    let key = vec![7; 32];
     let verifier = Verifier {
         mechanism: ScramMechanism::Sha256,
         iterations: 8192,
@@ -154,9 +162,11 @@ fn users_are_restored_with_their_verifiers_and_decoy_key() {
 
 #[test]
 fn permissions_quotas_revocations_and_owners_are_restored() {
-    let (mut source, mut target, destination) =
-        (start_cluster(1, 0, no_state_machines), start_cluster(1, 5, no_state_machines), Destination::new());
-    let (core, shop) = (source.client().consistent_core(), PrincipalId::of("shop"));
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    let destination = Destination::new();
+    let core = source.client().consistent_core();
+    let shop = PrincipalId::of("shop");
     for (name, change) in [
         ("shop", AccountChange::Grant(vec![Grant::exact(PermissionKind::ReadLogs, "default")])),
         ("*", AccountChange::Limit(vec![(Quota::Keys, Some(5))])),

@@ -16,8 +16,10 @@ use tidelog_types::{Compaction, Index};
 /// Runs a cycle over the whole log, which keeps every third record in an entry of its own. Returns the last entry of
 /// the new set, which the next cycle `replaces`.
 fn compact(cluster: &mut TestCluster, log: &Partition, replaces: Index) -> Index {
-    let (client, description) = (cluster.client(), cluster.run(log.describe()).unwrap());
-    let (start, end) = (description.bounds.start, description.bounds.end);
+    let client = cluster.client();
+    let description = cluster.run(log.describe()).unwrap();
+    let start = description.bounds.start;
+    let end = description.bounds.end;
     let mut builder = SetBuilder::new(end.0, start);
     let records = cluster.run(log.read(..).try_collect::<Vec<_>>()).unwrap();
     for record in records.iter().filter(|record| record.offset.0 % 3 == 2) {
@@ -37,7 +39,8 @@ fn compact(cluster: &mut TestCluster, log: &Partition, replaces: Index) -> Index
 
 #[test]
 fn point_in_time_restore_undoes_a_trim_within_the_set() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = create_log(&mut source, "table", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 4, 10);
     compact(&mut source, &log, Index::ZERO);
@@ -55,13 +58,15 @@ fn point_in_time_restore_undoes_a_trim_within_the_set() {
 
 #[test]
 fn restore_recovers_the_set_and_the_records_after_it() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let mut target = start_cluster(1, 60, no_state_machines);
     let log = create_log(&mut source, "table", LogOptions::until_trimmed());
     let mut check_backup = |source: &mut TestCluster, name: &str, record_count: usize| {
         destination.back_up(source);
         destination.restore(&mut target, single_log("table", name)).unwrap();
-        let (restored, expected) = (open_log(&mut target, name), log_content(source, &log));
+        let restored = open_log(&mut target, name);
+        let expected = log_content(source, &log);
         assert_eq!(expected.len(), record_count, "{name}");
         assert_eq!(log_content(&mut target, &restored), expected, "{name}");
         let [actual, expected] = [target.run(restored.describe()), source.run(log.describe())]

@@ -15,7 +15,8 @@ use tidelog_client::{LogOptions, Offset, RequestError};
 
 #[test]
 fn killed_backup_holds_records_temporarily_and_next_backup_resumes() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     // About 12 MB, which is more than one chunk. The backup is killed after the first chunk.
     append_batches(&mut source, &log, 6, 690_000);
@@ -47,9 +48,10 @@ fn killed_backup_holds_records_temporarily_and_next_backup_resumes() {
 
 #[test]
 fn backup_survives_leader_loss_and_log_deletion() {
-    let (mut source, destination) = (start_cluster(3, 0, no_state_machines), Destination::new());
-    let (log, deleted_log) =
-        (open_log(&mut source, "default"), create_log(&mut source, "doomed", LogOptions::until_trimmed()));
+    let mut source = start_cluster(3, 0, no_state_machines);
+    let destination = Destination::new();
+    let log = open_log(&mut source, "default");
+    let deleted_log = create_log(&mut source, "doomed", LogOptions::until_trimmed());
     [&log, &deleted_log].into_iter().for_each(|log| append_batches(&mut source, log, 3, 10));
     // Pause the backup before it copies any file. Then delete one log, and crash the leader of the other.
     let call = destination.backup_future(&source);
@@ -63,8 +65,10 @@ fn backup_survives_leader_loss_and_log_deletion() {
 
 #[test]
 fn concurrent_backup_never_overwrites_another_manifest() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let (log, call) = (open_log(&mut source, "default"), destination.backup_future(&source));
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
+    let log = open_log(&mut source, "default");
+    let call = destination.backup_future(&source);
     append_batches(&mut source, &log, 1, 10);
     // The paused backup expects the number 1, which another backup takes. It must start over, and become number 2.
     let slow_backup = destination.run_until_copied(&mut source, call, 0);
@@ -76,8 +80,9 @@ fn concurrent_backup_never_overwrites_another_manifest() {
 
 #[test]
 fn bit_flip_or_missing_file_stops_restore_before_any_change() {
-    let (mut source, mut target, destination) =
-        (start_cluster(1, 0, no_state_machines), start_cluster(1, 5, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 1, 10);
     source.run(source.client().consistent_core().put("key", "value")).unwrap();
@@ -117,8 +122,10 @@ fn bit_flip_or_missing_file_stops_restore_before_any_change() {
 /// The ranges that are read ahead meet inside batches, and the records fill more than one chunk.
 #[test]
 fn distant_backup_reads_ahead_and_copies_each_entry_once() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let (log, round_trip) = (open_log(&mut source, "default"), SECOND / 10);
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
+    let log = open_log(&mut source, "default");
+    let round_trip = SECOND / 10;
     let timed_backup = |source: &mut tidelog_testing::TestCluster| {
         let clock = source.client().cluster().backend().clock().clone();
         let began = clock.now();
@@ -139,7 +146,8 @@ fn distant_backup_reads_ahead_and_copies_each_entry_once() {
 
 #[test]
 fn next_backup_replaces_missing_file() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     for _ in 0..3 {
         append_batches(&mut source, &log, 1, 10);
@@ -160,7 +168,8 @@ fn next_backup_replaces_missing_file() {
 /// appending different records, and copying the original log's backup files into the directory of `cut`.
 #[test]
 fn records_lost_from_log_are_excluded_from_later_backup() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 3, 10);
     destination.back_up(&mut source);
@@ -199,7 +208,8 @@ fn backup_excludes_divergent_records_of_same_recovery_epoch() {
 /// A backup that skips a log is *partial*. By default, a restore uses the newest complete backup instead.
 #[test]
 fn partial_backup_is_restored_only_by_number() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     create_log(&mut source, "scratch", LogOptions::until_trimmed());
     destination.back_up(&mut source);
     let options = BackupOptions { skip: vec!["scratch".into()], ..Default::default() };
@@ -228,8 +238,9 @@ fn partial_backup_is_restored_only_by_number() {
 
 #[test]
 fn lost_manifest_is_detected_and_other_clusters_stay_rejected() {
-    let (mut source, mut target, destination) =
-        (start_cluster(1, 0, no_state_machines), start_cluster(1, 5, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    let destination = Destination::new();
     (0..2).for_each(|_| drop(destination.back_up(&mut source)));
     // Even without any manifest, the destination still belongs to the source, so it rejects backups of the target.
     for path in ["backups/00000002.json", "backups/00000001.json"] {
@@ -264,7 +275,8 @@ fn mistyped_url_is_not_treated_as_directory() {
 
 #[test]
 fn manifest_size_is_independent_of_earlier_backups() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     for _ in 0..60 {
         append_batches(&mut source, &log, 1, 10);
@@ -281,8 +293,10 @@ fn manifest_size_is_independent_of_earlier_backups() {
 fn encrypted_backup_needs_no_secret_and_shares_no_files_across_keys() {
     use age::secrecy::ExposeSecret;
     use tidelog_backup::Identities;
-    let (mut source, mut destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let (log, secret) = (open_log(&mut source, "default"), "confidential");
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let mut destination = Destination::new();
+    let log = open_log(&mut source, "default");
+    let secret = "confidential";
     source.run(log.append(secret.repeat(1000))).unwrap();
     source.run(source.client().consistent_core().put("key", secret)).unwrap();
     let count_plaintext_files = |destination: &Destination| {
@@ -294,8 +308,8 @@ fn encrypted_backup_needs_no_secret_and_shares_no_files_across_keys() {
     };
     // An unencrypted backup is compressed, but shows the secret in two files: the chunk and the metadata keys.
     assert!(destination.back_up(&mut source).new_bytes < 1000 && count_plaintext_files(&destination) == 2);
-    let (x25519_identity, post_quantum_identity) =
-        (age::x25519::Identity::generate(), age::pq::Identity::generate());
+    let x25519_identity = age::x25519::Identity::generate();
+    let post_quantum_identity = age::pq::Identity::generate();
     for (public_key, secret_key) in [
         (x25519_identity.to_public().to_string(), x25519_identity.to_string()),
         (post_quantum_identity.to_public().to_string(), post_quantum_identity.to_string()),

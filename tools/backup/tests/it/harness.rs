@@ -75,7 +75,8 @@ pub(crate) struct RecordSummary {
 
 /// Returns a summary of each record in the log.
 pub(crate) fn log_content(cluster: &mut TestCluster, log: &Partition) -> Vec<RecordSummary> {
-    let (records, mut previous_index) = (cluster.run(log.read(..).try_collect::<Vec<_>>()).unwrap(), None);
+    let records = cluster.run(log.read(..).try_collect::<Vec<_>>()).unwrap();
+    let mut previous_index = None;
     let summaries = records.iter().map(|record| RecordSummary {
         offset: record.offset.0,
         timestamp: record.timestamp,

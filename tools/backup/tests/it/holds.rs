@@ -18,7 +18,8 @@ use tidelog_types::CursorName;
 
 #[test]
 fn holds_are_per_run_and_exempt_from_cursor_limit() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 2, 10);
     // Use up the partition's limit of 64 cursors.
@@ -26,8 +27,9 @@ fn holds_are_per_run_and_exempt_from_cursor_limit() {
     let first_backup = destination.backup_future(&source);
     let first_backup = destination.run_until_copied(&mut source, first_backup, 0);
 
-    let (client, options, should_stop) =
-        (source.client(), BackupOptions::default(), std::cell::Cell::new(false));
+    let client = source.client();
+    let options = BackupOptions::default();
+    let should_stop = std::cell::Cell::new(false);
     let stop_signal = std::pin::pin!(std::future::poll_fn(|_| if should_stop.get() {
         ().into()
     } else {
@@ -50,7 +52,8 @@ fn holds_are_per_run_and_exempt_from_cursor_limit() {
 
 #[test]
 fn trims_wait_for_next_backup_unless_admin_overrides() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     // This reserved cursor makes trims wait until a backup has saved the records.
     source.run(log.set_cursor(CursorName::NEXT_BACKUP, Offset(0))).unwrap();
@@ -88,9 +91,11 @@ fn trims_wait_for_next_backup_unless_admin_overrides() {
 /// order of the reads.
 #[test]
 fn backup_reads_starts_cursors_keys_and_ends_in_order() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
-    let (mut call, mut end) = (destination.backup_future(&source), 0u64);
+    let mut call = destination.backup_future(&source);
+    let mut end = 0u64;
     while (&mut call).now_or_never().map(Result::unwrap).is_none() {
         append_batches(&mut source, &log, 1, 10);
         end += 3;
@@ -101,10 +106,8 @@ fn backup_reads_starts_cursors_keys_and_ends_in_order() {
     }
     let mut target = start_cluster(1, 5, no_state_machines);
     destination.restore(&mut target, RestoreOptions::default()).unwrap();
-    let (log, key) = (
-        open_log(&mut target, "default"),
-        target.run(target.client().consistent_core().get("checkpoint")).unwrap().unwrap(),
-    );
+    let log = open_log(&mut target, "default");
+    let key = target.run(target.client().consistent_core().get("checkpoint")).unwrap().unwrap();
     let description = target.run(log.describe()).unwrap();
     let offsets_in_read_order = [
         0,
@@ -122,8 +125,9 @@ fn backup_reads_starts_cursors_keys_and_ends_in_order() {
 /// A *stale* backup needs no quorum, and saves what the surviving nodes know to be committed.
 #[test]
 fn stale_backup_of_surviving_node_is_restored_only_by_number() {
-    let (mut source, mut target, destination) =
-        (start_cluster(3, 0, no_state_machines), start_cluster(1, 5, no_state_machines), Destination::new());
+    let mut source = start_cluster(3, 0, no_state_machines);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    let destination = Destination::new();
     let log = create_log(&mut source, "orders", LogOptions::until_trimmed());
     // Each node has the only replica of one partition, so two partitions are unavailable when only node 3 restarts.
     create_log(&mut source, "single", LogOptions::until_trimmed().replicas(1).partitions(3));
@@ -156,7 +160,8 @@ fn stale_backup_of_surviving_node_is_restored_only_by_number() {
 
 #[test]
 fn first_backup_reports_gap_after_concurrent_admin_trim() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 3, 10);
     let running_backup = destination.backup_future(&source);

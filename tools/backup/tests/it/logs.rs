@@ -23,10 +23,11 @@ use tidelog_types::Suspended;
 
 #[test]
 fn restore_recovers_records_tokens_cursors_seals_and_keys() {
-    let (mut source, destination) = (start_cluster(3, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(3, 0, no_state_machines);
+    let destination = Destination::new();
     let options = LogOptions::until_trimmed().partitions(2).quota(1 << 30);
-    let (orders, sealed_log) =
-        (create_log(&mut source, "orders", options.clone()), open_log(&mut source, "default"));
+    let orders = create_log(&mut source, "orders", options.clone());
+    let sealed_log = open_log(&mut source, "default");
     let owned_log = create_log(&mut source, "owned", LogOptions::until_trimmed());
     let fenced = |token| AppendOptions::new().fence(Fence { resource: ResourceId::numbered(5), token });
     // The fencing token 7 must survive, although the record that carried it is trimmed.
@@ -84,7 +85,8 @@ fn restore_recovers_records_tokens_cursors_seals_and_keys() {
 
 #[test]
 fn restored_log_rejects_writes_until_writer_is_acquired() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = create_log(&mut source, "wal", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 5, 10);
     let fence = source.run(log.acquire_writer()).unwrap().fence().unwrap();
@@ -115,12 +117,14 @@ fn restored_log_rejects_writes_until_writer_is_acquired() {
 #[test]
 fn positions_and_versions_issued_after_backup_are_invalid_after_restore() {
     let mut source = start_cluster(1, 0, no_state_machines);
-    let (mut saved_positions, mut lost_positions) = (Vec::new(), Vec::new());
+    let mut saved_positions = Vec::new();
+    let mut lost_positions = Vec::new();
     // The second iteration backs up the cluster that the first one restored, so its backup contains records of two
     // recovery epochs.
     for target_age_secs in [5, 15] {
-        let (destination, log, core) =
-            (Destination::new(), open_log(&mut source, "default"), source.client().consistent_core());
+        let destination = Destination::new();
+        let log = open_log(&mut source, "default");
+        let core = source.client().consistent_core();
         saved_positions.push(source.run(log.append("saved")).unwrap().end());
         destination.back_up(&mut source);
         lost_positions.push(source.run(log.append("lost")).unwrap().end());
@@ -147,17 +151,20 @@ fn positions_and_versions_issued_after_backup_are_invalid_after_restore() {
 /// versions of the first again, and accepted the first one's positions for different records.
 #[test]
 fn second_restore_invalidates_tokens_and_positions_of_first() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     let saved_position = source.run(log.append("saved")).unwrap().end();
     (0..2).for_each(|_| _ = destination.back_up(&mut source));
-    let (mut lost_positions, mut previous_epochs) = (Vec::new(), [0; 3]);
+    let mut lost_positions = Vec::new();
+    let mut previous_epochs = [0; 3];
     // The operator restores the newest backup twice, and then falls back to the older one.
     for (target_age_secs, backup) in [(5, 2), (6, 2), (7, 1)] {
         let mut target = start_cluster(3, target_age_secs, no_state_machines);
         let options = RestoreOptions { backup: Some(backup), ..RestoreOptions::default() };
         assert_eq!(destination.restore(&mut target, options).unwrap().warnings, [""; 0]);
-        let (log, core) = (open_log(&mut target, "default"), target.client().consistent_core());
+        let log = open_log(&mut target, "default");
+        let core = target.client().consistent_core();
         let new_position = target.run(log.append("new")).unwrap().end();
         target.run(log.set_cursor("reader", saved_position)).unwrap();
         for lost_position in &lost_positions {
@@ -182,7 +189,8 @@ fn second_restore_invalidates_tokens_and_positions_of_first() {
 /// A restore that only tests the backups, while the original cluster continues, must not use up recovery epochs.
 #[test]
 fn restore_ignores_restores_from_before_its_backup() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     create_log(&mut source, "orders", LogOptions::until_trimmed());
     for name in ["first", "second"] {
         destination.back_up(&mut source);
@@ -194,7 +202,8 @@ fn restore_ignores_restores_from_before_its_backup() {
 
 #[test]
 fn restore_from_read_only_destination_warns_and_passes_recorded_restores() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     create_log(&mut source, "orders", LogOptions::until_trimmed());
     destination.back_up(&mut source);
     destination.restore(&mut source, single_log("orders", "first")).unwrap();
@@ -208,7 +217,8 @@ fn restore_from_read_only_destination_warns_and_passes_recorded_restores() {
 
 #[test]
 fn restore_is_rejected_if_recovery_epochs_are_used_up() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     create_log(&mut source, "orders", LogOptions::until_trimmed());
     destination.back_up(&mut source);
     destination.set_file("restores/2-32761", Some(bytes::Bytes::new()));
@@ -222,7 +232,8 @@ fn restore_is_rejected_if_recovery_epochs_are_used_up() {
 
 #[test]
 fn restore_raises_no_alarm() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 1, 10);
     destination.back_up(&mut source);
@@ -237,8 +248,9 @@ fn restore_raises_no_alarm() {
 
 #[test]
 fn restored_records_do_not_expire_until_retention_is_resumed() {
-    let (mut source, mut target, destination) =
-        (start_cluster(1, 0, no_state_machines), start_cluster(1, 20, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let mut target = start_cluster(1, 20, no_state_machines);
+    let destination = Destination::new();
     let options = LogOptions::until_trimmed().retention_age(10 * SECOND);
     let log = create_log(&mut source, "events", options.clone());
     append_batches(&mut source, &log, 3, 10);
@@ -256,8 +268,9 @@ fn restored_records_do_not_expire_until_retention_is_resumed() {
 
 #[test]
 fn interrupted_restore_rejects_requests_and_resumes_despite_power_loss() {
-    let (mut source, mut target, destination) =
-        (start_cluster(1, 0, no_state_machines), start_cluster(3, 5, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let mut target = start_cluster(3, 5, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     // Each backup adds one file of records, so that the restore can be interrupted between files.
     for _ in 0..4 {
@@ -297,9 +310,11 @@ fn interrupted_restore_rejects_requests_and_resumes_despite_power_loss() {
 
 #[test]
 fn restore_never_overwrites_existing_data() {
-    let (mut source, mut target, destination) =
-        (start_cluster(1, 0, no_state_machines), start_cluster(1, 5, no_state_machines), Destination::new());
-    let (log, core) = (open_log(&mut source, "default"), target.client().consistent_core());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    let destination = Destination::new();
+    let log = open_log(&mut source, "default");
+    let core = target.client().consistent_core();
     append_batches(&mut source, &log, 2, 10);
     source.run(source.client().consistent_core().put("key", "saved")).unwrap();
     destination.back_up(&mut source);
@@ -329,13 +344,15 @@ fn restore_never_overwrites_existing_data() {
 
 #[test]
 fn single_log_is_restored_to_point_in_time_beside_original() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 4, 10);
     source.run(log.set_cursor("reader", Offset(11))).unwrap();
     source.run(log.seal()).unwrap();
     destination.back_up(&mut source);
-    let (all_records, core) = (log_content(&mut source, &log), source.client().consistent_core());
+    let all_records = log_content(&mut source, &log);
+    let core = source.client().consistent_core();
     let version = source.run(core.version());
     // The same restore works again after the restored log has been deleted.
     for _ in 0..2 {

@@ -41,8 +41,8 @@ impl Model {
                 logs.remove(&name);
             }
             (Some((name, offsets)), 1..4) => {
-                let (log, start) =
-                    (open_log(source, name), offsets.end.min(offsets.start + rng.random_below(8)));
+                let log = open_log(source, name);
+                let start = offsets.end.min(offsets.start + rng.random_below(8));
                 let authority = if rng.random_below(2) == 0 {
                     tidelog::writes::Authority::Admin
                 } else {
@@ -55,7 +55,8 @@ impl Model {
                 }
             }
             (Some((name, offsets)), _) => {
-                let (log, end) = (open_log(source, name), offsets.end + 1 + rng.random_below(4));
+                let log = open_log(source, name);
+                let end = offsets.end + 1 + rng.random_below(4);
                 source
                     .run(
                         log.append(Batch::from_iter(
@@ -114,18 +115,21 @@ type Call<'a> = LocalBoxFuture<'a, Result<Option<(u64, usize)>, Error>>;
 /// Runs one seed. Returns the numbers of completed backups, of completed prunes, and of late mutations: puts and
 /// deletions that the test applied to the bucket while they were still in flight.
 fn run_seed(seed: u64) -> [usize; 3] {
-    let (mut source, reliable_destination, mut model) =
-        (start_cluster(1, 0, no_state_machines), Destination::new(), Model { history: Vec::new() });
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let reliable_destination = Destination::new();
+    let mut model = Model { history: Vec::new() };
     let (bucket, faulty_destination) = &FaultyBucket::wrap(&reliable_destination, &source, seed);
     // `completed_backups` maps the number of each backup to the last change before it began.
-    let (mut calls, mut completed_backups, mut checked_files) =
-        (Vec::<Call<'_>>::new(), BTreeMap::new(), Vec::new());
-    let (mut prunes, mut late_mutations) = (0, 0);
+    let mut calls = Vec::<Call<'_>>::new();
+    let mut completed_backups = BTreeMap::new();
+    let mut checked_files = Vec::new();
+    let mut prunes = 0;
+    let mut late_mutations = 0;
     model.apply_random_change(&mut source, bucket);
     reliable_destination.back_up(&mut source);
     for _ in 0..200 {
-        let (call_index, change) =
-            (bucket.random_below(calls.len().max(1) as u64) as usize, model.history.len() - 1);
+        let call_index = bucket.random_below(calls.len().max(1) as u64) as usize;
+        let change = model.history.len() - 1;
         match bucket.random_below(24) {
             // Start a backup. At most three calls run at a time.
             0..3 if calls.len() < 3 => calls.push(

@@ -14,9 +14,11 @@ use tidelog_client::{LogOptions, Offset};
 
 #[test]
 fn time_before_trim_restores_start_and_keys_from_base_backup() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
-    let (mut all_records, core) = (Vec::new(), source.client().consistent_core());
+    let mut all_records = Vec::new();
+    let core = source.client().consistent_core();
     // Each round trims all earlier records, appends six new ones, and takes a backup.
     for round in 0..4 {
         source.run(log.trim(Offset(6 * round))).unwrap();
@@ -32,10 +34,8 @@ fn time_before_trim_restores_start_and_keys_from_base_backup() {
         (Offset(24), Some([0, last_backup.summary.began_ms]))
     );
 
-    let (mut target, options_until) = (start_cluster(1, 5, no_state_machines), |until| RestoreOptions {
-        until: Some(until),
-        ..Default::default()
-    });
+    let mut target = start_cluster(1, 5, no_state_machines);
+    let options_until = |until| RestoreOptions { until: Some(until), ..Default::default() };
     assert_fails_with(
         destination.restore(&mut target, options_until(ReplicatedMs(last_backup.summary.began_ms + 1))),
         "only complete up to",
@@ -53,12 +53,14 @@ fn time_within_gap_is_rejected() {
     // The records 6..12 are lost before the second backup: by a trim, by the deletion of the log, or by its deletion
     // and the creation of another log with the same name.
     for loss in ["trim", "deletion", "replacement"] {
-        let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+        let mut source = start_cluster(1, 0, no_state_machines);
+        let destination = Destination::new();
         let log = open_log(&mut source, "default");
         append_batches(&mut source, &log, 2, 10);
         destination.back_up(&mut source);
         append_batches(&mut source, &log, 2, 10);
-        let (all_records, cluster) = (log_content(&mut source, &log), source.client().cluster());
+        let all_records = log_content(&mut source, &log);
+        let cluster = source.client().cluster();
         match loss {
             "trim" => drop(source.run(log.trim(Offset(12))).unwrap()),
             _ => source.run(cluster.delete_log("default")).unwrap(),
@@ -89,7 +91,8 @@ fn time_within_gap_is_rejected() {
 
 #[test]
 fn time_covered_only_by_pruned_backups_is_rejected() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 2, 10);
     let until = Some(log_content(&mut source, &log)[0].timestamp);
@@ -105,7 +108,8 @@ fn time_covered_only_by_pruned_backups_is_rejected() {
 
 #[test]
 fn log_only_in_lost_or_partial_backup_is_reported() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     destination.back_up(&mut source);
     let log = create_log(&mut source, "brief", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 1, 10);
@@ -124,7 +128,8 @@ fn log_only_in_lost_or_partial_backup_is_reported() {
 
 #[test]
 fn records_on_both_sides_of_lost_file_can_be_salvaged() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     for _ in 0..3 {
         append_batches(&mut source, &log, 1, 10);
@@ -155,8 +160,10 @@ fn restore_across_key_rotation_includes_records_of_both_backups() {
     // The first backup is unencrypted and has the offsets 0..6. The second is encrypted, and either overlaps the first
     // or starts exactly at its end.
     for trim_offset in [3, 6] {
-        let (mut source, mut destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-        let (log, key) = (open_log(&mut source, "default"), age::pq::Identity::generate());
+        let mut source = start_cluster(1, 0, no_state_machines);
+        let mut destination = Destination::new();
+        let log = open_log(&mut source, "default");
+        let key = age::pq::Identity::generate();
         let recipient = key.to_public().to_string().parse().unwrap();
         let identities = Identities::parse(key.to_string().expose_secret().as_bytes()).unwrap();
         append_batches(&mut source, &log, 2, 10);
@@ -184,7 +191,8 @@ fn restore_across_key_rotation_includes_records_of_both_backups() {
 
 #[test]
 fn restored_log_does_not_hide_deleted_log_of_same_name() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     for _ in 0..2 {
         append_batches(&mut source, &log, 1, 10);
@@ -208,9 +216,10 @@ fn restored_log_does_not_hide_deleted_log_of_same_name() {
 
 #[test]
 fn prune_does_not_hide_log_saved_only_by_partial_backup() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let (log, keep) =
-        (create_log(&mut source, "brief", LogOptions::until_trimmed()), std::time::Duration::from_secs(5));
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
+    let log = create_log(&mut source, "brief", LogOptions::until_trimmed());
+    let keep = std::time::Duration::from_secs(5);
     append_batches(&mut source, &log, 1, 10);
     let until = Some(log_content(&mut source, &log)[0].timestamp);
     let partial = BackupOptions { skip: vec!["default".into()], ..Default::default() };

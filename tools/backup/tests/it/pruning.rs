@@ -14,7 +14,8 @@ use tidelog_client::Offset;
 
 #[test]
 fn prune_deletes_unneeded_files_and_dry_run_reports_them() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     for round in 0..5 {
         append_batches(&mut source, &log, 1, 10);
@@ -24,7 +25,8 @@ fn prune_deletes_unneeded_files_and_dry_run_reports_them() {
     }
     // The prune must keep the last half second restorable. It counts back from the newest backup, no matter how far
     // ahead the caller's clock is, so that period begins between the last two backups.
-    let (files, keep) = (destination.files(), SECOND / 2);
+    let files = destination.files();
+    let keep = SECOND / 2;
     for dry_run in [true, false] {
         assert_eq!(destination.files(), files);
         let pruned = run_without_cluster(prune(
@@ -41,12 +43,13 @@ fn prune_deletes_unneeded_files_and_dry_run_reports_them() {
 
 #[test]
 fn corruption_or_foreign_files_stop_prune() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 1, 10);
     (0..3).for_each(|_| drop(destination.back_up(&mut source)));
-    let ((chunk_path, chunk_content), (manifest_path, manifest_content)) =
-        (destination.file("records"), destination.file("2.json"));
+    let (chunk_path, chunk_content) = destination.file("records");
+    let (manifest_path, manifest_content) = destination.file("2.json");
     // The faults are a missing chunk, a file of another cluster, and a corrupt manifest. `None` deletes the file.
     for (path, faulty_content, repaired_content, expected_error) in [
         (&*chunk_path, None, Some(chunk_content), "the newest complete backup is corrupt"),
@@ -68,7 +71,8 @@ fn corruption_or_foreign_files_stop_prune() {
 /// 1 to 3, and the prune has deleted backup 1, so that number appears to be free again.
 #[test]
 fn backup_is_retried_after_losing_race_with_prune() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 1, 10);
     let slow_backup = destination.backup_future(&source);
@@ -84,7 +88,8 @@ fn backup_is_retried_after_losing_race_with_prune() {
 #[test]
 fn backup_never_references_file_marked_for_deletion() {
     for begins_before_prune in [false, true] {
-        let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+        let mut source = start_cluster(1, 0, no_state_machines);
+        let destination = Destination::new();
         let log = open_log(&mut source, "default");
         let (bucket, delayed_destination) = FaultyBucket::wrap(&destination, &source, 1);
         bucket.state().delays_deletions = true;
@@ -117,7 +122,8 @@ fn backup_never_references_file_marked_for_deletion() {
 
 #[test]
 fn prune_retains_files_of_running_backup() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     (0..2).for_each(|_| drop(destination.back_up(&mut source)));
     append_batches(&mut source, &log, 1, 10);

@@ -150,11 +150,9 @@ fn every_replica_recovers_state_of_trimmed_log_despite_power_loss() {
         [(StateMachineKind::InMemory, 0), (StateMachineKind::OnShard, 400), (StateMachineKind::OnDisk, 400)]
     {
         let state_machines = || hash_state_machines(kind, Import::CHUNK_BYTES + extra_bytes);
-        let (mut source, mut target, destination) = (
-            start_cluster(3, 0, state_machines()),
-            start_cluster(3, 3, state_machines()),
-            Destination::new(),
-        );
+        let mut source = start_cluster(3, 0, state_machines());
+        let mut target = start_cluster(3, 3, state_machines());
+        let destination = Destination::new();
         let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
         append_batches(&mut source, &log, 4, 10);
         source.run(log.trim(Offset(7))).unwrap();
@@ -195,11 +193,10 @@ fn every_replica_recovers_state_of_trimmed_log_despite_power_loss() {
 
 #[test]
 fn replica_takes_no_snapshot_before_imported_state_arrives() {
-    let (mut source, destination, node) = (
-        start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 2 * Import::CHUNK_BYTES)),
-        Destination::new(),
-        NodeId(1),
-    );
+    let mut source =
+        start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 2 * Import::CHUNK_BYTES));
+    let destination = Destination::new();
+    let node = NodeId(1);
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 2, 10);
     destination.back_up(&mut source);
@@ -218,17 +215,16 @@ fn replica_takes_no_snapshot_before_imported_state_arrives() {
 
 #[test]
 fn point_in_time_restore_requires_earlier_snapshot() {
-    let (mut source, destination, node) = (
-        start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4)),
-        Destination::new(),
-        NodeId(1),
-    );
+    let mut source = start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4));
+    let destination = Destination::new();
+    let node = NodeId(1);
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 3, 10);
     source.run(log.trim(Offset(3))).unwrap();
     destination.back_up(&mut source);
     append_batches(&mut source, &log, 1, 10);
-    let (expected_hash, records) = (query_hash(&mut source, &log, node), log_content(&mut source, &log));
+    let expected_hash = query_hash(&mut source, &log, node);
+    let records = log_content(&mut source, &log);
     append_batches(&mut source, &log, 1, 10);
     destination.back_up(&mut source);
     let until_record =
@@ -242,7 +238,8 @@ fn point_in_time_restore_requires_earlier_snapshot() {
 
 #[test]
 fn state_machine_rejects_trimmed_log_without_snapshot() {
-    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 2, 10);
     source.run(log.trim(Offset(3))).unwrap();
@@ -258,8 +255,9 @@ fn state_machine_rejects_trimmed_log_without_snapshot() {
 fn restored_snapshot_does_not_count_towards_retention() {
     // The snapshot is four times the retention limit. If it counted, the restored records would be removed.
     let state_machines = || hash_state_machines(StateMachineKind::OnDisk, 64 << 10);
-    let (mut source, mut target, destination) =
-        (start_cluster(1, 0, state_machines()), start_cluster(1, 3, state_machines()), Destination::new());
+    let mut source = start_cluster(1, 0, state_machines());
+    let mut target = start_cluster(1, 3, state_machines());
+    let destination = Destination::new();
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed().retention_bytes(16 << 10));
     append_batches(&mut source, &log, 4, 10);
     source.run(log.trim(Offset(3))).unwrap();
@@ -277,10 +275,12 @@ fn restored_snapshot_does_not_count_towards_retention() {
 /// Regression test: the backup was reported as complete although it did not contain the state.
 #[test]
 fn backup_via_log_only_leader_includes_state_or_fails() {
-    let (mut hash_factory, stateful_node) = (hash_state_machines(StateMachineKind::InMemory, 4), NodeId(1));
+    let mut hash_factory = hash_state_machines(StateMachineKind::InMemory, 4);
+    let stateful_node = NodeId(1);
     let state_machines =
         move |node| if node == stateful_node { hash_factory(node) } else { no_state_machines(node) };
-    let (mut source, destination) = (start_cluster(3, 0, state_machines), Destination::new());
+    let mut source = start_cluster(3, 0, state_machines);
+    let destination = Destination::new();
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 4, 10);
     source.run(log.trim(Offset(7))).unwrap();
@@ -304,10 +304,8 @@ fn backup_via_log_only_leader_includes_state_or_fails() {
 
 #[test]
 fn backup_waits_for_snapshot_and_restore_waits_for_install() {
-    let (mut source, destination) = (
-        start_cluster(1, 0, hash_state_machines(StateMachineKind::FailsSnapshots(12), 4)),
-        Destination::new(),
-    );
+    let mut source = start_cluster(1, 0, hash_state_machines(StateMachineKind::FailsSnapshots(12), 4));
+    let destination = Destination::new();
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 2, 10);
     destination.back_up(&mut source);
@@ -321,24 +319,23 @@ fn backup_waits_for_snapshot_and_restore_waits_for_install() {
 /// state.
 #[test]
 fn restore_does_not_open_log_until_state_machine_runs() {
-    let (mut source, first_destination, node) = (
-        start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4)),
-        Destination::new(),
-        NodeId(1),
-    );
+    let mut source = start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4));
+    let first_destination = Destination::new();
+    let node = NodeId(1);
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 4, 10);
     source.run(log.trim(Offset(7))).unwrap();
     first_destination.back_up(&mut source);
 
     // The target starts as a log-only node, and gets its state machine at a later restart.
-    let (enable_state_machine, mut hash_factory) =
-        (Arc::new(AtomicBool::new(false)), hash_state_machines(StateMachineKind::InMemory, 4));
+    let enable_state_machine = Arc::new(AtomicBool::new(false));
+    let mut hash_factory = hash_state_machines(StateMachineKind::InMemory, 4);
     let runs_state_machine = enable_state_machine.clone();
     let state_machines = move |node| {
         if runs_state_machine.load(Ordering::Relaxed) { hash_factory(node) } else { no_state_machines(node) }
     };
-    let (mut target, second_destination) = (start_cluster(1, 5, state_machines), Destination::new());
+    let mut target = start_cluster(1, 5, state_machines);
+    let second_destination = Destination::new();
     assert_fails_with(
         first_destination.restore(&mut target, single_log("sums", "sums")),
         "no replica runs the state machine",
@@ -359,8 +356,8 @@ fn restore_does_not_open_log_until_state_machine_runs() {
 
 #[test]
 fn restore_without_state_machine_requires_allow_missing_state() {
-    let (mut source, destination) =
-        (start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4)), Destination::new());
+    let mut source = start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4));
+    let destination = Destination::new();
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 2, 10);
     let records = log_content(&mut source, &log);

@@ -63,11 +63,13 @@ pub(super) fn lay_out(command: Command) -> Command {
 fn command_table(command: &Command, groups: &[Group]) -> String {
     let heading_width = groups.iter().map(|(heading, _)| heading.len()).max().unwrap_or(0);
     let name_width = groups.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);
-    let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
+    let header = command.get_styles().get_header();
+    let literal = command.get_styles().get_literal();
     let mut table = String::new();
     for (heading, names) in groups {
         for (row, subcommand) in names.iter().filter_map(|name| command.find_subcommand(name)).enumerate() {
-            let (heading, name) = (if row == 0 { *heading } else { "" }, subcommand.get_name());
+            let heading = if row == 0 { *heading } else { "" };
+            let name = subcommand.get_name();
             let padding = " ".repeat(heading_width - heading.len());
             let about = subcommand.get_about().map(ToString::to_string).unwrap_or_default();
             let _ = writeln!(
@@ -107,7 +109,8 @@ mod tests {
     #[test]
     fn short_help_omits_tls_and_advanced_flags() {
         let mut append = lay_out(Cli::command()).find_subcommand("append").unwrap().clone();
-        let (short, long) = (append.render_help().to_string(), append.render_long_help().to_string());
+        let short = append.render_help().to_string();
+        let long = append.render_long_help().to_string();
         for (flag, is_common) in [("--key <", true), ("--tls-ca <", false), ("--in-flight <", false)] {
             assert_eq!((short.contains(flag), long.contains(flag)), (is_common, true), "{flag}");
         }

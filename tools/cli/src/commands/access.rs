@@ -179,7 +179,8 @@ impl PermissionArgs {
         ];
         // For each kind of object: the name or prefix that was given, if any, and whether it is an exact name.
         let names = flags.map(|(exact, prefix)| Some((exact.as_ref().or(prefix.as_ref())?, exact.is_some())));
-        let (mut grants, mut is_name_unused) = (Vec::new(), names.map(|name| name.is_some()));
+        let mut grants = Vec::new();
+        let mut is_name_unused = names.map(|name| name.is_some());
         for arg in &self.rights {
             let permissions: &[(usize, PermissionKind)] = match arg {
                 PermissionArg::Read => &[
@@ -266,7 +267,8 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
             args.change.apply("is revoked", AccountChange::Revoke)
         }
         AclCommand::Revoke(args) => {
-            let (grants, name) = (args.grants()?, &args.change.name);
+            let grants = args.grants()?;
+            let name = &args.change.name;
             let current_grants = args
                 .change
                 .common

@@ -485,7 +485,8 @@ impl OutageDetector {
 
     /// Returns the error message for a record that is rejected without being sent.
     fn rejection_message(&self) -> String {
-        let (tag, timeout_ms) = (self.detected_by.unwrap_or(PROBE_TAG), self.timeout.as_millis());
+        let tag = self.detected_by.unwrap_or(PROBE_TAG);
+        let timeout_ms = self.timeout.as_millis();
         format!(
             "not sent, because the cluster has not responded since record {tag} timed out after {timeout_ms} ms. \
              Check `tidelog health`, and retry"
@@ -525,7 +526,10 @@ fn next_event(
 /// Reads the next `batch_records` records, or fewer at the end of the input. If the input fails in the middle of a batch, only
 /// the error is returned.
 fn next_batch(input: &mut RecordReader<impl std::io::BufRead>, batch_records: u32) -> Option<Input> {
-    let (mut records, mut count, mut total_bytes, mut too_large) = (Vec::new(), 0, 0, None);
+    let mut records = Vec::new();
+    let mut count = 0;
+    let mut total_bytes = 0;
+    let mut too_large = None;
     while count < batch_records {
         match input.next() {
             Ok(Some(record)) if batch_records == 1 => return Some(Ok((1, Ok(record.into())))),
@@ -640,7 +644,8 @@ impl OutcomePrinter {
 
     /// Stores the outcome of the batch `sequence`, and prints all outcomes that no longer wait for an earlier batch.
     fn complete(&mut self, sequence: u64, line: AppendLine) -> std::io::Result<()> {
-        let (log, partition) = (self.target.log.clone(), self.target.number);
+        let log = self.target.log.clone();
+        let partition = self.target.number;
         let (_, outcome) = &mut self.pending[(sequence - self.next_sequence) as usize];
         *outcome = Some(AppendLine { sequence, log, partition, ..line });
         let mut has_printed = false;

@@ -84,8 +84,9 @@ mod tests {
         round_trip_ms: u64,
         bytes_per_ms: usize,
     ) -> u64 {
-        let (mut window, mut now, mut batches) =
-            (AppendWindow::new(in_flight_max, Duration::from_secs(5)), Monotonic(0), 0);
+        let mut window = AppendWindow::new(in_flight_max, Duration::from_secs(5));
+        let mut now = Monotonic(0);
+        let mut batches = 0;
         for _ in 0..8 {
             batches = 0;
             while window.has_room() {

@@ -291,7 +291,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 fn create(args: &CreateArgs) -> Result<Exit, Failure> {
-    let (client, store) = (args.client.connect()?, Store::open(&args.to, /* create_if_missing */ true)?);
+    let client = args.client.connect()?;
+    let store = Store::open(&args.to, /* create_if_missing */ true)?;
     let options = BackupOptions {
         rate: args.rate.0.and_then(NonZeroU64::new),
         skip: args.skip.clone(),
@@ -301,8 +302,8 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
     };
     // On Ctrl-C, the cleanup action interrupts the backup by dropping `interrupt_tx`. It then delays the exit until
     // `finished_tx` is dropped, so that the backup can release its holds.
-    let ((interrupt_tx, interrupt_rx), (finished_tx, finished_rx)) =
-        (futures_channel::oneshot::channel::<()>(), std::sync::mpsc::channel::<()>());
+    let (interrupt_tx, interrupt_rx) = futures_channel::oneshot::channel::<()>();
+    let (finished_tx, finished_rx) = std::sync::mpsc::channel::<()>();
     let _cleanup = crate::signals::register_cleanup(move || {
         drop(interrupt_tx);
         _ = finished_rx.recv_timeout(RELEASE_TIMEOUT);
@@ -332,8 +333,9 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
             if args.skip.contains(log) { "" } else { ", because it was being created, deleted or restored" };
         args.output.print_summary(format!("log {log} was skipped{reason}"))?;
     }
-    let (number, totals, new_size) =
-        (outcome.summary.backup, format_totals(&outcome.summary), human_size(outcome.new_bytes));
+    let number = outcome.summary.backup;
+    let totals = format_totals(&outcome.summary);
+    let new_size = human_size(outcome.new_bytes);
     args.output.print(
         &outcome,
         format!("backup {number} is in {}: {totals}, of which {new_size} are new", args.to),
@@ -422,8 +424,9 @@ fn list(FromArgs { from, output }: &FromArgs) -> Result<Exit, Failure> {
     let backups = block_on(tidelog_backup::list(&Store::open(from, /* create_if_missing */ false)?))?;
     let corrupt_count =
         print_backups(*output, &backups, |summary @ Summary { cluster, cluster_name, .. }| {
-            let (began, totals, logs) =
-                (iso_time(summary.began_ms), format_totals(summary), abbreviate(&summary.logs, ", "));
+            let began = iso_time(summary.began_ms);
+            let totals = format_totals(summary);
+            let logs = abbreviate(&summary.logs, ", ");
             // An X25519 public key of age has 62 characters. Longer keys are cut off.
             let keys =
                 String::from_iter(summary.recipients.iter().map(|key| format!(", encrypted for {key:.62}")));
@@ -464,8 +467,8 @@ fn prune(
     PruneArgs { destination: FromArgs { from, output }, keep, forget, dry_run, yes }: PruneArgs,
 ) -> Result<Exit, Failure> {
     let now_ms = u64::try_from(clock::wall().as_millis()).unwrap_or(0);
-    let (store, options) =
-        (Store::open(&from, /* create_if_missing */ false)?, PruneOptions { keep, now_ms, forget, dry_run });
+    let store = Store::open(&from, /* create_if_missing */ false)?;
+    let options = PruneOptions { keep, now_ms, forget, dry_run };
     let period = tidelog::config::unit::format_duration(keep);
     let action =
         format!("permanently delete the backups that a point-in-time restore within {period} does not need");
@@ -475,7 +478,8 @@ fn prune(
         0 => "no backup".into(),
         len => format!("{} ({})", count(len, "backup"), abbreviate(numbers, ", ")),
     });
-    let (verb, files) = (if dry_run { "would remove" } else { "removed" }, count(pruned.files, "file"));
+    let verb = if dry_run { "would remove" } else { "removed" };
+    let files = count(pruned.files, "file");
     output.print(
         &pruned,
         format!("{verb} {removed} and {files} with {}; {from} keeps {retained}", human_size(pruned.bytes)),
@@ -486,7 +490,8 @@ fn prune(
 pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
     let RestoreArgs { backup, until, allow_gaps, clamp_times, ignore_space, dry_run, output, .. } = args;
     let confirmation = args.abort.then(|| args.yes.begin(&args.client.cluster, dry_run)).transpose()?;
-    let (client, allow_missing_state) = (args.client.connect()?, args.allow_missing_state);
+    let client = args.client.connect()?;
+    let allow_missing_state = args.allow_missing_state;
     // The name of the log in the backup, and the name to restore it under.
     let log = args.log.map(|log| (log.to_string(), String::from(args.new_name.unwrap_or(log))));
     if let Some(confirmation) = confirmation {
@@ -555,8 +560,9 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
         );
     }
     let logs = restored.logs.iter().map(|log| {
-        let (name, records, replicas) =
-            (&log.name, count(log.records, "record"), count(log.replicas.into(), "replica"));
+        let name = &log.name;
+        let records = count(log.records, "record");
+        let replicas = count(log.replicas.into(), "replica");
         let offsets = format_offsets(&log.partitions);
         let advice = format!(
             "; its retention is suspended until you run `tidelog log alter {name} --resume-retention`"

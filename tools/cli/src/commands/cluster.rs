@@ -136,7 +136,8 @@ fn member_statuses(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus
 fn print_levels(args: &FinalizeArgs, nodes: &[NodeStatus], target_level: u32) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for node in nodes {
-        let (id, node_level) = (node.node.get(), node.feature_level);
+        let id = node.node.get();
+        let node_level = node.feature_level;
         match args.output.output {
             Output::Json => out.object(&FeatureLevelLine {
                 node: id,

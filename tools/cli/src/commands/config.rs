@@ -221,7 +221,8 @@ fn check(args: &FileArgs) -> Result<Exit, Failure> {
             Err(error) => ("invalid", error.diagnostics(), &[]),
         };
         let space = load_result.as_ref().ok().and_then(|config| DiskSpace::measure(config).ok());
-        let (errors, warnings) = (diagnostic_lines(errors), diagnostic_lines(warnings));
+        let errors = diagnostic_lines(errors);
+        let warnings = diagnostic_lines(warnings);
         printer.object(&CheckOutput { file, outcome, errors, warnings, space })?;
         printer.flush()?;
         return Ok(if load_result.is_ok() { Exit::Success } else { Exit::Usage });

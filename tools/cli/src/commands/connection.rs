@@ -188,7 +188,8 @@ impl ClusterArgs {
 
     /// Waits until `client` has reached a node.
     pub(crate) fn wait_connected(&self, client: &Client, patience: Patience) -> Result<(), ConnectError> {
-        let (started_at, (interval_min, interval_max)) = (clock::now(), POLL_INTERVALS);
+        let started_at = clock::now();
+        let (interval_min, interval_max) = POLL_INTERVALS;
         loop {
             let result = client.check_connection();
             let elapsed = clock::now().since(started_at);

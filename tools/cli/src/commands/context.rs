@@ -111,7 +111,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 fn add(mut contexts: Contexts, args: AddArgs) -> Result<(), Failure> {
-    let (NameArgs { name, output }, files) = (args.context, args.tls.files()?);
+    let NameArgs { name, output } = args.context;
+    let files = args.tls.files()?;
     // Load the TLS files now, so that a wrong path is reported while the user still knows what they meant.
     pki::with_tls(ClientOptions::at(Vec::new()), files.clone())?;
     let absolute = |path: Option<&Path>| path.map(std::path::absolute).transpose().map_err(Failure::usage);

@@ -138,7 +138,8 @@ fn set_or_delete(
     position: Option<(OffsetAndEpoch, Option<Duration>)>,
 ) -> Result<(), Failure> {
     let target = args.partition.find(&args.common.connect()?, args.common.timeout)?;
-    let (partition, name) = (&target.partition, args.name.as_str());
+    let partition = &target.partition;
+    let name = args.name.as_str();
     let authority = args.by.resolve(&args.common)?;
     let request = match position {
         Some((offset_and_epoch, expiry)) => {

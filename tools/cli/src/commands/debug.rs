@@ -74,7 +74,8 @@ impl Bundle {
 
     /// Adds a node's status, and the pages of its admin port if it has one.
     fn add_node(&mut self, report: &NodeReport) {
-        let (status, folder) = (&report.status, format!("node-{}", report.status.node));
+        let status = &report.status;
+        let folder = format!("node-{}", report.status.node);
         if !report.reachable {
             return self.missing.push(format!(
                 "{}: {}",
@@ -147,7 +148,8 @@ pub(crate) fn run(Command::Bundle(args): Command) -> Result<Exit, Failure> {
     }
     bundle.add_json("health.json".into(), &Health::from_reports(&reports));
     bundle.add_json("missing.json".into(), &bundle.missing.clone());
-    let (path, name) = (&bundle.file, bundle.file.display());
+    let path = &bundle.file;
+    let name = bundle.file.display();
     let created = File::options().write(true).create_new(true).mode(0o600).open(path);
     created.and_then(|file| bundle.write(file).inspect_err(|_| drop(std::fs::remove_file(path)))).map_err(
         |error| {

@@ -191,7 +191,8 @@ fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<
     );
     let mut nodes = Vec::new();
     for (node, pid) in cluster.nodes().zip(cluster.process_ids()) {
-        let (address, admin) = (cluster.address(node), admin_address(cluster.address(node)));
+        let address = cluster.address(node);
+        let admin = admin_address(cluster.address(node));
         text += &format!("  node {node}  {address}  http://{admin}/metrics  pid {pid}\n");
         nodes.push(json!({ "node": node, "address": address, "admin": admin, "pid": pid }));
     }

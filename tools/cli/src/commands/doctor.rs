@@ -62,7 +62,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     dirs.iter().try_for_each(|dir| crate::old_directory::reject(dir))?;
     // On an interrupt, remove the temporary files of the measurement.
     dirs.iter().cloned().try_for_each(signals::sweep_on_interrupt)?;
-    let (mut printer, mut all_can_start) = (Printer::new(), true);
+    let mut printer = Printer::new();
+    let mut all_can_start = true;
     for (i, (config, dir)) in configs.iter().zip(&dirs).enumerate() {
         let mut diagnosis = diagnose(config, dir, /* is_new */ args.config.is_empty())?;
         diagnosis.host = (i + 1 == args.config.len())

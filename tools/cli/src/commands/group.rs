@@ -109,7 +109,8 @@ fn load_groups(
     open_if_exists: &dyn Fn(&str) -> Result<Option<Log>, Error>,
     name_filter: Option<&String>,
 ) -> Result<Vec<GroupLine>, Error> {
-    let (mut groups, mut topics) = (BTreeMap::new(), BTreeMap::new());
+    let mut groups = BTreeMap::new();
+    let mut topics = BTreeMap::new();
     for (number, partition) in (0..).zip(open_if_exists(LogName::GROUPS)?.iter().flat_map(Log::partitions)) {
         if name_filter.is_none_or(|name| partition_of_group(name) == number) {
             groups.extend(match read_groups(&partition).wait() {
@@ -151,7 +152,8 @@ fn partition_owners(group: &StoredGroup) -> BTreeMap<(String, i32), Option<Strin
 impl GroupLine {
     fn new(name: String, group: StoredGroup, topics: &BTreeMap<String, TopicBounds>) -> GroupLine {
         let partitions = Vec::from_iter(partition_owners(&group).into_iter().filter_map(|(key, member)| {
-            let (topic, partition_index) = (&key.0, key.1);
+            let topic = &key.0;
+            let partition_index = key.1;
             let (log, partition_bounds) = topics.get(topic)?;
             let bounds = *partition_bounds.get(usize::try_from(partition_index).ok()?)?;
             // Ignore a commit for a deleted topic of the same name.

@@ -72,7 +72,8 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     // If this runs as root, create the files as the owner of the directory.
     crate::owner::switch_to_owner_of(existing_dir)?;
     tidelog::init(&config).map_err(Failure::failed)?;
-    let (node, cluster) = (config.node.id.get(), &config.cluster.name);
+    let node = config.node.id.get();
+    let cluster = &config.cluster.name;
     let data_dir = &config.node.data_dir.to_string_lossy();
     let text = format!("created {data_dir} for node {node} of cluster {cluster:?}");
     args.output.print(&InitOutput { node, cluster, data_dir }, text)?;

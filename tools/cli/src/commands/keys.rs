@@ -254,14 +254,15 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 fn value_from_stdin() -> Result<Vec<u8>, Failure> {
     const COUNTED_BYTES_MAX: u64 = 1 << 30;
     let read_error = |error| Failure::failed(format!("cannot read the value from standard input: {error}"));
-    let (mut input, mut value) = (std::io::stdin().lock().take(COUNTED_BYTES_MAX), Vec::new());
+    let mut input = std::io::stdin().lock().take(COUNTED_BYTES_MAX);
+    let mut value = Vec::new();
     input.by_ref().take(VALUE_BYTES_MAX as u64).read_to_end(&mut value).map_err(read_error)?;
     let excess_bytes = std::io::copy(&mut input, &mut std::io::sink()).map_err(read_error)?;
     if excess_bytes == 0 {
         return Ok(value);
     }
-    let (bytes, suffix) =
-        (value.len() as u64 + excess_bytes, if input.limit() == 0 { " or more" } else { "" });
+    let bytes = value.len() as u64 + excess_bytes;
+    let suffix = if input.limit() == 0 { " or more" } else { "" };
     Err(Failure::failed(format!(
         "a value can have at most {VALUE_BYTES_MAX} bytes, but this value has {bytes}{suffix}"
     ))
@@ -339,7 +340,8 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         match args.output.output {
             Output::Json => out.object(&KeyLine::new(&entry.key, &entry.value, entry.version))?,
             Output::Text => {
-                let (key, value) = (escaped(&entry.key), escaped(&entry.value));
+                let key = escaped(&entry.key);
+                let value = escaped(&entry.value);
                 out.line(format!("{key} = {value}  (version {})", entry.version))?;
             }
         }
@@ -370,7 +372,8 @@ fn watch(WatchArgs { of: args, from, timeout }: &WatchArgs) -> Result<Exit, Fail
                 version: JsonId(version),
             })?,
             (Output::Text, Some(value)) => {
-                let (key, value) = (escaped(&key), escaped(value));
+                let key = escaped(&key);
+                let value = escaped(value);
                 out.line(format!("{key} = {value}  (version {version})"))?;
             }
             (Output::Text, None) => {

@@ -372,7 +372,9 @@ impl TransferLine {
 
     /// Returns the text line for a successful transfer, or `None` if it failed.
     fn success_text(&self, label: &str) -> Option<String> {
-        let (leader, generation, took_ms) = (self.leader?, self.generation?, self.took_ms?);
+        let leader = self.leader?;
+        let generation = self.generation?;
+        let took_ms = self.took_ms?;
         Some(format!("{label}: node {leader} leads, in generation {generation} ({took_ms} ms)"))
     }
 }

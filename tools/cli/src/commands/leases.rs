@@ -360,7 +360,8 @@ fn print_grant(
     let fence = format!("{}:{token}", args.resource);
     let text = format!("lease {token}: append with --fence {fence}");
     let expires_in_ms = u64::try_from(remaining_ttl.as_millis()).unwrap_or(u64::MAX);
-    let (lease, resource) = (token, resource.to_string());
+    let lease = token;
+    let resource = resource.to_string();
     args.output.print(
         &GrantLine {
             outcome: "granted",
@@ -391,7 +392,9 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
             Claim::Resource(name) => (Some(name.as_str()), None),
             Claim::Group(name) => (None, Some(name.as_str())),
         };
-        let (ttl_ms, keys, holder) = (lease.ttl_ms, lease.keys, lease.holder.as_str());
+        let ttl_ms = lease.ttl_ms;
+        let keys = lease.keys;
+        let holder = lease.holder.as_str();
         let kind = resource.map_or("group", |_| "resource");
         let name = resource.or(group).unwrap_or_default();
         match args.output.output {

@@ -214,9 +214,11 @@ impl SettingsArgs {
     /// cursor is not moved.
     fn apply_wait_for_backup(&self, log: &Log) -> Result<(), Failure> {
         let Some(should_wait) = self.wait_for_backup else { return Ok(()) };
-        let (name, to_failure) = (CursorName::NEXT_BACKUP, self.log.failure_to("apply --wait-for-backup to"));
+        let name = CursorName::NEXT_BACKUP;
+        let to_failure = self.log.failure_to("apply --wait-for-backup to");
         for (number, description) in log.describe().wait().map_err(&to_failure)? {
-            let (partition, description) = (log.partition(number), description.map_err(&to_failure)?);
+            let partition = log.partition(number);
+            let description = description.map_err(&to_failure)?;
             let has_cursor = description.cursors.iter().any(|cursor| cursor.name.as_str() == name);
             match (has_cursor, should_wait) {
                 (false, true) => {
@@ -369,10 +371,8 @@ impl LogLine<'_> {
     }
 
     fn describe(&self) -> String {
-        let (partitions, replicas) = (
-            count(self.partition_count.into(), "partition"),
-            count(self.settings.replicas.into(), "replica"),
-        );
+        let partitions = count(self.partition_count.into(), "partition");
+        let replicas = count(self.settings.replicas.into(), "replica");
         let compact = if self.is_compacted { ", compacted by key" } else { "" };
         let deleting = if self.state == "deleting" { ", being deleted" } else { "" };
         format!(
@@ -563,7 +563,8 @@ fn describe(args: &NameArgs) -> Result<Exit, Failure> {
 
 fn trim(args: &TrimArgs) -> Result<Exit, Failure> {
     let confirmation = args.removal.begin(&args.log)?;
-    let (log, name) = (args.log.open()?, &args.log.name);
+    let log = args.log.open()?;
+    let name = &args.log.name;
     if args.partition.is_none() && log.partition_count() > 1 {
         let reason =
             format!("the log {name} has {} partitions, each with its own offsets", log.partition_count());
@@ -597,7 +598,9 @@ fn trim(args: &TrimArgs) -> Result<Exit, Failure> {
 
 /// Seals a log, and reports each partition.
 fn seal(SealArgs { log: args, authority }: &SealArgs) -> Result<Exit, Failure> {
-    let (name, mut sealed_count, mut failures) = (&args.name, 0, Vec::new());
+    let name = &args.name;
+    let mut sealed_count = 0;
+    let mut failures = Vec::new();
     let authority = authority.resolve(&args.common)?;
     let results = args.open()?.seal_with(authority).wait();
     for (number, result) in

@@ -76,7 +76,8 @@ impl PartitionArgs {
 
     /// Finds the chosen partition, or else partition 0.
     pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<NamedPartition, Failure> {
-        let (name, number) = (self.log.name(), self.partition.unwrap_or(0));
+        let name = self.log.name();
+        let number = self.partition.unwrap_or(0);
         let by_id = |cluster: &Cluster, uses_cached_catalog| NamedPartition {
             log: name.clone(),
             number,

@@ -418,7 +418,8 @@ fn request_step(
     deadline: Monotonic,
 ) -> Result<Position, StepRejection> {
     let nodes = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
-    let (expected, partition) = (Index(view.configuration), PartitionId(view.partition));
+    let expected = Index(view.configuration);
+    let partition = PartitionId(view.partition);
     let request =
         ClientRequest::change_members(partition, expected, nodes(&next.voters), nodes(&next.learners));
     let request = if force { request.forced() } else { request };

@@ -250,7 +250,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 /// false, undrains them instead.
 fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
-    let (session, nodes) = (AdminSession::new(&cluster, args.timeout), args.target.nodes(&cluster.client)?);
+    let session = AdminSession::new(&cluster, args.timeout);
+    let nodes = args.target.nodes(&cluster.client)?;
     if args.dry_run_args.dry_run {
         for &node in &nodes {
             cluster.check_member(node.get())?;

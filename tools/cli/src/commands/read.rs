@@ -149,7 +149,8 @@ impl PrintArgs {
             out.object(&InPartition { partition, line: RecordLine::of(record) })
         } else if self.timestamps {
             let partition = if selection.is_whole_log() { format!("{partition} ") } else { String::new() };
-            let (time, payload) = (iso_time(record.timestamp.get()), escaped(&record.payload));
+            let time = iso_time(record.timestamp.get());
+            let payload = escaped(&record.payload);
             out.line(format_args!("{time} {partition}{} {payload}", record.offset))
         } else if out.is_terminal() {
             out.line(escaped(&record.payload))
@@ -223,7 +224,8 @@ impl RecordLine {
             let headers = Vec::from_iter(
                 kafka.headers().map(|(name, value)| (String::from_utf8_lossy(name), value.map(base64))),
             );
-            let (key, is_tombstone) = (kafka.key.as_deref().map(base64), kafka.value.is_none());
+            let key = kafka.key.as_deref().map(base64);
+            let is_tombstone = kafka.value.is_none();
             serde_json::json!({
                 "key": key, "headers": headers, "timestamp_ms": kafka.timestamp_ms, "tombstone": is_tombstone
             })
@@ -313,7 +315,8 @@ fn finish_read(
                 return Err(Failure::failed(format!("cannot read {name}{at}: {error}")));
             }
         };
-        let (records, next) = (std::mem::take(&mut page.records), page.next);
+        let records = std::mem::take(&mut page.records);
+        let next = page.next;
         let no_progress = records.is_empty() && from == Start::At(next);
         // In the compacted part of a log, a page may begin before the requested time.
         let is_requested =
@@ -390,7 +393,8 @@ fn read(args: Args) -> Result<Exit, Failure> {
     // Advancing this iterator requests a partition's first page. It runs ahead of the output, so that a log with
     // thousands of partitions does not cost one round trip after the other.
     let mut reads = selection.partitions().iter().zip(starts).map(|(named, from)| {
-        let (to, target) = (args.to.map(Offset), target.clone());
+        let to = args.to.map(Offset);
+        let target = target.clone();
         let parameters = ReadParameters { from, to, consistency, target, timeout: args.timeout };
         (named, parameters.start(&named.partition), parameters)
     });

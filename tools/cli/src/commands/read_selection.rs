@@ -52,7 +52,8 @@ impl ReadSelection {
     /// within one partition, such as an offset.
     pub(super) fn check_single_partition_flag(&self, flag: Option<&str>) -> Result<(), Failure> {
         let (Some(flag), [first, _, ..]) = (flag, &self.partitions[..]) else { return Ok(()) };
-        let (log, count) = (&first.log, self.partitions.len());
+        let log = &first.log;
+        let count = self.partitions.len();
         Err(Failure::usage(format!("{flag} applies to one partition, but the log {log} has {count}"))
             .advise(format!("choose one with --partition (0 to {}) or --key", count - 1)))
     }

@@ -155,7 +155,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let serving_result = engine
         .wait_serving(|reason| announcer.announce(&WaitingLine { event: "waiting", node, reason }))
         .wait();
-    let (admin, kafka) = (ready.admin_address, ready.kafka_address);
+    let admin = ready.admin_address;
+    let kafka = ready.kafka_address;
     let addresses = ready.address.into_iter().collect();
     let ready_line =
         ReadyLine { event: "ready", node, addresses, admin, kafka, recovered_ms, recovery: ready.recovery };

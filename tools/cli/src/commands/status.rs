@@ -67,7 +67,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut reports = node_survey::query_members(&client, &args.cluster.cluster, node_survey::SHORT_TIMEOUT)?;
     add_lag(&mut reports);
     catch_up::explain(&mut reports, describe_lag);
-    let (mut out, health) = (Printer::new(), Health::from_reports(&reports));
+    let mut out = Printer::new();
+    let health = Health::from_reports(&reports);
     if args.output.output == Output::Json {
         reports.iter().try_for_each(|report| out.object(report))?;
     } else {
@@ -212,8 +213,9 @@ fn print_replicas(out: &mut Printer, replicas: &[PartitionStatus]) -> std::io::R
         replicas.iter().map(|replica| cell(replica).len()).fold(min, usize::max)
     };
     // The minimum widths are the lengths of the column titles.
-    let (id_width, log_width, offsets_width) =
-        (width(9, &|replica| replica.partition.to_string()), width(10, &log), width(7, &offsets));
+    let id_width = width(9, &|replica| replica.partition.to_string());
+    let log_width = width(10, &log);
+    let offsets_width = width(7, &offsets);
     if !replicas.is_empty() {
         out.line(format!(
             "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  role       leader  generation  readable   low-water  held by                       snapshot   applied    durable    high-water  lag        last",
@@ -425,7 +427,8 @@ mod tests {
     #[test]
     fn leader_notes_show_follower_lag() {
         let follower = |node, confirmed, entries_behind, bytes_behind: Option<u64>| {
-            let (node, confirmed) = (NodeId(node), Index(confirmed));
+            let node = NodeId(node);
+            let confirmed = Index(confirmed);
             let behind_ms = bytes_behind.map(|_| 1500);
             filled!(FollowerStatus { node, confirmed, entries_behind, bytes_behind, behind_ms })
         };

@@ -104,7 +104,8 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
         selection.partitions().iter().zip(starts).map(|(named, from)| start_tail(named, from).next()),
     );
     // The tails that are retried at `check_at`, which is also when added partitions are discovered.
-    let (mut paused, mut check_at) = (Vec::new(), clock::now());
+    let mut paused = Vec::new();
+    let mut check_at = clock::now();
     signals::on_stdout_closed(|| Exit::Success)?;
     let mut out = Printer::new();
     let mut outage_watch = OutageWatch::new(&client);

@@ -55,7 +55,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
     let query_nodes =
         move || node_survey::query_members(&client, &args.cluster.cluster, node_survey::SHORT_TIMEOUT);
-    let (mut sampler, first_reports) = (Sampler::default(), query_nodes()?);
+    let mut sampler = Sampler::default();
+    let first_reports = query_nodes()?;
     node_survey::require_response(&first_reports)?;
     // The first sample is the baseline for the rates and has none itself, so only the interactive screen shows it.
     #[cfg_attr(not(feature = "top"), expect(unused_variables))]
@@ -68,7 +69,8 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             sender.send(query_nodes().map(|reports| sampler.next(clock::now(), reports))).ok()
         })
     });
-    let (view, output) = (View { show_shards: args.shards }, args.output.output);
+    let view = View { show_shards: args.shards };
+    let output = args.output.output;
     if output == Output::Json || args.count.is_some() || !std::io::stdout().is_terminal() {
         return allow_closed_stdout(print(
             samples.iter().take(args.count.map_or(usize::MAX, |count| count as usize)),

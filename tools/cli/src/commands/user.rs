@@ -160,7 +160,8 @@ fn random_bytes() -> [u8; 32] {
 /// Reads the password. It is never an argument, because other users of the host could see that.
 fn read_password(file: Option<&Path>) -> Result<String, Failure> {
     // The limit leaves room for the line ending, and for one byte that shows that the password is too long.
-    let (mut text, limit) = (String::new(), PASSWORD_BYTES_MAX as u64 + 3);
+    let mut text = String::new();
+    let limit = PASSWORD_BYTES_MAX as u64 + 3;
     let read = match file {
         Some(path) => std::fs::File::open(path).and_then(|file| file.take(limit).read_to_string(&mut text)),
         None if std::io::stdin().is_terminal() => {

@@ -40,7 +40,9 @@ fn manifest_dependencies() -> Dependencies {
         .flat_map(expand_glob)
         .map(|member| {
             let manifest = read_file(&format!("{member}/Cargo.toml"));
-            let (mut section, mut name, mut dependencies) = ("", "", BTreeSet::new());
+            let mut section = "";
+            let mut name = "";
+            let mut dependencies = BTreeSet::new();
             for line in manifest.lines() {
                 // The first word of the line is the TOML key.
                 match line.split_once([' ', '.', '=']) {
@@ -339,7 +341,8 @@ fn tests_cited_in_guarantees_exist() {
     let mut cited = Vec::new();
     // A citation is a name in snake case, in a list in parentheses or in the last column of a table.
     for pair in parts.chunks(2) {
-        let (name, following_text) = (pair[0], pair[1]);
+        let name = pair[0];
+        let following_text = pair[1];
         let is_name = name.contains('_') && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
         if is_name
             && (following_text.starts_with(')')
@@ -356,7 +359,8 @@ fn tests_cited_in_guarantees_exist() {
 
 #[test]
 fn referenced_documentation_pages_exist() {
-    let (mut reference_count, mut missing) = (0, Vec::new());
+    let mut reference_count = 0;
+    let mut missing = Vec::new();
     for (path, content) in text_files("") {
         for word in content.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)) {
             let page = word.trim_start_matches(['.', '/']).trim_end_matches('.');

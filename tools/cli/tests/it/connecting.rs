@@ -62,7 +62,8 @@ fn address_comes_from_flag_then_environment_then_context() {
 
 #[test]
 fn context_supplies_tls_files_only_for_its_own_addresses_unless_named() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
+    let dir = tempfile::tempdir().unwrap();
+    let address = free_address().to_string();
     let dir = dir.path();
     for line in ["init", "issue node 1", "issue client admin shop"] {
         run_in(dir, &format!("pki {line} --dir .")).assert_success();
@@ -117,7 +118,8 @@ fn wrong_address_is_reported_with_its_cause() {
 
 #[test]
 fn explicit_timeout_and_wait_retry_until_node_has_started() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
+    let dir = tempfile::tempdir().unwrap();
+    let address = free_address().to_string();
     let listener = TcpListener::bind(&address).unwrap();
     let commands = ["append --timeout 5min", "health --wait 5min"].map(|line| {
         let mut command = command(dir.path(), &format!("{line} --cluster {address}"));
@@ -135,7 +137,8 @@ fn explicit_timeout_and_wait_retry_until_node_has_started() {
 
 #[test]
 fn watch_with_explicit_timeout_retries_until_node_has_started() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), free_address().to_string());
+    let dir = tempfile::tempdir().unwrap();
+    let address = free_address().to_string();
     let listener = TcpListener::bind(&address).unwrap();
     let watch =
         node::spawn(command(dir.path(), &format!("kv watch --from 1 --timeout 5min --cluster {address}")));

@@ -12,7 +12,9 @@ fn repo_root() -> PathBuf {
 /// Reads every Markdown file of the repository, keyed by its relative path. Hidden folders and build output are
 /// skipped.
 fn read_pages() -> BTreeMap<PathBuf, String> {
-    let (root, mut pages, mut folders) = (repo_root(), BTreeMap::new(), vec![PathBuf::new()]);
+    let root = repo_root();
+    let mut pages = BTreeMap::new();
+    let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(root.join(&folder)).expect("a folder") {
             let entry = entry.expect("an entry");
@@ -78,7 +80,8 @@ fn every_example_is_checked() {
         {
             continue;
         }
-        let (name, count) = (path.display(), |text: &str| page.matches(text).count());
+        let name = path.display();
+        let count = |text: &str| page.matches(text).count();
         let excerpts = count("<!-- excerpt: ");
         assert_eq!(count("```rust,ignore"), excerpts, "{name} has an ignored example that is not an excerpt");
         let is_doctest = doctests.contains(&repo_root().join(&path).canonicalize().expect("the page"));
@@ -90,7 +93,8 @@ fn every_example_is_checked() {
 
 /// Returns the product's source code without comments and tests.
 fn product_source() -> String {
-    let (root, mut code) = (repo_root(), String::new());
+    let root = repo_root();
+    let mut code = String::new();
     let mut folders = ["engine", "net", "tools"].map(|name| root.join(name)).to_vec();
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).expect("a folder") {
@@ -141,7 +145,8 @@ fn documented_messages_exist_in_source() {
     let section = page.split("\n## Error messages\n").nth(1).expect("the section");
     let lines = section.lines().take_while(|line| !line.starts_with("## "));
     let source = product_source();
-    let (mut checked_parts, mut missing) = (0, Vec::new());
+    let mut checked_parts = 0;
+    let mut missing = Vec::new();
     for line in lines.filter_map(|line| line.strip_prefix("**`")) {
         let message = line.strip_suffix("`**").expect("a quoted message fills its line");
         for part in fixed_parts(message) {

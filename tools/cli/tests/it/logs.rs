@@ -50,8 +50,9 @@ fn append_rejected(cluster: &Cluster, lines: &str, flags: &str) -> String {
 fn directory_backup_restores_into_another_node() {
     let start_with_partitions =
         |partitions| Cluster::start(&ClusterSpec { nodes: 1, partitions, ..ClusterSpec::default() });
-    let (source, target, dir) =
-        (start_with_partitions(2), start_with_partitions(1), tempfile::tempdir().unwrap());
+    let source = start_with_partitions(2);
+    let target = start_with_partitions(1);
+    let dir = tempfile::tempdir().unwrap();
     let backup_dir = dir.path().join("new/backups").display().to_string();
     run_ok(&source, "log alter default --retention-age 1h");
     source.append_acked("a\nb\nc\n", &words("--partition 1"));

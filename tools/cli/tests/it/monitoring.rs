@@ -161,7 +161,8 @@ fn possible_loss_is_reported_until_operator_clears_it() {
 fn node_without_peers_notifies_systemd_and_logs_json() {
     let cluster = Cluster::prepare(&ClusterSpec::default());
     let socket_path = cluster.paths(1).config.with_file_name("notify");
-    let (socket, mut buffer) = (std::os::unix::net::UnixDatagram::bind(&socket_path).unwrap(), [0; 64]);
+    let socket = std::os::unix::net::UnixDatagram::bind(&socket_path).unwrap();
+    let mut buffer = [0; 64];
     let mut serve = Command::new(TIDELOG_BIN);
     serve.args(["serve", "--config", cluster.paths(1).config_str()]);
     serve.env("NOTIFY_SOCKET", socket_path).env("TIDELOG_LOG_FORMAT", "json");

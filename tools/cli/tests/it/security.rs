@@ -28,7 +28,8 @@ fn assert_output(output: &ProgramOutput, code: i32, expected_text: &str) {
 
 /// Runs a TLS handshake until the other end rejects it or closes the connection.
 fn tls_handshake(address: &str, files: Files) {
-    let (mut tls, mut buffer) = (Credentials::load(files).unwrap().client_layer(), [0; 4096]);
+    let mut tls = Credentials::load(files).unwrap().client_layer();
+    let mut buffer = [0; 4096];
     let mut stream = std::net::TcpStream::connect(address).unwrap();
     while stream.write_all(&tls.encode(&[])).is_ok()
         && let Ok(received_len @ 1..) = stream.read(&mut buffer)
@@ -55,7 +56,8 @@ fn node_without_certificate_listens_only_on_loopback() {
 
 #[test]
 fn permissions_are_granted_enforced_audited_and_revoked() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
+    let dir = tempfile::tempdir().unwrap();
+    let address = free_address();
     let run_without_certificate =
         |line: &str| run(&mut tidelog_command(dir.path(), line), b"record\n".to_vec());
     let run_as = |client: &str, line: &str| {
@@ -86,8 +88,8 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     assert_output(&run_as("shop", "read"), 1, "missing permission");
     // The admin (HTTP) port does not show the names of logs and clients to a request without a certificate.
     for page in ["logs", "clients"] {
-        let (mut plaintext, mut response) =
-            (std::net::TcpStream::connect(&admin_port).unwrap(), String::new());
+        let mut plaintext = std::net::TcpStream::connect(&admin_port).unwrap();
+        let mut response = String::new();
         plaintext.write_all(format!("GET /metrics/{page} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
         plaintext.read_to_string(&mut response).unwrap();
         assert!(response.starts_with("HTTP/1.1 403"), "{response}");
@@ -112,8 +114,8 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     // A debug bundle has the metrics for both clients, but the node's log only for the admin.
     for (name, sees_log) in [("admin", true), ("shop", false)] {
         run_as(name, &format!("debug bundle --out {name}.gz --admin {admin_port}"));
-        let (file, mut bundle) =
-            (std::fs::File::open(dir.path().join(format!("{name}.gz"))).unwrap(), String::new());
+        let file = std::fs::File::open(dir.path().join(format!("{name}.gz"))).unwrap();
+        let mut bundle = String::new();
         flate2::read::GzDecoder::new(file).read_to_string(&mut bundle).unwrap();
         assert_eq!(
             (bundle.contains("tidelog_live"), bundle.contains("allowed principal=")),
@@ -185,7 +187,8 @@ fn certificate_without_the_advertised_kafka_host_causes_warnings() {
 
 #[test]
 fn user_is_set_listed_audited_and_removed() {
-    let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
+    let dir = tempfile::tempdir().unwrap();
+    let address = free_address();
     let user = |line: &str, input: &str| {
         run(&mut tidelog_command(dir.path(), &format!("user {line} --cluster {address}")), input.into())
     };

@@ -11,7 +11,8 @@ use std::process::Command;
 fn check_transcript(name: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/transcripts").join(name);
     let expected = std::fs::read_to_string(&path).expect("the transcript");
-    let (home, mut actual) = (tempfile::tempdir().expect("a temporary directory"), String::new());
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let mut actual = String::new();
     for line in expected.lines().filter(|line| line.starts_with("$ tidelog")) {
         let words = shlex::split(line).expect("balanced quotes");
         let mut command = Command::new(TIDELOG_BIN);

@@ -116,7 +116,8 @@ impl WalWriter {
     /// Ends the batch and waits until it is durable.
     fn flush_batch(&mut self) {
         self.wal.flush(self.io.as_mut());
-        let (mut completions, mut events) = (Vec::new(), Vec::new());
+        let mut completions = Vec::new();
+        let mut events = Vec::new();
         while !events
             .iter()
             .any(|e| matches!(e, WalEvent::Durable { ticket, .. } if ticket.get() == self.last_ticket))
@@ -661,7 +662,8 @@ fn verify_and_repair_report_entry_marked_suspect_earlier() {
     let mut writer = WalWriter::new(dir.path());
     writer.wal.close(writer.io.as_mut());
     write_identity(dir.path(), 3);
-    let ((verify_code, report), (repair_code, plan)) = (verify(dir.path()), repair(dir.path(), &[]));
+    let (verify_code, report) = verify(dir.path());
+    let (repair_code, plan) = repair(dir.path(), &[]);
     assert_eq!((verify_code, repair_code), (1, 1), "{report} {plan}");
     for message in [&report["notes"][0], &plan["unrepaired"][0]["description"]] {
         assert!(
@@ -727,8 +729,10 @@ fn repair_requires_identity_and_stopped_node() {
 fn repair_reports_losses_and_salvages_local_log() {
     use tidelog_local::{Batch, LocalLog, Options};
     let temporary = tempfile::tempdir().expect("a directory");
-    let (dir, salvage_dir) = (temporary.path().join("log"), temporary.path().join("new"));
-    let (mut options, mut batch) = (Options::new(&dir), Batch::new());
+    let dir = temporary.path().join("log");
+    let salvage_dir = temporary.path().join("new");
+    let mut options = Options::new(&dir);
+    let mut batch = Batch::new();
     options.segment_bytes = 256 << 10;
     // Three entries in group 1 and one in group 2, each from index 0.
     batch.append(1, 0, ["first", "<corrupt>", "third"]).append(2, 0, ["whole"]);
@@ -756,7 +760,8 @@ fn repair_reports_losses_and_salvages_local_log() {
 #[test]
 fn verify_validates_every_file_read_at_startup() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let (first_address, second_address) = (cluster.address(1), crate::node::free_address());
+    let first_address = cluster.address(1);
+    let second_address = crate::node::free_address();
     cluster.paths(1).edit_config("[node]\n", "[node]\nshards = 2\n");
     cluster.paths(1).edit_config(
         &format!("address = \"{first_address}\""),

@@ -121,9 +121,11 @@ fn cursor_and_partition_commands_take_the_log_as_an_argument() {
 
 #[test]
 fn restore_labels_offsets_of_partitions() {
-    let (cluster, backups) = (start_with_orders(2), tempfile::tempdir().unwrap());
+    let cluster = start_with_orders(2);
+    let backups = tempfile::tempdir().unwrap();
     append(&cluster, "a\nb\n", "orders --partition 1");
-    let (backups, address) = (backups.path().display(), cluster.address(1));
+    let backups = backups.path().display();
+    let address = cluster.address(1);
     cluster.run_ok(&words(&format!("backup create --to {backups}")));
     let line = format!("restore --from {backups} --log orders --as copy --cluster {address}");
     let output = crate::command::tidelog(&words(&line)).assert_success();

@@ -300,7 +300,8 @@ impl Cluster {
 
     /// Transfers the leadership of a partition to a node.
     pub(crate) fn make_leader(&self, node: u64, partition: u64) {
-        let (node, partition) = (node.to_string(), partition.to_string());
+        let node = node.to_string();
+        let partition = partition.to_string();
         self.run_ok(&["partition", "transfer-leader", &partition, "--to", &node, "--timeout", "40s"]);
     }
 

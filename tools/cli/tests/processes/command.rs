@@ -65,11 +65,10 @@ pub(crate) fn run(command: &mut Command, input: Vec<u8>) -> ProgramOutput {
     let mut stdin = child.stdin.take().expect("the stream is piped");
     // Ignore write errors, because the command may exit without reading all of its input.
     let writer = std::thread::spawn(move || drop(stdin.write_all(&input)));
-    let (stdout, stderr) = (
-        child.stdout.take().expect("the stream is piped"),
-        child.stderr.take().expect("the stream is piped"),
-    );
-    let (stdout, stderr) = (read_in_background(stdout), read_in_background(stderr));
+    let stdout = child.stdout.take().expect("the stream is piped");
+    let stderr = child.stderr.take().expect("the stream is piped");
+    let stdout = read_in_background(stdout);
+    let stderr = read_in_background(stderr);
     let exit_status = wait_or_kill(&mut child);
     writer.join().expect("the I/O thread does not panic");
     let output = ProgramOutput {

@@ -71,10 +71,11 @@ impl Load {
             .expect("the program starts");
         let mut stdin = child.stdin.take().expect("a pipe");
         let stdout = child.stdout.take().expect("a pipe");
-        let (stop, counts) =
-            (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(OutcomeCounts::default())));
-        let (feeder_stop, reader_counts, load_name) =
-            (Arc::clone(&stop), Arc::clone(&counts), name.to_owned());
+        let stop = Arc::new(AtomicBool::new(false));
+        let counts = Arc::new(Mutex::new(OutcomeCounts::default()));
+        let feeder_stop = Arc::clone(&stop);
+        let reader_counts = Arc::clone(&counts);
+        let load_name = name.to_owned();
         let feeder = std::thread::spawn(move || {
             // Only the pipe's capacity and the client's limit slow this loop down.
             for sequence in 1.. {
@@ -158,7 +159,8 @@ pub(crate) fn read_local_from(cluster: &Cluster, node: u64, from: Option<u64>) -
 
 /// Like `read_local_from`, for any partition.
 pub(crate) fn read_partition(cluster: &Cluster, node: u64, partition: u64, from: Option<u64>) -> Vec<Record> {
-    let (node_arg, from) = (node.to_string(), from.map(|from| from.to_string()));
+    let node_arg = node.to_string();
+    let from = from.map(|from| from.to_string());
     let partition = partition.to_string();
     let mut args = vec!["--node", &node_arg, "--partition", &partition];
     args.extend(from.iter().flat_map(|from| ["--from", from.as_str()]));

@@ -64,8 +64,8 @@ fn failover_bench_reports_fault_and_gap_without_errors() {
         assert_eq!((&report["shape"]["nodes"], &report["errors"]), (&3.into(), &0.into()), "{report}");
         for round in 0..2 {
             // The gap is the pause in acknowledgements, and a mark labels the fault on the report's timeline.
-            let (gap_ms, mark_label) =
-                (&report["rounds"][round]["metrics"]["gap_ms"], &report["marks"][round]["label"]);
+            let gap_ms = &report["rounds"][round]["metrics"]["gap_ms"];
+            let mark_label = &report["marks"][round]["label"];
             assert!(gap_ms.as_f64().is_some_and(|ms| ms > 0.0), "{report}");
             assert!(mark_label.as_str().is_some_and(|label| label.ends_with(fault_label)), "{report}");
         }
@@ -154,7 +154,8 @@ fn report_merges_runs_with_the_same_start_time() {
 fn interrupted_bench_leaves_no_nodes_or_files() {
     for nodes in [&[][..], &["--nodes", "3"]] {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (path, results_path) = (dir.path().to_str().expect("UTF-8"), dir.path().join("results.json"));
+        let path = dir.path().to_str().expect("UTF-8");
+        let results_path = dir.path().join("results.json");
         interrupt(start_long_bench(
             &[
                 &["--dir", path, "--profile", "laptop", "--save", results_path.to_str().expect("UTF-8")],
@@ -195,7 +196,8 @@ fn bench_rejects_small_disk_and_unwritable_output_at_once() {
 /// An output file may replace only an earlier file of the same kind.
 #[test]
 fn bench_output_overwrites_only_earlier_results() {
-    let (dir, out) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let dir = tempfile::tempdir().expect("a directory");
+    let out = tempfile::tempdir().expect("a directory");
     let [results_file, latency_log, html_page, unrelated_file] =
         ["r.json", "l.hlog", "p.html", "node.toml"].map(|name| out.path().join(name).display().to_string());
     std::fs::write(&unrelated_file, "[node]\n").expect("a file");

@@ -109,7 +109,8 @@ fn demo_page_shows_timeline_and_kill() {
     assert!(std::fs::metadata(&svg_file).expect("the plot").len() < 10 << 10);
 
     let findings = render(dir.path(), &[&svg_file]);
-    let (timeline, percentiles) = (&findings["plots"][0], &findings["plots"][1]);
+    let timeline = &findings["plots"][0];
+    let percentiles = &findings["plots"][1];
     // The timeline labels the leader's kill, and shows the raw disk's fsync latency for comparison.
     assert!(
         contains_text(timeline, ") killed; failover: ") && contains_text(timeline, "raw 4 KiB fsync"),
@@ -158,8 +159,10 @@ fn result_page_shows_bars_and_latency_knee() {
 fn rejected_report_leaves_no_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path_of = |file: &str| dir.path().join(file).to_str().expect("UTF-8").to_owned();
-    let (valid, truncated, page, text) =
-        (path_of("good"), path_of("corrupt"), path_of("page.html"), third_party_results().to_string());
+    let valid = path_of("good");
+    let truncated = path_of("corrupt");
+    let page = path_of("page.html");
+    let text = third_party_results().to_string();
     std::fs::write(&valid, &text).expect("a file");
     std::fs::write(&truncated, &text[..text.len() / 2]).expect("a file");
     let report = |args: &[&str]| tidelog(&[&["bench", "report", &valid], args].concat());

@@ -186,7 +186,8 @@ fn operators_control_zones_balancing_and_moves() {
         is_settled && voters_after.contains(&json!(to)) && !voters_after.contains(&json!(from)),
         "{voters_after:?}"
     );
-    let (from_arg, to_arg) = (from.to_string(), to.to_string());
+    let from_arg = from.to_string();
+    let to_arg = to.to_string();
     let move_args = [
         "partition",
         "move",

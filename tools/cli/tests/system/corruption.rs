@@ -367,8 +367,8 @@ fn node_survives_two_hundred_bit_flips() {
     );
     let mut unknown_count = 0;
     for finding in report["findings"].as_array().expect("findings") {
-        let (file, offset) =
-            (PathBuf::from(finding["file"].as_str().expect("a path")), finding["offset"].as_u64());
+        let file = PathBuf::from(finding["file"].as_str().expect("a path"));
+        let offset = finding["offset"].as_u64();
         match finding["classification"].as_str().expect("a result") {
             "superseded" => {}
             "unknown" => {
@@ -464,7 +464,8 @@ fn verify_and_diff_succeed_under_load() {
     load.wait_acked(200);
     let dirs: Vec<String> = cluster.nodes().map(|node| cluster.paths(node).data_str().to_owned()).collect();
     for round in 0..ROUNDS {
-        let (dir_a, dir_b) = (&dirs[round % dirs.len()], &dirs[(round + 1) % dirs.len()]);
+        let dir_a = &dirs[round % dirs.len()];
+        let dir_b = &dirs[(round + 1) % dirs.len()];
         let verify_output = tidelog(&["wal", "verify", dir_a, "--output", "json"]);
         assert_eq!(
             (verify_output.code, verify_output.stderr.as_str()),

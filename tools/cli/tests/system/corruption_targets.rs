@@ -90,7 +90,9 @@ fn scan(data_dir: &Path) -> Option<Targets> {
     let mut prev_epoch = None;
     let mut last_batch: Option<(PathBuf, u64)> = None;
     // `unreported_batches` lists the batches that a corruption report would not identify by their own offset.
-    let (mut segment_end_lsn, mut next_batch_offset, mut unreported_batches) = (0, 0, Vec::new());
+    let mut segment_end_lsn = 0;
+    let mut next_batch_offset = 0;
+    let mut unreported_batches = Vec::new();
     for line in &lines {
         let file = || PathBuf::from(line["file"].as_str().expect("a path"));
         let number = |field: &str| line[field].as_u64().expect("a number");

@@ -124,7 +124,8 @@ fn serve_rejects_directory_of_other_node_or_cluster() {
     let index = cluster.append_acked("here\n", &[])[0];
     cluster.stop();
     // Another node's directory.
-    let (dir_1, dir_2) = (cluster.paths(1).data_str().to_owned(), cluster.paths(2).data_str().to_owned());
+    let dir_1 = cluster.paths(1).data_str().to_owned();
+    let dir_2 = cluster.paths(2).data_str().to_owned();
     cluster.paths(1).edit_config(&format!("{dir_1:?}"), &format!("{dir_2:?}"));
     let contents_before = dir_contents(&cluster.paths(2).data);
     serve(&cluster, 1).assert_failure(1, &[&dir_2, "belongs to node 2", "node 1"]);
@@ -173,7 +174,8 @@ fn config_check_rejects_unusable_data_directory() {
         (format!("{config}/below"), "Not a directory"),
         (cluster_dir, "it has no identity file, and is not empty"),
     ] {
-        let (valid_dir, invalid_dir) = (format!("{:?}", paths.data), format!("{dir:?}"));
+        let valid_dir = format!("{:?}", paths.data);
+        let invalid_dir = format!("{dir:?}");
         paths.edit_config(&valid_dir, &invalid_dir);
         config_check(&cluster, 1).assert_failure(2, &["node.data_dir", reason]);
         serve(&cluster, 1).assert_failure(1, &[reason]);
@@ -196,8 +198,8 @@ fn directory_of_same_named_cluster_is_rejected() {
     other_cluster.start_and_wait_leader();
     other_cluster.stop();
     cluster.take(3).kill();
-    let (own_dir, foreign_dir) =
-        (cluster.paths(3).data_str().to_owned(), other_cluster.paths(3).data_str().to_owned());
+    let own_dir = cluster.paths(3).data_str().to_owned();
+    let foreign_dir = other_cluster.paths(3).data_str().to_owned();
     cluster.paths(3).edit_config(&own_dir, &foreign_dir);
     cluster.spawn_node(3);
     let reason = ["belongs to a different cluster with the same name"];

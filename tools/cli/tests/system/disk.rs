@@ -22,7 +22,8 @@ impl Disk {
     /// Creates and mounts an ext4 image of `bytes` bytes.
     pub(crate) fn new(bytes: u64) -> Result<Disk, String> {
         let dir = TempDir::new().map_err(|e| e.to_string())?;
-        let (image, mount_point) = (dir.path().join("image"), dir.path().join("disk"));
+        let image = dir.path().join("image");
+        let mount_point = dir.path().join("disk");
         std::fs::create_dir(&mount_point).map_err(|e| e.to_string())?;
         let file = std::fs::File::create(&image).map_err(|e| e.to_string())?;
         file.set_len(bytes).map_err(|e| e.to_string())?;
@@ -52,7 +53,8 @@ impl Drop for Disk {
 fn flush_count(path: &Path) -> Option<u64> {
     let device = std::fs::metadata(path).ok()?.dev();
     // Split the device number as the kernel's own macros do.
-    let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xf_ff00));
+    let major = (device >> 8) & 0xfff;
+    let minor = (device & 0xff) | ((device >> 12) & 0xf_ff00);
     let stats = std::fs::read_to_string("/proc/diskstats").ok()?;
     let rows = stats.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let mut rows = rows.filter(|columns| {

@@ -21,7 +21,8 @@ struct Example {
 
 /// Extracts the examples from the `sh` and `console` blocks of a Markdown page.
 fn examples(page: &str) -> Vec<Example> {
-    let (mut examples, mut lines) = (Vec::<Example>::new(), page.lines());
+    let mut examples = Vec::<Example>::new();
+    let mut lines = page.lines();
     while let Some(line) = lines.next() {
         let Some((indent, language)) = line.split_once("```") else { continue };
         let block = lines.by_ref().take_while(|line| line.trim() != "```");
@@ -49,7 +50,8 @@ fn matches(pattern: &str, text: &str) -> bool {
 
 /// Runs the examples in one shell, and asserts that each succeeds and prints its documented output.
 fn run(examples: impl IntoIterator<Item = Example>) {
-    let (examples, dir) = (Vec::from_iter(examples), tempfile::tempdir().expect("a directory"));
+    let examples = Vec::from_iter(examples);
+    let dir = tempfile::tempdir().expect("a directory");
     let bin = Path::new(TIDELOG_BIN).parent().expect("a directory").display();
     let mut script = format!("set -ev\nip link set lo up\nPATH={bin}:$PATH\nmkdir work\ncd work\n");
     for (number, example) in examples.iter().enumerate() {
@@ -76,7 +78,8 @@ fn read_page(path: &str) -> String {
 }
 
 fn run_page(path: &str) {
-    let (page, mut setup) = (read_page(path), Vec::new());
+    let page = read_page(path);
+    let mut setup = Vec::new();
     if page.contains("<!-- ci: run with three nodes -->") {
         let getting_started = read_page("docs/guide/getting-started.md");
         setup = examples(getting_started.split_once("## Three nodes").expect("the section").1);

@@ -22,7 +22,8 @@ fn assert_both_reject(config: &str, setup: &str, reason: &str) {
 #[test]
 fn doctor_rejects_what_serve_rejects() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let (config, data) = (cluster.paths(1).config_str().to_owned(), cluster.paths(1).data.clone());
+    let config = cluster.paths(1).config_str().to_owned();
+    let data = cluster.paths(1).data.clone();
     let config_text = std::fs::read_to_string(&config).expect("the configuration");
     std::fs::write(&config, config_text.replace("[node]\n", "[node]\nshards = 2\n"))
         .expect("the configuration");

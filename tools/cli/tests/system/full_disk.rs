@@ -190,7 +190,8 @@ fn nodes_with_full_disks_vote() {
     cluster.start_all();
     let leader = cluster.wait_leader(0);
     let mut others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
-    let (full_node, free_node) = (others.remove(0), others.remove(0));
+    let full_node = others.remove(0);
+    let free_node = others.remove(0);
     let mut history = vec![append_one(&cluster, "first")];
 
     // A follower's disk fills up, and the other two nodes continue.
@@ -262,8 +263,8 @@ fn nodes_with_full_disks_vote() {
 #[test]
 fn node_with_full_disk_repairs_its_consistent_core() {
     const VALUE: &str = "the entry that is corrupt";
-    let (disk, mut cluster) =
-        (Disk::new(170 << 20).expect(NEEDS_ROOT), Cluster::prepare(&ClusterSpec::default()));
+    let disk = Disk::new(170 << 20).expect(NEEDS_ROOT);
+    let mut cluster = Cluster::prepare(&ClusterSpec::default());
     cluster.set_data_dir(3, disk.mount_point.join("data"));
     cluster.start_and_wait_leader();
     let client = Client::connect(ClientOptions::new(vec![cluster.address(3)])).expect("a client");
@@ -308,8 +309,8 @@ fn node_with_full_disk_repairs_its_consistent_core() {
 
 #[test]
 fn init_rejects_disk_smaller_than_segments() {
-    let (disk, mut cluster) =
-        (Disk::tmpfs(32 << 20).expect(NEEDS_ROOT), Cluster::prepare(&ClusterSpec::default()));
+    let disk = Disk::tmpfs(32 << 20).expect(NEEDS_ROOT);
+    let mut cluster = Cluster::prepare(&ClusterSpec::default());
     cluster.set_data_dir(1, disk.mount_point.join("data"));
     crate::command::tidelog(&["init", "--config", cluster.paths(1).config_str()])
         .assert_failure(1, &["too small"]);

@@ -33,7 +33,8 @@ fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 fn node_falls_back_to_blocking_io_without_io_uring() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     cluster.paths(1).edit_config("[node]\n", "[node]\nshards = 2\n");
-    let (first_address, second_address) = (cluster.address(1), free_address());
+    let first_address = cluster.address(1);
+    let second_address = free_address();
     cluster.paths(1).edit_config(
         &format!("address = \"{first_address}\""),
         &format!("addresses = [\"{first_address}\", \"{second_address}\"]"),

@@ -42,9 +42,10 @@ fn status_via_one_address_lists_all_nodes_including_hung_one() {
             assert_eq!(line["address"], json!(cluster.address(hung_node).to_string()));
             assert!(line["error"].as_str().expect("an error message").contains("1000 ms"), "{line}");
         } else {
-            let (skew, skew_error) = (&line["clock_skew_ms"], &line["clock_skew_error_ms"]);
-            let (skew, skew_error) =
-                (skew.as_i64().expect("a skew"), skew_error.as_u64().expect("the uncertainty of the skew"));
+            let skew = &line["clock_skew_ms"];
+            let skew_error = &line["clock_skew_error_ms"];
+            let skew = skew.as_i64().expect("a skew");
+            let skew_error = skew_error.as_u64().expect("the uncertainty of the skew");
             assert!(skew.unsigned_abs() <= skew_error, "all nodes share this host's clock: {line}");
             let partition = &line["partitions"][0];
             assert!(partition["lag"].is_u64() && partition["applied"].is_null(), "{partition}");

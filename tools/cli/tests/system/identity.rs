@@ -51,7 +51,8 @@ struct RolledBack {
 /// Produces the state that `RolledBack` describes. The victim's current directory is kept, with the extension `newest`.
 fn roll_back(cluster: &mut Cluster) -> RolledBack {
     let leader = cluster.wait_leader(0);
-    let (victim, other_follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let victim = leader % 3 + 1;
+    let other_follower = (leader + 1) % 3 + 1;
     let data = cluster.paths(victim).data.clone();
     let older_copy = data.with_extension("older");
     cluster.take(victim).kill();
@@ -150,7 +151,8 @@ fn restore_in_place(source: &Path, dir: &Path) {
 fn peers_detect_older_state_restored_in_place() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let leader = cluster.wait_leader(0);
-    let (victim, other_follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let victim = leader % 3 + 1;
+    let other_follower = (leader + 1) % 3 + 1;
     let data = cluster.paths(victim).data.clone();
     let older_copy = data.with_extension("older");
     let first_index = cluster.append_acked("before\n", &[])[0];
@@ -210,7 +212,8 @@ fn assert_rejected_then_replace(cluster: &mut Cluster, victim: u64, reason: &str
     cluster.node(victim).wait_logged(&["was rolled back to an older state", reason, "tidelog node replace"]);
     cluster.wipe(victim);
     cluster.spawn_joining(victim);
-    let (node, contact) = (victim.to_string(), cluster.cluster_addresses());
+    let node = victim.to_string();
+    let contact = cluster.cluster_addresses();
     tidelog(&["node", "replace", &node, "--cluster", &contact, "--timeout", "60s"]).assert_success();
     cluster.wait_high_water(victim, 0, last_index);
     // The node is a voter again, so it forms a quorum with just one other node.

@@ -146,7 +146,8 @@ fn failed_join_reports_its_reason() {
     // The new node is configured with the id of a running node.
     let fourth_node = cluster.prepare_joining_node();
     let paths = cluster.paths(fourth_node).clone();
-    let (own_id_line, taken_id_line) = (format!("id = {fourth_node}\n"), format!("id = {follower}\n"));
+    let own_id_line = format!("id = {fourth_node}\n");
+    let taken_id_line = format!("id = {follower}\n");
     let member_entry = |id: u64| format!("{{ id = {id}, address = \"{}\" }}", cluster.address(id));
     paths.edit_config(&own_id_line, &taken_id_line);
     paths.edit_config(&format!("  {},\n", member_entry(follower)), "");

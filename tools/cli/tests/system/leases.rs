@@ -113,7 +113,8 @@ fn lease_run_passes_fence_and_propagates_exit_code() {
 #[test]
 fn lease_run_kills_command_before_lease_becomes_free() {
     let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let (contact, core) = (cluster.cluster_addresses(), client(&cluster).consistent_core());
+    let contact = cluster.cluster_addresses();
+    let core = client(&cluster).consistent_core();
     // Runs a shell script, which begins with `prelude`, under a lease on `resource`. Returns the `lease run` process,
     // and a function that tells whether the script's child is still alive.
     let start = |resource: &str, prelude: &str| {
@@ -190,7 +191,8 @@ fn background_thread_renews_leases() {
     });
 
     let acquire = || core.lease_when_free("printer", Duration::from_secs(1)).wait().expect("a response");
-    let (mut lease, mut last_remaining) = (acquire(), HOUR);
+    let mut lease = acquire();
+    let mut last_remaining = HOUR;
     wait_for("the lease to be renewed", || {
         let remaining = lease.remaining();
         if remaining.is_zero() {
@@ -212,9 +214,12 @@ fn worker_pool_example_does_each_part_once() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let client = client(&cluster);
     let job = Job { name: "job".into(), parts: 12, partition: PartitionId(0), timeout: HOUR };
-    let ((paused_tx, paused_rx), (resume_tx, resume_rx)) = (channel(), channel());
+    let (paused_tx, paused_rx) = channel();
+    let (resume_tx, resume_rx) = channel();
     let first_worker = std::thread::spawn({
-        let (client, job, mut started_parts) = (client.clone(), job.clone(), 0);
+        let client = client.clone();
+        let job = job.clone();
+        let mut started_parts = 0;
         let do_part = move |_| {
             started_parts += 1;
             if started_parts == 3 {

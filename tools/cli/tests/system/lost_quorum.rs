@@ -184,7 +184,8 @@ fn partition_without_replicas_does_not_block_node_replacement() {
 /// partition.
 #[test]
 fn restore_and_member_add_account_for_recovery_losses() {
-    let (mut cluster, dir) = (Cluster::start(&ClusterSpec::default()), tempfile::tempdir().unwrap());
+    let mut cluster = Cluster::start(&ClusterSpec::default());
+    let dir = tempfile::tempdir().unwrap();
     let destination = dir.path().to_str().unwrap();
     // Runs a command line, in which `DEST` stands for the backup directory.
     let run = |cluster: &Cluster, line: &str| {

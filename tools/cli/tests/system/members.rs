@@ -91,8 +91,8 @@ fn only_one_concurrent_reconfiguration_succeeds() {
         let voters = target_voters.map(|node| node.to_string()).join(",");
         command(&contact, &["partition", "reconfigure", "0", "--expect", "0", "--voters", &voters])
     };
-    let (first_target, second_target) =
-        ([old_voters[0], old_voters[1], non_members[0]], [old_voters[2], non_members[0], non_members[1]]);
+    let first_target = [old_voters[0], old_voters[1], non_members[0]];
+    let second_target = [old_voters[2], non_members[0], non_members[1]];
     let results = std::thread::scope(|scope| {
         let threads = [first_target, second_target]
             .map(|target_voters| (target_voters, scope.spawn(move || change(target_voters))));
@@ -122,7 +122,8 @@ fn single_peer_cannot_make_node_delete_its_replica() {
     let (mut cluster, initial_membership) = start();
     let contact = cluster.cluster_addresses();
     let old_voters = voters(&initial_membership);
-    let (remaining_node, offline_node) = (old_voters[0], old_voters[2]);
+    let remaining_node = old_voters[0];
+    let offline_node = old_voters[2];
     // Otherwise the consistent core would re-replicate the partition.
     assert_eq!(command(&contact, &["cluster", "set", "--balancing", "off"]).code, 0);
     let indexes = cluster.append_acked("one\ntwo\n", &[]);

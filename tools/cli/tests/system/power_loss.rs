@@ -57,9 +57,11 @@ impl WalEnd {
         let prev_field =
             |offset: usize| u64::from_le_bytes(prev_header[offset..offset + 8].try_into().unwrap());
         let prev_batch_bytes = prev_field(80) & 0xffff_ffff;
-        let (lsn, sequence) = (prev_field(40) + prev_batch_bytes, prev_field(48) + 1);
+        let lsn = prev_field(40) + prev_batch_bytes;
+        let sequence = prev_field(48) + 1;
 
-        let (mut spans, mut record_count) = (Vec::new(), 0);
+        let mut spans = Vec::new();
+        let mut record_count = 0;
         for (partition, (generation, index)) in last_intact {
             let last_index = self.last_entries[partition].1;
             let count = index + 1 - last_index;

@@ -11,7 +11,8 @@ fn read_accepts_every_consistency_level() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let ack = cluster.append("one\n", &[]).json().remove(0);
     // The token names the position of the append. A read that passes it must see that record (read-your-writes).
-    let (offset, token) = (ack["offset"].to_string(), ack["token"].as_str().expect("a token"));
+    let offset = ack["offset"].to_string();
+    let token = ack["token"].as_str().expect("a token");
     let follower = (cluster.wait_leader(0) % 3 + 1).to_string();
     let levels: [&[&str]; 5] = [
         &["--consistency", "linearizable"],

@@ -20,7 +20,8 @@ fn restarts_alone_do_not_grow_wal() {
         }
         wal_bytes(&cluster, 1) >> 20
     };
-    let (mib_before, mib_after) = (restart(3), restart(8));
+    let mib_before = restart(3);
+    let mib_after = restart(8);
     // The node may be preallocating its next segment, of 16 MiB, during one of the two measurements.
     assert!(mib_after <= mib_before + 16, "{mib_before} MiB after 3 restarts, {mib_after} MiB after 11");
     cluster.stop();

@@ -23,10 +23,8 @@ fn start() -> Cluster {
         let first_address = cluster.address(node);
         let further_addresses: String = (1..shards).map(|_| format!(", \"{}\"", free_address())).collect();
         for config_owner in cluster.nodes() {
-            let (single_address, all_addresses) = (
-                format!("address = \"{first_address}\""),
-                format!("addresses = [\"{first_address}\"{further_addresses}]"),
-            );
+            let single_address = format!("address = \"{first_address}\"");
+            let all_addresses = format!("addresses = [\"{first_address}\"{further_addresses}]");
             cluster.paths(config_owner).edit_config(&single_address, &all_addresses);
         }
     }
@@ -40,7 +38,8 @@ fn start() -> Cluster {
 #[test]
 fn start_fails_if_any_shard_address_is_in_use() {
     let cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let (first_address, occupied_address) = (cluster.address(1), free_address());
+    let first_address = cluster.address(1);
+    let occupied_address = free_address();
     let paths = cluster.paths(1);
     paths.edit_config("[node]\n", "[node]\nshards = 2\n");
     paths.edit_config(
@@ -58,7 +57,8 @@ fn start_fails_if_any_shard_address_is_in_use() {
 #[test]
 fn two_hundred_clients_reach_32_shards_with_default_limits() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, partitions: 32, ..ClusterSpec::default() });
-    let (first_address, paths) = (cluster.address(1), cluster.paths(1));
+    let first_address = cluster.address(1);
+    let paths = cluster.paths(1);
     let further_addresses: String = (1..32).map(|_| format!(", \"{}\"", free_address())).collect();
     paths.edit_config("[node]\n", "[node]\nshards = 32\n");
     // The limit on open files depends on how many segments fit into `wal.budget`. The test's segments are small, so the
@@ -94,7 +94,8 @@ fn two_hundred_clients_reach_32_shards_with_default_limits() {
 #[test]
 fn status_shows_each_bound_for_its_fullest_shard() {
     let cluster = start();
-    let (partition, address) = (PARTITION.to_string(), cluster.address(3).to_string());
+    let partition = PARTITION.to_string();
+    let address = cluster.address(3).to_string();
     let load = Load::start(&cluster, "load", &["--partition", &partition, "--in-flight", "4"]);
     load.wait_acked(2000);
     cluster.wait_high_water(3, PARTITION, last_acked(&load.finish()));
@@ -123,7 +124,8 @@ fn status_shows_each_bound_for_its_fullest_shard() {
 #[test]
 fn nodes_with_different_shard_counts_survive_kills_under_load() {
     let mut cluster = start();
-    let (partition, load_args) = (PARTITION.to_string(), ["--in-flight", "64", "--timeout", "20s"]);
+    let partition = PARTITION.to_string();
+    let load_args = ["--in-flight", "64", "--timeout", "20s"];
     let load = Load::start(&cluster, "load", &[&load_args[..], &["--partition", &partition]].concat());
     for node in cluster.nodes() {
         load.wait_acked(300);

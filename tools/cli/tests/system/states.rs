@@ -178,9 +178,10 @@ struct TestLog {
 impl TestLog {
     fn create(cluster: &tidelog_client::Cluster, name: &'static str) -> TestLog {
         let log = cluster.create_log(name, LogOptions::until_trimmed()).wait().expect("a log");
-        let (log, ledger) =
-            (log.partition(0).within(REQUEST_TIMEOUT), Arc::new(Ledger(vec![Digest::default()].into())));
-        let (writer_log, weak_ledger) = (log.clone(), Arc::downgrade(&ledger));
+        let log = log.partition(0).within(REQUEST_TIMEOUT);
+        let ledger = Arc::new(Ledger(vec![Digest::default()].into()));
+        let writer_log = log.clone();
+        let weak_ledger = Arc::downgrade(&ledger);
         let writers = std::thread::spawn(move || {
             let mut acked = BTreeMap::new();
             for (job, ledger) in (0..).map_while(|job| Some((job, weak_ledger.upgrade()?))) {
@@ -356,8 +357,8 @@ fn every_state_matches_its_ledger() {
     }
     let env_number =
         |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    let (duration, random) =
-        (Duration::from_secs(env_number("STATES_SECONDS", 60)), env_number("STATES_SEED", 1));
+    let duration = Duration::from_secs(env_number("STATES_SECONDS", 60));
+    let random = env_number("STATES_SEED", 1);
     let extra_config =
         format!("{STABLE_LEADER_CONFIG}[io]\nspin = \"0s\"\n[retention]\nfollower_bytes = \"0B\"\n");
     let test_hooks = &format!("{STABLE_LEADER_HOOKS},snapshot.interval=2s");
@@ -365,7 +366,9 @@ fn every_state_matches_its_ledger() {
         Cluster::prepare(&ClusterSpec { extra_config: &extra_config, test_hooks, ..ClusterSpec::default() });
     cluster.extend_timeout(duration);
     // Of the three initial members, nodes 1 and 2 have state machines.
-    let (contact, min_copies, replicas) = (cluster.cluster_addresses(), [2; LOGS.len()], [3; LOGS.len()]);
+    let contact = cluster.cluster_addresses();
+    let min_copies = [2; LOGS.len()];
+    let replicas = [3; LOGS.len()];
     let mut harness =
         Harness { cluster, contact, nodes: BTreeMap::new(), logs: Vec::new(), min_copies, replicas, random };
     (1..=3).for_each(|node| harness.start(node));
@@ -387,8 +390,8 @@ fn every_state_matches_its_ledger() {
             steps.swap_remove(harness.random_below(steps.len()))(&mut harness);
             harness.check();
         }
-        let (nodes, records) =
-            (harness.nodes.keys(), harness.logs.iter().map(|it| it.ledger.last().records).sum::<u32>());
+        let nodes = harness.nodes.keys();
+        let records = harness.logs.iter().map(|it| it.ledger.last().records).sum::<u32>();
         // Write directly, because the test harness captures the output of print macros.
         writeln!(
             io::stderr(),

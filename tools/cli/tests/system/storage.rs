@@ -50,7 +50,8 @@ fn fill_and_free(file_system: FileSystem, rounds: u64) {
     let cluster: Cluster = connect([nodes.cluster_addresses()]).expect("a client");
     let create =
         |name| cluster.create_log(name, LogOptions::until_trimmed()).wait().expect("a log").partition(0);
-    let (kept, mut large) = (create("kept"), create("large"));
+    let kept = create("kept");
+    let mut large = create("large");
     let bounds = |log: &Partition| log.describe().wait().expect("a node with a full disk responds").bounds;
     let is_full = |nodes: &crate::cluster::Cluster| {
         nodes.status(1).is_some_and(|status| {

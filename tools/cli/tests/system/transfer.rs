@@ -11,7 +11,8 @@ fn transfer_waits_for_its_target() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let target = cluster.wait_leader(0) % 3 + 1;
     cluster.take(target).kill();
-    let (target_arg, contact) = (target.to_string(), cluster.cluster_addresses());
+    let target_arg = target.to_string();
+    let contact = cluster.cluster_addresses();
     let args =
         ["partition", "transfer-leader", "0", "--to", &target_arg, "--cluster", &contact, "--output", "json"];
     let transfer_within = |timeout| tidelog(&[&args[..], &["--timeout", timeout]].concat());

@@ -160,7 +160,8 @@ impl Cluster {
     /// Returns the node's log.
     pub fn log(&self, id: u64) -> Vec<Entry> {
         let storage = &self.nodes[&id].0;
-        let (first, last) = (storage.first_index().unwrap(), storage.last_index().unwrap());
+        let first = storage.first_index().unwrap();
+        let last = storage.last_index().unwrap();
         if last < first {
             return Vec::new();
         }

@@ -321,7 +321,8 @@ fn same_events_produce_same_logs_as_raft_rs() {
         for event in &events {
             clusters.apply_event(event);
         }
-        let (total, this_run) = (&mut *totals.borrow_mut(), &clusters.counts);
+        let total = &mut *totals.borrow_mut();
+        let this_run = &clusters.counts;
         // The totals count runs, so a run adds at most 1 to each.
         for (total, this_run) in [
             (&mut total.two_leaders, this_run.two_leaders),

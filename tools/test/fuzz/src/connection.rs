@@ -105,7 +105,8 @@ impl<'a> Harness<'a> {
             self.run(NS_PER_MS);
         }
         self.run(100 * NS_PER_MS);
-        let (mut frames, mut unparsed) = (Vec::new(), &self.received[..]);
+        let mut frames = Vec::new();
+        let mut unparsed = &self.received[..];
         while let Some(header) = FrameHeader::decode(unparsed).expect("the node sends valid frames")
             && let Some(frame) = unparsed.split_off(..header.frame_bytes())
         {
@@ -127,7 +128,9 @@ impl<'a> Harness<'a> {
 /// client.
 pub fn client_connection(data: &[u8]) {
     let &[mode, chunk_size, ref bytes @ ..] = data else { return };
-    let (world, mut config, has_tls) = (World::new(1), Config::single("/data"), mode % 4 == 1);
+    let world = World::new(1);
+    let mut config = Config::single("/data");
+    let has_tls = mode % 4 == 1;
     config.apply_profile("tiny").expect("the profile exists");
     config.cluster.nodes = vec![InitialMember::new(NodeId(1), vec![world.address(1, PORT)])];
     // Each input starts a node, so its segments are small.
@@ -190,7 +193,9 @@ pub fn peer_connection(data: &[u8]) {
     let world = World::new(1);
     let nodes: Vec<_> = (1..=3).map(|node| (NodeId(node), world.address(node, PORT))).collect();
     let mut net = NetTransport::new(NetOptions::new(NodeId(1), nodes, Duration::from_millis(50)));
-    let (mut io, mut connected_peer, mut was_up) = (world.boot(1), None, false);
+    let mut io = world.boot(1);
+    let mut connected_peer = None;
+    let mut was_up = false;
     net.start(&mut io, peer_hello(1).hello).expect("the transport listens");
     let mut tick = || {
         for event in poll_transport(&mut net, &mut io, Wait::No) {
@@ -206,11 +211,13 @@ pub fn peer_connection(data: &[u8]) {
         net.flush(&mut io);
         net.deadline()
     };
-    let (mut harness, is_member) = (Harness::dial(world.boot(2), &mut tick, None), mode % 2 == 1);
+    let mut harness = Harness::dial(world.boot(2), &mut tick, None);
+    let is_member = mode % 2 == 1;
     if is_member {
         // The handshake has three hellos: node 2's, the response of node 1 with its process nonce, and a second one
         // from node 2 that echoes the nonce.
-        let (mut first_hello, mut second_hello) = (Vec::new(), Vec::new());
+        let mut first_hello = Vec::new();
+        let mut second_hello = Vec::new();
         peer_hello(2).put(&mut first_hello);
         let (header, meta) = harness.send(&first_hello, 0)[0];
         let to_process = PeerHello::decode(&header, meta)

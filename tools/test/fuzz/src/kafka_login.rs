@@ -19,7 +19,8 @@ fn with_user(name: &str) -> Access {
     let verifiers = ScramMechanism::ALL.map(|mechanism| {
         verifier_of_salted_password(mechanism, b"no password has this hash", vec![0xfe; SALT_BYTES], 4096)
     });
-    let (mut core, change) = (Core::default(), UserChange::Set(verifiers.into(), DecoyKey([7; 32])));
+    let mut core = Core::default();
+    let change = UserChange::Set(verifiers.into(), DecoyKey([7; 32]));
     core.apply(Position::ZERO, &Command::User { name: name.into(), change }.encode());
     assert!(core.map().access().users().get(name).is_some());
     core.map().access().clone()

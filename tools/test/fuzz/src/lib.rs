@@ -240,7 +240,8 @@ pub fn checkpoint(data: &[u8]) {
 
 /// Fuzzes one chunk of a segment summary.
 pub fn summary(data: &[u8]) {
-    let (mut spans, mut decoded_spans) = (Vec::new(), Vec::new());
+    let mut spans = Vec::new();
+    let mut decoded_spans = Vec::new();
     let Ok(header) = visit_summary(data, &mut |partition, span| spans.push((partition, [span]))) else {
         return;
     };
@@ -262,7 +263,9 @@ pub fn snapshot(data: &[u8]) {
         .flat_map(|prefix| [&prefix[..], &[0; PAGE_BYTES - 64]])
         .chain([truncated_page])
         .collect();
-    let (file, mut verifier, mut payload_bytes) = (pages.concat(), SnapshotVerifier::default(), 0);
+    let file = pages.concat();
+    let mut verifier = SnapshotVerifier::default();
+    let mut payload_bytes = 0;
     loop {
         let unparsed = &file[verifier.offset() as usize..];
         let _ = verifier.clone().verify_next(unparsed);
@@ -301,7 +304,9 @@ pub fn consistent_core(data: &[u8]) {
     let bootstrap = || Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
     let _ = (QueryResponse::decode(data), Outcome::decode(data));
     let _ = bootstrap().restore(&mut &data[..]);
-    let (mut never_restarted, mut restarted, mut unparsed) = (bootstrap(), bootstrap(), data);
+    let mut never_restarted = bootstrap();
+    let mut restarted = bootstrap();
+    let mut unparsed = data;
     let mut position = Position::new(Index(0), Generation(1));
     while let [event, length, after_header @ ..] = unparsed {
         let (bytes, after_entry) = after_header.split_at(after_header.len().min(usize::from(*length)));

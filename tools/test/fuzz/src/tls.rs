@@ -17,7 +17,8 @@ pub(crate) static PARTIES: LazyLock<[Party; 4]> = LazyLock::new(|| {
     let ca_dirs = [temp_dir(), temp_dir()];
     let [trusted_ca, untrusted_ca] =
         ca_dirs.each_ref().map(|dir| Authority::create(dir.path(), "fuzz").expect("a CA can be created"));
-    let (node, client) = (|id| Principal::Node(NodeId(id)), || Principal::Client("shop".into()));
+    let node = |id| Principal::Node(NodeId(id));
+    let client = || Principal::Client("shop".into());
     [(&trusted_ca, node(1)), (&trusted_ca, node(2)), (&trusted_ca, client()), (&untrusted_ca, client())].map(
         |(ca, principal)| {
             let validity = Duration::ZERO..Duration::from_secs(1 << 33);
@@ -81,15 +82,17 @@ impl Endpoint {
 /// and reflects bytes.
 pub fn tls(data: &[u8]) {
     let Some((party_byte, mut remaining_steps)) = data.split_first() else { return };
-    let (node, initiator, is_untrusted) =
-        (&PARTIES[0], &PARTIES[1 + usize::from(party_byte % 3)], party_byte % 3 == 2);
-    let (mut client, mut server) =
-        (Endpoint::new(initiator.0.client_layer()), Endpoint::new(node.0.server_layer()));
+    let node = &PARTIES[0];
+    let initiator = &PARTIES[1 + usize::from(party_byte % 3)];
+    let is_untrusted = party_byte % 3 == 2;
+    let mut client = Endpoint::new(initiator.0.client_layer());
+    let mut server = Endpoint::new(node.0.server_layer());
     let mut is_tampered = false;
     while let &[action, low, high, byte, ref after_step @ ..] = remaining_steps {
         let (from, to) =
             if action % 2 == 0 { (&mut client, &mut server) } else { (&mut server, &mut client) };
-        let (position, count) = (usize::from(u16::from_le_bytes([low, high])), usize::from(byte));
+        let position = usize::from(u16::from_le_bytes([low, high]));
+        let count = usize::from(byte);
         let clamped_position = position.min(from.in_transit.len());
         remaining_steps = after_step;
         is_tampered |= action / 2 % 7 > 1;

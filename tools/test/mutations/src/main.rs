@@ -103,9 +103,11 @@ fn repository() -> &'static Path {
 
 /// Returns whether every bug that ran was caught.
 fn run(options: &Options) -> Result<bool> {
-    let (bugs, source) = (table::read(repository())?, Source::read(repository())?);
+    let bugs = table::read(repository())?;
+    let source = Source::read(repository())?;
     let selected = options.select(&bugs)?;
-    let (work_dir, started_at) = (repository().join("target/mutations"), Instant::now());
+    let work_dir = repository().join("target/mutations");
+    let started_at = Instant::now();
     println!("building {} seeded bugs in {}", bugs.len(), work_dir.display());
     let executables = scratch::build(&work_dir, &source, &bugs)?;
     println!("built in {} s", started_at.elapsed().as_secs());
@@ -113,7 +115,8 @@ fn run(options: &Options) -> Result<bool> {
     let started_at = Instant::now();
     let trials =
         Trials::new(&work_dir, &source, executables, options.budget.map(|budget| started_at + budget))?;
-    let (queue, outcomes) = (Mutex::new(selected.iter()), Mutex::new(Vec::new()));
+    let queue = Mutex::new(selected.iter());
+    let outcomes = Mutex::new(Vec::new());
     let next_bug = || queue.lock().expect("no job panics").next();
     let job = || -> Result<()> {
         while let Some(bug) = next_bug() {
@@ -139,7 +142,8 @@ fn run(options: &Options) -> Result<bool> {
 fn summarize(outcomes: &[(bool, TrialOutcome)], elapsed: Duration) -> bool {
     let missed = outcomes.iter().filter(|(_, outcome)| matches!(outcome, TrialOutcome::Missed(_))).count();
     let not_run = outcomes.iter().filter(|(_, outcome)| matches!(outcome, TrialOutcome::NotRun)).count();
-    let (total, seconds) = (outcomes.len(), elapsed.as_secs());
+    let total = outcomes.len();
+    let seconds = elapsed.as_secs();
     let caught = total - missed - not_run;
     println!(
         "\n{caught} of {total} seeded bugs caught in {seconds} s; {missed} not caught, {not_run} not run"
@@ -154,7 +158,8 @@ fn summarize(outcomes: &[(bool, TrialOutcome)], elapsed: Duration) -> bool {
             .collect();
         times.sort_by(f64::total_cmp);
         if let Some(worst) = times.last() {
-            let (count, sum) = (times.len(), times.iter().sum::<f64>());
+            let count = times.len();
+            let sum = times.iter().sum::<f64>();
             let median = (times[(count - 1) / 2] + times[count / 2]) / 2.0;
             println!(
                 "{count} {label}: processor time median {median:.2} s, worst {worst:.2} s, sum {sum:.0} s"

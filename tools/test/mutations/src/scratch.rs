@@ -55,7 +55,9 @@ pub(crate) fn build(work_dir: &Path, source: &Source, bugs: &[Bug]) -> Result<Ex
     }
     let log = work_dir.join("build.log");
     let build_outcome = process::run(&mut cargo, &log, BUILD_TIME_MAX)?;
-    let (mut simulator, mut tests, mut errors) = (None, Vec::new(), String::new());
+    let mut simulator = None;
+    let mut tests = Vec::new();
+    let mut errors = String::new();
     for message in build_outcome.output.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
         let path = |key: &str| message[key].as_str().map(PathBuf::from);
         if message["message"]["level"] == "error" {
@@ -86,7 +88,8 @@ fn with_switches(source: &Source, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, Vec<
             let faulty = edit.faulty.replace('\n', " ");
             let prefix = format!("{open}if seeded_bug({name:?}) {{ {faulty} }} else {{ ");
             // When switches are nested, the switch around the longer text opens first and closes last.
-            let (length, file_insertions) = (range.len().cast_signed(), insertions.entry(path).or_default());
+            let length = range.len().cast_signed();
+            let file_insertions = insertions.entry(path).or_default();
             file_insertions.push((range.start, isize::MAX - length, prefix));
             file_insertions.push((range.end, length, format!(" }}{close}")));
         }

@@ -38,7 +38,8 @@ impl Source {
     }
 
     pub(crate) fn new(files: BTreeMap<PathBuf, Vec<u8>>) -> Source {
-        let (mut production_tokens, mut tests) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut production_tokens = BTreeMap::new();
+        let mut tests = BTreeMap::<_, Vec<_>>::new();
         for (path, bytes) in &files {
             let Ok(text) = std::str::from_utf8(bytes) else { continue };
             if is_production_file(path) {
@@ -56,7 +57,8 @@ impl Source {
         let pattern = format!("{} {} {}", edit.before, edit.text, edit.after);
         let pattern_tokens: Vec<&[u8]> =
             tokenize(&pattern).into_iter().map(|token| &pattern.as_bytes()[token]).collect();
-        let (text_start, text_token_count) = (tokenize(&edit.before).len(), tokenize(&edit.text).len());
+        let text_start = tokenize(&edit.before).len();
+        let text_token_count = tokenize(&edit.text).len();
         if text_token_count == 0 {
             return Err("the text is empty".into());
         }
@@ -77,7 +79,8 @@ impl Source {
             }
         }
         if occurrences.len() != 1 {
-            let (pattern, paths) = (pattern.trim(), Vec::from_iter(occurrences.iter().map(|(path, _)| path)));
+            let pattern = pattern.trim();
+            let paths = Vec::from_iter(occurrences.iter().map(|(path, _)| path));
             return Err(format!("`{pattern}` must occur once in the product, and occurs in {paths:?}").into());
         }
         Ok(occurrences.remove(0))
@@ -106,11 +109,13 @@ impl Source {
 
 /// Returns the paths of all files below `root`, excluding hidden files and build output.
 pub(crate) fn list_files(root: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let (mut files, mut dirs) = (Vec::new(), vec![PathBuf::new()]);
+    let mut files = Vec::new();
+    let mut dirs = vec![PathBuf::new()];
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(root.join(&dir))? {
             let entry = entry?;
-            let (kind, name) = (entry.file_type()?, entry.file_name().to_string_lossy().into_owned());
+            let kind = entry.file_type()?;
+            let name = entry.file_name().to_string_lossy().into_owned();
             let is_build_output = name.starts_with("target") && root.join(&dir).join("Cargo.toml").exists();
             if name.starts_with('.') || is_build_output {
                 continue;
@@ -161,7 +166,9 @@ fn test_names<'a>(path: &'a Path, text: &'a str) -> Vec<&'a str> {
 /// one.
 fn tokenize(text: &str) -> Vec<Range<usize>> {
     let is_identifier_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_' || !byte.is_ascii();
-    let (bytes, mut tokens, mut offset) = (text.as_bytes(), Vec::<Range<usize>>::new(), 0);
+    let bytes = text.as_bytes();
+    let mut tokens = Vec::<Range<usize>>::new();
+    let mut offset = 0;
     while let unparsed @ [first, ..] = &bytes[offset..] {
         if unparsed.starts_with(b"//") {
             offset += unparsed.iter().take_while(|byte| **byte != b'\n').count();

@@ -94,7 +94,8 @@ impl Trials<'_> {
         executables: Executables,
         deadline: Option<Instant>,
     ) -> Result<Trials<'a>> {
-        let (log_dir, mut tests) = (work_dir.join("logs"), Vec::new());
+        let log_dir = work_dir.join("logs");
+        let mut tests = Vec::new();
         std::fs::create_dir_all(&log_dir)?;
         for (executable, package) in executables.tests {
             let listing =
@@ -144,8 +145,9 @@ impl Trials<'_> {
 
     /// Runs simulator seeds until a checker reports a violation of one of the bug's invariants.
     pub(crate) fn search_seeds(&self, bug: &Bug, search: SeedSearch) -> Result<TrialOutcome> {
-        let (mut cpu_time, mut seeds_tried, mut ignored_failures) =
-            (Duration::ZERO, 0, BTreeMap::<String, u64>::new());
+        let mut cpu_time = Duration::ZERO;
+        let mut seeds_tried = 0;
+        let mut ignored_failures = BTreeMap::<String, u64>::new();
         let format_ignored = |ignored_failures: &BTreeMap<String, u64>| -> String {
             ignored_failures
                 .iter()
@@ -257,10 +259,8 @@ mod tests {
     #[test]
     fn production_assertion_does_not_count_as_catching_bug() {
         let source = Source::new([("net/server/src/a.rs".into(), b"assert!(false);".to_vec())].into());
-        let (production_panic, test_panic) = (
-            "thread 'a' panicked at net/server/src/a.rs:1:1:\n",
-            "thread 'b' panicked at net/server/tests/b.rs:1:1:\n",
-        );
+        let production_panic = "thread 'a' panicked at net/server/src/a.rs:1:1:\n";
+        let test_panic = "thread 'b' panicked at net/server/tests/b.rs:1:1:\n";
         assert!(panicked_in_test_code(&source, test_panic));
         assert!(!panicked_in_test_code(&source, production_panic));
         assert!(!panicked_in_test_code(&source, &format!("{production_panic}{test_panic}")));

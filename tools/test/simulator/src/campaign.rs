@@ -57,7 +57,8 @@ mod tests {
 
     /// Runs the first seeds, which must all pass.
     fn campaign(seeds: u64) -> Summary {
-        let (mut failures, mut traces) = (Vec::new(), std::collections::BTreeSet::new());
+        let mut failures = Vec::new();
+        let mut traces = std::collections::BTreeSet::new();
         let summary = run_campaign(&options(0), 1..=seeds, 2, |report| {
             failures.extend(
                 report.failure.clone().map(|f| format!("seed {}: {}: {}", report.seed, f.message, f.replay)),

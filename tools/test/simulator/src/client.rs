@@ -298,7 +298,8 @@ impl Client {
     /// Submits a non-idempotent append to the next partition, round-robin.
     pub(crate) fn append(&mut self, partitions: u64, payload_max: usize, checkers: &Checkers) {
         let partition = self.append_count % partitions;
-        let (append_id, len) = (self.new_append_id(), self.payload_len(payload_max));
+        let append_id = self.new_append_id();
+        let len = self.payload_len(payload_max);
         let append = AwaitedAppend::non_idempotent(partition, append_id, &checkers.history);
         let request = ClientRequest::append(PartitionId(partition), append_id.batch(len));
         self.submit(request, SentRequest::Append(append, true));
@@ -372,7 +373,8 @@ impl Client {
         let others: Vec<u64> = nodes.iter().copied().filter(|node| *node != excluded).collect();
         let Some(node) = self.random.pick(&others).copied() else { return };
         let partition = self.random.below(partitions);
-        let (append_id, len) = (self.new_append_id(), self.payload_len(4096));
+        let append_id = self.new_append_id();
+        let len = self.payload_len(4096);
         let append = AwaitedAppend::non_idempotent(partition, append_id, &checkers.history);
         let request = ClientRequest::append(PartitionId(partition), append_id.batch(len));
         self.submit(request.at(Target::Node(NodeId(node))), SentRequest::Append(append, true));

@@ -62,7 +62,9 @@ impl Cluster {
         });
         let mut node_configs = NodeConfigs::default();
         node_configs.use_host_names = profile.host_names;
-        let (world, profile, nodes) = (world.clone(), profile.clone(), nodes.collect());
+        let world = world.clone();
+        let profile = profile.clone();
+        let nodes = nodes.collect();
         Cluster {
             nodes,
             world,
@@ -92,7 +94,8 @@ impl Cluster {
         };
         let shared_io = SharedIo::new(self.world.boot(id));
         let mut io = TapIo::new(shared_io.for_shard(0));
-        let (has_state_machines, journal) = (self.profile.has_state_machines(id), node.journal.clone());
+        let has_state_machines = self.profile.has_state_machines(id);
+        let journal = node.journal.clone();
         let new_factory = || -> tidelog::embedded::MachineFactory {
             let journal = journal.clone();
             Box::new(move |partition| has_state_machines.then(|| journal.new_state_machine(partition.id)))
@@ -150,10 +153,13 @@ impl Cluster {
             });
         }
         self.world.sleep_until(id, Some(sim_process.now()));
-        let (boots, partitions, mut other_senders) = (node.boots, self.profile.partitions, Vec::new());
+        let boots = node.boots;
+        let partitions = self.profile.partitions;
+        let mut other_senders = Vec::new();
         for (shard, (sender, commands)) in (1..).zip(channels) {
             let options = options.for_shard(ShardId(shard), node.shards);
-            let (io, transport) = (Box::new(TapIo::new(shared_io.for_shard(shard))), transport(&options));
+            let io = Box::new(TapIo::new(shared_io.for_shard(shard)));
+            let transport = transport(&options);
             sim_process
                 .open_shard(io, options, transport, commands, new_factory())
                 .expect("shards other than 0 open nothing at this point");
@@ -309,7 +315,8 @@ impl Cluster {
     /// Whether the replica on `id` can get rid of this corrupt entry, either because another replica has an intact copy
     /// or because the entry may be removed locally. Only a snapshot can replace an entry that no other replica retains.
     pub(crate) fn is_repairable(&self, id: u64, partition: u64, index: u64) -> bool {
-        let (partition, index) = (PartitionId(partition), Index(index));
+        let partition = PartitionId(partition);
+        let index = Index(index);
         self.is_intact_elsewhere(id, partition, index) || self.is_removable(id, partition, index)
     }
 

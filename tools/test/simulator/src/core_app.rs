@@ -105,7 +105,8 @@ impl CoreApp {
         nodes: &[(NodeId, SocketAddr)],
         random: &mut Random,
     ) -> (u64, CoreApp) {
-        let (id, mut random) = (FIRST_APP_ID + number, Random::new(random.bits()));
+        let id = FIRST_APP_ID + number;
+        let mut random = Random::new(random.bits());
         let addresses = nodes.iter().map(|(_, address)| *address).collect();
         let app = CoreApp {
             client: BareClient::new(
@@ -154,7 +155,8 @@ impl CoreApp {
                 )?;
             }
         }
-        let (now, may_send) = (self.client.io.clock().now, may_send && checks_responses);
+        let now = self.client.io.clock().now;
+        let may_send = may_send && checks_responses;
         if may_send && now >= self.next_round_at {
             self.next_round_at = now.after(Duration::from_nanos(self.random.between(PAUSE_NS)));
             (0..self.in_flight.len()).for_each(|component| self.send_request(component, checkers));

@@ -229,7 +229,8 @@ impl EmbeddedApp {
             80..=89 if self.reads.len() < PENDING_MAX => {
                 let from = self.draw_offset(partition, process);
                 let (consistency, min_index) = self.draw_consistency(partition, handle, checkers);
-                let (submitted_ns, linearizable) = (checkers.history.now, consistency.is_linearizable());
+                let submitted_ns = checkers.history.now;
+                let linearizable = consistency.is_linearizable();
                 let awaited = AwaitedRead {
                     partition,
                     from: from.into(),
@@ -248,8 +249,8 @@ impl EmbeddedApp {
             }
             90..=92 if may_set_cursors => {
                 // The checkers find the cursor in the log, so the response is not needed.
-                let (name, offset) =
-                    (format!("program-{}", self.random.below(2)), self.draw_offset(partition, process));
+                let name = format!("program-{}", self.random.below(2));
+                let offset = self.draw_offset(partition, process);
                 let expiry = Duration::from_millis(self.random.between((1, CURSOR_MAX_MS)));
                 drop(handle.set_cursor_for(&name, offset, expiry));
                 self.counters.cursors += 1;

@@ -92,8 +92,9 @@ impl LogHistory {
 
 /// Whether one window is linearizable. Reads that would exceed `OVERLAPPING_READS_MAX` are left out.
 fn is_linearizable(window: &[TimedOperation]) -> bool {
-    let (mut included_operations, mut open_read_response_times, mut is_acked_by_index) =
-        (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut included_operations = Vec::new();
+    let mut open_read_response_times = Vec::new();
+    let mut is_acked_by_index = BTreeMap::new();
     for timed in window {
         match timed.operation {
             Operation::Appended(index) => drop(is_acked_by_index.insert(index, true)),

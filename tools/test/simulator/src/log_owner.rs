@@ -219,7 +219,8 @@ impl LogOwner {
         state.may_send.set(may_send);
         state.may_operate.set(may_send && may_operate);
         driver.set_time(state.now());
-        let (deadline, mut result) = (driver.tick(), Ok(()));
+        let deadline = driver.tick();
+        let mut result = Ok(());
         loop {
             state.wake_at.take();
             tasks.retain_mut(|task| task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());

@@ -107,7 +107,8 @@ impl MeasuringWriter {
         self.series.appends -= 1;
         self.last_number += 1;
         self.next_append_at = now.after(self.series.interval);
-        let (number, partition) = (self.last_number, self.last_number % self.partitions);
+        let number = self.last_number;
+        let partition = self.last_number % self.partitions;
         let append_id = AppendId { client: MEASURING_WRITER_ID, number, random: 0 };
         let request =
             ClientRequest::append(PartitionId(partition), append_id.payload(self.series.record_bytes));

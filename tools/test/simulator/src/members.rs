@@ -138,7 +138,9 @@ mod tests {
     #[test]
     fn joint_majorities_need_both_halves() {
         let members = |nodes: &[u64]| nodes.iter().map(|node| (*node, (0, 0))).collect::<Vec<_>>();
-        let (voters, outgoing, learners) = (members(&[3, 4, 5]), members(&[1, 2, 3]), members(&[6]));
+        let voters = members(&[3, 4, 5]);
+        let outgoing = members(&[1, 2, 3]);
+        let learners = members(&[6]);
         let joint = Members { voters, outgoing, learners, is_forced: false };
         let on_nodes = |nodes: &'static [u64]| move |member: &Member| nodes.contains(&member.0);
         assert!(

@@ -612,7 +612,8 @@ impl Profile {
 
     /// Draws a retention policy. Every third seed removes entries by age or size, regardless of snapshots.
     fn draw_retention(random: &mut Random) -> Retention {
-        let (bytes, age) = (random.between((64 << 10, 2 << 20)), random.between((2_000, 30_000)));
+        let bytes = random.between((64 << 10, 2 << 20));
+        let age = random.between((2_000, 30_000));
         match random.below(6) {
             0 => Retention { age: None, bytes: Some(bytes) },
             1 => Retention { age: Some(Duration::from_millis(age)), bytes: None },

@@ -147,8 +147,10 @@ impl Scenario {
         testbed.set_fault_free();
         testbed.disable_restarts_after_exit();
         testbed.workload.start();
-        let (testbed, clients, paused, isolated) =
-            (Rc::new(RefCell::new(testbed)), RefCell::default(), RefCell::default(), RefCell::default());
+        let testbed = Rc::new(RefCell::new(testbed));
+        let clients = RefCell::default();
+        let paused = RefCell::default();
+        let isolated = RefCell::default();
         let scenario = Scenario { world, testbed, clients, last_client, paused, isolated };
         scenario.start_all();
         for partition in scenario.partitions() {
@@ -223,7 +225,8 @@ impl Scenario {
     /// Like `wait`, with an explicit time limit.
     #[track_caller]
     fn wait_within<T>(&self, timeout: Duration, future: impl Future<Output = T>) -> T {
-        let (mut future, mut result) = (pin!(future), Poll::Pending);
+        let mut future = pin!(future);
+        let mut result = Poll::Pending;
         self.advance(timeout, || {
             result = future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
             result.is_ready()
@@ -570,7 +573,8 @@ impl Scenario {
     /// down, paused or isolated do not count.
     fn current_leader(&self, partition: PartitionId) -> Option<u64> {
         let testbed = self.testbed.borrow();
-        let (paused, isolated) = (self.paused.borrow(), self.isolated.borrow());
+        let paused = self.paused.borrow();
+        let isolated = self.isolated.borrow();
         let reachable =
             testbed.cluster.nodes.keys().filter(|id| !paused.contains(id) && !isolated.contains(id));
         let replicas =

@@ -36,7 +36,8 @@ pub(crate) struct SharedIo {
 impl SharedIo {
     /// Creates the I/O of shard 0.
     pub(crate) fn new(io: SimIo) -> SharedIo {
-        let (original_tags, ready) = (BTreeMap::new(), BTreeMap::new());
+        let original_tags = BTreeMap::new();
+        let ready = BTreeMap::new();
         let mux = Multiplexer { io, original_tags, last_tag: 0, ready, poll_buffer: Vec::new() };
         SharedIo { mux: Rc::new(RefCell::new(mux)), shard: 0 }
     }

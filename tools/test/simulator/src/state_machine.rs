@@ -123,8 +123,10 @@ impl JournalState {
 
 impl Journal {
     pub(crate) fn new(profile: StateMachineProfile, node: u64, seed: u64) -> Journal {
-        let (seed, (steps, disk, failing_snapshots, counts)) = (seed ^ node << 48, Default::default());
-        let (loses_state, random) = (profile.state_loss_node == Some(node), Random::new(seed));
+        let seed = seed ^ node << 48;
+        let (steps, disk, failing_snapshots, counts) = Default::default();
+        let loses_state = profile.state_loss_node == Some(node);
+        let random = Random::new(seed);
         Journal(Arc::new(Mutex::new(JournalState {
             profile,
             loses_state,
@@ -200,8 +202,8 @@ impl Journal {
     pub(crate) fn new_state_machine(&self, partition: PartitionId) -> Box<dyn StateMachine> {
         let journal = self.lock();
         let mut random = Random::new(journal.seed ^ partition.0);
-        let (on_disk, on_shard) =
-            (random.below(4) < journal.profile.on_disk, random.below(4) < journal.profile.on_shard);
+        let on_disk = random.below(4) < journal.profile.on_disk;
+        let on_shard = random.below(4) < journal.profile.on_shard;
         Box::new(RecordingStateMachine {
             partition,
             on_disk,
@@ -254,7 +256,8 @@ impl RecordingStateMachine {
     }
 
     fn report_state(&self, kind: StateMachineStepKind) {
-        let (partition, index) = (self.partition.0, self.state.at.map_or(0, |at| at.position.index.0));
+        let partition = self.partition.0;
+        let index = self.state.at.map_or(0, |at| at.position.index.0);
         let step = StateMachineStep {
             partition,
             index,
@@ -282,7 +285,9 @@ impl StateMachine for RecordingStateMachine {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         self.check_not_stopped()?;
         self.maybe_request_retry(200)?;
-        let (mut journal, mut state, mut result) = (self.journal.lock(), self.state, Vec::new());
+        let mut journal = self.journal.lock();
+        let mut state = self.state;
+        let mut result = Vec::new();
         if self.on_disk && journal.loses_state && journal.draw_fault("states: found corrupt", 2_000) {
             return Err(MachineError::Rebuild("as drawn".into()));
         }
@@ -336,7 +341,8 @@ impl StateMachine for RecordingStateMachine {
 
     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
         self.maybe_request_retry(8)?;
-        let (mut end, mut hash) = ([0; 8], [0; 4]);
+        let mut end = [0; 8];
+        let mut hash = [0; 4];
         snapshot.read_exact(&mut end)?;
         snapshot.read_exact(&mut hash)?;
         if u64::from_le_bytes(end) != at.end.0 {

@@ -496,7 +496,8 @@ impl Testbed {
 
     /// Checks that every node and the core have the currently configured address and zone of each node.
     pub(crate) fn check_registrations(&self) -> Result<(), String> {
-        let (configs, nodes) = (&self.cluster.node_configs, &self.profile.nodes);
+        let configs = &self.cluster.node_configs;
+        let nodes = &self.profile.nodes;
         for &id in nodes.iter().filter(|_| nodes.len() > 1) {
             let zone = configs.zones.get(&id).cloned().unwrap_or_default();
             let expected = Some((configs.address(&self.world, id), zone));

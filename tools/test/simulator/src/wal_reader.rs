@@ -282,9 +282,11 @@ fn decode_batch(bytes: &[u8]) -> Result<Batch, String> {
     if u32_at(bytes, 4) != crc32c::crc32c(&bytes[8..BATCH_HEADER_BYTES]) {
         return Err("batch header checksum".into());
     }
-    let (flags, lsn) = (u32_at(bytes, 12), u64_at(bytes, 40));
-    let (total_len, footer_offset, record_count) =
-        (u32_at(bytes, 80) as usize, u32_at(bytes, 84) as usize, u32_at(bytes, 88));
+    let flags = u32_at(bytes, 12);
+    let lsn = u64_at(bytes, 40);
+    let total_len = u32_at(bytes, 80) as usize;
+    let footer_offset = u32_at(bytes, 84) as usize;
+    let record_count = u32_at(bytes, 88);
     let body = bytes.get(..total_len).ok_or_else(|| format!("batch at LSN {lsn} is truncated"))?;
     let mut records = Vec::new();
     let mut at = BATCH_HEADER_BYTES;
@@ -401,7 +403,8 @@ pub(crate) fn decode_records(bytes: &[u8]) -> Result<Vec<Record>, String> {
 /// its summary. If the file was recycled, stale bytes may follow, and are ignored. The list ends early at any
 /// corruption.
 pub(crate) fn sorted_records(bytes: &[u8], position: u64) -> Vec<(u64, Record)> {
-    let (mut out, mut at) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut at = 0;
     while let Some(Ok((record, len))) = bytes.get(at..).map(decode_record) {
         let is_summary_chunk = (record.kind, record.index) == (kind::SUMMARY, position);
         if !is_summary_chunk && record.kind >= kind::FIRST_CONTROL {
@@ -419,7 +422,8 @@ pub(crate) fn sorted_records(bytes: &[u8], position: u64) -> Vec<(u64, Record)> 
 /// Returns the byte range of each record in a segment's summary file, or `None` if the summary is incomplete or
 /// corrupt.
 pub(crate) fn summary_records(bytes: &[u8]) -> Option<Vec<Range<u64>>> {
-    let (mut out, mut at) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut at = 0;
     loop {
         let rest = bytes.get(at..)?;
         let (_, len) = decode_record(rest).ok().filter(|(record, _)| record.kind == kind::SUMMARY)?;

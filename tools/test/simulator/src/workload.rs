@@ -59,7 +59,8 @@ impl Workload {
             client.sends_core_commands = profile.leader_transfers;
             clients.insert(id, client);
         }
-        let (app_profile, nodes) = (profile.core_apps, profile.addresses(world));
+        let app_profile = profile.core_apps;
+        let nodes = profile.addresses(world);
         let core_apps = (0..app_profile.count)
             .map(|number| CoreApp::draw(number, app_profile, world, &nodes, random))
             .collect();

@@ -58,12 +58,13 @@ impl<S: Subject> CheckedMachine<S> {
 
 impl<S: Subject> StateMachine for CheckedMachine<S> {
     fn open(&mut self) -> Result<Stored> {
-        let (node, opened) = (self.node, self.call("open", StateMachine::open));
+        let node = self.node;
+        let opened = self.call("open", StateMachine::open);
         let replica = ReplicaName(node);
         let end = if let Ok(Stored::At(at)) = opened { at.end.0 } else { 0 };
         let mut checker = lock(&self.shared.checker);
-        let (flushed, last_exit) =
-            (checker.machine_status(node).flushed, checker.machine_status(node).last_exit.clone());
+        let flushed = checker.machine_status(node).flushed;
+        let last_exit = checker.machine_status(node).last_exit.clone();
         match &opened {
             Err(MachineError::RetryAfter(_)) => return opened,
             Err(error) => checker.report_violation(format!(

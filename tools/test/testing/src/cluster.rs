@@ -90,8 +90,10 @@ impl TestCluster {
         let configs = (1..=nodes).map(config).collect();
         let options = ClientOptions::new((1..=nodes).map(|id| world.address(id, PORT)).collect());
         let client = Driver::new(Box::new(world.boot(CLIENT_HOST)), options);
-        let (failures, state_machines) = (BTreeMap::new(), Box::new(state_machines));
-        let (sim_nodes, node_clients) = (SimNodes::new(&world), BTreeMap::new());
+        let failures = BTreeMap::new();
+        let state_machines = Box::new(state_machines);
+        let sim_nodes = SimNodes::new(&world);
+        let node_clients = BTreeMap::new();
         let mut cluster =
             TestCluster { nodes: sim_nodes, world, configs, failures, state_machines, client, node_clients };
         (1..=nodes).for_each(|id| cluster.start(NodeId(id)));
@@ -217,11 +219,13 @@ impl TestCluster {
         if self.is_up(node) {
             return;
         }
-        let (mut io, options) = (self.world.boot(node.0), Options::from(&self.configs[&node.0]));
+        let mut io = self.world.boot(node.0);
+        let options = Options::from(&self.configs[&node.0]);
         let net =
             NetOptions { election_timeout: options.replication.election_timeout, ..net_options(&options) };
         let (sender, commands) = command_channel(options.limits.inbox, io.waker());
-        let (handles, state_machines) = (sender.handles().seeded(io.random()), (self.state_machines)(node));
+        let handles = sender.handles().seeded(io.random());
+        let state_machines = (self.state_machines)(node);
         self.failures.remove(&node.0);
         let mut process = SimProcess { shards: Vec::new(), handles: Some(handles) };
         match process.open_shard(

@@ -71,7 +71,8 @@ impl<S: Subject> ShadowReplicas<S> {
         if self.is_on_disk.is_none() {
             self.is_on_disk = Some(self.twin.open()? != Stored::InMemory);
         }
-        let (is_on_disk, applied_records) = (self.is_on_disk == Some(true), self.records);
+        let is_on_disk = self.is_on_disk == Some(true);
+        let applied_records = self.records;
         for entry in batch.iter().filter(|entry| entry.offsets.end.0 > applied_records) {
             self.twin.apply(&[*entry], results)?;
             (self.entries, self.records) = (self.entries + 1, entry.offsets.end.0);

@@ -167,22 +167,26 @@ impl<'a, S: Subject> Run<'a, S> {
         report: &'a mut Report,
     ) -> Run<'a, S> {
         let state_machines = StateMachines::default();
-        let (registry, run_state, shadows) =
-            (Arc::clone(&state_machines), Arc::clone(shared), Arc::clone(shadows));
+        let registry = Arc::clone(&state_machines);
+        let run_state = Arc::clone(shared);
+        let shadows = Arc::clone(shadows);
         let cluster = TestCluster::with(seed, NODES.len() as u64, &SETTINGS, move |node| {
-            let (registry, shared, shadows) =
-                (Arc::clone(&registry), Arc::clone(&run_state), Arc::clone(&shadows));
+            let registry = Arc::clone(&registry);
+            let shared = Arc::clone(&run_state);
+            let shadows = Arc::clone(&shadows);
             tidelog::machines(move |_| {
-                let (mut checked, shadows) = (CheckedMachine::new(node, &shared), Arc::clone(&shadows));
+                let mut checked = CheckedMachine::new(node, &shared);
+                let shadows = Arc::clone(&shadows);
                 checked.observer =
                     Some(Box::new(move |batch, results| shadows::feed(&shadows, node, batch, results)));
                 lock(&registry).insert(node, Arc::downgrade(&checked.machine));
                 Some(checked)
             })
         });
-        let (log, random) = (cluster.client().partition_by_id(PARTITION), Random::new(seed));
-        let ((in_flight, acknowledged), corrupt_node) =
-            (Default::default(), NODES[seed as usize % NODES.len()]);
+        let log = cluster.client().partition_by_id(PARTITION);
+        let random = Random::new(seed);
+        let (in_flight, acknowledged) = Default::default();
+        let corrupt_node = NODES[seed as usize % NODES.len()];
         Run {
             shared,
             report,
@@ -340,7 +344,8 @@ impl<'a, S: Subject> Run<'a, S> {
         if self.random.coin() {
             self.lose_state(node)?;
         }
-        let (mut replacement, mut outcome) = (self.cluster.begin_replacement(node), None);
+        let mut replacement = self.cluster.begin_replacement(node);
+        let mut outcome = None;
         self.run_until(CONVERGENCE_TIMEOUT, |_| {
             outcome = poll_once(Pin::new(&mut replacement));
             outcome.is_some()
@@ -392,7 +397,8 @@ impl<'a, S: Subject> Run<'a, S> {
         let record_counts = NODES
             .map(|node| checker.machine_status(node).end.map_or("no state".into(), |end| end.to_string()))
             .join(", ");
-        let (seconds, records) = (CONVERGENCE_TIMEOUT.as_secs(), checker.records.len());
+        let seconds = CONVERGENCE_TIMEOUT.as_secs();
+        let records = checker.records.len();
         format!(
             "{problem} within {seconds} simulated seconds. Of {records} records, the nodes hold: {record_counts}"
         )

@@ -32,7 +32,8 @@ impl Partition {
         offsets: Range<u64>,
         payload_len: usize,
     ) -> Result<bool, Rejection> {
-        let (meta, mut effects) = (carried_entry(1, cycle, offsets), Effects::default());
+        let meta = carried_entry(1, cycle, offsets);
+        let mut effects = Effects::default();
         let result = self.replica.import(self.clock, &meta, payload_len, &mut effects);
         self.commit(&effects);
         result.map(|entry| entry.is_some())
@@ -74,7 +75,8 @@ fn carried_entry(index: u64, cycle: u64, offsets: Range<u64>) -> EntryMeta {
 }
 
 fn compact(cycle: u64, end: u64, replaces: u64) -> Proposal {
-    let (end, replaces) = (Offset(end).into(), Index(replaces));
+    let end = Offset(end).into();
+    let replaces = Index(replaces);
     let request = Compaction { cycle, end, replaces, settings_version: 1, ..Compaction::default() };
     Proposal::Compact { request, hint: Index::ZERO }
 }
@@ -167,7 +169,8 @@ fn quota_counts_the_set_but_blocks_no_cycle() {
 
 #[test]
 fn missing_entry_is_neither_skipped_nor_released() {
-    let (mut directory, whole_set) = (CarriedDirectory::default(), set(6, 8, 30).unwrap());
+    let mut directory = CarriedDirectory::default();
+    let whole_set = set(6, 8, 30).unwrap();
     let find_all = |directory: &CarriedDirectory| {
         [7, 8, 19, 20].map(|offset| directory.find(whole_set, Offset(offset)).map(Index::get))
     };
@@ -187,7 +190,8 @@ fn missing_entry_is_neither_skipped_nor_released() {
 #[test]
 fn cycle_that_read_records_which_a_recovery_has_lost_has_no_effect() {
     let mut log = Partition::with_records(LogSettings::default());
-    let (last, generation) = (log.replica.log().last(), Generation::PER_RECOVERY_EPOCH);
+    let last = log.replica.log().last();
+    let generation = Generation::PER_RECOVERY_EPOCH;
     let first_of_epoch =
         EntryMeta { offset: Offset(30), ..entry(last.index.0 + 1, generation, last.generation.0) };
     let carried = EntryMeta {
@@ -222,7 +226,8 @@ fn garbage_of_a_failed_cycle_is_released_by_the_next_cycle_even_after_a_seal() {
 
 #[test]
 fn checkpoint_has_the_set_and_its_directory() {
-    let (log, mut checkpoint) = (Partition::compacted(LogSettings::default()), Vec::new());
+    let log = Partition::compacted(LogSettings::default());
+    let mut checkpoint = Vec::new();
     log.replica.save(&mut checkpoint);
     let replica = Replica::new(config(), RestoredState::load(&checkpoint).unwrap(), log.clock);
     let carried = replica.log().newest_state().carried();

@@ -37,7 +37,8 @@ impl CarriedDirectory {
         let Control::Carried(tidelog_types::Carried { offsets, cycle, newest, .. }) = entry.control else {
             return;
         };
-        let (index, bytes) = (entry.position.index, entry.record_bytes.into());
+        let index = entry.position.index;
+        let bytes = entry.record_bytes.into();
         if let Err(slot) = self.0.binary_search_by_key(&index, |entry| entry.index) {
             self.0.insert(slot, CarriedEntry { index, offsets, cycle, newest, bytes });
         }
@@ -144,7 +145,8 @@ impl CarriedDirectory {
         let mut directory = CarriedDirectory::default();
         for _ in 0..input.count(ENTRY_BYTES)? {
             let [index, start, end, cycle, newest, bytes] = input.numbers()?;
-            let (index, offsets) = (Index(index), Offsets { start: Offset(start), end: Offset(end) });
+            let index = Index(index);
+            let offsets = Offsets { start: Offset(start), end: Offset(end) };
             if index > last || directory.last().is_some_and(|previous| previous.index >= index) {
                 return Err(DecodeError::Contradiction("carried entries"));
             }

@@ -119,7 +119,8 @@ impl EndOffsets {
     /// Like `check_next`, for a repaired entry, which must also end where the next entry begins.
     pub(crate) fn check_repaired(&self, entry: &EntryMeta) -> Result<(), Offset> {
         self.check_next(entry)?;
-        let (index, end) = (entry.position.index, entry.offsets().end);
+        let index = entry.position.index;
+        let end = entry.offsets().end;
         let violated_bound = match self.end_of(index) {
             Some(known_end) => Some(known_end).filter(|known_end| *known_end != end),
             None => self
@@ -136,7 +137,8 @@ impl EndOffsets {
     /// Records a new or repaired entry that has passed the check.
     #[inline]
     pub(crate) fn insert(&mut self, entry: &EntryMeta, high_water: Index) {
-        let (previous, count) = (entry.position.index.prev(), entry.batch.count);
+        let previous = entry.position.index.prev();
+        let count = entry.batch.count;
         self.expected.take_if(|expected| expected.0 == entry.position);
         match self.spans.back_mut() {
             Some(span) if span.last() == previous && span.records_per_entry == count => span.entries += 1,
@@ -146,7 +148,8 @@ impl EndOffsets {
 
     /// Like `insert`, for an entry that does not simply extend the last span.
     fn insert_slow(&mut self, entry: &EntryMeta, high_water: Index) {
-        let (previous, count) = (entry.position.index.prev(), entry.batch.count);
+        let previous = entry.position.index.prev();
+        let count = entry.batch.count;
         let slot = self.span_count_up_to(previous);
         match slot.checked_sub(1).and_then(|previous_slot| self.spans.get_mut(previous_slot)) {
             Some(span) if span.last() > previous => {} // the span already includes the entry
@@ -241,7 +244,9 @@ impl EndOffsets {
         let mut ends = EndOffsets::default();
         const SPAN_BYTES: usize = 32;
         for _ in 0..input.count(SPAN_BYTES)? {
-            let (anchor, end, entries) = (Index(input.number()?), Offset(input.number()?), input.number()?);
+            let anchor = Index(input.number()?);
+            let end = Offset(input.number()?);
+            let entries = input.number()?;
             let count = u32::try_from(input.number()?).map_err(|_| INVALID)?;
             let is_in_order = ends
                 .spans
@@ -339,7 +344,8 @@ mod tests {
         /// offset matches the log, and the end offset of each known entry from the high-water mark on is known.
         #[test]
         fn end_offsets_match_model_log(steps in proptest::collection::vec((0u8..10, 0u64..40), 1..90)) {
-            let (mut ends, mut high_water) = (EndOffsets::default(), 0);
+            let mut ends = EndOffsets::default();
+            let mut high_water = 0;
             let mut log: Vec<(EntryMeta, bool)> = Vec::new();
             // Action 0 truncates, 1 commits, 2 saves and loads, 3 repairs, 4 appends an unknown entry, and the others
             // append a known entry.
@@ -375,7 +381,8 @@ mod tests {
                     }
                 }
                 for (entry, is_known) in &log {
-                    let (index, end) = (entry.position.index, entry.offsets().end);
+                    let index = entry.position.index;
+                    let end = entry.offsets().end;
                     let may_be_missing = !is_known || index.0 < high_water;
                     prop_assert!(ends.end_of(index).map_or(may_be_missing, |found| found == end), "{index}: {ends:?}");
                     prop_assert!(end <= Offset(number) || ends.last_below(Offset(number)) < index);

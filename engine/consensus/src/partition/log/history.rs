@@ -98,7 +98,8 @@ impl StateHistory {
             return;
         }
         let recent = self.recent.get_or_insert_with(|| {
-            let (baseline, newest) = ((*self.committed).clone(), (*self.committed).clone());
+            let baseline = (*self.committed).clone();
+            let newest = (*self.committed).clone();
             Box::new(RecentChanges { baseline, changes: VecDeque::new(), committed_count: 0, newest })
         });
         let slot = recent.count_up_to(change.index.prev());
@@ -274,12 +275,15 @@ mod tests {
         /// checkpoints, each state that depends on no unknown entry matches the log.
         #[test]
         fn states_match_model_log(steps in proptest::collection::vec((0u8..12, 0u64..40), 1..70)) {
-            let (mut history, mut high_water) = (StateHistory::default(), 0);
-            let (mut log, mut unknown) = (Vec::<EntryMeta>::new(), Vec::<Index>::new());
+            let mut history = StateHistory::default();
+            let mut high_water = 0;
+            let mut log = Vec::<EntryMeta>::new();
+            let mut unknown = Vec::<Index>::new();
             // Action 0 truncates, 1 and 2 commit, 3 saves and loads, 4 repairs, 5 resolves a prefix from a snapshot, 6
             // appends an unknown entry, and the others append a known entry.
             for (action, number) in steps {
-                let (last, first_unknown) = (log.len() as u64, unknown.first().copied());
+                let last = log.len() as u64;
+                let first_unknown = unknown.first().copied();
                 match action {
                     0 => {
                         let keep = last.saturating_sub(number % 4).max(high_water);

@@ -130,7 +130,8 @@ impl LogSize {
 
     /// Returns the samples without which a gap would exceed `gap_max`, or all samples if that is `None`.
     fn spaced(&self, gap_max: Option<f64>) -> impl Iterator<Item = &SizeSample> + Clone {
-        let (full_extent, retained_extent) = (self.extent(Index::ZERO), self.extent(self.log_start));
+        let full_extent = self.extent(Index::ZERO);
+        let retained_extent = self.extent(self.log_start);
         let mut previous = None;
         let with_next = self.samples.iter().zip(self.samples.iter().skip(1).map(Some).chain([None]));
         with_next.filter_map(move |(sample, next)| {
@@ -171,7 +172,8 @@ impl LogSize {
         for _ in 0..input.count(SAMPLE_BYTES)? {
             let [index, timestamp, bytes_before, offset, data_bytes_before, previous_time] =
                 input.numbers()?;
-            let (index, offset) = (Index(index), Offset(offset));
+            let index = Index(index);
+            let offset = Offset(offset);
             let [timestamp, previous_time] = [timestamp, previous_time].map(ReplicatedMs);
             let sample =
                 SizeSample { index, offset, timestamp, bytes_before, data_bytes_before, previous_time };
@@ -222,7 +224,9 @@ impl LogSize {
     }
 
     fn add_sample(&mut self, entry: &EntryMeta) {
-        let (index, offset, timestamp) = (entry.position.index, entry.offset, entry.timestamp);
+        let index = entry.position.index;
+        let offset = entry.offset;
+        let timestamp = entry.timestamp;
         // The first entries of a newly created partition have no timestamp. They take the first timestamp that
         // follows, because retention would otherwise consider them decades old.
         if !self.has_client_entries_from(Index::ZERO) {
@@ -252,10 +256,8 @@ impl LogSize {
         self.next_sample_due = match self.samples.back() {
             Some(last) if self.samples.len() >= EXACT_ENTRIES => {
                 let [_, data_bytes, ms] = self.extent(self.log_start);
-                let (bytes, ms) = (
-                    (data_bytes / INTERVAL_COUNT).max(SPACING_BYTES_MIN),
-                    (ms / INTERVAL_COUNT).max(SPACING_MS_MIN),
-                );
+                let bytes = (data_bytes / INTERVAL_COUNT).max(SPACING_BYTES_MIN);
+                let ms = (ms / INTERVAL_COUNT).max(SPACING_MS_MIN);
                 (last.bytes_before + bytes, ReplicatedMs(last.timestamp.0.saturating_add(ms)))
             }
             _ => (0, ReplicatedMs(0)),
@@ -452,7 +454,8 @@ mod tests {
         (1..=1000).for_each(|i| log_size.push(&entry(i, 100, i / 100)));
         assert!(log_size.samples.len() <= EXACT_ENTRIES + 1000 * 100 / SPACING_BYTES_MIN as usize + 1);
         for first in [1, 2, 500, 999, 1000] {
-            let (found, exact) = (log_size.bytes_from(Index(first)), (1001 - first) * 100);
+            let found = log_size.bytes_from(Index(first));
+            let exact = (1001 - first) * 100;
             assert!((exact..=exact + SPACING_BYTES_MIN + 100).contains(&found), "{first}: {found}, {exact}");
         }
         const HOUR_MS: u64 = 3_600_000;
@@ -483,7 +486,8 @@ mod tests {
             assert_eq!(decoded.samples.front().map(|s| s.index), log_size.samples.front().map(|s| s.index));
             let error_bytes_max = entries * 100 / (SAVED_SAMPLES_MAX as u64 / 2) + SPACING_BYTES_MIN;
             for first in [1, entries / 3, entries].into_iter().filter(|first| *first > 0) {
-                let (found, exact) = (decoded.bytes_from(Index(first)), (entries + 1 - first) * 100);
+                let found = decoded.bytes_from(Index(first));
+                let exact = (entries + 1 - first) * 100;
                 assert!(
                     (exact..=exact + error_bytes_max).contains(&found),
                     "{first} of {entries}: {found}, {exact}"
@@ -500,7 +504,8 @@ mod tests {
         assert!(log_size.samples.len() <= SAMPLES_MAX);
         let error_bytes_max = 1_000_000 * 100 / (SAMPLES_MAX as u64 / 4);
         for first in [1, 77, 5_000, 400_001, 999_999] {
-            let (found, exact) = (log_size.bytes_from(Index(first)), (1_000_001 - first) * 100);
+            let found = log_size.bytes_from(Index(first));
+            let exact = (1_000_001 - first) * 100;
             assert!((exact..=exact + error_bytes_max).contains(&found), "{first}: {found}, {exact}");
         }
         let first = log_size.first_within_bytes(50_000_000);
@@ -516,8 +521,8 @@ mod tests {
         assert_eq!(log_size.first_to_retain(1_000_000), Index(1));
         log_size.drop_below(Index(5001));
         for retained_entries in (1..=5000).step_by(7) {
-            let (first, exact) =
-                (log_size.first_to_retain(100 * retained_entries).0, 10_001 - retained_entries);
+            let first = log_size.first_to_retain(100 * retained_entries).0;
+            let exact = 10_001 - retained_entries;
             assert!((exact - 10_000 / 64..=exact).contains(&first), "{first}, {exact}");
         }
     }
@@ -595,7 +600,8 @@ mod tests {
     fn trimmed_records_are_never_counted_with_few_samples() {
         let log_size = restarted(&log_size(9600, 16 << 10));
         for retained_entries in (0..=9600).step_by(64) {
-            let (start, exact) = (Offset(9600 - retained_entries), retained_entries << 14);
+            let start = Offset(9600 - retained_entries);
+            let exact = retained_entries << 14;
             assert!(
                 (exact.saturating_sub(1200 << 14)..=exact).contains(&log_size.data_bytes_at_least(start))
             );

@@ -378,8 +378,8 @@ impl Log {
     /// Appends the log's part of a checkpoint, without the configurations. `snapshot` and `snapshot_point` replace the
     /// log's own values, which lag until the WAL records that change them are durable.
     pub(super) fn encode(&self, snapshot: Position, snapshot_point: Index, out: &mut Vec<u8>) {
-        let (PartitionLog { end_offsets, history, sessions, size, .. }, high_water) =
-            (self.derived(), self.high_water());
+        let PartitionLog { end_offsets, history, sessions, size, .. } = self.derived();
+        let high_water = self.high_water();
         self.encode_positions(snapshot, snapshot_point, out);
         size.encode(out);
         self.corruption().encode(out);
@@ -397,7 +397,8 @@ impl Log {
         log.decode_corruption(input)?;
         let unknown = IndexSet::decode(input, last)?;
         let sessions = Sessions::decode(input, last, unknown)?;
-        let (end_offsets, history) = (EndOffsets::decode(input, last)?, StateHistory::decode(input, last)?);
+        let end_offsets = EndOffsets::decode(input, last)?;
+        let history = StateHistory::decode(input, last)?;
         *log.derived_mut() = PartitionLog { end_offsets, history, sessions, size, ..PartitionLog::default() };
         Ok(log)
     }

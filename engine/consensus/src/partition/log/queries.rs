@@ -65,7 +65,8 @@ impl Log {
 
     /// Estimates the stored bytes of the records from `offset` on. Entries without records do not count.
     pub fn record_bytes_from(&self, offset: Offset) -> u64 {
-        let (size, end) = (&self.derived().size, self.end_at_least(self.last().index));
+        let size = &self.derived().size;
+        let end = self.end_at_least(self.last().index);
         match self.newest_state().carried() {
             Some(set) if offset < set.end => size
                 .estimate_data_bytes(set.end, end)

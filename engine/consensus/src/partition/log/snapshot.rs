@@ -47,7 +47,8 @@ impl PartitionSnapshot {
     /// Decodes the state as of the entry `covered_index`.
     fn decode(input: &mut NumberReader<'_>, covered_index: Index) -> Result<PartitionSnapshot, DecodeError> {
         let sessions = Sessions::decode(input, covered_index, IndexSet::default())?;
-        let (end_offset, state) = (Offset(input.number()?), PartitionState::decode(input)?);
+        let end_offset = Offset(input.number()?);
+        let state = PartitionState::decode(input)?;
         if sessions.covered_to() > covered_index {
             return Err(DecodeError::Contradiction("sessions"));
         }
@@ -101,7 +102,8 @@ mod tests {
     use tidelog_types::{Generation, Position, ReplicatedMs};
 
     fn entry(index: u64) -> EntryMeta {
-        let (timestamp, payload_crc) = (ReplicatedMs(1000 + index), u32::try_from(index).unwrap());
+        let timestamp = ReplicatedMs(1000 + index);
+        let payload_crc = u32::try_from(index).unwrap();
         EntryMeta { timestamp, payload_crc, ..crate::partition::fixtures::entry(index, 4, 4) }
     }
 

@@ -93,7 +93,8 @@ impl StateChange {
     /// control entries except session entries, carried entries and skips.
     #[inline]
     pub(crate) fn from_entry(entry: &EntryMeta) -> Option<StateChange> {
-        let (index, recovery_epoch) = (entry.position.index, entry.position.generation.recovery_epoch());
+        let index = entry.position.index;
+        let recovery_epoch = entry.position.generation.recovery_epoch();
         let is_ordinary = matches!(
             entry.control,
             Control::None
@@ -132,7 +133,8 @@ impl StateChange {
         let has_no_control = matches!(kind, RecordKind::Noop | RecordKind::Data | RecordKind::Configuration);
         let control =
             Control::decode(kind, &extension).or(has_no_control.then_some(Control::None)).ok_or(INVALID)?;
-        let (timestamp, offset) = (ReplicatedMs(timestamp), Offset(offset));
+        let timestamp = ReplicatedMs(timestamp);
+        let offset = Offset(offset);
         Ok(StateChange {
             index: Index(index),
             recovery_epoch: RecoveryEpoch(recovery_epoch),
@@ -415,7 +417,8 @@ impl PartitionState {
         // Bit 0 of the flags means deleted, bit 1 that an imported state follows, bit 2 `awaits_new_writer`, bit 3 that
         // a carried set follows, and bit 4 that a possible loss follows.
         let [start, writer, flags @ 0..32] = input.numbers()? else { return Err(INVALID) };
-        let (start, deleted) = (Offset(start), flags & 1 == 1);
+        let start = Offset(start);
+        let deleted = flags & 1 == 1;
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
         state.awaits_new_writer = flags & 4 != 0;
         if flags & 2 != 0 {
@@ -427,7 +430,8 @@ impl PartitionState {
             state.carried = Some(Box::new(set.ok_or(INVALID)?));
         }
         if flags & 16 != 0 {
-            let (first_offset, recovery_epoch) = (Offset(input.number()?), RecoveryEpoch(input.number()?));
+            let first_offset = Offset(input.number()?);
+            let recovery_epoch = RecoveryEpoch(input.number()?);
             state.possible_loss = Some(Box::new(PossibleLoss { first_offset, recovery_epoch }));
         }
         if input.flag("flags")? {
@@ -527,7 +531,8 @@ mod tests {
         let loss = |offset, epoch| {
             Some(PossibleLoss { first_offset: Offset(offset), recovery_epoch: RecoveryEpoch(epoch) })
         };
-        let (mut state, last_epoch) = (PartitionState::default(), RECOVERY_EPOCHS_MAX as u64 + 1);
+        let mut state = PartitionState::default();
+        let last_epoch = RECOVERY_EPOCHS_MAX as u64 + 1;
         (1..=last_epoch).for_each(|epoch| state.apply(&change(epoch, 0, 10 * epoch, Control::None)));
         let trim = Control::LogStart { index: Index(1), offset: Offset(5000), carried: None };
         state.apply(&change(last_epoch, 0, 5000, trim));
@@ -547,7 +552,8 @@ mod tests {
         let settings = LogSettings { suspended: Suspended::Everything, ..LogSettings::default() };
         let restore = |epoch| change(epoch, 0, 0, Control::Settings { version: 1, settings });
         let has_alarm = |changes: &[StateChange]| {
-            let (mut state, mut bytes) = (PartitionState::default(), Vec::new());
+            let mut state = PartitionState::default();
+            let mut bytes = Vec::new();
             // A checkpoint stores the changes that are not committed yet.
             changes.iter().for_each(|change| change.encode(&mut bytes));
             let mut input = NumberReader::new(&bytes);
@@ -592,7 +598,9 @@ mod tests {
             Control::ClearAlarm,
             Control::Delete,
         ] {
-            let (change, state_before, mut bytes) = (change(1, 7, 8, control), state.clone(), Vec::new());
+            let change = change(1, 7, 8, control);
+            let state_before = state.clone();
+            let mut bytes = Vec::new();
             state.apply(&change);
             assert_ne!(state, state_before);
             state.encode(&mut bytes);

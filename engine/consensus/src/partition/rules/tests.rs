@@ -150,8 +150,8 @@ fn acquired_writer_admits_only_its_own_token() {
         Ok(Admitted::Existing(first)),
         "a retry fences nobody"
     );
-    let (other_resource_fence, stale_fence) =
-        (Some(Fence { resource: ResourceId::numbered(1), token: 7 }), Some(Fence::writer(6)));
+    let other_resource_fence = Some(Fence { resource: ResourceId::numbered(1), token: 7 });
+    let stale_fence = Some(Fence::writer(6));
     let old_trim =
         Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority: stale_fence.into() };
     for proposal in [
@@ -237,12 +237,14 @@ fn quota_and_required_fence_reject_appends_without_dropping_records() {
 fn position_lost_in_recovery_is_rejected() {
     let mut log = Partition::new(LogSettings::default());
     log.request_receipt(simple_append(9)).unwrap();
-    let (last, recovery_epoch) = (log.replica.log().last(), Generation::PER_RECOVERY_EPOCH);
+    let last = log.replica.log().last();
+    let recovery_epoch = Generation::PER_RECOVERY_EPOCH;
     let first = crate::partition::fixtures::entry(last.index.0 + 1, recovery_epoch, last.generation.0);
     log.replica.durability_mut().log_mut().append(&EntryMeta { offset: Offset(9), ..first }).unwrap();
-    let (rules, now) = (super::AdmissionRules(log.replica.log()), log.replica.log().newest_timestamp());
-    let (lost_position, diverged) =
-        (OffsetAndEpoch::new(Offset(10), RecoveryEpoch(0)), Some(Rejection::Diverged { end: Offset(9) }));
+    let rules = super::AdmissionRules(log.replica.log());
+    let now = log.replica.log().newest_timestamp();
+    let lost_position = OffsetAndEpoch::new(Offset(10), RecoveryEpoch(0));
+    let diverged = Some(Rejection::Diverged { end: Offset(9) });
     assert_eq!(rules.check_append(None, Some(lost_position)).err(), diverged);
     assert_eq!(rules.check_trim(lost_position, Index::ZERO, Authority::None, now).err(), diverged);
     assert_eq!(rules.check_cursor_position("a".parse().unwrap(), Some(lost_position), now).err(), diverged);
@@ -258,7 +260,8 @@ fn position_lost_in_recovery_is_rejected() {
 fn retention_equal_to_quota_always_makes_room() {
     let bytes = NonZeroU64::new(100_000);
     let settings = LogSettings { retention_bytes: bytes, quota_bytes: bytes, ..LogSettings::default() };
-    let (mut log, mut rejected_count) = (Partition::new(settings), 0);
+    let mut log = Partition::new(settings);
+    let mut rejected_count = 0;
     for count in 0..2000 {
         if log.request_receipt(simple_append(1 + count % 3)).is_err() {
             rejected_count += 1;

@@ -109,8 +109,8 @@ impl<S: DerivedState> LogDurability<S> {
     /// was committed, and committing it again may need the very peer that is catching up. But removed entries prove
     /// that the log start is after them, unless a snapshot may have released them (invariant 10).
     fn snapshot_point_index(&self) -> Index {
-        let (before_log_start, last_removed) =
-            (self.log.log_starts().committed().prev(), self.log.snapshot_point().index);
+        let before_log_start = self.log.log_starts().committed().prev();
+        let last_removed = self.log.snapshot_point().index;
         if self.log.derived().retains_entries() || last_removed > self.log.snapshot().index {
             before_log_start.max(last_removed)
         } else {
@@ -131,7 +131,8 @@ impl<S: DerivedState> LogDurability<S> {
         environment: &Environment,
         membership: &Membership,
     ) -> Option<SnapshotPoint<S::Snapshot>> {
-        let (mut start, snapshot_index) = (self.snapshot_point_index(), self.log.snapshot().index);
+        let mut start = self.snapshot_point_index();
+        let snapshot_index = self.log.snapshot().index;
         if environment.has_state_machine && snapshot_index >= self.log.snapshot_point().index {
             // Go no further than the existing snapshot, so that the peer can use it.
             start = start.min(snapshot_index);

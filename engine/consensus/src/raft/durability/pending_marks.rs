@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn each_mark_takes_effect_with_its_own_ticket() {
-        let (mut pending, mut log) = (PendingMarks::default(), log());
+        let mut pending = PendingMarks::default();
+        let mut log = log();
         pending.set_snapshot(Ticket(1), LAST_COVERED);
         pending.set_low_water(Ticket(2), Index(6));
         pending.apply_durable(&mut log, |ticket| ticket <= Ticket(1));
@@ -122,7 +123,8 @@ mod tests {
 
     #[test]
     fn snapshot_point_discards_marks_of_replaced_log() {
-        let (mut pending, mut log) = (PendingMarks::default(), log());
+        let mut pending = PendingMarks::default();
+        let mut log = log();
         pending.set_snapshot(Ticket(1), LAST_COVERED);
         pending.set_low_water(Ticket(2), Index(6));
         let last = Index(9);

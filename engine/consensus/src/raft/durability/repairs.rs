@@ -54,7 +54,8 @@ impl<S: DerivedState> LogDurability<S> {
 
     /// Checks that this replica could lead if its corrupt entries had no effect, and that the layer above agrees.
     pub(in crate::raft) fn check_skip(&self, environment: &Environment) -> Result<(), RecoveryRejected> {
-        let (derived, last) = (self.log.derived(), self.log.last().index);
+        let derived = self.log.derived();
+        let last = self.log.last().index;
         let could_lead = !environment.has_state_machine
             && self.log.configurations().unknown_from(Index(1)).is_none()
             && (derived.covered_to()..=self.durable_index()).contains(&last);

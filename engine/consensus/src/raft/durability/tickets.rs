@@ -213,7 +213,8 @@ mod tests {
         fn entry_is_durable_only_after_its_own_write_completes(steps in proptest::collection::vec((0u8..4, 0u64..6), 1..60)) {
             let mut tickets = Tickets::new(Index(0), GENERATION, Ticket(0));
             let mut log: Vec<u64> = Vec::new(); // the ticket that wrote each entry
-            let (mut issued, mut reported) = (0u64, 0u64);
+            let mut issued = 0u64;
+            let mut reported = 0u64;
             for (action, number) in steps {
                 // Action 0 truncates `number` entries, 1 completes `number` writes, and the others append `number`
                 // entries.

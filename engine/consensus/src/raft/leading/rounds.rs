@@ -93,7 +93,8 @@ impl<S: DerivedState> Leading<'_, S> {
             high_water: self.log.high_water(),
             round: self.leader.round,
         };
-        let (last, timeout) = (self.log.last().index, self.settings.election_timeout);
+        let last = self.log.last().index;
+        let timeout = self.settings.election_timeout;
         for (to, peer) in self.leader.progress.iter_mut() {
             if peer.take_heartbeat_due(last, clock.now, timeout) || to_all {
                 let message = match peer.lost_entry {

@@ -17,8 +17,8 @@ impl<S: DerivedState> LeadingView<'_, S> {
     /// index. `last_sendable` is the last entry that the shard can send.
     #[inline]
     pub fn next_recipient(&self, start_slot: usize, last_sendable: Index) -> Option<(usize, Member, Index)> {
-        let (snapshot_point, last) =
-            (self.log.snapshot_point().index, self.log.last().index.min(last_sendable));
+        let snapshot_point = self.log.snapshot_point().index;
+        let last = self.log.last().index.min(last_sendable);
         let peers = self.leader.progress().get(start_slot..)?;
         let slot_offset = peers.iter().position(|(_, peer)| {
             peer.next() <= snapshot_point
@@ -60,7 +60,8 @@ impl<S: DerivedState> Leading<'_, S> {
         let limits = self.view().in_flight_limits();
         let progress = self.leader.progress.get_mut(peer)?;
         progress.clamp_next_above(self.log.snapshot_point().index, clock.now);
-        let (first, last) = (progress.next(), self.log.last().index);
+        let first = progress.next();
+        let last = self.log.last().index;
         let count = match progress.next_send(last, limits) {
             NextSend::Wait => return None,
             NextSend::Probe => {
@@ -147,7 +148,9 @@ impl<S: DerivedState> Leading<'_, S> {
     /// Returns the high-water mark to attach to the next shard heartbeat for a peer, if it was not sent yet.
     #[inline]
     pub fn take_high_water(&mut self, node: NodeId) -> Option<(Generation, Index)> {
-        let (last, high_water, generation) = (self.log.last().index, self.log.high_water(), self.generation);
+        let last = self.log.last().index;
+        let high_water = self.log.high_water();
+        let generation = self.generation;
         let peer = self.leader.progress_mut(node).filter(|peer| last == high_water && peer.is_idle(last))?;
         peer.record_heartbeat_high_water(high_water).then_some((generation, high_water))
     }

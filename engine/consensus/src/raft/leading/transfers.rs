@@ -169,8 +169,11 @@ impl<S: DerivedState> Leading<'_, S> {
     }
 
     fn step_transfer(&mut self, clock: Clock, effects: &mut Effects) {
-        let (last, committed) = (self.log.last().index, self.log.high_water());
-        let (now, timeout, generation) = (clock.now, self.settings.election_timeout, self.generation);
+        let last = self.log.last().index;
+        let committed = self.log.high_water();
+        let now = clock.now;
+        let timeout = self.settings.election_timeout;
+        let generation = self.generation;
         let Some(transfer) = &mut self.leader.transfers.active else { return };
         let to = transfer.to;
         let timed_out = now.since(transfer.stage_started_at) >= timeout;

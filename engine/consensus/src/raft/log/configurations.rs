@@ -226,7 +226,8 @@ mod tests {
     /// Returns two configurations: entry 5 adds learner 2, and entry 8 adds learner 3.
     fn two_configurations() -> Configurations {
         let mut configurations = Configurations::default();
-        let (voters, learners) = ([NodeId(1)], [NodeId(2), NodeId(3)]);
+        let voters = [NodeId(1)];
+        let learners = [NodeId(2), NodeId(3)];
         let first = initial().with_members(position(5), &voters, &learners[..1]);
         let second = first.with_members(position(8), &voters, &learners);
         for (at, replaces, configuration) in [(5, 0, first), (8, 5, second)] {

@@ -311,7 +311,10 @@ mod tests {
         /// point (7), or appends an entry. The model is the plain list of the entries' generations.
         #[test]
         fn generations_match_model_list(steps in proptest::collection::vec((0u8..8, 0u64..30), 1..80)) {
-            let (mut log, mut model, mut generation, mut snapshot_point) = (Generations::default(), Vec::<u64>::new(), 1, 0u64);
+            let mut log = Generations::default();
+            let mut model = Vec::<u64>::new();
+            let mut generation = 1;
+            let mut snapshot_point = 0u64;
             for (action, number) in steps {
                 match action {
                     0 => {

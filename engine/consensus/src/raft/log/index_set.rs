@@ -41,7 +41,8 @@ impl IndexSet {
         let mut next_first_min = Index(1);
         let range_bytes = 16; // the first and the last index
         for _ in 0..input.count(range_bytes)? {
-            let (first, last) = (Index(input.number()?), Index(input.number()?));
+            let first = Index(input.number()?);
+            let last = Index(input.number()?);
             if first < next_first_min || last < first || last > end {
                 return Err(DecodeError::Contradiction("ranges"));
             }
@@ -121,7 +122,8 @@ mod tests {
     proptest! {
         #[test]
         fn index_set_matches_model_set(steps in proptest::collection::vec((0u8..5, 1u64..40, 0u64..8), 1..60)) {
-            let (mut set, mut model) = (IndexSet::default(), BTreeSet::new());
+            let mut set = IndexSet::default();
+            let mut model = BTreeSet::new();
             for (action, first, extra) in steps {
                 let (first, last) = (Index(first), Index(first + extra));
                 match action {

@@ -50,7 +50,8 @@ impl LogStarts {
         let mut starts = LogStarts::new(Index(input.number()?));
         let pair_bytes = 16; // the entry's index and its log start
         for _ in 0..input.count(pair_bytes)? {
-            let (index, first) = (Index(input.number()?), Index(input.number()?));
+            let index = Index(input.number()?);
+            let first = Index(input.number()?);
             if first > index || starts.pending.back().is_some_and(|(previous, _)| *previous >= index) {
                 return Err(DecodeError::Contradiction("log starts"));
             }

@@ -587,7 +587,8 @@ impl<S: DerivedState> RaftLog<S> {
     /// Restores the effects of unknown entries from a snapshot point whose entry is in this log. Returns false, and
     /// changes nothing, if the snapshot point contradicts the log.
     pub(crate) fn resolve_from_snapshot_point(&mut self, point: &SnapshotPoint<S::Snapshot>) -> bool {
-        let (start, meta) = (point.start.index, &point.snapshot_meta);
+        let start = point.start.index;
+        let meta = &point.snapshot_meta;
         let last_covered = meta.position;
         if self.unknown_from(Index(1)).is_some_and(|first| first <= start) {
             let high_water = self.high_water.max(self.committed_by(point));
@@ -651,9 +652,11 @@ impl<S: DerivedState> RaftLog<S> {
 
     /// Decodes the output of `encode_positions`. The caller decodes the other sections into the returned log.
     pub(crate) fn decode_positions(input: &mut NumberReader<'_>) -> Result<Self, LoadError> {
-        let (high_water, timestamp) = (Index(input.number()?), ReplicatedMs(input.number()?));
+        let high_water = Index(input.number()?);
+        let timestamp = ReplicatedMs(input.number()?);
         let snapshot = Position::new(Index(input.number()?), Generation(input.number()?));
-        let (snapshot_point, last) = (Index(input.number()?), Index(input.number()?));
+        let snapshot_point = Index(input.number()?);
+        let last = Index(input.number()?);
         let mut runs = Vec::new();
         let run_bytes = 16; // the first index and the generation
         for _ in 0..input.count(run_bytes)? {

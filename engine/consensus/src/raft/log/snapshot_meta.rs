@@ -94,7 +94,8 @@ impl<D: SnapshotData> SnapshotMeta<D> {
         if position.index.0 > NUMBER_MAX || position.generation.0 > NUMBER_MAX {
             return Err(DecodeError::Contradiction("index and generation"));
         }
-        let (timestamp, log_start) = (ReplicatedMs(input.number()?), Index(input.number()?));
+        let timestamp = ReplicatedMs(input.number()?);
+        let log_start = Index(input.number()?);
         let configured_at = Position::new(Index(input.number()?), Generation(input.number()?));
         let configuration = (configured_at, Arc::new(Configuration::decode(&mut input)?));
         let generation_start_bytes = 16; // the first index and the generation

@@ -128,7 +128,8 @@ impl<D: SnapshotData> SnapshotPoint<D> {
         if version != VERSION {
             return Err(DecodeError::Version(version));
         }
-        let (start, configured_at) = (input.position()?, input.position()?);
+        let start = input.position()?;
+        let configured_at = input.position()?;
         let log_start = Index(input.number()?);
         let configuration = match configured_at {
             FORGOTTEN => None,

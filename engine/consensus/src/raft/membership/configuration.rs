@@ -112,11 +112,14 @@ impl Configuration {
         joined_nodes: &[JoinedNode],
     ) -> Configuration {
         let outgoing = if voters == self.voters { Vec::new() } else { self.voters.clone() };
-        let (added, next_joined) = (Vec::new(), Vec::new());
-        let (voters, learners) = (voters.to_vec(), learners.to_vec());
+        let added = Vec::new();
+        let next_joined = Vec::new();
+        let voters = voters.to_vec();
+        let learners = learners.to_vec();
         let mut next = Configuration { voters, outgoing, learners, added, joined_nodes: next_joined };
         for node in next.members() {
-            let (existing_member, current_directory) = (self.member(node), self.joined_node(node));
+            let existing_member = self.member(node);
+            let current_directory = self.joined_node(node);
             let requested_directory =
                 joined_nodes.iter().find(|joined_node| joined_node.node == node).copied();
             let is_same_directory = requested_directory.is_none_or(|requested_directory| {
@@ -309,7 +312,8 @@ impl Configuration {
     /// If the bytes are not a valid configuration.
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<Configuration, DecodeError> {
         // A node ID is one number. An item of `added` is a node ID, an index and a generation.
-        let (node_id_bytes, added_item_bytes) = (8, 24);
+        let node_id_bytes = 8;
+        let added_item_bytes = 24;
         let mut read_list = |max: usize| {
             let count = input.count(node_id_bytes)?;
             let nodes = (0..count.min(max + 1)).map(|_| input.number().map(NodeId));
@@ -317,8 +321,9 @@ impl Configuration {
             let is_valid = count <= max && nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
             if is_valid { Ok(nodes) } else { Err(DecodeError::Contradiction("members")) }
         };
-        let (voters, outgoing, learners) =
-            (read_list(VOTERS_MAX)?, read_list(VOTERS_MAX)?, read_list(LEARNERS_MAX)?);
+        let voters = read_list(VOTERS_MAX)?;
+        let outgoing = read_list(VOTERS_MAX)?;
+        let learners = read_list(LEARNERS_MAX)?;
         let mut added = Vec::new();
         for _ in 0..input.count(added_item_bytes)? {
             let node = NodeId(input.number()?);
@@ -456,7 +461,8 @@ mod tests {
         // The nodes 0..n are the outgoing voters and k..k+m the incoming ones, with various overlaps. A set of nodes is
         // a bit mask.
         for (n, m, k) in [(1, 2, 0), (3, 3, 2), (3, 4, 1), (2, 4, 1), (4, 3, 4), (3, 3, 0)] {
-            let (outgoing, voters) = (nodes(0..n), nodes(k..k + m));
+            let outgoing = nodes(0..n);
+            let voters = nodes(k..k + m);
             let simple_configs = [Configuration::new(outgoing.clone()), Configuration::new(voters.clone())];
             let joint = Configuration { outgoing, ..Configuration::new(voters) };
             let sets = || 0..1u64 << n.max(k + m);
@@ -527,7 +533,9 @@ mod tests {
 
     #[test]
     fn lost_directory_is_replaceable_only_as_learner() {
-        let (all_nodes, nodes_1_and_2, node_3) = (nodes(1..=3), nodes(1..=2), nodes([3]));
+        let all_nodes = nodes(1..=3);
+        let nodes_1_and_2 = nodes(1..=2);
+        let node_3 = nodes([3]);
         let start = Configuration::new(all_nodes.clone());
         let new_directory = [joined_node(3, 77)];
         assert_eq!(
@@ -576,7 +584,8 @@ mod tests {
         fn configuration_round_trips(config in configuration(), index in 1u64..9, has_learners: bool) {
             // Build the configuration through a change, so that no node is both voter and learner, and only members
             // have an `added` position.
-            let (voters, learners) = (nodes(1..=config.voters.len() as u64), nodes(20..20 + config.learners.len() as u64));
+            let voters = nodes(1..=config.voters.len() as u64);
+            let learners = nodes(20..20 + config.learners.len() as u64);
             let start = Configuration::new(voters);
             let config = start.with_members(position_at(index), &nodes(2..=config.outgoing.len().min(8) as u64 + 2), if has_learners { &learners } else { &[] });
             let mut bytes = Vec::new();

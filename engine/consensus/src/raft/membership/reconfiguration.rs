@@ -185,7 +185,8 @@ mod tests {
         let joined_node = JoinedNode { node: NodeId(6), incarnation: tidelog_types::Incarnation(66) };
         let at = Position::new(Index(12), Generation(2));
         let Reconfiguration { configuration, .. } = sample();
-        let (voters, learners) = (configuration.voters().to_vec(), [NodeId(1), NodeId(5), NodeId(6)]);
+        let voters = configuration.voters().to_vec();
+        let learners = [NodeId(1), NodeId(5), NodeId(6)];
         let configuration =
             configuration.leave_joint().with_joined_members(at, &voters, &learners, &[joined_node]);
         let with_joined_node = Reconfiguration { configuration, ..sample() };

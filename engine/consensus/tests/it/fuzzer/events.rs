@@ -226,7 +226,8 @@ impl Scenario {
             }
             Kind::Deliver | Kind::Drop | Kind::Duplicate if !world.wire.is_empty() => {
                 let slot = dice.below(world.wire.len() as u64) as usize;
-                let (from, to) = (world.wire[slot].from, world.wire[slot].to);
+                let from = world.wire[slot].from;
+                let to = world.wire[slot].to;
                 let nth =
                     world.wire[..=slot].iter().filter(|other| (other.from, other.to) == (from, to)).count();
                 vec![match kind {

@@ -248,7 +248,8 @@ impl Checker {
     pub fn on_durable(&mut self, id: u64, disk: &Disk) {
         let member = Member { node: NodeId(id), added_at: disk.added_at };
         let observed = self.observed.get_mut(&id).unwrap();
-        let (previous, current) = (observed.durable_hard_state, disk.hard_state);
+        let previous = observed.durable_hard_state;
+        let current = disk.hard_state;
         assert!(
             current.0 >= previous.0,
             "invariant 2: node {id} has hard state {current:?} after {previous:?}"
@@ -390,7 +391,8 @@ impl Checker {
 
     /// Checks the invariants after an event on a node.
     pub fn check_node(&mut self, id: u64, replica: &Replica, disk: &Disk, event: &str) {
-        let (marks, generation) = (replica.watermarks(), replica.generation());
+        let marks = replica.watermarks();
+        let generation = replica.generation();
         let peer_with_loss = replica.followers().find(|peer| peer.lost_entries);
         assert!(
             self.had_rollback
@@ -595,7 +597,8 @@ impl Checker {
 
     /// Checks an outgoing packet: everything that it asserts must be durable on the sender's disk (invariant 9).
     pub fn check_packet(&mut self, packet: &Packet, disk: &Disk, event: &str) {
-        let (from, to) = (packet.from, packet.to);
+        let from = packet.from;
+        let to = packet.to;
         let (durable_generation, vote) = disk.hard_state;
         let require = |condition: bool, description: &str| {
             assert!(condition, "invariant 9, {event}: {from} -> {to}: {description}: {:?}", packet.message);

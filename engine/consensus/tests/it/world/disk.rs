@@ -508,7 +508,9 @@ impl Disk {
         let (earlier_ops, ops_from_mark) = self.journal.split_at(mark_step);
         let meta = self.snapshot_meta().expect("a marked snapshot has a file");
         let last_covered = meta.position();
-        let (mut log, mut hard_state, mut low_water) = (Vec::new(), None, Index::ZERO);
+        let mut log = Vec::new();
+        let mut hard_state = None;
+        let mut low_water = Index::ZERO;
         for op in earlier_ops {
             apply(&mut log, op);
             match op {

@@ -16,7 +16,8 @@ const RANDOM_FIELDS: [&str; 3] = [" random:", " wait_ns:", " run_id:"];
 /// Appends the `Debug` output `text` to `out`, without its irrelevant parts. Random values and most times are dropped,
 /// the relevant times are reduced to whether they are before `now`, and tickets become relative to `durable_ticket`.
 fn append_canonical(out: &mut String, text: &str, now: u64, durable_ticket: u64) {
-    let (mut remaining_text, mut field) = (text, "");
+    let mut remaining_text = text;
+    let mut field = "";
     while let Some(position) = remaining_text.find(['(', ':']) {
         let (head, tail) = remaining_text.split_at(position + 1);
         out.push_str(head);
@@ -58,7 +59,8 @@ fn hash(text: &str) -> u64 {
 impl World {
     /// Returns a fingerprint that is equal for nodes with the same possible futures.
     pub fn node_fingerprint(&self, id: u64) -> u64 {
-        let (node, mut out) = (self.node(id), String::new());
+        let node = self.node(id);
+        let mut out = String::new();
         let disk = &node.disk;
         let restored = node.replica.is_none().then(|| disk.restored(false));
         let state = (&node.replica, restored, disk.pending_steps(), &node.deferred_messages, node.is_running);

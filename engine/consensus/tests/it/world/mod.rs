@@ -512,7 +512,8 @@ impl World {
             return self.reset_replica(id, None);
         }
         for to in transfer_targets {
-            let (log, target_log) = (self.node(id).disk.log(), &self.node(to).disk.durable);
+            let log = self.node(id).disk.log();
+            let target_log = &self.node(to).disk.durable;
             assert!(
                 target_log.len() >= log.len() && target_log[..log.len()] == *log,
                 "invariant 28, {}: leader {id} asks node {to} to campaign, but that node is missing entries",
@@ -675,7 +676,8 @@ impl World {
     /// the first of them is torn on every member that has it, no state machine has applied it, and the node has begun a
     /// new recovery epoch.
     fn excuse_torn_tail(&mut self, id: u64, keep: Position) {
-        let (disk, replica) = (&self.node(id).disk, self.replica(id));
+        let disk = &self.node(id).disk;
+        let replica = self.replica(id);
         let index = keep.index.next();
         let Some(entry) =
             self.checker.committed_entry(index).filter(|entry| disk.entry(index) == Some(entry))

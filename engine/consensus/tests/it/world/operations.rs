@@ -62,7 +62,8 @@ impl World {
         generation: u64,
         recovering_node: u64,
     ) -> Option<Result<bool, RecoveryRejected>> {
-        let (generation, recovering_node) = (tidelog_types::Generation(generation), NodeId(recovering_node));
+        let generation = tidelog_types::Generation(generation);
+        let recovering_node = NodeId(recovering_node);
         self.checker.allow_recovery_epoch(generation.plus_recovery_epochs(1).recovery_epoch());
         self.input(id, &[], |replica, clock, effects| {
             replica.prepare_recovery(clock, generation, recovering_node, effects)
@@ -142,7 +143,8 @@ impl World {
                     );
                 }
                 let is_committed = replica.watermarks().high_water >= position.index;
-                let (index, generation) = (position.index, position.generation);
+                let index = position.index;
+                let generation = position.generation;
                 let is_retained = index >= replica.watermarks().low_water;
                 let node = self.nodes.get_mut(&id).unwrap();
                 if is_committed {
@@ -160,14 +162,16 @@ impl World {
             Err(rejected) if rejected.needs_confirmation() => {
                 // A rejection that is based on the log is reported only once that part of the log can no longer change.
                 self.last_rejection_id += 1;
-                let (request_id, last_index) = (self.last_rejection_id, replica.watermarks().last);
+                let request_id = self.last_rejection_id;
+                let last_index = replica.watermarks().last;
                 let outcome = match replica.request_round(clock, RoundKind::LogEnd, request_id, &mut effects)
                 {
                     Ok(()) => Outcome::Waiting,
                     Err(reason) => Outcome::Rejected(reason.into()),
                 };
                 if outcome == Outcome::Waiting {
-                    let (name, payload) = (name.into(), payload.into());
+                    let name = name.into();
+                    let payload = payload.into();
                     let rejection =
                         PendingRejection { name, payload, session, fence, reason: rejected, last_index };
                     self.pending_rejections.insert((id, request_id), rejection);
@@ -218,7 +222,8 @@ impl World {
     pub fn set_retention(&mut self, id: u64, age_ms: u64, bytes: u64) {
         let Some(replica) = &self.node(id).replica else { return };
         let version = replica.log().newest_state().settings_version().map_or(1, |version| version + 1);
-        let (retention_age_ms, retention_bytes) = (NonZeroU64::new(age_ms), NonZeroU64::new(bytes));
+        let retention_age_ms = NonZeroU64::new(age_ms);
+        let retention_bytes = NonZeroU64::new(bytes);
         let settings = LogSettings { retention_age_ms, retention_bytes, ..LogSettings::default() };
         self.submit(id, "settings", "", Proposal::Settings { version, settings });
     }

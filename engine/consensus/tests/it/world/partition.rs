@@ -112,8 +112,9 @@ impl ModelHistory {
     /// may be that of a later entry (`may_be_ahead`). If corruption hides the contents of a committed entry, the state
     /// is not compared, and the end offset may be too low.
     pub fn check(&self, replica: &Replica, may_be_ahead: bool, event: &str) {
-        let (models, log, marks) =
-            (self.states_from(replica.watermarks().high_water), replica.log(), replica.watermarks());
+        let models = self.states_from(replica.watermarks().high_water);
+        let log = replica.log();
+        let marks = replica.watermarks();
         let are_entries_known = log.unknown_from(Index(1)).is_none_or(|first| first > marks.high_water);
         let end = replica.end_offset();
         let is_end_valid =

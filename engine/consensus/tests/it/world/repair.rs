@@ -57,7 +57,8 @@ impl World {
         if let Some((request, sources)) = self.plan_repairs(id, &[], RepairPlanner::next_fetch).flatten() {
             sources.into_iter().for_each(|source| self.send_repair(id, source, request.clone(), Vec::new()));
         }
-        let (now, node) = (self.now, self.node_mut(id));
+        let now = self.now;
+        let node = self.node_mut(id);
         if let Some(replica) = &node.replica
             && node.repairs.is_snapshot_point_fetch_due(replica, now)
             && let Some((request, source)) = node.repairs.next_snapshot_point_fetch(replica, now)

@@ -22,7 +22,8 @@ impl World {
             }
         });
         self.input(id, &[], |replica, clock, effects| {
-            let (sent_at, acked_at) = (clock.now, clock.now);
+            let sent_at = clock.now;
+            let acked_at = clock.now;
             let number = clock.now.0;
             let heartbeat = AckedHeartbeat {
                 number,

@@ -134,8 +134,8 @@ fn bad_input_is_rejected_and_changes_nothing() {
         assert!(matches!(cluster.create(1, name, 1), Err(LogRejection::BadName(_))), "{name:?}");
     }
     let mut create = |spec| cluster.submit(Command::create_log(LogId(1), "a", spec)).unwrap_err();
-    let (default_spec, oversized_record_settings) =
-        (LogSpec::default(), LogSettings { record_bytes_max: u32::MAX, ..with_retention_age(0) });
+    let default_spec = LogSpec::default();
+    let oversized_record_settings = LogSettings { record_bytes_max: u32::MAX, ..with_retention_age(0) };
     assert_eq!(
         create(LogSpec { replicas: Some(4), ..default_spec }),
         LogRejection::TooFewNodes { replicas: 4, nodes: 3 }
@@ -263,7 +263,8 @@ fn recovered_core_relearns_settings_and_deletion_from_partitions() {
     let spec = LogSpec { partitions: 2, settings: with_retention_age(5), ..LogSpec::default() };
     let log = cluster.submit(Command::create_log(LogId(1), "a", spec)).unwrap();
     cluster.report_committed(log.partitions.iter());
-    let (mut lost_history, first) = (cluster.clone(), log.partitions.get(0).unwrap());
+    let mut lost_history = cluster.clone();
+    let first = log.partitions.get(0).unwrap();
     lost_history
         .submit(Command::alter_log(log.id, None, LogSpec { settings: with_retention_age(0), ..spec }))
         .unwrap();
@@ -284,8 +285,8 @@ fn retention_suspension_yields_to_surviving_newer_settings() {
     let mut cluster = Cluster::new(3);
     let spec = LogSpec { partitions: 2, settings: with_retention_age(5), ..LogSpec::default() };
     let log = cluster.submit(Command::create_log(LogId(1), "a", spec)).unwrap();
-    let (mut lost_history, [first, second]) =
-        (cluster.clone(), [0, 1].map(|n| log.partitions.get(n).unwrap()));
+    let mut lost_history = cluster.clone();
+    let [first, second] = [0, 1].map(|n| log.partitions.get(n).unwrap());
     let altered_log = lost_history
         .submit(Command::alter_log(log.id, None, LogSpec { settings: with_retention_age(9), ..spec }))
         .unwrap();
@@ -405,7 +406,8 @@ fn log_list_is_paginated_and_create_changes_only_new_partitions() {
         let log = cluster.create(number, &format!("{number:0>128}"), 1).unwrap();
         assert_eq!(cluster.map().changes_since(Some(&map_before)), Vec::from_iter(log.partitions.iter()));
     }
-    let (mut names, mut pages) = (Vec::<String>::new(), 0);
+    let mut names = Vec::<String>::new();
+    let mut pages = 0;
     loop {
         let response = cluster.core.query(&Query::Logs { after: names.last().cloned() }).unwrap();
         assert!(response.encode().len() <= RESPONSE_BYTES_MAX);

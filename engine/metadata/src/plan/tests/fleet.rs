@@ -57,10 +57,8 @@ impl Cluster {
             .filter(|(_, entry)| entry.members.contains(node))
             .map(|(_, entry)| entry.bytes)
             .sum();
-        let (usage, included_moves) = (
-            DiskUsage::new(size, size, replica_bytes + other_bytes),
-            self.map.nodes().disk(node).unwrap().moved,
-        );
+        let usage = DiskUsage::new(size, size, replica_bytes + other_bytes);
+        let included_moves = self.map.nodes().disk(node).unwrap().moved;
         self.map.apply(Command::ReportDisk { node, report: DiskReport { usage, included_moves } });
         usage.used_percent
     }

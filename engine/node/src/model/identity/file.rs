@@ -203,7 +203,8 @@ impl Identity {
                 Err(error) => Err(IdentityError::Unreadable(error.to_string())),
             }
         };
-        let (first, second) = (read_copy(0), read_copy(PAGE_BYTES as u64));
+        let first = read_copy(0);
+        let second = read_copy(PAGE_BYTES as u64);
         let file_identity = identify(fg, file, &path);
         fg.run(Op::CloseFile { file })?;
         let file_identity = file_identity?;
@@ -476,7 +477,8 @@ mod tests {
             world.disk_ops(NODE)
         };
         assert!(operations >= 4, "a write, an fsync, a rename and a directory fsync");
-        let (mut old_file_count, mut new_file_count) = (0, 0);
+        let mut old_file_count = 0;
+        let mut new_file_count = 0;
         let mut check = |world: &World, store_succeeded: bool| {
             let content = load(world).unwrap().expect("an identity file exists");
             assert_eq!(content.corruption, None);

@@ -176,10 +176,12 @@ impl Applier {
     /// The watermarks of the log and of the state machine, as readers see them.
     #[inline]
     pub(crate) fn watermarks(&self, replica: &Replica) -> Watermarks {
-        let (log_marks, applied) = (replica.watermarks(), self.applied(replica));
+        let log_marks = replica.watermarks();
+        let applied = self.applied(replica);
         // A committed log start takes effect for readers even if entries below it are still retained.
         let first_readable = replica.durability().log_start().max(log_marks.low_water);
-        let (low_water, flushed) = (log_marks.low_water, self.flushed(replica));
+        let low_water = log_marks.low_water;
+        let flushed = self.flushed(replica);
         Watermarks {
             low_water,
             first_readable,
@@ -373,7 +375,8 @@ impl Applier {
         results: &mut Results,
         host: &mut impl ApplierHost,
     ) -> usize {
-        let (mut applied_bytes, started_at) = (0, host.precise_now());
+        let mut applied_bytes = 0;
+        let started_at = host.precise_now();
         if let Some(machine) = self.machine_mut()
             && let Some(import) = machine.pending_import(replica)
         {
@@ -428,7 +431,8 @@ impl Applier {
 
     /// See [`Machine::should_transfer_leadership`].
     pub(crate) fn should_transfer_leadership(&mut self, replica: &Replica, now: Monotonic) -> bool {
-        let (snapshot_mark, log_floor) = (replica.log().snapshot().index, self.log_floor);
+        let snapshot_mark = replica.log().snapshot().index;
+        let log_floor = self.log_floor;
         self.machine_mut()
             .is_some_and(|machine| machine.should_transfer_leadership(snapshot_mark, log_floor, now))
     }
@@ -582,8 +586,9 @@ mod tests {
     fn applier_after_apply(machine: FailsAt, deadline: u64) -> (Applier, FakeHost) {
         let lane = ApplyThreads::new(None, Default::default()).lane(ID);
         let machine = Machine::new(Box::new(machine), lane, (0, ID), Default::default());
-        let (mut applier, mut host, replica) =
-            (Applier::new(Some(machine), Index::ZERO), FakeHost::default(), follower(|_| {}));
+        let mut applier = Applier::new(Some(machine), Index::ZERO);
+        let mut host = FakeHost::default();
+        let replica = follower(|_| {});
         applier.start(&replica, Monotonic(0));
         for index in 1..=4 {
             let waiter = Waiter {

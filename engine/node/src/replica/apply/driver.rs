@@ -180,13 +180,15 @@ mod tests {
 
     #[test]
     fn append_without_state_machine_is_acknowledged_once_committed() {
-        let (mut replica, mut applier) = (follower(|_| {}), Applier::new(None, Index::ZERO));
+        let mut replica = follower(|_| {});
+        let mut applier = Applier::new(None, Index::ZERO);
         for index in [10, 11] {
             let awaited = AwaitedEntry::Append(header(index).offsets());
             applier.await_new(header(index).position(), Waiter::new(CLIENT, awaited, CLOCK.now));
         }
         applier.on_committed(Index(10));
-        let (mut wal, mut clients) = (TestWal::default(), TestClients::default());
+        let mut wal = TestWal::default();
+        let mut clients = TestClients::default();
         let may_read = true;
         let ports = &mut ApplyPorts {
             now: CLOCK.now,

@@ -118,8 +118,9 @@ impl Read for ChunkReader<'_, '_> {
             if self.stopping.load(Ordering::Acquire) {
                 return Err(io::Error::other("the node is stopping"));
             }
-            let (file, number, buffer) =
-                (self.file, self.unread_chunks.start, self.fg.io().buffers().take(SLOT_BYTES));
+            let file = self.file;
+            let number = self.unread_chunks.start;
+            let buffer = self.fg.io().buffers().take(SLOT_BYTES);
             let corruption_error = || {
                 io::Error::other(format!(
                     "the local copy of chunk {number} of the restored snapshot is corrupt"

@@ -437,7 +437,8 @@ impl Machine {
 
     /// Takes the action that an error from the state machine calls for.
     fn handle_machine_error(&mut self, call: &str, error: MachineError, replica: &Replica, now: Monotonic) {
-        let (partition, index) = (self.partition, self.applied.next());
+        let partition = self.partition;
+        let index = self.applied.next();
         match error {
             _ if self.is_halted() => {}
             MachineError::RetryAfter(delay) => {
@@ -508,7 +509,9 @@ impl Machine {
     /// Makes the state unavailable until its last entry, which is at `position`, has been verified against the log.
     fn require_verification(&mut self, position: Position) {
         // The end offset comes from the state, because the log forgets those of older committed entries.
-        let (cluster, partition, end) = (self.cluster, self.partition, self.end_offset);
+        let cluster = self.cluster;
+        let partition = self.partition;
+        let end = self.end_offset;
         self.unverified_entry = Some(Applied { cluster, partition, position, end });
     }
 
@@ -518,7 +521,8 @@ impl Machine {
     /// not wait: this replica leads, and so has every committed entry; or an entry of a later generation is committed,
     /// and no entry of an earlier generation can follow that entry.
     fn verify_against_log(&mut self, state: Applied, replica: &Replica) {
-        let (log, position) = (replica.log(), state.position);
+        let log = replica.log();
+        let position = state.position;
         self.is_ahead_of_log = log.denies(position);
         let high_water = replica.watermarks().high_water;
         let is_superseded = log.generation_at(high_water) > Some(position.generation);
@@ -564,13 +568,14 @@ impl Machine {
         if let Some(state) = self.unverified_entry {
             self.verify_against_log(state, replica);
         }
-        let (snapshot_mark, is_healthy) =
-            (replica.log().snapshot(), matches!(self.health, MachineHealth::Healthy));
+        let snapshot_mark = replica.log().snapshot();
+        let is_healthy = matches!(self.health, MachineHealth::Healthy);
         // If the snapshot point has moved past the peer's snapshot, the log cannot continue from it, so it is dropped.
         self.unmarked_snapshot.take_if(|covered| covered.index < log_floor);
         match self.unmarked_snapshot.filter(|_| !self.is_halted()) {
             Some(covered) if self.needs_snapshot(log_floor) => {
-                let (state_end, verify_first) = (None, false);
+                let state_end = None;
+                let verify_first = false;
                 return self.begin_install(covered, state_end, verify_first);
             }
             Some(_) => {
@@ -732,9 +737,13 @@ impl Machine {
     /// Submits a range of entries to the apply threads.
     pub(super) fn begin_batch(&mut self, range: RecordRange, now: Monotonic) {
         assert!(range.first == self.applied.next(), "entries must be applied without gaps (invariant 5)");
-        let (last, bytes, lane) = (range.last, range.bytes, self.slot.lane().clone());
+        let last = range.last;
+        let bytes = range.bytes;
+        let lane = self.slot.lane().clone();
         let task = self.slot.call("apply", move |guarded| {
-            let (mut batch, mut results, mut end) = (Vec::new(), Results::default(), Offset::ZERO);
+            let mut batch = Vec::new();
+            let mut results = Results::default();
+            let mut end = Offset::ZERO;
             for record in record::records_in_buffers(&range.buffers) {
                 let (header, _, payload) = record.expect("the WAL returns only verified records");
                 batch.extend((header.kind == RecordKind::Data).then(|| Entry::new(&header, payload)));

@@ -137,8 +137,8 @@ impl MachineSlot {
         name: &'static str,
         work: impl FnOnce(&mut GuardedMachine, &mut CallingThread<'_, '_>) -> T + Send + 'static,
     ) -> CallHandle<T> {
-        let (on_apply_thread, moved_from_shard) =
-            (Arc::clone(&self.on_apply_thread), self.on_shard_thread.take());
+        let on_apply_thread = Arc::clone(&self.on_apply_thread);
+        let moved_from_shard = self.on_shard_thread.take();
         self.lane.spawn(name, move |caller| {
             // If the lock is poisoned, the node is already stopping because of that panic, so this call unwinds without
             // reporting a second panic.
@@ -173,8 +173,8 @@ impl Drop for MachineSlot {
         let finish = move |guarded: Option<GuardedMachine>| {
             guarded.filter(|_| is_removed).map(|guarded| guarded.machine.removed())
         };
-        let (on_apply_thread, on_shard_thread) =
-            (Arc::clone(&self.on_apply_thread), self.on_shard_thread.take());
+        let on_apply_thread = Arc::clone(&self.on_apply_thread);
+        let on_shard_thread = self.on_shard_thread.take();
         if on_shard_thread.is_some() && self.runs_on_shard {
             finish(on_shard_thread);
         } else {

@@ -149,7 +149,8 @@ pub(super) fn install(
     machine: &mut dyn StateMachine,
     stopping: &AtomicBool,
 ) -> InstallOutcome {
-    let (SnapshotHeader { partition, covered, cluster }, mut has_begun) = (request.header, false);
+    let SnapshotHeader { partition, covered, cluster } = request.header;
+    let mut has_begun = false;
     let mut attempt = || {
         let mut reader = SnapshotReader::open(fg, &request.dir, request.header, stopping)?;
         let end = reader.read_meta()?.end_offset();
@@ -222,7 +223,8 @@ impl<'f, 'io> SnapshotReader<'f, 'io> {
 
     /// Reads and verifies up to `bytes_max` further bytes.
     fn read_more(&mut self, bytes_max: usize) -> Result<(), SnapshotFileError> {
-        let (file, offset) = (self.file, self.verifier.offset());
+        let file = self.file;
+        let offset = self.verifier.offset();
         if self.stopping.load(Ordering::Acquire) {
             return Err(SnapshotFileError::Stopping);
         } else if offset >= self.file_bytes {

@@ -49,7 +49,8 @@ pub(crate) fn nodes_to_ask_about_removal(
     addresses: &AddressBook,
     map: Option<&PartitionMap>,
 ) -> Vec<NodeId> {
-    let (id, local_node) = (replica.partition(), replica.member().node);
+    let id = replica.partition();
+    let local_node = replica.member().node;
     let is_reachable = |node| node == local_node || liveness.is_connected(node, id);
     let removal_reported = replica.removal_reporters().next().is_some();
     let mut targets = BTreeSet::new();

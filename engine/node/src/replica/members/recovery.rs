@@ -25,7 +25,8 @@ impl<'a> RecoveryHandler<'a> {
     /// if `is_last_copy` says that the replica may have the only copy of the state machine's state.
     pub(crate) fn forget(&mut self, is_last_copy: bool) -> Response {
         if is_last_copy {
-            let (node, id) = (self.replica.member().node, self.id);
+            let node = self.replica.member().node;
+            let id = self.id;
             let reason = format!(
                 "node {node} cannot drop its replica of partition {id}, because no member runs the partition's state \
                  machine. To give up that state, run `tidelog partition forget-state {id}`"
@@ -110,7 +111,8 @@ mod tests {
     #[test]
     fn forget_is_rejected_for_member_and_last_state_copy() {
         for is_last_copy in [false, true] {
-            let (mut replica, mut effects) = (follower(|_| {}), Effects::default());
+            let mut replica = follower(|_| {});
+            let mut effects = Effects::default();
             let response = RecoveryHandler::new(&mut replica, CLOCK, &mut effects).forget(is_last_copy);
             assert!(matches!(response, Err(RequestError::Invalid { .. })));
         }

@@ -96,7 +96,8 @@ impl StateCopies {
             return;
         }
         self.next_probe_at = now.after(PROBE_INTERVAL);
-        let (members, local_node) = (replica.configuration(), replica.member().node);
+        let members = replica.configuration();
+        let local_node = replica.member().node;
         for to in members
             .members()
             .into_iter()
@@ -154,7 +155,8 @@ impl StateCopies {
         map: Option<&PartitionMap>,
         is_connected: &dyn Fn(NodeId) -> bool,
     ) -> Result<(), ChangeRejected> {
-        let (replica, id) = (leader.replica, leader.replica.partition());
+        let replica = leader.replica;
+        let id = leader.replica.partition();
         let entry = map.and_then(|map| map.entry(id));
         let has_state_machine =
             leader.runs_on_any_node() || entry.is_some_and(|entry| entry.state_machines.has_state_machine);
@@ -223,7 +225,8 @@ pub(crate) fn local_copy(local: MachineView<'_>, now: Monotonic) -> StateCopy {
     if machine.is_stopped() || machine.stuck_for(now).is_some() {
         return StateCopy::Stopped;
     }
-    let (log, marks) = (local.replica.log(), local.applier.watermarks(local.replica));
+    let log = local.replica.log();
+    let marks = local.applier.watermarks(local.replica);
     let snapshot_mark = log.snapshot().index;
     let survives_restart = snapshot_mark >= log.snapshot_point().index
         && log.corrupt_from(snapshot_mark.next()).is_none()
@@ -334,7 +337,8 @@ mod tests {
                 "i" => Some(StateCopy::Incomplete),
                 _ => None,
             };
-            let (was_voter, will_be_voter) = ("=-".contains(action), "=+".contains(action));
+            let was_voter = "=-".contains(action);
+            let will_be_voter = "=+".contains(action);
             MemberTransition {
                 node: NodeId(1),
                 copy,
@@ -365,9 +369,10 @@ mod tests {
 
     #[test]
     fn response_counts_only_if_fresh_and_within_retained_log() {
-        let (mut copies, probed_at) = (StateCopies::default(), Monotonic(5));
-        let (member, usable) =
-            (Member { node: NodeId(2), added_at: Position::ZERO }, StateCopy::Usable(Index(7)));
+        let mut copies = StateCopies::default();
+        let probed_at = Monotonic(5);
+        let member = Member { node: NodeId(2), added_at: Position::ZERO };
+        let usable = StateCopy::Usable(Index(7));
         // The copy reaches entry 7. It counts if the local log has removed entries up to 7, but not if up to 8.
         copies.record((member, probed_at, usable), Index(8));
         assert_eq!(
@@ -388,8 +393,9 @@ mod tests {
 
     #[test]
     fn members_are_probed_at_most_once_per_interval() {
-        let (mut copies, mut peers, replica) =
-            (StateCopies::default(), TestPeers::default(), follower(|_| {}));
+        let mut copies = StateCopies::default();
+        let mut peers = TestPeers::default();
+        let replica = follower(|_| {});
         // Each round of probes sends one message to each of the two other members.
         let sent_totals = [Duration::ZERO, PROBE_INTERVAL / 2, PROBE_INTERVAL].map(|delay| {
             copies.probe(&replica, &mut peers.port(), CLOCK.now.after(delay));

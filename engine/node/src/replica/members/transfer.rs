@@ -148,8 +148,9 @@ mod tests {
 
     #[test]
     fn request_fails_once_on_next_transfer_or_deadline() {
-        let (mut clients, mut transfers, replica) =
-            (TestClients::default(), Transfers::default(), follower(|_| {}));
+        let mut clients = TestClients::default();
+        let mut transfers = Transfers::default();
+        let replica = follower(|_| {});
         let port = &mut clients.port();
         for to in [NodeId(2), NodeId(3)] {
             transfers.begin(port, &replica, to, CLOCK.now);

@@ -71,7 +71,8 @@ impl<'a> LogReader<'a> {
         request: PendingRead,
         index: Index,
     ) -> Result<(), PendingRead> {
-        let (read_id, bytes_max) = (self.scheduler.start_for_client(id, request)?, 1);
+        let read_id = self.scheduler.start_for_client(id, request)?;
+        let bytes_max = 1;
         self.wal.read(self.io, read_id, id, index, index, bytes_max);
         Ok(())
     }

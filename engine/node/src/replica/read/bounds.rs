@@ -32,7 +32,8 @@ pub(super) enum ReadLocation {
 /// local entries, so the log counts as sealed only once these entries have arrived. If a restart has forgotten the log
 /// start that removed the first entries, `start` is only a lower bound, and the WAL has the exact value.
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
-    let (state, low_water) = (replica.state(), replica.watermarks().low_water);
+    let state = replica.state();
+    let low_water = replica.watermarks().low_water;
     let is_trimmed = || !replica.log().may_await_compaction() && !replica.has_gap();
     let first_retained = if low_water > replica.durability().log_start() && is_trimmed() {
         replica.log().end_at_least(low_water.prev())
@@ -97,7 +98,8 @@ pub(super) enum Source {
 /// that are entirely older.
 #[inline]
 pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> Source {
-    let (log, marks) = (replica.log(), replica.watermarks());
+    let log = replica.log();
+    let marks = replica.watermarks();
     // A restart can forget that a log start was committed, although the entries below it are gone. If that log start
     // ended a compaction cycle, their records are not trimmed: they are in a carried set that the committed state
     // does not name yet.
@@ -127,7 +129,8 @@ pub(super) fn find_source(replica: &Replica, from: Start, mut first: Offset) -> 
 /// that comes first. A carried entry never shares the sequence with others: it is either the only entry, or the first
 /// one to be removed. Returns the offsets of the remaining entries, or `None` if there are none.
 pub(super) fn truncate_entries(buffers: &mut BufferList, last: Index, to: Option<Offset>) -> Option<Offsets> {
-    let (mut offsets, mut retained_bytes) = (None::<Offsets>, 0);
+    let mut offsets = None::<Offsets>;
+    let mut retained_bytes = 0;
     for record in record::records_in_buffers(buffers) {
         let (header, ..) = record.expect("the WAL returns only verified records");
         if header.index > last
@@ -178,7 +181,8 @@ mod tests {
 
     #[test]
     fn read_at_end_of_sealed_log_does_not_wait() {
-        let (sealed, end) = (Bounds { sealed: true, ..UNSEALED }, UNSEALED.end);
+        let sealed = Bounds { sealed: true, ..UNSEALED };
+        let end = UNSEALED.end;
         assert_eq!(read(sealed, end, None), ReadLocation::Empty(end));
         let requested = end.next();
         assert_eq!(

@@ -96,8 +96,8 @@ impl ReadHandler<'_> {
                 _ => self.start_round(read),
             },
             ConsistencyLevel::Session(token) => {
-                let (high_water, Position { index, generation }) =
-                    (self.replica.watermarks().high_water, token.position);
+                let high_water = self.replica.watermarks().high_water;
+                let Position { index, generation } = token.position;
                 let invalid_token = |reason| Err(RequestError::invalid(InvalidReason::Token, reason));
                 if token.cluster != self.cluster_tag {
                     self.clients.respond_to_readers(
@@ -450,7 +450,8 @@ impl ReadHandler<'_> {
 
     /// Responds to a read whose condition was not met in time.
     fn respond_timed_out(&mut self, condition: Condition, index_or_offset: u64, read: PendingRead) {
-        let (marks, index) = (self.applier.watermarks(self.replica), Index(index_or_offset));
+        let marks = self.applier.watermarks(self.replica);
+        let index = Index(index_or_offset);
         let timeout_error =
             |reason: String| Err(RequestError::unavailable(UnavailableReason::TimedOut, reason));
         let response = match condition {
@@ -509,7 +510,8 @@ impl ReadHandler<'_> {
     /// If the log has records for the read, returns it with their first offset. Otherwise responds to the read or parks
     /// it.
     fn locate(&mut self, mut read: PendingRead) -> Option<(PendingRead, Offset)> {
-        let (bounds, state) = (committed_bounds(self.replica), self.replica.state());
+        let bounds = committed_bounds(self.replica);
+        let state = self.replica.state();
         let location = match self.unknown_end_error(&read, bounds) {
             _ if state.is_deleted() => ReadLocation::Rejected(RequestError::LogDeleted),
             Some(error) => ReadLocation::Rejected(error),
@@ -546,7 +548,8 @@ impl ReadHandler<'_> {
     /// entries or the content of the snapshot point. A reader would otherwise mistake the lower bound for the end, and
     /// miss acknowledged records. A local read gets the intact records.
     fn unknown_end_error(&self, read: &PendingRead, bounds: Bounds) -> Option<RequestError> {
-        let (log, high_water) = (self.replica.log(), self.replica.watermarks().high_water);
+        let log = self.replica.log();
+        let high_water = self.replica.watermarks().high_water;
         if !log.is_corrupt() && log.is_known(high_water) || log.end_after(high_water).is_some() {
             return None;
         }
@@ -576,8 +579,8 @@ impl ReadHandler<'_> {
             Source::Data(offset) if offset == first => {}
             source => return self.serve_compacted(read, first, source),
         }
-        let (high_water, last_readable) =
-            (self.replica.watermarks().high_water, self.log.wal().readable(self.id));
+        let high_water = self.replica.watermarks().high_water;
+        let last_readable = self.log.wal().readable(self.id);
         let (seek, needed_index) = match read.from {
             Start::Time(time) => (Seek::Time(time), high_water),
             _ => (Seek::Offset(first), self.replica.log().index_at_or_before(first).min(high_water)),
@@ -586,7 +589,8 @@ impl ReadHandler<'_> {
             self.park(Condition::Readable, needed_index.0, read);
             return Ok(0);
         }
-        let (last, bytes_max) = (high_water.min(last_readable), read.bytes_max.clamp(1, APPEND_BYTES_MAX));
+        let last = high_water.min(last_readable);
+        let bytes_max = read.bytes_max.clamp(1, APPEND_BYTES_MAX);
         read.min_offset = first;
         // `Ok` has the entry that the read begins with, and `Err` the first entry that the cache does not rule out.
         let cached_index @ (Ok(first_candidate) | Err(first_candidate)) =
@@ -882,8 +886,11 @@ mod tests {
     #[test]
     fn disk_read_restarts_if_compaction_replaced_its_records() {
         // Entry 11 carries the survivors of the offsets 0 to 8, and entry 12 releases the entries before entry 10.
-        let (offsets, newest) = (Offsets::new(Offset::ZERO, 9), ReplicatedMs(0));
-        let (first, last, bytes) = (Index(11), Index(11), std::num::NonZeroU64::MIN);
+        let offsets = Offsets::new(Offset::ZERO, 9);
+        let newest = ReplicatedMs(0);
+        let first = Index(11);
+        let last = Index(11);
+        let bytes = std::num::NonZeroU64::MIN;
         let set = CarriedSet { first, last, end: offsets.end, bytes, oldest_tombstone: newest };
         let round = [
             (
@@ -900,7 +907,8 @@ mod tests {
         for from in [Start::First, Offset::ZERO.into()] {
             let replica = follower(|log| {
                 for (index, kind, control) in round {
-                    let (offset, batch) = (Offset(10), BatchHead::NONE);
+                    let offset = Offset(10);
+                    let batch = BatchHead::NONE;
                     log.entry(&EntryMeta { kind, control, offset, batch, ..header(index).meta() });
                 }
                 log.high_water(Index(12));

@@ -180,8 +180,8 @@ impl ReadQueue {
     /// Parks a query for which the consistent core has just returned an empty result, until its subject changes. A
     /// query without a subject waits for the entry at `next_index`.
     pub(super) fn park_watch(&mut self, core: &CoreMachine, next_index: u64, read: PendingRead) {
-        let (arrival_number, query) =
-            (self.parked.last_arrival_number + 1, read.query.as_deref().unwrap_or_default());
+        let arrival_number = self.parked.last_arrival_number + 1;
+        let query = read.query.as_deref().unwrap_or_default();
         if self.parked.watches.insert(core.core(), core.claims(), arrival_number, query) {
             self.park(Condition::WatchFired, 0, read);
         } else {
@@ -417,7 +417,8 @@ mod tests {
     #[test]
     fn read_is_removed_once_by_round_or_deadline() {
         let mut queue = ReadQueue::default();
-        let (first_round, second_round) = (queue.next_round(), queue.next_round());
+        let first_round = queue.next_round();
+        let second_round = queue.next_round();
         queue.await_round(first_round, RoundWaiter::Read(read(1, 1, 10)));
         queue.await_round(second_round, RoundWaiter::Read(read(2, 1, 20)));
         assert!(queue.end_round(first_round).is_some() && queue.pop_expired(Monotonic(19)).is_none());
@@ -428,7 +429,8 @@ mod tests {
 
     #[test]
     fn reevaluation_of_many_queries_is_throttled() {
-        let (mut queue, now) = (ReadQueue::default(), Monotonic(1));
+        let mut queue = ReadQueue::default();
+        let now = Monotonic(1);
         queue.park(Condition::Reevaluate, 5, read(1, 1, u64::MAX));
         queue.record_reevaluated(now, REEVALUATE_BURST);
         assert!(queue.may_reevaluate(now, Index(5)));

@@ -58,7 +58,8 @@ impl AwaitedReply {
             Some(mut leading) => leading.replicated_time(clock),
             None => replica.log().newest_timestamp(),
         };
-        let (log, state) = (replica.log(), replica.state());
+        let log = replica.log();
+        let state = replica.state();
         match self {
             AwaitedReply::Bounds => Ok(Reply::Bounds(committed_bounds(replica))),
             AwaitedReply::WriterAcquired(acquired) => Ok(Reply::WriterAcquired(acquired)),

@@ -253,7 +253,9 @@ mod tests {
 
     #[test]
     fn corrupt_entry_is_requested_from_a_peer_and_never_served() {
-        let (mut wal, mut peers, mut replica) = (TestWal::default(), TestPeers::default(), follower(|_| {}));
+        let mut wal = TestWal::default();
+        let mut peers = TestPeers::default();
+        let mut replica = follower(|_| {});
         let peer = replica.configuration().member(NodeId(2)).unwrap();
         let mut handler = RepairHandler {
             id: ID,
@@ -266,7 +268,9 @@ mod tests {
             clock: CLOCK,
             cluster_tag: 0,
         };
-        let (first, last, generation) = (Index(3), Index(3), Generation(1));
+        let first = Index(3);
+        let last = Index(3);
+        let generation = Generation(1);
         handler.mark_corrupt(CorruptRange { first, last, generation });
         handler.fetch_entries();
         let fetch = RepairMessage::Fetch { generation, first, last };

@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn snapshot_points_are_rate_limited_per_peer() {
-        let (mut requests, now) = (PeerRequests::default(), CLOCK.now);
+        let mut requests = PeerRequests::default();
+        let now = CLOCK.now;
         assert!(
             requests.allow_snapshot_point(NodeId(2), now) && requests.allow_snapshot_point(NodeId(3), now)
         );

@@ -136,7 +136,8 @@ impl Heartbeats<'_> {
             let high_water = leading.take_high_water(node).map_or(Index::ZERO, |(_, mark)| mark);
             let replicated = leading.take_replicated(node).unwrap_or(Index::ZERO);
             if high_water.max(replicated) > Index::ZERO {
-                let (partition, generation) = (self.id, self.replica.generation());
+                let partition = self.id;
+                let generation = self.replica.generation();
                 emit(node, LeaderWatermarks { partition, generation, high_water, replicated });
             }
         }
@@ -154,7 +155,8 @@ impl Heartbeats<'_> {
         if !liveness.may_have_subscribers(now) {
             return;
         }
-        let (partition, generation) = (self.id, self.replica.generation());
+        let partition = self.id;
+        let generation = self.replica.generation();
         for i in 0..self.replica.peers().len() {
             let Some(&node) = self.replica.peers().get(i) else { break };
             if liveness.is_subscribed(node, partition, now)
@@ -209,8 +211,9 @@ mod tests {
     /// The replica follows node 2 in generation 1, and then node 3 in generation 2. Each leader sends two heartbeats.
     #[test]
     fn leader_is_notified_once_when_follower_leaves() {
-        let (mut replica, mut state, mut notified) =
-            (follower(|_| {}), HeartbeatState::default(), Vec::new());
+        let mut replica = follower(|_| {});
+        let mut state = HeartbeatState::default();
+        let mut notified = Vec::new();
         let mut liveness = Liveness::new(Duration::from_millis(100), Duration::from_secs(1), None);
         for (node, generation) in [(2, 1), (2, 1), (3, 2), (3, 2)].map(|(n, g)| (NodeId(n), Generation(g))) {
             liveness.on_connected(PeerShard { node, shard: ShardId(0), shards: 1 });

@@ -134,7 +134,8 @@ pub(crate) fn split_append(
     metas: &[EntryMeta],
     bytes: usize,
 ) -> Option<(Append, Bytes)> {
-    let (last, count) = (metas.last()?, metas.len() as u64);
+    let last = metas.last()?;
+    let count = metas.len() as u64;
     let first_part = Append { count, ..append.clone() };
     append.prev = last.position;
     append.count = append.count.saturating_sub(count);
@@ -171,12 +172,14 @@ mod tests {
     #[test]
     fn replica_without_state_accepts_only_committed_entries() {
         let append = |count| {
-            let (generation, prev) = (Generation(1), header(4).position());
+            let generation = Generation(1);
+            let prev = header(4).position();
             let append =
                 Append { generation, prev, count, high_water: Index(6), round: 1, frees_space: false };
             PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(append)))
         };
-        let (mut message, mut records) = (append(4), entry_range(5, 8).buffers.remove(0));
+        let mut message = append(4);
+        let mut records = entry_range(5, 8).buffers.remove(0);
         let mut metas = (5..=8).map(|index| header(index).meta()).collect();
         // The message carries the entries 5 to 8, of which 5 and 6 are committed.
         truncate_to_accepted(&replica(3, Default::default()), &mut message, &mut records, &mut metas);
@@ -186,11 +189,13 @@ mod tests {
     #[test]
     fn remainder_of_split_append_follows_the_first_part() {
         let append = |prev, count| {
-            let (generation, prev) = (Generation(1), header(prev).position());
+            let generation = Generation(1);
+            let prev = header(prev).position();
             Append { generation, prev, count, high_water: Index(4), round: 1, frees_space: false }
         };
         let encoded = |first, last| entry_range(first, last).buffers.remove(0);
-        let (mut remainder, mut records) = (append(4, 3), encoded(5, 7));
+        let mut remainder = append(4, 3);
+        let mut records = encoded(5, 7);
         assert_eq!(split_append(&mut remainder, &mut records, &[], 0), None);
         let first_part = split_append(&mut remainder, &mut records, &[header(5).meta()], encoded(5, 5).len());
         assert_eq!(first_part, Some((append(4, 1), encoded(5, 5))));

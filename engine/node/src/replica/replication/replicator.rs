@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn commit_is_stuck_only_while_high_water_is_stuck() {
-        let (mut replicator, stuck_at) = (Replicator::default(), Monotonic(0).after(COMMIT_STUCK_AFTER));
+        let mut replicator = Replicator::default();
+        let stuck_at = Monotonic(0).after(COMMIT_STUCK_AFTER);
         replicator.observe_commits(Monotonic(0), Index(3), Index(5));
         replicator.observe_commits(stuck_at, Index(3), Index(6));
         assert!(replicator.is_commit_stuck(stuck_at));

@@ -73,7 +73,8 @@ impl EntrySender<'_> {
     /// and the entries up to `last_sendable`.
     fn send_to_peers(&mut self, last_sendable: Index) {
         // A slot is a peer's position in `Replica::peers`.
-        let (id, mut next_slot) = (self.id, 0);
+        let id = self.id;
+        let mut next_slot = 0;
         let mut shared_range = SharedRange::default();
         while let Some((slot, to, next_index)) =
             self.replica.leading_view().and_then(|leading| leading.next_recipient(next_slot, last_sendable))
@@ -223,7 +224,8 @@ mod tests {
 
     #[test]
     fn range_is_shared_only_on_exact_match() {
-        let (mut shared_range, offered) = (SharedRange::default(), entry_range(3, 5));
+        let mut shared_range = SharedRange::default();
+        let offered = entry_range(3, 5);
         shared_range.offer(&offered);
         let mut take = |first, last, bytes_max| {
             shared_range.take((Index(first), Index(last)), bytes_max).map(|range| range.buffers)

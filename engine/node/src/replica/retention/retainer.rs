@@ -135,8 +135,8 @@ impl Retainer {
         machine: &Machine,
         next_maintenance: Monotonic,
     ) -> Option<Monotonic> {
-        let (applied_index, low_water) =
-            (view.applier.applied_or_floor(), view.replica.watermarks().low_water);
+        let applied_index = view.applier.applied_or_floor();
+        let low_water = view.replica.watermarks().low_water;
         // A leader whose write is overdue also applies entries that are not durable here, and may have to retry those.
         let last_applicable = match machine.retry_at() {
             Some(_) if view.replica.is_leader() => view.replica.durability().committed_after(applied_index),
@@ -349,7 +349,8 @@ impl Retainer {
         now: Monotonic,
         hold: &mut impl FnMut(Index, RetentionBlocker),
     ) {
-        let (options, shortage) = (&self.options, self.shortage);
+        let options = &self.options;
+        let shortage = self.shortage;
         // On a full disk, a peer that keeps sending requests is not waited for any longer than the others.
         if !shortage.has_timed_out(now, now) {
             self.retained_for_fetchers(view, now)
@@ -464,7 +465,8 @@ impl Retainer {
         fetcher: FetchingPeer,
         now: Monotonic,
     ) -> Option<Index> {
-        let (options, peer) = (&self.options, view.replica.followers().find(|peer| peer.node == node));
+        let options = &self.options;
+        let peer = view.replica.followers().find(|peer| peer.node == node);
         let timeout =
             if peer.is_some() { FETCHER_TIMEOUT.max(options.follower_age) } else { FETCHER_TIMEOUT };
         let peer_past_snapshot = peer.filter(|peer| peer.matched >= fetcher.covered_index);
@@ -526,7 +528,8 @@ impl Retainer {
         // machine holds back.
         let bytes_freed_by_announced = if is_announced { bytes_freed_by(watermarks.last.next()) } else { 0 };
         let (fit_count, _) = fitting_prefix(metas, room_bytes);
-        let (mut entry_bytes, mut accepted_count) = (0, 0);
+        let mut entry_bytes = 0;
+        let mut accepted_count = 0;
         for (i, meta) in metas.iter().take(fit_count).enumerate() {
             entry_bytes += u64::from(meta.record_bytes);
             let freed_bytes = match meta.control {
@@ -639,7 +642,8 @@ mod tests {
     fn follower_retains_entries_for_peers_until_space_is_short() {
         with_snapshot(1 << 20, |mut retainer, view| {
             assert_eq!(retainer.first_needed(view, NOW, None).1, RetentionBlocker::Followers);
-            let (is_short, is_full) = (true, false);
+            let is_short = true;
+            let is_full = false;
             retainer.observe_space(view.replica, NOW, is_short, is_full);
             assert_eq!(retainer.first_needed(view, NOW, None), (Index(9), RetentionBlocker::Snapshot));
         });
@@ -689,7 +693,8 @@ mod tests {
     fn released_by(covered_index: u64, controls: &[Control], has_state_machine: bool) -> Index {
         let mut replica = follower(|log| {
             for (index, control) in (11..).zip(controls) {
-                let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
+                let kind = control.kind().unwrap();
+                let batch = BatchHead::NONE;
                 log.entry(&EntryMeta {
                     kind,
                     batch,
@@ -738,13 +743,16 @@ mod tests {
     fn corruption_below_a_snapshot_releases_no_records() {
         let released_for = |first: u64, last: u64| {
             let control = Control::Settings { version: 1, settings: Default::default() };
-            let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
+            let kind = control.kind().unwrap();
+            let batch = BatchHead::NONE;
             let mut replica = follower(|log| {
                 log.entry(&EntryMeta { kind, batch, control, ..header(11).meta() });
                 log.snapshot_mark(Position::new(Index(8), Generation(1)));
             });
             replica.set_expects_settings(true);
-            let (first, last, mut repairer) = (Index(first), Index(last), Repairer::default());
+            let first = Index(first);
+            let last = Index(last);
+            let mut repairer = Repairer::default();
             let range = CorruptRange { first, last, generation: Generation(1) };
             replica.handle(CLOCK, Input::Corrupt(range), &mut Default::default());
             (2..=3).for_each(|peer| repairer.planner.record_missing_on(&replica, NodeId(peer), first));

@@ -31,7 +31,8 @@ impl Snapshotter<'_> {
     /// flushed. If the current snapshot is corrupt, the new one may cover the same entries.
     pub(crate) fn begin(&mut self, now: Monotonic) -> SnapshotStart {
         let Some(machine) = self.applier.machine() else { return SnapshotStart::NoStateMachine };
-        let (is_on_disk, last_snapshot) = (machine.is_on_disk(), self.replica.log().snapshot());
+        let is_on_disk = machine.is_on_disk();
+        let last_snapshot = self.replica.log().snapshot();
         let covered_index = machine.next_snapshot_index(SnapshotPurpose::Restart);
         let is_corrupt = machine.is_snapshot_corrupt(last_snapshot.index);
         if let Some(reason) = self.applier.blocked_reason(self.replica) {
@@ -85,9 +86,10 @@ impl Snapshotter<'_> {
         let meta = [state_index, last_applicable]
             .into_iter()
             .find_map(|index| self.replica.snapshot_meta_at(index))?;
-        let (covered, machine) = (meta.position(), self.applier.machine_mut()?);
-        let (state, lane) =
-            (machine.request_snapshot(covered.index, purpose)?, machine.slot().lane().for_snapshots());
+        let covered = meta.position();
+        let machine = self.applier.machine_mut()?;
+        let state = machine.request_snapshot(covered.index, purpose)?;
+        let lane = machine.slot().lane().for_snapshots();
         Some(SnapshotInput { covered, snapshot_meta: meta.encode(), state, lane })
     }
 

@@ -76,7 +76,8 @@ impl Appender<'_> {
             consumed += 1;
             let appends_max =
                 if may_pack { proposer.set_pending_appends(self.applier.waiting_count()) } else { 0 };
-            let (replica, payload) = (proposer.replica(), batch.payload());
+            let replica = proposer.replica();
+            let payload = batch.payload();
             if let Some(error) = reject_oversized(batch).or_else(|| self.applier.rejection(self.id, replica))
             {
                 return AppendBatch::ended_by(consumed, 1, WriteOutcome::Failed(error));
@@ -122,7 +123,8 @@ impl Appender<'_> {
             };
             let outcome = match proposer.admit(proposal, self.effects) {
                 Ok(Admitted::New(ref meta)) => {
-                    let (log, ticket) = (&mut self.log, proposer.ticket());
+                    let log = &mut self.log;
+                    let ticket = proposer.ticket();
                     if pack.is_some() {
                         let records = packed_records(&remaining[..appends]);
                         self.writer.write_packed(log, ticket, meta, payload_bytes, records);
@@ -159,7 +161,8 @@ impl Appender<'_> {
 /// Returns an error if the batch is too large for any entry.
 #[inline]
 pub(crate) fn reject_oversized(batch: &Batch) -> Option<RequestError> {
-    let (bytes, limit) = (batch.payload().len() as u64, PAYLOAD_BYTES_MAX as u64);
+    let bytes = batch.payload().len() as u64;
+    let limit = PAYLOAD_BYTES_MAX as u64;
     if bytes > limit { Some(RequestError::TooLarge { bytes, limit }) } else { None }
 }
 
@@ -227,9 +230,11 @@ fn await_entry(
     appends: &mut [QueuedRequest],
 ) {
     let records_per_append = if appends.len() == 1 { entry.batch.count } else { 1 };
-    let (mut i, mut next_offset) = (0, entry.offset);
+    let mut i = 0;
+    let mut next_offset = entry.offset;
     while let Some(first) = appends.get_mut(i) {
-        let (is_coalesced, mut reply_to) = (first.request.as_coalesced().is_some(), first.take_reply_to());
+        let is_coalesced = first.request.as_coalesced().is_some();
+        let mut reply_to = first.take_reply_to();
         i += 1;
         while appends.get_mut(i).is_some_and(|next_append| reply_to.merge(&mut next_append.reply_to)) {
             i += 1;
@@ -255,11 +260,13 @@ mod tests {
     /// Proposes appends of one record each to a new leader. Returns the batch, the number of entries that it added, and
     /// the number of requests that wait for these entries.
     fn append(options: &[AppendOptions]) -> (AppendBatch, u64, usize) {
-        let (mut test_wal, mut outbox, mut writer) =
-            (TestWal::default(), Outbox::default(), LogWriter::new());
+        let mut test_wal = TestWal::default();
+        let mut outbox = Outbox::default();
+        let mut writer = LogWriter::new();
         let mut log = PartitionWal::new(&mut test_wal.wal, &mut outbox, 0, ID);
         let mut replica = leader(|ticket, op| writer.write(&mut log, ticket, op, &AppendSource::None));
-        let (mut applier, last_index_before) = (Applier::new(None, Index::ZERO), replica.log().last().index);
+        let mut applier = Applier::new(None, Index::ZERO);
+        let last_index_before = replica.log().last().index;
         let request = |options: &AppendOptions| {
             QueuedRequest::new(CLIENT, ID, Request::append(ID, *options, "a".into()))
         };

@@ -20,7 +20,8 @@ impl<'a> CatalogProgress<'a> {
     /// Whether the settings in the log may be outdated. A recovery can lose an acknowledged change of the settings, and
     /// the older retention must not remove records that the newer retention keeps.
     pub(crate) fn lags_catalog(&self, catalog: Option<&PartitionMap>, is_disk_full: bool) -> bool {
-        let (id, state) = (self.replica.partition(), self.replica.log().newest_state());
+        let id = self.replica.partition();
+        let state = self.replica.log().newest_state();
         let catalog_listing =
             catalog.and_then(|map| Some((map.recovery_epoch(), map.entry(id)?, map.desired_state(id)?)));
         let Some((core_epoch, entry, desired)) = catalog_listing else {

@@ -181,7 +181,8 @@ mod tests {
 
         /// Grants a resource to a new holder, revoking existing leases if necessary.
         fn grant(&mut self, resource: u8, holder: usize) -> Fence {
-            let (resource, holder) = (format!("r{resource}"), format!("h{holder}"));
+            let resource = format!("r{resource}");
+            let holder = format!("h{holder}");
             let grant = Command::Grant { resource, holder, ttl_ms: 5000 };
             loop {
                 if let Outcome::Granted { lease: token, resource } = self.apply(&grant) {
@@ -243,7 +244,9 @@ mod tests {
             let mut granted_fences = vec![core.grant(0, 0)];
             // The tokens that the partition remembers, the highest evicted token, and the tokens that are actually in
             // its log.
-            let (mut remembered_tokens, mut highest_evicted, mut tokens_in_log) = (BTreeMap::new(), 0, BTreeMap::new());
+            let mut remembered_tokens = BTreeMap::new();
+            let mut highest_evicted = 0;
+            let mut tokens_in_log = BTreeMap::new();
             for step in steps {
                 match step {
                     FenceAction::Grant(resource) => granted_fences.push(core.grant(resource, granted_fences.len())),

@@ -431,9 +431,11 @@ mod tests {
 
     #[test]
     fn blocked_writes_succeed_on_full_disk() {
-        let (mut test_wal, mut outbox) = (TestWal::default(), Outbox::default());
+        let mut test_wal = TestWal::default();
+        let mut outbox = Outbox::default();
         let log = &mut PartitionWal::new(&mut test_wal.wal, &mut outbox, 0, ID);
-        let (mut writer, records) = (LogWriter::new(), |index| entry_range(index, index).buffers.remove(0));
+        let mut writer = LogWriter::new();
+        let records = |index| entry_range(index, index).buffers.remove(0);
         let writes = [
             LogWrite::HardState { generation: Generation(1), vote: None },
             LogWrite::Entry { header: header(1), payload: Bytes::new() },
@@ -447,7 +449,9 @@ mod tests {
 
     #[test]
     fn acknowledgement_is_sent_only_after_its_ticket_is_durable() {
-        let (mut writer, mut peers, replica) = (LogWriter::new(), TestPeers::default(), follower(|_| {}));
+        let mut writer = LogWriter::new();
+        let mut peers = TestPeers::default();
+        let replica = follower(|_| {});
         writer.on_durable(Ticket(1));
         writer.send_when_durable(
             &replica,

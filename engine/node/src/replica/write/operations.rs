@@ -161,7 +161,8 @@ impl OperationHandler<'_> {
 
     /// Checks a new session against the quota of its client.
     fn session_rejection(&mut self, key: SessionKey) -> Option<RequestError> {
-        let (access, owner) = (self.cluster.catalog?.access(), PrincipalId::of_session(key));
+        let access = self.cluster.catalog?.access();
+        let owner = PrincipalId::of_session(key);
         // A key without an account belongs to a node or an admin.
         let limit = access.limit(owner, Quota::Sessions).filter(|_| access.has_account(owner))?;
         let reason = Quota::Sessions.exceeded_message(limit);

@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn pack_ends_before_unpackable_or_invalid_append() {
-        let (options, mut corrupt) = (AppendOptions::new(), record(1));
+        let options = AppendOptions::new();
+        let mut corrupt = record(1);
         if let Request::Write(Write::Append { payload_crc, .. }) = &mut corrupt.request {
             *payload_crc ^= 1;
         }

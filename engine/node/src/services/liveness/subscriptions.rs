@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn subscription_is_renewed_before_it_expires_and_then_leaves_nothing() {
-        let (mut both_ends, partition) = (Subscriptions::default(), PartitionId(3));
+        let mut both_ends = Subscriptions::default();
+        let partition = PartitionId(3);
         let at = |seconds| Monotonic(0).after(Duration::from_secs(seconds));
         assert_eq!([0, 4, 5].map(|seconds| both_ends.renew(partition, at(seconds))), [true, false, true]);
         both_ends.on_received(partition, at(5));

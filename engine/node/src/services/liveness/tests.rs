@@ -13,7 +13,9 @@ fn clock(ms: u64) -> Clock {
 
 /// A message from the peer. A `number` of 0 makes it a pure ack, and an `acked_number` of 0 acknowledges nothing.
 fn heartbeat(wal_epoch: u64, number: u64, acked_number: u64) -> ShardHeartbeat {
-    let (ended, watermarks, lease_promise) = (Vec::new(), Vec::new(), Duration::ZERO);
+    let ended = Vec::new();
+    let watermarks = Vec::new();
+    let lease_promise = Duration::ZERO;
     ShardHeartbeat {
         wal_epoch,
         number,
@@ -28,7 +30,8 @@ fn heartbeat(wal_epoch: u64, number: u64, acked_number: u64) -> ShardHeartbeat {
 
 /// Returns the messages that the shard sends at the end of a tick at the time `ms`.
 fn send(liveness: &mut Liveness, ms: u64) -> Vec<ShardHeartbeat> {
-    let (mut sent, may_send) = (Vec::new(), liveness.may_send(clock(ms).now));
+    let mut sent = Vec::new();
+    let may_send = liveness.may_send(clock(ms).now);
     liveness.send(clock(ms), LOCAL_WAL_EPOCH, DiskState::default(), |_, heartbeat| sent.push(heartbeat));
     assert!(may_send || sent.is_empty(), "messages were due although `may_send` was false: {sent:?}");
     sent

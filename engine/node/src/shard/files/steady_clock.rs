@@ -166,9 +166,10 @@ impl SteadyClock {
 
     /// If the wall clock is being ignored, returns the status line that asks the operator to act.
     pub(in crate::shard) fn wait_status(&self) -> Option<WaitStatus> {
-        let (since, step_ms) = (self.ignored_since?, self.step_ms());
-        let (hours, direction) =
-            (step_ms.unsigned_abs() as f64 / MS_PER_HOUR, if step_ms > 0 { "ahead" } else { "behind" });
+        let since = self.ignored_since?;
+        let step_ms = self.step_ms();
+        let hours = step_ms.unsigned_abs() as f64 / MS_PER_HOUR;
+        let direction = if step_ms > 0 { "ahead" } else { "behind" };
         Some(filled!(WaitStatus {
             kind: "time".into(),
             subject: "the node's time".into(),

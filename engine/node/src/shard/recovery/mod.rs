@@ -43,8 +43,9 @@ impl OpenedWal {
         let mut replayed = ReplayCollector::new(options.node);
         let options = wal_options(options, identity, bootstrapped);
         let (wal, report) = Wal::open_collecting_completions(io, options, &mut replayed, other_completions)?;
-        let (cluster_tag, epoch, last_recovered_batch) =
-            (bootstrapped.cluster.tag(), report.epoch, report.last_recovered_batch);
+        let cluster_tag = bootstrapped.cluster.tag();
+        let epoch = report.epoch;
+        let last_recovered_batch = report.last_recovered_batch;
         let incarnation = if identity.joined { identity.incarnation } else { Incarnation(0) };
         Ok((
             OpenedWal {
@@ -329,7 +330,8 @@ mod tests {
     /// with an empty log.
     #[test]
     fn removed_replica_keeps_added_position_without_its_join_record() {
-        let (partition, added) = (PartitionId(3), Position::new(Index(378), Generation(8)));
+        let partition = PartitionId(3);
+        let added = Position::new(Index(378), Generation(8));
         let mut replayed = ReplayCollector::new(NodeId(1));
         replayed.left(partition, added);
         assert_eq!(replayed.take(partition).unwrap().added(), added);

@@ -31,7 +31,8 @@ pub(crate) fn check_replica_recovery(
     };
     let mut replayed = ReplayCollector::new(options.node);
     tidelog_wal::inspect::replay(io, &wal_options(options, identity, bootstrapped), &mut replayed)?;
-    let (placement, mut origins) = (InitialPlacement::new(bootstrapped), replayed.take_origins());
+    let placement = InitialPlacement::new(bootstrapped);
+    let mut origins = replayed.take_origins();
     for id in Vec::from_iter(replayed.partitions()) {
         let restored = replayed.take(id)?;
         // The position of the last entry that the snapshot covers. Its index is zero if there is no snapshot.
@@ -44,7 +45,8 @@ pub(crate) fn check_replica_recovery(
         let mut replica =
             Replica::new(replica_config(options, id, origin.configuration(), seed), restored, io.clock());
         let header = SnapshotHeader { partition: id, covered, cluster: bootstrapped.cluster.tag() };
-        let (mut foreground, dir) = (Foreground::new(io), options.data_dir.snapshots(id));
+        let mut foreground = Foreground::new(io);
+        let dir = options.data_dir.snapshots(id);
         let snapshot_meta = files::read_meta(&mut foreground, &dir, header).map(Some);
         let fault = apply_snapshot_meta(&mut replica, &dir, header, snapshot_meta)?;
         // A snapshot that ends before the log's first entry leaves a gap to that entry, so nothing reads it.

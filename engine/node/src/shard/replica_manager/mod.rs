@@ -75,8 +75,9 @@ impl ReplicaManager {
         other_completions: &mut Vec<Completion>,
     ) -> Result<OpenWal, Error> {
         let OpenedWal { wal, mut replayed, initial_placement, cluster_tag, incarnation, .. } = opened;
-        let (options, mark, origins) =
-            (&self.options, CatalogMark::from(wal.catalog_mark()), replayed.take_origins());
+        let options = &self.options;
+        let mark = CatalogMark::from(wal.catalog_mark());
+        let origins = replayed.take_origins();
         let local_node = (options.node, incarnation);
         let core_origin = PartitionOrigin::for_core(&initial_placement, PartitionId::CORE);
         let has_core = core_origin.is_some_and(|core_origin| core_origin.starts_on(local_node))
@@ -318,7 +319,8 @@ impl ReplicaManager {
         if !open.outbox.has_pending_events() {
             return;
         }
-        let (removed_partitions, mut added_replicas) = (open.outbox.take_removed(), open.outbox.take_added());
+        let removed_partitions = open.outbox.take_removed();
+        let mut added_replicas = open.outbox.take_added();
         for id in removed_partitions {
             let (replicas, _, mut cx) = open.split(io, network, clock);
             replicas.remove_replica(&mut cx, id, self.options.retention.removed_age);
@@ -416,7 +418,8 @@ mod tests {
         let mut identity = crate::model::identity::tests::sample();
         identity.wal_epoch = 0;
         let (opened, _) = OpenedWal::open(&mut io, &options, &identity, &mut Vec::new()).unwrap();
-        let (clock, mut network) = (io.clock(), Network::new(&options, Box::new(NoTransport)));
+        let clock = io.clock();
+        let mut network = Network::new(&options, Box::new(NoTransport));
         let mut open = manager.start(&mut io, clock, opened, false, &mut Vec::new()).unwrap();
         assert!(open.replicas.running.get(PartitionId::CORE).is_some());
         let (id, [_, map_with_log, map_after_delete]) = crate::shard::catalog::tests::history();

@@ -253,7 +253,8 @@ fn replica_to_create(
                 | ImmediateMessage::Heartbeat { .. }
         ))
     );
-    let (id, added_at) = (message.partition, message.replicas.to);
+    let id = message.partition;
+    let added_at = message.replicas.to;
     let existing_replica = running.get(id).map(|local_replica| local_replica.replica());
     // A replica with entries must first learn that it was removed, so that a false message cannot destroy its log.
     if existing_replica.is_some_and(|replica| replica.log().last() != Position::ZERO) {

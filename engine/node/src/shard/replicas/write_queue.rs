@@ -618,8 +618,9 @@ mod tests {
 
     #[test]
     fn hold_expires_at_its_original_deadline() {
-        let (mut queue, settings_deadline, mut rejected) =
-            (queue_of(&[P]), NOW.after(SETTINGS_TIMEOUT), Vec::new());
+        let mut queue = queue_of(&[P]);
+        let settings_deadline = NOW.after(SETTINGS_TIMEOUT);
+        let mut rejected = Vec::new();
         queue.await_settings(NOW, panic_on_reject);
         queue.expect_leader(Q, Monotonic(10));
         queue.await_leader(write(Q, 1), Monotonic(20), panic_on_reject);

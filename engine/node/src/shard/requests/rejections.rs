@@ -236,8 +236,9 @@ mod tests {
 
     #[test]
     fn rejects_appends_without_wal_and_appends_to_core() {
-        let (node, connected, mut wal_without_space) =
-            (NodeView::default(), BTreeSet::new(), OfflineWal::Unopened);
+        let node = NodeView::default();
+        let connected = BTreeSet::new();
+        let mut wal_without_space = OfflineWal::Unopened;
         wal_without_space.wait_for_space(Monotonic(1), "full".into());
         let rejections = |is_stopping| Rejections {
             local_node: NodeId(1),

@@ -274,7 +274,8 @@ impl Siblings {
         while let Some(completed) = self.responses.take_or_register(&mut cx) {
             let rejection =
                 |error: tidelog_api::Error| error.rejection().cloned().unwrap_or(RequestError::Unknown);
-            let (tag, response) = (completed.tag, completed.outcome.map_err(rejection));
+            let tag = completed.tag;
+            let response = completed.outcome.map_err(rejection);
             match self.in_flight.remove(&tag) {
                 Some(ForwardedRequest::Single { reply_to, is_long_poll }) => {
                     self.long_polls -= usize::from(is_long_poll);
@@ -304,7 +305,8 @@ mod tests {
     /// redirected.
     #[test]
     fn throttled_appends_are_all_redirected() {
-        let (mut redirects, ms) = (Redirects::default(), Duration::from_millis);
+        let mut redirects = Redirects::default();
+        let ms = Duration::from_millis;
         let mut is_redirected = |now_ms, throttled_ms| {
             redirects.should_redirect(Monotonic(0).after(ms(now_ms)), ms(throttled_ms), 1, PartitionId(1))
         };

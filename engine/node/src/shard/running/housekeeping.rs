@@ -38,7 +38,8 @@ impl RunningShard<'_> {
     ) {
         let RunningShard { base, open } = self;
         let Some(event) = base.network.events.pop() else { return };
-        let (clock, election_timeout) = (base.clock, base.options.replication.election_timeout);
+        let clock = base.clock;
+        let election_timeout = base.options.replication.election_timeout;
         base.services.expire();
         match event {
             TransportEvent::ShardHeartbeat { from, heartbeat } => {

@@ -104,7 +104,8 @@ impl RunningShard<'_> {
     /// the housekeeping covers the others.
     fn deadline(&self) -> Monotonic {
         let RunningShard { base, open } = self;
-        let (now, mut earliest) = (base.clock.now, base.deadline());
+        let now = base.clock.now;
+        let mut earliest = base.deadline();
         let mut wake_by = |at: Option<Monotonic>| earliest = at.map_or(earliest, |at| earliest.min(at));
         wake_by(open.wal.deadline());
         wake_by(open.overdue_at());
@@ -367,7 +368,8 @@ impl RunningShard<'_> {
     fn poll_touched(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let base = &mut *self.base;
         let (replicas, _, mut cx) = self.open.split(io, &mut base.network, base.clock);
-        let (now, mut leadership_changed) = (base.clock.now, false);
+        let now = base.clock.now;
+        let mut leadership_changed = false;
         let leader_first = base.options.replication.leader_first == Switch::On;
         let idle_period_ended = replicas.poll_touched(&mut cx, leader_first, |id, change| match change {
             ReplicaChange::Leadership(Leadership { generation, leader, role }) => {

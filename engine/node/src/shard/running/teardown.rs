@@ -14,7 +14,8 @@ impl RunningShard<'_> {
     /// Tells the waiting requests, the peers and the event subscribers that the WAL has failed. This does not wait for
     /// the disk. Returns the error with which the node must stop, if the WAL may not be reopened.
     pub(in crate::shard) fn announce_failure(&mut self, io: &mut dyn Io, error: &WalError) -> Option<Error> {
-        let (base, reason) = (&mut *self.base, error.to_string());
+        let base = &mut *self.base;
+        let reason = error.to_string();
         base.meter.on_wal_failure();
         base.inbox.lifecycle.events.publish(Event::ShardFailed { reason: reason.clone() });
         let is_out_of_space = error.error.kind == IoErrorKind::NoSpace;

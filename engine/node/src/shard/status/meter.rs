@@ -131,8 +131,9 @@ impl Meter {
     }
 
     fn replica_metrics(&self, open: &OpenWal) -> ReplicaMetrics {
-        let (earlier_metrics, current_metrics, scrub_stats) =
-            (&self.earlier_replica_metrics, &open.outbox.metrics, open.wal.scrub_stats());
+        let earlier_metrics = &self.earlier_replica_metrics;
+        let current_metrics = &open.outbox.metrics;
+        let scrub_stats = open.wal.scrub_stats();
         // The scrubber verifies the WAL's files in the background. Add only its findings that cost no entry, because
         // the replicas have already counted the entries that it found to be lost.
         let harmless_corruptions = scrub_stats.moved + scrub_stats.rewritten + scrub_stats.superseded;
@@ -172,7 +173,8 @@ impl Meter {
 
     /// Whether `published` includes all of the WAL's I/O and everything that this meter has counted.
     pub(in crate::shard) fn is_current(&self, published: &Metrics, open: &OpenWal) -> bool {
-        let (stats, baseline) = (open.wal.stats(), &self.at_last_close);
+        let stats = open.wal.stats();
+        let baseline = &self.at_last_close;
         *published == self.current
             && (published.batches, published.syncs)
                 == (baseline.batches + stats.batches, baseline.syncs + stats.syncs)
@@ -181,7 +183,8 @@ impl Meter {
     /// Updates the disk metrics, which are refreshed only during housekeeping.
     pub(in crate::shard) fn update_disk_metrics(&mut self, open: Option<&OpenWal>, disk: &DiskWatch) {
         open.into_iter().for_each(|open| self.count_repairs(open));
-        let (metrics, wal_free_bytes) = (&mut self.current, open.and_then(|open| open.wal.free_bytes()));
+        let metrics = &mut self.current;
+        let wal_free_bytes = open.and_then(|open| open.wal.free_bytes());
         metrics.free_bytes =
             wal_free_bytes.or(disk.space.last_report().map(|space| space.free_bytes)).unwrap_or(0);
         metrics.disk_bytes = open.map_or(0, |open| open.wal.disk_bytes());
@@ -192,7 +195,8 @@ impl Meter {
     /// Updates the metrics that appends and reads change, and returns all metrics.
     #[inline]
     pub(in crate::shard) fn update(&mut self, open: Option<&OpenWal>, requests_waiting: usize) -> &Metrics {
-        let (metrics, baseline) = (&mut self.current, &self.at_last_close);
+        let metrics = &mut self.current;
+        let baseline = &self.at_last_close;
         metrics.requests_waiting = requests_waiting as u64;
         // A queue may drain without any I/O, so the metrics stay stale while requests or reads are waiting.
         self.is_stale = requests_waiting > 0;

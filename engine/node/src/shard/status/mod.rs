@@ -170,7 +170,8 @@ impl<'a> StatusView<'a> {
     }
 
     fn partition_status(&self, open: &OpenWal, id: PartitionId, local: &PartitionReplica) -> PartitionStatus {
-        let (replica, watermarks) = (local.replica(), local.watermarks());
+        let replica = local.replica();
+        let watermarks = local.watermarks();
         let first_read_index = open.reads.first_client_read_index(id);
         let (_, retention_reason) = local.first_needed(self.clock, first_read_index);
         let status = replica.status();
@@ -405,7 +406,8 @@ impl<'a> StatusView<'a> {
     /// is reached.
     fn queue_statuses(&self, queues: impl Iterator<Item = QueueLevel>) -> Vec<QueueStatus> {
         let status = |QueueLevel { name, used, limit }| {
-            let (name, shard) = (name.to_owned(), self.options.shard.get());
+            let name = name.to_owned();
+            let shard = self.options.shard.get();
             Some(filled!(QueueStatus { name, shard, used: used as u64, limit: limit? as u64 }))
         };
         queues.filter_map(status).collect()
@@ -554,7 +556,8 @@ mod tests {
     #[test]
     fn shard_without_space_reports_wait_and_inbox() {
         let options = Options::from(&crate::config::Config::single("/data"));
-        let (started, mut state) = (Monotonic(0), crate::shard::wal_state::OfflineWal::Unopened);
+        let started = Monotonic(0);
+        let mut state = crate::shard::wal_state::OfflineWal::Unopened;
         let clock = Clock { now: started.after(std::time::Duration::from_secs(2)), ..Clock::default() };
         state.wait_for_space(started, "no segment".into());
         let view = StatusView {
@@ -583,7 +586,8 @@ mod tests {
     #[test]
     fn paginated_status_lists_each_partition_once() {
         for (shards, page_size) in [(2, 3), (3, 1), (4, 7), (4, 100)] {
-            let (mut listed, mut first) = (Vec::new(), Some(0));
+            let mut listed = Vec::new();
+            let mut first = Some(0);
             while let Some(from) = first {
                 let mut merged = shard_page(0, shards, from, page_size);
                 (1..shards)

@@ -240,7 +240,8 @@ impl Monitor {
             .iter()
             .filter(|previous| !report.alarms.iter().any(|alarm| is_same(previous, alarm)))
         {
-            let (alarm, peer) = (cleared.kind.name(), cleared.peer.map(NodeId::get));
+            let alarm = cleared.kind.name();
+            let peer = cleared.peer.map(NodeId::get);
             tracing::info!(shard, alarm, peer, lasted_ms = cleared.for_ms, "the alarm has cleared");
         }
     }
@@ -331,7 +332,8 @@ impl Monitor {
             ));
         }
         let sum = |field: fn(&Delays) -> u64| self.delays.iter().map(field).sum::<u64>();
-        let (writes, slow_count) = (sum(|delays| delays.writes), sum(|delays| delays.slow_writes));
+        let writes = sum(|delays| delays.writes);
+        let slow_count = sum(|delays| delays.slow_writes);
         let mean_ms = sum(|delays| delays.slow_write_time.as_millis() as u64).checked_div(slow_count)?;
         let exceeds_lost_time =
             self.lost_time(AlarmKind::DiskSlow, |delays| delays.slow_write_time).is_some();
@@ -349,7 +351,8 @@ impl Monitor {
         if report.corruption_found > self.last_report.corruption_found {
             self.corruption_at = Some(now);
         }
-        let (shard, entries) = (report.shard, report.replicas.corrupt_entries);
+        let shard = report.shard;
+        let entries = report.replicas.corrupt_entries;
         if entries > 0 {
             return Some(format!("the WAL of shard {shard} is corrupt; entries not yet repaired: {entries}"));
         } else if corrupt_files > 0 {
@@ -365,12 +368,15 @@ impl Monitor {
     }
 
     fn check_stuck_moves(&mut self, inputs: &AlarmInputs<'_>) -> Option<String> {
-        let (previous_moves, open, mut stuck_move) = (std::mem::take(&mut self.moves), inputs.open?, None);
+        let previous_moves = std::mem::take(&mut self.moves);
+        let open = inputs.open?;
+        let mut stuck_move = None;
         // An idle move may merely be queued after other moves. Its leader reports any other reason.
         for wait in inputs.moves.iter().filter(|wait| wait.kind != "move_idle") {
             let mut stuck_for = Duration::from_millis(wait.waited_ms);
             if let Some(local) = wait.partition.and_then(|id| open.replicas.running.get(id)) {
-                let (id, replica) = (local.id(), local.replica());
+                let id = local.id();
+                let replica = local.replica();
                 let learners =
                     || replica.followers().filter(|peer| !replica.configuration().is_voter(peer.node));
                 let matched_sum = learners().map(|peer| peer.matched.get()).sum();
@@ -392,7 +398,8 @@ impl Monitor {
     fn check_quota(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
         let (id, quota) = self.scan.last.at_quota?;
         let origin = inputs.open?.replicas.absent.origin(id)?;
-        let (log, number) = (&origin.log, origin.number);
+        let log = &origin.log;
+        let number = origin.number;
         Some(format!(
             "partition {number} of log {log} has reached its quota of {}, so appends are rejected",
             format_rounded_size(quota)
@@ -421,7 +428,8 @@ impl Monitor {
         let bytes = self.scan.last.replicas.cursor_bytes;
         let (id, name) = self.scan.last.cursor.filter(|_| bytes >= self.cursor_bytes_max)?;
         let origin = inputs.open?.replicas.absent.origin(id)?;
-        let (log, number) = (&origin.log, origin.number);
+        let log = &origin.log;
+        let number = origin.number;
         Some(format!(
             "cursor {name} prevents {} from being trimmed in partition {number} of log {log}",
             format_rounded_size(bytes)
@@ -444,8 +452,8 @@ fn check_clock_skew(report: &ShardReport, steady_clock: &SteadyClock) -> Option<
         Some(_) => (steady_clock.step_ms(), "the time that the node uses"),
         None => (report.clock_skew_ms, "the time of its peers"),
     };
-    let (seconds, direction) =
-        (skew_ms.unsigned_abs() as f64 / 1e3, if skew_ms > 0 { "ahead of" } else { "behind" });
+    let seconds = skew_ms.unsigned_abs() as f64 / 1e3;
+    let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
     (skew_ms.unsigned_abs() > SKEW_MS_MAX)
         .then(|| format!("the clock is {seconds:.1} s {direction} {reference}"))
 }
@@ -474,7 +482,8 @@ mod tests {
     fn certificate_alarm_depends_on_remaining_share_of_lifetime() {
         const HOUR_MS: u64 = 3_600_000;
         for (lifetime_hours, min_safe_hours) in [(72, 8), (365 * 24, 14 * 24 + 1)] {
-            let (mut report, expiry_ms) = (ShardReport::default(), 500_000 * HOUR_MS);
+            let mut report = ShardReport::default();
+            let expiry_ms = 500_000 * HOUR_MS;
             (report.traffic.certificate_start_ms, report.traffic.certificate_expiry_ms) =
                 (expiry_ms - lifetime_hours * HOUR_MS, Some(expiry_ms));
             let is_alarm = [lifetime_hours, min_safe_hours, min_safe_hours - 1, 0].map(|remaining_hours| {

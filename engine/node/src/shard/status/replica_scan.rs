@@ -101,8 +101,11 @@ impl ScanResult {
         liveness: &Liveness,
         map: Option<&PartitionMap>,
     ) {
-        let (id, replica) = (local.id(), local.replica());
-        let (log, members, local_node) = (replica.log(), replica.configuration(), replica.member().node);
+        let id = local.id();
+        let replica = local.replica();
+        let log = replica.log();
+        let members = replica.configuration();
+        let local_node = replica.member().node;
         self.replicas.all += 1;
         self.replicas.corrupt_entries += log.corrupt_entries();
         self.possible_loss = self.possible_loss.or(replica.state().possible_loss().map(|loss| (id, loss)));
@@ -116,8 +119,8 @@ impl ScanResult {
         }
         // Opening a state machine and installing a snapshot need no leader, so they count even without one.
         self.is_catching_up |= local.machine().is_restoring() && !local.machine().is_missing_state();
-        let (sizes, bytes) =
-            (self.sizes.get_or_insert_default(), log.bytes_from(replica.watermarks().low_water));
+        let sizes = self.sizes.get_or_insert_default();
+        let bytes = log.bytes_from(replica.watermarks().low_water);
         sizes.bytes = sizes.bytes.saturating_add(bytes);
         let map_entry = || map?.entry(id).filter(|_| sizes.resized.len() < ITEMS_MAX);
         if replica.is_leader() && map_entry().is_some_and(|entry| should_report_size(entry.bytes, bytes)) {
@@ -189,7 +192,8 @@ pub(in crate::shard) fn is_in_sync(
 
 /// The bytes of the committed entries that the leader retains and the follower has not acknowledged.
 fn lag_bytes(leader: &Replica, follower: &Peer) -> u64 {
-    let (watermarks, log) = (leader.watermarks(), leader.log());
+    let watermarks = leader.watermarks();
+    let log = leader.log();
     if follower.matched >= watermarks.high_water {
         return 0;
     }

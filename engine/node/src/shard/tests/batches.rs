@@ -46,10 +46,12 @@ fn cost_with_options(slowdown: u64, load: &Load, options: Options) -> (u64, Dura
     let mut process = Process::open_with(&world, options, false).unwrap().unwrap();
     world.slow_disk(1, slowdown);
     let request = append_request(Bytes::from(vec![7; load.record_bytes]));
-    let (ops_before, started_at) = (world.disk_ops(1), process.io.clock().now);
+    let ops_before = world.disk_ops(1);
+    let started_at = process.io.clock().now;
     let mut arrival_times: Vec<_> =
         (0..load.writers).map(|n| started_at.after(ROUND_TRIP / load.writers * n)).collect();
-    let (mut in_flight, mut completed_count) = (Vec::new(), 0);
+    let mut in_flight = Vec::new();
+    let mut completed_count = 0;
     let cx = &mut Context::from_waker(Waker::noop());
     while completed_count < load.records {
         let now = process.io.clock().now;
@@ -112,11 +114,11 @@ fn smaller_batches_take_more_writes() {
 
 #[test]
 fn padding_delay_groups_several_writers_and_never_delays_one() {
-    let (plain, delayed) =
-        ([("wal.batch_delay", "0s")], [("wal.batch_delay", "0s"), ("wal.padding_delay", "1ms")]);
+    let plain = [("wal.batch_delay", "0s")];
+    let delayed = [("wal.batch_delay", "0s"), ("wal.padding_delay", "1ms")];
     let several = Load { writers: 8, records: 400, record_bytes: 100 };
-    let (writes_without, writes_with) =
-        (cost_on_disk(1, &several, &plain).0, cost_on_disk(1, &several, &delayed).0);
+    let writes_without = cost_on_disk(1, &several, &plain).0;
+    let writes_with = cost_on_disk(1, &several, &delayed).0;
     assert!(writes_with < writes_without * 3 / 4, "{writes_without} and {writes_with} writes");
     let single = Load { writers: 1, ..several };
     assert_eq!(cost_on_disk(1, &single, &delayed), cost_on_disk(1, &single, &plain));
@@ -126,8 +128,8 @@ fn padding_delay_groups_several_writers_and_never_delays_one() {
 fn write_interval_groups_small_records_without_delaying_large_batches() {
     let paced_settings = [("wal.write_interval", "10ms"), ("wal.batch_target", "64KiB")];
     let small_load = Load { writers: 8, records: 400, record_bytes: 100 };
-    let (baseline, (writes, time)) =
-        (cost_on_disk(1, &small_load, &[]), cost_on_disk(1, &small_load, &paced_settings));
+    let baseline = cost_on_disk(1, &small_load, &[]);
+    let (writes, time) = cost_on_disk(1, &small_load, &paced_settings);
     // Each batch has one record from each of the 8 writers, so 400 records take 50 batches, which are 10 ms apart.
     assert!(writes == 50 && baseline.0 > writes, "{} and {writes} writes", baseline.0);
     assert!((490..520).contains(&time.as_millis()), "{time:?} for 50 batches");

@@ -130,8 +130,9 @@ fn temporarily_unreadable_entry_is_reread_after_restart() {
 /// A replica is dormant if its state was recovered but its origin is corrupt, so that it cannot start yet.
 #[test]
 fn checkpoint_preserves_vote_of_dormant_replica() {
-    let (mut replicas, mut restored, mut checkpoint_bytes) =
-        (Replicas::default(), RestoredState::new(), Vec::new());
+    let mut replicas = Replicas::default();
+    let mut restored = RestoredState::new();
+    let mut checkpoint_bytes = Vec::new();
     restored.hard_state(Generation(4), Some(NodeId(2)));
     replicas.absent.insert_dormant(P, restored.clone());
     replicas.save(P, &mut checkpoint_bytes);
@@ -209,7 +210,8 @@ fn erased_end_prevents_startup_until_operator_accepts_loss() {
         "{message}"
     );
 
-    let (apply, lift_exclusion) = (true, true);
+    let apply = true;
+    let lift_exclusion = true;
     adopt(&mut world.boot(1), options().data_dir.path(), apply, lift_exclusion).unwrap();
     world.crash(1);
     assert!(predicted_rejection().is_none());

@@ -48,7 +48,8 @@ fn disk_ops_by_class(world: &World, first_op: u64) -> Vec<(u64, IoClass)> {
 /// Returns a node with a snapshot, and with later entries that the next snapshot releases. The vector has the entry
 /// indexes of all records.
 fn node_with_snapshot(seed: u64) -> (World, Process, Vec<u64>) {
-    let (world, mut acked_indexes) = (World::new(seed), Vec::new());
+    let world = World::new(seed);
+    let mut acked_indexes = Vec::new();
     let mut process = open_node(&world, default_retention());
     append_records(&mut process, &mut acked_indexes, 40).unwrap();
     assert!(process.request_snapshot().is_ok());
@@ -77,12 +78,15 @@ fn snapshot_survives_fault_at_every_operation() {
         ops.len()
     );
 
-    let (mut failed_snapshots, mut harmless_faults, mut wal_failures) = (0, 0, 0);
+    let mut failed_snapshots = 0;
+    let mut harmless_faults = 0;
+    let mut wal_failures = 0;
     for (op_number, class) in ops {
         for fault in FAULTS {
             let context = format!("{fault:?} at {op_number}, {class:?}");
             let (world, mut process, mut acked_indexes) = node_with_snapshot(8);
-            let (covered_index, low_water) = (process.snapshot_index(), process.low_water());
+            let covered_index = process.snapshot_index();
+            let low_water = process.low_water();
             let files_before = snapshot_files(&world);
             assert_eq!((files_before.len(), low_water), (1, covered_index + 1));
             world.fail_at(1, op_number, fault);
@@ -158,8 +162,9 @@ fn snapshot_survives_fault_at_every_operation() {
 #[test]
 fn snapshot_is_retried_until_disk_has_room() {
     let (world, mut process, mut acked_indexes) = node_with_snapshot(9);
-    let (covered_index, low_water, files_before) =
-        (process.snapshot_index(), process.low_water(), snapshot_files(&world));
+    let covered_index = process.snapshot_index();
+    let low_water = process.low_water();
+    let files_before = snapshot_files(&world);
     world.set_capacity(1, Some(world.disk_used(1) + (64 << 10)));
     let response = process.request_snapshot();
     match response {
@@ -243,8 +248,8 @@ fn wal_failure_during_snapshot_preserves_previous_snapshot() {
     assert!(snapshot_during_appends(&mut process, &mut acked_indexes, 0));
     let ops = disk_ops_by_class(&world, first_op);
     let is_snapshot_op = |(_, class): &&(u64, IoClass)| *class == IoClass::Engine;
-    let (first, last) =
-        (ops.iter().find(is_snapshot_op).unwrap().0, ops.iter().rev().find(is_snapshot_op).unwrap().0);
+    let first = ops.iter().find(is_snapshot_op).unwrap().0;
+    let last = ops.iter().rev().find(is_snapshot_op).unwrap().0;
     let concurrent_wal_ops: Vec<u64> = ops
         .iter()
         .filter(|(op_number, class)| *class == IoClass::Wal && (first..last).contains(op_number))
@@ -256,7 +261,8 @@ fn wal_failure_during_snapshot_preserves_previous_snapshot() {
         for fault in [DiskFault::WriteError, DiskFault::SyncError, DiskFault::NoSpace] {
             let context = format!("{fault:?} at {op_number}");
             let (world, mut process, mut acked_indexes) = node_with_snapshot(10);
-            let (covered_index, low_water) = (process.snapshot_index(), process.low_water());
+            let covered_index = process.snapshot_index();
+            let low_water = process.low_water();
             world.fail_at(1, op_number, fault);
             let expected_failures = usize::from(fault != DiskFault::NoSpace);
             let is_snapshot_taken =

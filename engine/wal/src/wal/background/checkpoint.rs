@@ -48,7 +48,8 @@ fn chunk_bytes(shared: &SharedState) -> usize {
 /// The space that a checkpoint of `bytes` takes in segments. Each chunk has a batch of its own, which adds about a page
 /// of overhead, and no batch spans two segments.
 pub(crate) fn bytes_on_disk(shared: &SharedState, bytes: u64) -> u64 {
-    let (chunk_size, segment_size) = (chunk_bytes(shared) as u64, shared.options.segment_bytes);
+    let chunk_size = chunk_bytes(shared) as u64;
+    let segment_size = shared.options.segment_bytes;
     let chunks_per_segment = (segment_size - BATCHES_START) / (chunk_size.next_multiple_of(PAGE) + PAGE);
     bytes.saturating_mul(segment_size) / (chunks_per_segment * chunk_size)
 }
@@ -267,7 +268,8 @@ impl Checkpoints {
 
     /// Whether the unused files that are retained only for the two checkpoints add up to more than `bytes`.
     fn retains_more_than(&self, shared: &SharedState, bytes: u64) -> bool {
-        let (mut retained_bytes, replay_start) = (0, self.replay_start());
+        let mut retained_bytes = 0;
+        let replay_start = self.replay_start();
         shared.unused_files().filter(|(_, file)| file.needed_until > replay_start).any(|(base, file)| {
             retained_bytes += file.end.0 - base.0;
             retained_bytes > bytes
@@ -331,7 +333,8 @@ impl Checkpoints {
         else {
             return;
         };
-        let (lsn, content) = (self.captured_lsn, encoder.out);
+        let lsn = self.captured_lsn;
+        let content = encoder.out;
         if content.len() as u64 > checkpoint::CHECKPOINT_BYTES_MAX {
             tracing::warn!(
                 bytes = content.len(),

@@ -55,8 +55,8 @@ impl Wal {
         }
         self.summaries.advance(&mut self.shared, io);
         self.reclaim_files();
-        let (permissions, next_checkpoint_lsn) =
-            (self.rewriter_permissions(), self.checkpoints.next_lsn_min());
+        let permissions = self.rewriter_permissions();
+        let next_checkpoint_lsn = self.checkpoints.next_lsn_min();
         if let Some(read) = self.rewriter.advance(&mut self.shared, io, permissions, next_checkpoint_lsn) {
             let (reader, cx) = &mut self.reader_with_context(io);
             reader.begin_io(cx, read);
@@ -79,7 +79,8 @@ impl Wal {
 
     /// Returns `(may_begin, may_read)`: whether the rewriter may start a job, and whether it may read.
     fn rewriter_permissions(&self) -> (bool, bool) {
-        let (shared, checkpoints) = (&self.shared, &self.checkpoints);
+        let shared = &self.shared;
+        let checkpoints = &self.checkpoints;
         // On a tight disk, the space that the last segment rewrite freed must be reclaimed before the next one
         // allocates any.
         let awaits_space = shared.is_tight()

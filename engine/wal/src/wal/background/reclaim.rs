@@ -78,7 +78,8 @@ pub(crate) fn run(shared: &mut SharedState, checkpoints: &Checkpoints, reader: &
         reader.evict_file(base, &removed_file);
         shared.stats.reclaimed += 1;
         tracing::debug!(base = base.0, "file reclaimed");
-        let (path, file) = (shared.path_of(base), shared.open_files.remove(base));
+        let path = shared.path_of(base);
+        let file = shared.open_files.remove(base);
         shared.allocator.recycle(ReclaimedSegment { path, file, is_reusable });
         if let Some(summary_base) = summary_base {
             shared.allocator.discard(shared.path_of(summary_base), shared.open_files.remove(summary_base));

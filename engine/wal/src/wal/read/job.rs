@@ -180,7 +180,8 @@ impl ReadJob {
     /// Returns `false` and changes nothing if the first span extends past the block.
     pub(crate) fn align(&mut self, block_bytes: u64, end: Lsn) -> bool {
         let block_start = self.range().0.0 / block_bytes * block_bytes;
-        let (from, to) = (block_start.max(self.base.0), (block_start + block_bytes).min(end.0 / PAGE * PAGE));
+        let from = block_start.max(self.base.0);
+        let to = (block_start + block_bytes).min(end.0 / PAGE * PAGE);
         let fitting_spans =
             self.spans.iter().take_while(|span| span.lsn.0 >= from && span.end().0 <= to).count();
         if fitting_spans > 0 {
@@ -265,7 +266,8 @@ impl ReadJob {
     /// `bytes_max`. The first span must contain the first entry. Returns `false` if there is nothing to read.
     pub(crate) fn plan(&mut self, spans: impl Iterator<Item = LookupSpan>, (base, end): (Lsn, Lsn)) -> bool {
         self.spans.clear();
-        let (mut extents, mut bytes) = (Vec::new(), 0);
+        let mut extents = Vec::new();
+        let mut bytes = 0;
         for span in spans {
             if span.is_corrupt() || span.first > self.last || span.lsn < base || span.end() > end {
                 break;
@@ -417,7 +419,8 @@ fn extent_contains((from, bytes): (Lsn, usize), span: &LookupSpan) -> bool {
 /// Adds the pages of a span to `extents`, extending the last extent if the gap is at most one page. Returns the number
 /// of bytes added.
 fn add_span_pages(extents: &mut Vec<(Lsn, usize)>, span: &LookupSpan) -> usize {
-    let (from, to) = (span.lsn.0 / PAGE * PAGE, span.end().0.next_multiple_of(PAGE));
+    let from = span.lsn.0 / PAGE * PAGE;
+    let to = span.end().0.next_multiple_of(PAGE);
     match extents.last_mut() {
         Some((start, bytes)) if (start.0..=start.0 + *bytes as u64 + PAGE).contains(&from) => {
             let added = ((to - start.0) as usize).saturating_sub(*bytes); // within a read

@@ -64,7 +64,8 @@ pub(crate) struct WalReader {
 
 impl WalReader {
     pub(crate) fn new(cache_bytes_max: usize) -> WalReader {
-        let (tail, extents) = (TailCache::new(cache_bytes_max), ExtentCache::new(cache_bytes_max / 4));
+        let tail = TailCache::new(cache_bytes_max);
+        let extents = ExtentCache::new(cache_bytes_max / 4);
         WalReader {
             tail,
             summaries: SummaryCache::default(),
@@ -334,8 +335,10 @@ impl WalReader {
         }
         // No span contains the entry. If the spans came from a scan of the file, there is nothing else to try.
         if matches!(self.summaries.get(base), Some(Block::SegmentSpans(_))) {
-            let (partition, index) = (job.partition, job.first);
-            let (file, reason) = (cx.shared.path_of(base), "the entry is not in its segment".into());
+            let partition = job.partition;
+            let index = job.first;
+            let file = cx.shared.path_of(base);
+            let reason = "the entry is not in its segment".into();
             let through = index;
             return cx.deliver(
                 &job,
@@ -475,7 +478,8 @@ impl WalReader {
             self.recent.begin_read(job.extents());
         }
         if cx.shared.files.get(job.base).is_some_and(|file| file.is_foreign) {
-            let (subject, message) = (cx.shared.path_of(job.base).display().to_string(), FOREIGN_FILE.into());
+            let subject = cx.shared.path_of(job.base).display().to_string();
+            let message = FOREIGN_FILE.into();
             let error = IoError { kind: IoErrorKind::NotFound, operation: "read", subject, message };
             return self.handle_missing_file(cx, job, error, FOREIGN_FILE);
         }
@@ -490,7 +494,8 @@ impl WalReader {
         let Some(file) = cx.shared.open_files.get(job.base) else {
             return self.end_read(cx, job, Err(ReadError::Closed));
         };
-        let (base, first_extent) = (job.base, (job.extent, job.extent_bytes));
+        let base = job.base;
+        let first_extent = (job.extent, job.extent_bytes);
         let mut submit = |pending, (extent, bytes): (Lsn, usize)| {
             cx.shared.stats.disk_reads += 1;
             cx.shared.stats.disk_read_bytes += bytes as u64;
@@ -562,7 +567,8 @@ impl WalReader {
         } else if is_summary {
             return self.on_lookup_read(cx, job, &Bytes::new());
         }
-        let (partition, index) = (job.partition, job.first);
+        let partition = job.partition;
+        let index = job.first;
         let Some(log) = cx.shared.partitions.get(partition) else {
             return self.end_read(cx, job, Err(ReadError::Closed));
         };
@@ -570,7 +576,8 @@ impl WalReader {
             .next_range_in(job.base, index, job.last)
             .filter(|(range_first, ..)| *range_first == index)
             .map_or(job.last_planned_index(), |(_, range_last, _)| range_last);
-        let (file, through) = (cx.shared.path_of(job.base), log.last_of_generation(index, last).max(index));
+        let file = cx.shared.path_of(job.base);
+        let through = log.last_of_generation(index, last).max(index);
         let description = reason.into();
         self.end_read(
             cx,

@@ -120,7 +120,9 @@ pub(crate) trait BatchInMemory {
             self.slice(from, from + bytes, out);
             return Some(span.last());
         }
-        let (mut offset, mut expected_index, mut last_added) = (from, span.first, None);
+        let mut offset = from;
+        let mut expected_index = span.first;
+        let mut last_added = None;
         // Adjacent records are returned as one buffer. This is the start and end offset of the buffer being extended.
         let mut pending_range: Option<(usize, usize)> = None;
         while offset < from + bytes && expected_index <= last.min(span.last()) {

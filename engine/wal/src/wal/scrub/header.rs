@@ -60,7 +60,8 @@ impl Scrubber {
     pub(crate) fn start_header_repair(&mut self, shared: &mut SharedState, io: &mut dyn Io) {
         while !shared.failed && self.header_repairs.in_progress.is_none() {
             let Some(corrupt_header) = self.header_repairs.queue.front() else { return };
-            let (base, seq) = (corrupt_header.base, corrupt_header.header.segment_seq);
+            let base = corrupt_header.base;
+            let seq = corrupt_header.header.segment_seq;
             if shared.files.get(base).is_none_or(|file| file.seq != seq) {
                 // The segment was reclaimed.
                 self.header_repairs.queue.pop_front();

@@ -129,7 +129,9 @@ impl Scrubber {
                 return Some(job);
             }
             Err(error) => {
-                let (lsn, index, last) = (job.extent, job.first, job.last_planned_index());
+                let lsn = job.extent;
+                let index = job.first;
+                let last = job.last_planned_index();
                 self.on_corrupt_entries(
                     shared,
                     &job,

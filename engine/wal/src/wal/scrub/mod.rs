@@ -470,7 +470,8 @@ impl Scrubber {
     }
 
     fn read_batches(&mut self, shared: &mut SharedState, checkpoints: &mut Checkpoints) -> Option<ReadJob> {
-        let (base, durable) = (self.position, shared.durable);
+        let base = self.position;
+        let durable = shared.durable;
         if shared.files.get(base).is_none() {
             // The segment was reclaimed.
             self.next_segment(shared);
@@ -483,7 +484,8 @@ impl Scrubber {
         };
         verifier.set_read_limit(durable);
         let findings = verifier.take_findings();
-        let (extent, is_finished) = (verifier.next_extent(bytes_max), verifier.is_finished());
+        let extent = verifier.next_extent(bytes_max);
+        let is_finished = verifier.is_finished();
         self.handle_corruption(shared, checkpoints, base, findings);
         match extent {
             Some((from, bytes)) => return Some(self.raw_read(shared, base, from, bytes)),

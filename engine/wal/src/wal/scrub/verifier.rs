@@ -276,7 +276,8 @@ impl Verifier {
     /// Continues with the records and footer of the current batch. Returns `false` if more bytes are needed.
     fn verify_body(&mut self, mut current: CurrentBatch) -> bool {
         let header = current.header;
-        let (footer_offset, total_bytes) = (header.footer_offset as usize, header.total_len as usize);
+        let footer_offset = header.footer_offset as usize;
+        let total_bytes = header.total_len as usize;
         while current.remaining_records > 0 {
             let bytes_to_footer = footer_offset.saturating_sub(current.offset);
             let remaining_bytes = self.buffer.get(self.buffer_offset..).unwrap_or_default();

@@ -76,7 +76,8 @@ pub fn no_checkpoint_options() -> Options {
 /// The first offset and the timestamp that the harnesses give the entry at `position`. Each entry has three records,
 /// and shares its timestamp with a neighbouring entry.
 pub fn offset_and_time(position: Position) -> (Offset, ReplicatedMs) {
-    let (index, generation_start) = (position.index.0, position.generation.0 * 1000);
+    let index = position.index.0;
+    let generation_start = position.generation.0 * 1000;
     (Offset(generation_start + index * 3), ReplicatedMs(generation_start + index / 2))
 }
 
@@ -290,7 +291,8 @@ impl ModelHarness {
     /// resets the model to that state.
     fn reconcile(&mut self, replayed: ReplayRecorder) {
         let mut state = self.recovered.clone();
-        let (mut applied_ops, mut matched) = (0, false);
+        let mut applied_ops = 0;
+        let mut matched = false;
         let recovered_mark = self.wal().catalog_mark();
         let mut catalog_mark = std::mem::replace(&mut self.recovered_catalog_mark, recovered_mark);
         for &batch_end in &self.batch_ends {
@@ -367,14 +369,16 @@ impl ModelHarness {
         let empty = PartitionState::default();
         let partitions: std::collections::BTreeSet<_> = model.keys().chain(replayed.keys()).collect();
         partitions.into_iter().all(|id| {
-            let (model, replayed) = (model.get(id).unwrap_or(&empty), replayed.get(id).unwrap_or(&empty));
+            let model = model.get(id).unwrap_or(&empty);
+            let replayed = replayed.get(id).unwrap_or(&empty);
             let has_later_hard_state = || {
                 self.ops[applied_ops..].iter().any(|op| {
                     matches!(op, ModelOp::HardState { partition, generation, vote }
                         if partition == id && (*generation, *vote) == replayed.hard_state)
                 })
             };
-            let (expected, actual) = (model.retained(), replayed.retained());
+            let expected = model.retained();
+            let actual = replayed.retained();
             let entries_match = expected.entries.len() == actual.entries.len()
                 && expected.entries.iter().zip(&actual.entries).zip(1..).all(
                     |((model_entry, replayed_entry), index)| {
@@ -471,7 +475,8 @@ impl ModelHarness {
         partition: u64,
         entries: &[(u64, Vec<u8>)],
     ) -> Result<(), Busy> {
-        let (mut bytes, mut metas) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut metas = Vec::new();
         let mut prev = self.partition(partition).last();
         for (generation, payload) in entries {
             let header = Self::entry_header(prev, partition, *generation, payload);
@@ -629,13 +634,15 @@ impl ModelHarness {
 
     /// Submits the WAL's current batch, if it is ready, and lets the WAL start a checkpoint if that is allowed.
     pub fn flush(&mut self) {
-        let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
+        let wal = self.wal.as_mut().unwrap();
+        let io = self.io.as_mut().unwrap();
         let batches_before = wal.stats().batches;
         if !self.lost.is_empty() || !self.allows_checkpoints {
             // Write no checkpoint, because the next recovery finds lost entries only by replaying the WAL.
             wal.flush(io);
         } else {
-            let (model, marks) = (&self.model, &self.high_water_marks);
+            let model = &self.model;
+            let marks = &self.high_water_marks;
             wal.flush_with_checkpoint(io, &mut |partition, out| {
                 let state = model.get(&partition.0).cloned().unwrap_or_default();
                 state.save(marks.get(&partition.0).copied().unwrap_or(0), out);

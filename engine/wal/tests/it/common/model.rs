@@ -25,7 +25,8 @@ impl PartitionState {
     }
     /// Encodes the state and the commit index `high_water` for a checkpoint, from which recovery can start.
     pub fn save(&self, high_water: u64, out: &mut Vec<u8>) {
-        let ((generation, vote), (added_index, added_generation)) = (self.hard_state, self.added_at);
+        let (generation, vote) = self.hard_state;
+        let (added_index, added_generation) = self.added_at;
         let count = self.entries.len() as u64;
         for number in [generation, vote, added_index, added_generation, self.low_water, high_water, count] {
             out.extend_from_slice(&number.to_le_bytes());
@@ -55,11 +56,13 @@ impl PartitionState {
         };
         let hard_state = (read_u64(&mut bytes), read_u64(&mut bytes));
         let added_at = (read_u64(&mut bytes), read_u64(&mut bytes));
-        let (low_water, high_water, count) =
-            (read_u64(&mut bytes), read_u64(&mut bytes), read_u64(&mut bytes));
+        let low_water = read_u64(&mut bytes);
+        let high_water = read_u64(&mut bytes);
+        let count = read_u64(&mut bytes);
         let mut state = PartitionState { hard_state, added_at, low_water, ..PartitionState::default() };
         for _ in 0..count {
-            let (generation, len) = (read_u64(&mut bytes), read_u64(&mut bytes));
+            let generation = read_u64(&mut bytes);
+            let len = read_u64(&mut bytes);
             let (payload, rest) = bytes.split_at(len as usize);
             state.entries.push((generation, payload.to_vec()));
             bytes = rest;

@@ -56,8 +56,8 @@ impl ModelHarness {
             }
             // Move the start of the log to a snapshot point.
             20 if current_generation > 0 && last.index.0 > 0 && random.below(3) == 0 => {
-                let (snapshot_point, reset_index) =
-                    (random_payload(random), committed.max(low_water) + 1 + random.below(8));
+                let snapshot_point = random_payload(random);
+                let reset_index = committed.max(low_water) + 1 + random.below(8);
                 let keeps_entries = random.coin();
                 match keeps_entries {
                     true => {

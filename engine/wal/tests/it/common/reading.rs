@@ -66,7 +66,8 @@ pub struct Checkpoints {
 /// Drops the WAL, and lists the checkpoints on its disk.
 pub fn checkpoints(harness: &mut ModelHarness) -> Checkpoints {
     harness.wal = None;
-    let (mut checkpoints, mut batch_lsn) = (Checkpoints::default(), 0);
+    let mut checkpoints = Checkpoints::default();
+    let mut batch_lsn = 0;
     harness.walk(|item| match item {
         inspect::Item::Batch { header, offset, .. } => {
             batch_lsn = header.lsn.0;
@@ -133,7 +134,8 @@ impl ModelHarness {
     /// Starts a read, and returns the id under which its result will appear in `reads`.
     pub fn start_read(&mut self, partition: u64, first: u64, last: u64, bytes_max: usize) -> u64 {
         self.next_read += 1;
-        let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
+        let wal = self.wal.as_mut().unwrap();
+        let io = self.io.as_mut().unwrap();
         wal.read(io, ReadId(self.next_read), PartitionId(partition), Index(first), Index(last), bytes_max);
         self.next_read
     }
@@ -164,7 +166,8 @@ impl ModelHarness {
     /// Like [`Self::start_read`], from an offset or a time onwards.
     pub fn start_read_at(&mut self, partition: u64, seek: Seek, bytes_max: usize) -> u64 {
         self.next_read += 1;
-        let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
+        let wal = self.wal.as_mut().unwrap();
+        let io = self.io.as_mut().unwrap();
         wal.read_at(io, ReadId(self.next_read), PartitionId(partition), seek, Index(u64::MAX), bytes_max);
         self.next_read
     }

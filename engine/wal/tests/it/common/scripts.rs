@@ -138,7 +138,9 @@ pub fn busy_workload(harness: &mut ModelHarness) {
         let _ = harness.append_entry(partition, &[7; 300]);
     }
     harness.wait_until_durable();
-    let (partitions, count, keep) = (1, 330, 2);
+    let partitions = 1;
+    let count = 330;
+    let keep = 2;
     append_and_trim(harness, partitions, count, keep);
     if harness.is_running() {
         harness.idle_for(Duration::from_millis(20));

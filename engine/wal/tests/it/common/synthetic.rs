@@ -177,7 +177,8 @@ impl SyntheticHarness {
             }
         }
         for (&id, guarantees) in &mut self.guarantees {
-            let (id, Guarantees { low_water, last }) = (PartitionId(id), *guarantees);
+            let id = PartitionId(id);
+            let Guarantees { low_water, last } = *guarantees;
             assert!(self.wal.low_water(id) <= low_water, "partition {id} was trimmed too far");
             let generation = self.wal.generation_at(id, last.index);
             assert!(
@@ -198,7 +199,8 @@ impl SyntheticHarness {
     /// Runs one event-loop iteration, which waits for at most `timeout`.
     pub fn tick(&mut self, timeout: Duration) {
         self.wal.flush_with_checkpoint(&mut self.io, &mut |_, _| {});
-        let (mut completions, mut events) = (Vec::new(), Vec::new());
+        let mut completions = Vec::new();
+        let mut events = Vec::new();
         let deadline = self.io.clock().now.after(timeout);
         self.io.poll(
             Wait::Until(self.wal.deadline().map_or(deadline, |wal_deadline| wal_deadline.min(deadline))),
@@ -275,8 +277,8 @@ impl SyntheticHarness {
         previous: Position,
         generation: Generation,
     ) -> (RecordHeader, Vec<u8>) {
-        let (index, (offset, timestamp)) =
-            (previous.index.next(), offset_and_time(Position::new(previous.index.next(), generation)));
+        let index = previous.index.next();
+        let (offset, timestamp) = offset_and_time(Position::new(previous.index.next(), generation));
         // WALs with a different identity get different payloads.
         let salt = self.options.incarnation.0 ^ INCARNATION;
         let payload = vec![
@@ -341,7 +343,8 @@ impl SyntheticHarness {
 
     /// Raises the low-water mark, so that `first` is the first retained index.
     pub fn trim(&mut self, partition: u64, first: u64) {
-        let (id, guarantees) = (PartitionId(partition), self.guarantees.entry(partition).or_default());
+        let id = PartitionId(partition);
+        let guarantees = self.guarantees.entry(partition).or_default();
         let first = Index(first).max(self.wal.low_water(id));
         guarantees.low_water = guarantees.low_water.max(first);
         self.retry(|wal, ticket| wal.append_low_water(ticket, id, first));
@@ -388,9 +391,11 @@ impl SyntheticHarness {
     /// Reads and checks an entire log. Returns the total bytes of its intact entries, and the indexes of its corrupt
     /// entries.
     pub fn read_log(&mut self, partition: u64) -> (u64, Vec<u64>) {
-        let (id, last) = (PartitionId(partition), self.wal.readable(PartitionId(partition)));
-        let (mut next_index, mut bytes, mut corrupt_indexes) =
-            (self.wal.low_water(id).0.max(1), 0, Vec::new());
+        let id = PartitionId(partition);
+        let last = self.wal.readable(PartitionId(partition));
+        let mut next_index = self.wal.low_water(id).0.max(1);
+        let mut bytes = 0;
+        let mut corrupt_indexes = Vec::new();
         while next_index <= last.0 && self.is_running() {
             self.wal.read(&mut self.io, ReadId(0), id, Index(next_index), last, 1 << 20);
             let range = match self.await_read() {
@@ -435,7 +440,8 @@ impl SyntheticHarness {
         self.wait_until_durable();
         for id in Vec::from_iter(self.wal.partitions()) {
             assert_eq!(self.corrupt_indexes(id.0), [], "corrupt entries of partition {id}");
-            let (first, last) = (self.wal.low_water(id).0.max(1), self.last_index(id.0));
+            let first = self.wal.low_water(id).0.max(1);
+            let last = self.last_index(id.0);
             if first > last || !self.is_running() {
                 continue;
             }

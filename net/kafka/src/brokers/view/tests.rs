@@ -68,7 +68,8 @@ impl Fixture {
 
     /// Applies a command that changes the catalog.
     fn advance_catalog(&mut self) {
-        let (version, command) = (self.version(), Command::Drain { node: NodeId(3), drained: true });
+        let version = self.version();
+        let command = Command::Drain { node: NodeId(3), drained: true };
         self.core.apply(Position::new(Index(1), Generation(1)), &command.encode());
         assert_eq!(self.version(), version + 1);
     }

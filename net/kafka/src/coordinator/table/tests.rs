@@ -29,10 +29,13 @@ struct Rig {
 
 impl Rig {
     fn new() -> Rig {
-        let (now, time) = (Monotonic(0), ReplicatedMs(1_000_000));
+        let now = Monotonic(0);
+        let time = ReplicatedMs(1_000_000);
         let expiry = Expiry::new(RETENTION, Reading::new(now, now, time));
         let table = GroupTable::new(now, BTreeMap::new(), Bounds::default(), expiry);
-        let (log, bounds, client) = (Vec::new(), Bounds::default(), PrincipalId::NONE);
+        let log = Vec::new();
+        let bounds = Bounds::default();
+        let client = PrincipalId::NONE;
         Rig { table, log, bounds, now, time, client, next_member_id: 0 }
     }
 
@@ -78,7 +81,8 @@ impl Rig {
 
     fn begin_commit(&mut self, group: &str, offset: i64, metadata_bytes: usize) -> Result<Receipt, Code> {
         let commit = |group: &mut Group, cx: Context| {
-            let (metadata, time_ms) = ("m".repeat(metadata_bytes), cx.time_ms);
+            let metadata = "m".repeat(metadata_bytes);
+            let time_ms = cx.time_ms;
             let commit = Commit { topic: 1, log: LogId(1), offset, leader_epoch: 0, metadata, time_ms };
             group.commit(cx, vec![(("orders".into(), 0), commit)])
         };
@@ -114,7 +118,8 @@ impl Rig {
         };
         self.table.update(self.now, group, self.client, |group, cx| {
             let joined = group.join(cx, request, Duration::ZERO)?.try_recv().unwrap().unwrap()?;
-            let (generation, member) = (joined.generation, joined.member.clone());
+            let generation = joined.generation;
+            let member = joined.member.clone();
             let mut synced =
                 group.sync(cx, &sync_group::Request { generation, member, ..Default::default() })?;
             synced.try_recv().unwrap().unwrap().map(|_| joined)
@@ -314,7 +319,8 @@ fn unsaved_membership_is_stored_before_the_next_commit_or_by_a_retry() {
 
 #[test]
 fn static_member_with_unsaved_id_is_not_fenced_after_failover() {
-    let (mut rig, pod) = (Rig::new(), Some("pod"));
+    let mut rig = Rig::new();
+    let pod = Some("pod");
     let first = rig.join("billing", pod).unwrap();
     rig.store();
     drop(rig.begin_commit("billing", 1, 0).unwrap());

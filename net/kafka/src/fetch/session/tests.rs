@@ -70,7 +70,8 @@ impl Fixture {
         };
         self.session.begin(request, || 7, try_retain)?;
         self.visited.clear();
-        let (mut outcomes, mut room) = (BTreeMap::new(), self.responses_max);
+        let mut outcomes = BTreeMap::new();
+        let mut room = self.responses_max;
         for slot in self.session.take_due() {
             let partition = self.session.partition(slot);
             let name = name(&partition.topic, partition.index);

@@ -69,7 +69,8 @@ fn span(offset: u64, max_ms: i64) -> Span {
 #[test]
 fn lookups_equal_full_search_whatever_happens_to_log_and_index() {
     for seed in 0..30 {
-        let (mut log, mut random) = (Log::default(), rand_xoshiro::SplitMix64::seed_from_u64(seed));
+        let mut log = Log::default();
+        let mut random = rand_xoshiro::SplitMix64::seed_from_u64(seed);
         let mut below = |bound: u64| random.next_u64() % bound.max(1);
         for _ in 0..150 {
             let timestamps = Vec::from_iter((0..below(6)).map(|_| below(300) as i64 - 5));
@@ -98,7 +99,8 @@ fn lookups_equal_full_search_whatever_happens_to_log_and_index() {
 
 #[test]
 fn lookup_reads_one_page_of_produced_records_and_reads_other_records_only_once() {
-    let (mut produced, mut copied) = (Log::default(), Log::default());
+    let mut produced = Log::default();
+    let mut copied = Log::default();
     produced.produce(0..4000);
     copied.push(0..4000);
     assert_eq!(copied.look_up(Target::AtLeast(4000)), (None, 1000));

@@ -122,7 +122,8 @@ impl Impostor {
         nodes.entry(hello.node).or_insert(cluster.address(machine));
         let mut options = NetOptions::new(hello.node, Vec::from_iter(nodes), HEARTBEAT);
         options.listen = cluster.address(machine).into();
-        let (mut io, mut net) = (cluster.world.boot(machine), NetTransport::new(options));
+        let mut io = cluster.world.boot(machine);
+        let mut net = NetTransport::new(options);
         net.start(&mut io, hello).unwrap();
         Impostor { io, net }
     }
@@ -134,7 +135,8 @@ impl Impostor {
         cluster: &mut Cluster,
         ms: u64,
     ) -> (Vec<(u64, String)>, Vec<TransportEvent>) {
-        let (mut rejections, mut other_events) = (Vec::new(), Vec::new());
+        let mut rejections = Vec::new();
+        let mut other_events = Vec::new();
         for _ in 0..ms {
             for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
                 match event {
@@ -186,7 +188,8 @@ impl RawEndpoint {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
-            let (op, conn_number) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
+            let op = completion.tag.value >> 32;
+            let conn_number = completion.tag.value & 0xffff_ffff;
             match (op, completion.result) {
                 (OP_LISTEN, Ok(Output::Listening { listener, .. })) => {
                     self.io.submit(IoTag::net(OP_CONNECT << 32 | conn_number), Op::Accept { listener });
@@ -241,7 +244,8 @@ impl RawEndpoint {
 
     fn receive(&mut self, conn_number: u64) {
         if self.is_reading {
-            let (conn, buffer) = (self.conns[&conn_number].id, tidelog_io::RecvBuffer::new(4096));
+            let conn = self.conns[&conn_number].id;
+            let buffer = tidelog_io::RecvBuffer::new(4096);
             self.io.submit(IoTag::net(OP_RECEIVE << 32 | conn_number), Op::Recv { conn, buffer });
         }
     }
@@ -385,7 +389,8 @@ impl Cluster {
         let id = hello.node.0;
         self.last_process_nonce += 1;
         hello.process_nonce = self.last_process_nonce;
-        let (local_hello, bootstrapped) = (hello.clone(), hello.bootstrapped.is_some());
+        let local_hello = hello.clone();
+        let bootstrapped = hello.bootstrapped.is_some();
         let mut io = self.world.boot(id);
         let mut net = NetTransport::new(options);
         net.start(&mut io, hello).expect("the node's address is free").expect("the transport is listening");
@@ -443,7 +448,8 @@ impl Cluster {
 
     /// Opens `connections` more connections from a raw endpoint to node 1, and waits until they are established.
     pub(crate) fn dial(&mut self, id: u64, connections: u64) {
-        let (address, total) = (self.address(1), self.raw_endpoints[&id].last_conn_number + connections);
+        let address = self.address(1);
+        let total = self.raw_endpoints[&id].last_conn_number + connections;
         for _ in 0..connections {
             self.raw_endpoint_mut(id).dial(address);
         }

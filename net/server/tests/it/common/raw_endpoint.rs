@@ -63,8 +63,8 @@ pub(crate) fn forged_header(kind: FrameKind, meta_len: u32, payload_len: u32) ->
 
 /// Returns the header and metadata of each frame received on the raw endpoint's connection `conn_number`.
 pub(crate) fn received_frames(cluster: &Cluster, conn_number: u64) -> Vec<(FrameHeader, &[u8])> {
-    let (mut rest, mut frames) =
-        (&cluster.raw_endpoints[&RAW_ENDPOINT].conns[&conn_number].received[..], Vec::new());
+    let mut rest = &cluster.raw_endpoints[&RAW_ENDPOINT].conns[&conn_number].received[..];
+    let mut frames = Vec::new();
     while let Some(header) = FrameHeader::decode(rest).unwrap() {
         frames.push((header, &rest[64..64 + header.meta_len as usize]));
         rest = &rest[header.frame_bytes()..];

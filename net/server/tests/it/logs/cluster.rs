@@ -59,7 +59,8 @@ impl Cluster {
         security: BTreeMap<u64, Security>,
         tls: Option<Arc<dyn LayerFactory>>,
     ) -> Cluster {
-        let (world, (wiped, seeds, clients)) = (World::new(seed), Default::default());
+        let world = World::new(seed);
+        let (wiped, seeds, clients) = Default::default();
         let nodes = SimNodes::new(&world);
         let mut cluster = Cluster {
             world,

@@ -124,8 +124,8 @@ fn offline_node_replaces_deleted_log_with_recreated_one() {
 fn restart_retains_live_logs_and_never_resurrects_deleted_ones() {
     for node_count in [1, 3] {
         let mut cluster = Cluster::start(node_count, node_count);
-        let ((log, deleted_partition), (_, live_partition)) =
-            (cluster.create_log("deleted"), cluster.create_log("kept"));
+        let (log, deleted_partition) = cluster.create_log("deleted");
+        let (_, live_partition) = cluster.create_log("kept");
         cluster.append(deleted_partition, "a").unwrap();
         cluster.delete_log(log);
         let default_log = cluster.log("default").unwrap().info.id;

@@ -10,7 +10,8 @@ use tidelog_net::internal::NetOptions;
 /// Runs a handshake, delivering the bytes in chunks of seven. Returns the dialling and the accepting end, or their
 /// errors.
 fn handshake(dialer: &Credentials, acceptor: &Credentials) -> [Result<Box<dyn ByteLayer>, String>; 2] {
-    let (mut ends, mut results) = ([dialer.client_layer(), acceptor.server_layer()], [Ok(()), Ok(())]);
+    let mut ends = [dialer.client_layer(), acceptor.server_layer()];
+    let mut results = [Ok(()), Ok(())];
     // The two ends take turns sending, starting with the dialler. Five turns deliver the handshake and any alert.
     for sender in [0, 1, 0, 1, 0] {
         for chunk in ends[sender].encode(&[]).chunks(7) {
@@ -25,7 +26,8 @@ fn handshake(dialer: &Credentials, acceptor: &Credentials) -> [Result<Box<dyn By
 
 #[test]
 fn both_ends_report_why_certificate_is_invalid() {
-    let (pki, other_pki) = (Pki::new(), Pki::new());
+    let pki = Pki::new();
+    let other_pki = Pki::new();
     let valid_credentials = pki.credentials(&node(1));
     let other_ca_files =
         Files { ca: pki.dir.path().join("ca.pem"), ..other_pki.issue(&node(2), ALWAYS_VALID) };
@@ -41,10 +43,8 @@ fn both_ends_report_why_certificate_is_invalid() {
         (other_cluster_files, "cluster", "cluster"),
     ] {
         let invalid_credentials = Credentials::load(files).unwrap();
-        let ([invalid_dialer, valid_acceptor], [valid_dialer, invalid_acceptor]) = (
-            handshake(&invalid_credentials, &valid_credentials),
-            handshake(&valid_credentials, &invalid_credentials),
-        );
+        let [invalid_dialer, valid_acceptor] = handshake(&invalid_credentials, &valid_credentials);
+        let [valid_dialer, invalid_acceptor] = handshake(&valid_credentials, &invalid_credentials);
         [valid_acceptor, valid_dialer].into_iter().for_each(|end| assert_fails_with(end, verifier_error));
         [invalid_acceptor, invalid_dialer].into_iter().for_each(|end| assert_fails_with(end, holder_error));
     }
@@ -76,7 +76,8 @@ fn node_rejects_unusable_certificate_files() {
 
 #[test]
 fn keys_on_p521_are_rejected_with_the_supported_types() {
-    let (pki, load) = (Pki::new(), |files| Credentials::load_node(files, NodeId(1)));
+    let pki = Pki::new();
+    let load = |files| Credentials::load_node(files, NodeId(1));
     let files = pki.issue(&node(1), ALWAYS_VALID);
     // PKCS #8 for the curve P-521, with the scalar 1.
     let key = format!("MGACAQAwEAYHKoZIzj0CAQYFK4EEACMESTBHAgEBBEIA{}AAE=", "A".repeat(84));
@@ -98,7 +99,8 @@ fn frames_are_encrypted_and_tamper_proof() {
     let [mut sender, mut receiver] =
         handshake(&pki.credentials(&client("shop")), &pki.credentials(&node(1))).map(Result::unwrap);
     assert_eq!(receiver.verified_identity().unwrap().principal, client("shop"));
-    let (secret, mut received) = ("secret".repeat(10_000), Vec::new());
+    let secret = "secret".repeat(10_000);
+    let mut received = Vec::new();
     let ciphertext = sender.encode(&[secret.clone().into()]);
     assert!(!ciphertext.windows(6).any(|bytes| bytes == b"secret"));
     receiver.decode(&ciphertext, &mut |bytes| received.extend_from_slice(bytes)).unwrap();
@@ -112,11 +114,12 @@ fn frames_are_encrypted_and_tamper_proof() {
 /// must stay the same when the certificate files change.
 #[test]
 fn rotated_certificate_is_reloaded_and_keeps_directory_key() {
-    let (old_pki, new_pki) = (Pki::new(), Pki::new());
-    let (files, new_files) =
-        (old_pki.issue(&node(1), years(1)..years(400)), new_pki.issue(&node(1), ALWAYS_VALID));
-    let (local, peer) =
-        (Credentials::load_node(files.clone(), NodeId(1)).unwrap(), new_pki.credentials(&node(2)));
+    let old_pki = Pki::new();
+    let new_pki = Pki::new();
+    let files = old_pki.issue(&node(1), years(1)..years(400));
+    let new_files = new_pki.issue(&node(1), ALWAYS_VALID);
+    let local = Credentials::load_node(files.clone(), NodeId(1)).unwrap();
+    let peer = new_pki.credentials(&node(2));
     let [directory_key, _] = [&local, &peer].map(|it| it.open_directory(&new_pki.new_dir()).unwrap());
     // The peer trusts only the new CA, so it rejects the old certificate.
     assert!(handshake(&local, &peer)[1].is_err());
@@ -165,7 +168,8 @@ fn messages_of_any_size_arrive_intact_over_tls() {
 
 #[test]
 fn node_with_wrong_certificate_gets_no_channel_and_leaks_no_connections() {
-    let (pki, other_pki) = (Pki::new(), Pki::new());
+    let pki = Pki::new();
+    let other_pki = Pki::new();
     // Node 3 has a certificate from another CA, that of another node, or that of a client.
     for wrong_tls in
         [other_pki.tls(3), pki.tls(7), Tls { layer_factory: pki.credentials(&client("admin")), ..pki.tls(3) }]
@@ -182,7 +186,8 @@ fn node_with_wrong_certificate_gets_no_channel_and_leaks_no_connections() {
 
 #[test]
 fn failed_handshake_is_reported_with_its_peer() {
-    let (pki, other_pki) = (Pki::new(), Pki::new());
+    let pki = Pki::new();
+    let other_pki = Pki::new();
     let mut cluster = start_transports(1, [pki.tls(1), pki.tls(2), other_pki.tls(3)]);
     cluster.run(10 * SECOND);
     let rejections = &cluster.nodes[&3].rejections;

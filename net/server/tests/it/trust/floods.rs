@@ -73,7 +73,8 @@ impl HostileClient {
     /// Handles I/O completions. A new connection sends the flood, and receives only until the TLS handshake is
     /// complete.
     fn tick(&mut self) {
-        let (io, mut completions) = (&mut self.io, Vec::new());
+        let io = &mut self.io;
+        let mut completions = Vec::new();
         io.poll(Wait::No, &mut completions);
         for completion in completions {
             let (op, key) = parse_io_tag(completion.tag).unwrap();
@@ -166,7 +167,8 @@ impl Fixture {
             // The request numbers are 256 apart, because a coalesced request also uses the numbers after its own.
             wire::encode_request(n << 8, &requests[self.hostile.io.random() as usize % requests.len()])
         });
-        let (frames, description) = (Vec::from_iter(frames).concat(), format!("{:?}", requests[0].profile()));
+        let frames = Vec::from_iter(frames).concat();
+        let description = format!("{:?}", requests[0].profile());
         let request_count = |fixture: &Fixture| {
             fixture.cluster.status(1).reports[0]
                 .traffic
@@ -234,7 +236,8 @@ fn floods_never_exceed_budget_or_starve_other_clients() {
         watch("def", 1).request,
     ];
     flood_requests.extend(other_requests.into_iter().flat_map(|(_, requests)| requests).map(|it| it.request));
-    let (request_count, connections) = (2000, 4);
+    let request_count = 2000;
+    let connections = 4;
     fixture.flood(&flood_requests, request_count, connections);
     // The requests that need the permission to own logs go last, because they end by deleting the log.
     flood_requests.extend(owner_requests.into_iter().flat_map(|(_, requests)| requests).map(|it| it.request));
@@ -319,7 +322,8 @@ fn client_holding_all_connections_is_evicted_for_others() {
 /// how far it had got. It must report that only when its wait ends.
 #[test]
 fn idle_watch_ignores_unrelated_changes_then_reports_progress() {
-    let (seed, node_count) = (1, 1);
+    let seed = 1;
+    let node_count = 1;
     let mut cluster = Cluster::start(seed, node_count);
     let watches = ["idle/", "last"].map(|prefix| watch(prefix, 1).wait_for_result(Duration::from_secs(5)));
     let keys = std::iter::repeat_n("busy", 1100).chain(["last"]);

@@ -84,7 +84,8 @@ fn node_certificate_requires_key_of_admitted_directory() {
     cluster.wait_for_directory_keys();
     // The impostor runs on node 3's disk, so it knows the cluster ID and the incarnation. It also has a valid
     // certificate, but not the directory key.
-    let (original_tls, impostor_tls) = (cluster.tls_of(3), pki.tls(3));
+    let original_tls = cluster.tls_of(3);
+    let impostor_tls = pki.tls(3);
     cluster.restart_with(3, secured(impostor_tls.clone()));
     cluster.assert_excluded(3, impostor_tls);
     // With the original directory key, a new certificate is accepted, both from the node and from a client.
@@ -152,7 +153,8 @@ fn offline_node_learns_new_members_from_known_or_vouched_peer() {
 
 #[test]
 fn rolling_restart_enables_and_disables_tls() {
-    let (pki, mut cluster) = (Pki::new(), Cluster::start(1, 3));
+    let pki = Pki::new();
+    let mut cluster = Cluster::start(1, 3);
     let tls = [1, 2, 3].map(|id| pki.tls(id));
     // Each step is `(dials_with_tls, is_required)` for one rolling restart. A final step removes TLS altogether.
     let steps = [(false, false), (true, false), (true, true), (true, false), (false, false)];
@@ -174,7 +176,8 @@ fn rolling_restart_enables_and_disables_tls() {
 #[test]
 fn client_rejects_wrong_node_at_advertised_address() {
     use crate::common::{self, HEARTBEAT};
-    let (pki, mut cluster) = (Pki::new(), common::Cluster::new(1));
+    let pki = Pki::new();
+    let mut cluster = common::Cluster::new(1);
     // Node 1 advertises the address of node 3 as the address of node 2. Each node gets a list of node IDs, with the
     // machines at whose addresses it believes them to be.
     for (id, nodes) in [(1, vec![(1, 1), (2, 3)]), (3, vec![(3, 3)])] {

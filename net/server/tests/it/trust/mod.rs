@@ -56,8 +56,8 @@ impl Pki {
     /// Issues a certificate and copies its files to a new directory, so that a later certificate for the same principal
     /// does not overwrite them.
     fn issue(&self, principal: &Principal, validity: Range<Duration>) -> Files {
-        let (Files { ca, certificate, key }, dir) =
-            (self.authority.issue(principal, &[], validity).unwrap(), self.new_dir());
+        let Files { ca, certificate, key } = self.authority.issue(principal, &[], validity).unwrap();
+        let dir = self.new_dir();
         let [ca, certificate, key] = [ca, certificate, key].map(|from| {
             let to = dir.join(from.file_name().unwrap());
             std::fs::copy(from, &to).map(|_| to).unwrap()
@@ -76,7 +76,8 @@ impl Pki {
     /// Returns the TLS settings of node `id`, with a new certificate. They also name a new, empty directory, in which
     /// the node creates the key pair that identifies its data directory to peers.
     fn tls(&self, id: u64) -> Tls {
-        let (credentials, admins) = (self.credentials(&node(id)), vec!["admin".into()]);
+        let credentials = self.credentials(&node(id));
+        let admins = vec!["admin".into()];
         Tls {
             layer_factory: credentials,
             data_dir: self.new_dir(),

@@ -20,10 +20,12 @@ pub(super) const PREFIX_PERMISSIONS: [PermissionKind; 7] =
 pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKind], Vec<ClientRequest>)> {
     use ClientRequest as R;
     const CORE: PartitionId = PartitionId::CORE;
-    let (node_1, name, log_start) = (NodeId(1), || "def".to_owned(), OffsetAndEpoch::from(Offset(0)));
+    let node_1 = NodeId(1);
+    let name = || "def".to_owned();
+    let log_start = OffsetAndEpoch::from(Offset(0));
     let operate = |partition, operation| R::new(Request::operate(partition, operation));
-    let (command, query) =
-        (|it| R::command(&it), |it: Query| R::query(CORE, it.encode(), ConsistencyLevel::Local));
+    let command = |it| R::command(&it);
+    let query = |it: Query| R::query(CORE, it.encode(), ConsistencyLevel::Local);
     // The cursors of backups have a reserved prefix.
     let [cursor, backup_cursor] = ["c", "tidelog-backup-1"].map(|name| name.parse().unwrap());
     let fenced_options =
@@ -298,7 +300,8 @@ fn no_operation_accepts_the_fencing_token_of_another_client() {
     };
     // `by` is the authority under which an operation runs, here the holder's fencing token. `at` is the position that
     // it refers to.
-    let (by, at) = (Fence { resource, token: lease }.into(), OffsetAndEpoch::from(Offset(1)));
+    let by = Fence { resource, token: lease }.into();
+    let at = OffsetAndEpoch::from(Offset(1));
     let name: CursorName = "reader".parse().unwrap();
     let requests = [
         Operation::SetCursor { name: name.pack(), at, expiry: None.into(), by },

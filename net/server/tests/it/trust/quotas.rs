@@ -28,7 +28,8 @@ fn durable_state_quotas_hold_after_snapshot_and_restart() {
         (Quota::Logs, create_log),
         (Quota::Partitions, create_log),
     ];
-    let (pki, permissions) = (Pki::new(), [AppendLogs, OwnLogs, WriteKeys, WriteResources]);
+    let pki = Pki::new();
+    let permissions = [AppendLogs, OwnLogs, WriteKeys, WriteResources];
     for (quota, make_request) in cases {
         let mut cluster = pki.cluster(1);
         cluster.change_account(EVERY_CLIENT, limit(quota, 2));
@@ -231,7 +232,8 @@ fn client_without_quota_gets_half_of_core_capacity() {
         }),
     ];
     for (resource, commands_per_share, make_command) in cases {
-        let (mut core, mut index) = (tidelog_metadata::Core::bootstrap([vec![NodeId(1)]], 1), 0);
+        let mut core = tidelog_metadata::Core::bootstrap([vec![NodeId(1)]], 1);
+        let mut index = 0;
         for (name, count) in [("greedy", commands_per_share), ("second", 10)] {
             let change = AccountChange::Grant(grants(&[WriteResources], ""));
             core.apply(Position::ZERO, &Command::Account { name: name.into(), change }.encode());

@@ -66,8 +66,9 @@ impl Node {
     ) -> Node {
         let (engine_future, mut shards) = tidelog::hosted(config, tidelog::embedded::no_machines()).unwrap();
         let control = Arc::<TickControl>::default();
-        let (task_control, tick_control, task_engine_future) =
-            (control.clone(), control.clone(), engine_future.clone());
+        let task_control = control.clone();
+        let tick_control = control.clone();
+        let task_engine_future = engine_future.clone();
         let thread = std::thread::spawn(move || {
             let shard = shards.remove(0).start().unwrap();
             let tick = move |shard: &mut Shard| tick_control.tick(shard);

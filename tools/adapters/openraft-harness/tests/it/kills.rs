@@ -53,7 +53,8 @@ async fn kill_repeatedly(cluster: &mut Cluster, progress: &WriterProgress) {
     let mut random = Random::new(1);
     for round in 0..ROUNDS {
         progress.wait_for_records(random.between((20, 120))).await;
-        let (leader, follower) = (progress.leader.get(), progress.leader.get() % 3 + 1);
+        let leader = progress.leader.get();
+        let follower = progress.leader.get() % 3 + 1;
         let victims = match round % 4 {
             0 => vec![leader],
             1 => vec![follower],
@@ -74,7 +75,8 @@ async fn kill_repeatedly(cluster: &mut Cluster, progress: &WriterProgress) {
 fn acknowledged_writes_survive_50_kills() {
     let executable = Path::new(env!("CARGO_BIN_EXE_openraft-harness"));
     let mut cluster = Cluster::start(executable, &std::env::temp_dir(), "tidelog-small").unwrap();
-    let (dir, progress) = (cluster.dir().to_owned(), WriterProgress::default());
+    let dir = cluster.dir().to_owned();
+    let progress = WriterProgress::default();
     block_on(async {
         // Eight writers run until the kills are over.
         let writers = futures_util::future::join_all((0..8).map(|writer| write(&dir, writer, &progress)));
@@ -82,7 +84,8 @@ fn acknowledged_writes_survive_50_kills() {
             _ = writers => unreachable!("the writers never end"),
             () = kill_repeatedly(&mut cluster, &progress) => {}
         }
-        let (acknowledged, mut client) = (progress.acknowledged.take(), Client::new(&dir));
+        let acknowledged = progress.acknowledged.take();
+        let mut client = Client::new(&dir);
         let has_all_acknowledged =
             |counts: Counts| acknowledged.iter().all(|(writer, count)| counts.get(writer) >= Some(count));
         for node in NODES {

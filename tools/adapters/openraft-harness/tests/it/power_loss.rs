@@ -66,10 +66,12 @@ fn run<T>(driver: &mut Driver, future: impl Future<Output = T>) -> T {
 /// Makes random calls on the stores, until the power fails. Appends are not always awaited.
 fn run_workload(world: &World, history: &mut History) -> io::Result<()> {
     let (mut driver, mut stores) = open(world)?;
-    let (mut random, mut term) = (Random::new(world.seed()), 1);
+    let mut random = Random::new(world.seed());
+    let mut term = 1;
     for _ in 0..60 {
         let group = random.below(2) as usize;
-        let (store, mut next_states) = (&mut stores[group], history.states.last().unwrap().clone());
+        let store = &mut stores[group];
+        let mut next_states = history.states.last().unwrap().clone();
         let expected = &mut next_states[group];
         let next_index = expected.last_log_id().map_or(0, |id| id.index() + 1);
         let random_log_id = random.pick(&expected.entries).map(|entry| entry.log_id);
@@ -129,8 +131,10 @@ fn run_workload(world: &World, history: &mut History) -> io::Result<()> {
 }
 
 async fn read_state(store: &mut LogStore<Types>) -> io::Result<StoreState> {
-    let (state, mut reader) = (store.get_log_state().await?, store.get_log_reader().await);
-    let (vote, entries) = (reader.read_vote().await?, reader.try_get_log_entries(..).await?);
+    let state = store.get_log_state().await?;
+    let mut reader = store.get_log_reader().await;
+    let vote = reader.read_vote().await?;
+    let entries = reader.try_get_log_entries(..).await?;
     let observed = StoreState {
         vote,
         committed: store.read_committed().await?,
@@ -144,7 +148,8 @@ async fn read_state(store: &mut LogStore<Types>) -> io::Result<StoreState> {
 #[test]
 fn confirmed_writes_survive_power_loss_at_any_operation() {
     let new_history = || History { states: vec![Default::default()], confirmed_index: 0 };
-    let (mut power_losses, mut runs_with_lost_calls) = (0, 0);
+    let mut power_losses = 0;
+    let mut runs_with_lost_calls = 0;
     for seed in 1..=3 {
         // A run without faults counts the disk operations at which the power can fail.
         let fault_free_world = World::new(seed);
@@ -155,7 +160,8 @@ fn confirmed_writes_survive_power_loss_at_any_operation() {
             for crash_point in
                 [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After, CrashPoint::Sectors(!2)]
             {
-                let (world, mut history) = (World::new(seed), new_history());
+                let world = World::new(seed);
+                let mut history = new_history();
                 let context = format!("seed {seed}, {crash_point:?} operation {operation}");
                 world.crash_at(NODE, operation, crash_point);
                 let _ = run_workload(&world, &mut history);

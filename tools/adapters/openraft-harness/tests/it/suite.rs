@@ -26,8 +26,8 @@ struct Builder {
 impl StoreBuilder<Types, LogStore<Types>, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore<Types>, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
-        let (store, machine) =
-            (open(dir.path(), self.cache_bytes), StateMachine::open(dir.path().join("snapshot")));
+        let store = open(dir.path(), self.cache_bytes);
+        let machine = StateMachine::open(dir.path().join("snapshot"));
         Ok((dir, store, machine.unwrap()))
     }
 }
@@ -45,7 +45,8 @@ fn openraft_suite_passes_without_cache() {
 #[test]
 fn drop_persists_committed_log_id() {
     // The log id has term 1, node 1 and index 5. `save_committed` only buffers it, so the drop must write it.
-    let (dir, committed) = (tempfile::tempdir().unwrap(), Some(log_id::<Types>(1, 1, 5)));
+    let dir = tempfile::tempdir().unwrap();
+    let committed = Some(log_id::<Types>(1, 1, 5));
     block_on(open(dir.path(), /* cache_bytes */ 0).save_committed(committed)).unwrap();
     assert_eq!(block_on(open(dir.path(), /* cache_bytes */ 0).read_committed()).unwrap(), committed);
 }

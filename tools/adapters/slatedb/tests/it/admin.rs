@@ -49,7 +49,8 @@ async fn collector_retains_referenced_and_recent_batches() {
 
 #[tokio::test]
 async fn database_trims_its_log_automatically() {
-    let (fixture, interval) = (Fixture::new(), Duration::from_millis(10));
+    let fixture = Fixture::new();
+    let interval = Duration::from_millis(10);
     let wal_options = Some(GarbageCollectorDirectoryOptions {
         interval: Some(interval),
         min_age: interval,
@@ -72,7 +73,9 @@ async fn deleting_database_deletes_only_its_own_log() {
     let db = fixture.open().await;
     put(&db, "a", "1").await.unwrap();
     close_without_flush(db).await;
-    let (wal, other_path, log_description) = (fixture.wal(), "other".into(), "Tidelog log wal".to_owned());
+    let wal = fixture.wal();
+    let other_path = "other".into();
+    let log_description = "Tidelog log wal".to_owned();
     // The WAL rejects the path of another database.
     assert_fails(wal.delete_wal(&other_path, /* dry_run */ false).await, "not of other");
     let collector = wal.garbage_collector(&other_path);

@@ -127,7 +127,8 @@ struct ObservedWal(TidelogWal, Arc<Mutex<Vec<WalEvent>>>);
 #[async_trait]
 impl WriterInit for ObservedWal {
     async fn fence_and_init(&self, manifest: &mut WriterManifest) -> Result<WriterInitResult, WalError> {
-        let (result, events) = (self.0.fence_and_init(manifest).await?, Arc::clone(&self.1));
+        let result = self.0.fence_and_init(manifest).await?;
+        let events = Arc::clone(&self.1);
         result.wal_writer.observer().subscribe(Arc::new(move |event| events.lock().unwrap().push(event)))?;
         Ok(result)
     }
@@ -147,7 +148,8 @@ pub(crate) async fn close_without_flush(db: Db) {
 }
 
 pub(crate) async fn keys(db: &Db) -> Vec<String> {
-    let (mut rows, mut keys) = (db.scan(..).await.unwrap(), Vec::new());
+    let mut rows = db.scan(..).await.unwrap();
+    let mut keys = Vec::new();
     while let Some(row) = rows.next().await.unwrap() {
         keys.push(String::from_utf8(row.key.to_vec()).unwrap());
     }

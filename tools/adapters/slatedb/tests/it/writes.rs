@@ -76,7 +76,8 @@ impl WriterInit for PausedWal {
 
 #[tokio::test]
 async fn writer_superseded_during_open_does_not_fence_successor() {
-    let (fixture, barrier) = (Fixture::new(), Arc::new(Barrier::new(2)));
+    let fixture = Fixture::new();
+    let barrier = Arc::new(Barrier::new(2));
     let (paused_open, successor) =
         tokio::join!(fixture.open_with_writer_init(PausedWal(fixture.wal(), barrier.clone())), async {
             barrier.wait().await;
@@ -90,7 +91,8 @@ async fn writer_superseded_during_open_does_not_fence_successor() {
 
 #[tokio::test]
 async fn write_between_manifest_and_log_fencing_is_replayed() {
-    let (fixture, barrier) = (Fixture::new(), Arc::new(Barrier::new(2)));
+    let fixture = Fixture::new();
+    let barrier = Arc::new(Barrier::new(2));
     let first = fixture.open().await;
     put(&first, "before", "1").await.unwrap();
     let (second, ()) =
@@ -106,7 +108,8 @@ async fn write_between_manifest_and_log_fencing_is_replayed() {
 async fn batches_are_reported_in_order_before_flush_returns() {
     let fixture = Fixture::new();
     let (db, events) = fixture.open_observed(fixture.wal()).await;
-    let (mut last_wal_id, mut expected_ids_and_seqs) = (0, Vec::new());
+    let mut last_wal_id = 0;
+    let mut expected_ids_and_seqs = Vec::new();
     for number in 0..300 {
         let (value, records) = if number % 100 == 50 { (three_chunk_value(), 3) } else { (vec![1], 1) };
         last_wal_id += records;
@@ -143,7 +146,8 @@ async fn batch_larger_than_2_mib_is_replayed_atomically() {
         batch
     };
     // The log's 4 MiB quota makes the writer fail in the middle of the 6 MiB batch.
-    let (fixture, options) = (Fixture::new(), LogOptions::until_trimmed().quota(4 << 20));
+    let fixture = Fixture::new();
+    let options = LogOptions::until_trimmed().quota(4 << 20);
     fixture.engine.cluster().create_log(LOG, options).await.unwrap();
     let db = fixture.open().await;
     assert_fails(async { db.write(batch("torn")).await?.await_durable().await }.await, "quota");
@@ -207,8 +211,10 @@ async fn foreign_record_fails_writer_and_replay() {
 
 #[tokio::test]
 async fn log_inconsistent_with_manifest_is_rejected() {
-    let (fixture, other_log) = (Fixture::new(), "other");
-    let (cluster, db) = (fixture.engine.cluster(), fixture.open().await);
+    let fixture = Fixture::new();
+    let other_log = "other";
+    let cluster = fixture.engine.cluster();
+    let db = fixture.open().await;
     put(&db, "a", "1").await.unwrap();
     // A new database must not take over a log that already has a writer, and must leave that writer working.
     assert_fails(fixture.open_with(fixture.wal_of(LOG, "another db")).await, "belongs to another database");

@@ -35,7 +35,8 @@ struct Harness {
 
 impl Harness {
     fn start_writer(&mut self) -> usize {
-        let (writer, line_sender) = (self.acknowledged_batches.len(), self.line_sender.clone());
+        let writer = self.acknowledged_batches.len();
+        let line_sender = self.line_sender.clone();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--contend", &writer.to_string()]).arg(&self.store).args(&self.nodes.addresses);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
@@ -142,13 +143,14 @@ impl Harness {
     async fn verify(&self) {
         let db = contender::open(self.nodes.connect(), &self.store).await.unwrap();
         // `row_counts` has a map for each writer, from the batch number to the number of rows found.
-        let (mut rows, mut row_counts) =
-            (db.scan(..).await.unwrap(), vec![BTreeMap::new(); self.acknowledged_batches.len()]);
+        let mut rows = db.scan(..).await.unwrap();
+        let mut row_counts = vec![BTreeMap::new(); self.acknowledged_batches.len()];
         while let Some(row) = rows.next().await.unwrap() {
             let key = std::str::from_utf8(&row.key).unwrap();
             // A key is "writer/batch/row".
             let key_parts: Vec<u64> = key.split('/').map(|part| part.parse().unwrap()).collect();
-            let (writer, batch) = (key_parts[0], key_parts[1]);
+            let writer = key_parts[0];
+            let batch = key_parts[1];
             let (_, value_bytes) = batch_shape(batch);
             assert!(row.value == value(key, value_bytes), "{key} has a wrong value");
             *row_counts[writer as usize].entry(batch).or_insert(0) += 1;
@@ -171,7 +173,8 @@ impl Harness {
 }
 
 pub(crate) async fn competing_writers_lose_nothing_and_disk_usage_stays_bounded() {
-    let (nodes, (line_sender, lines)) = (Nodes::start(), mpsc::unbounded_channel());
+    let nodes = Nodes::start();
+    let (line_sender, lines) = mpsc::unbounded_channel();
     let store = nodes.dir().join("store");
     std::fs::create_dir(&store).unwrap();
     let mut harness = Harness {

@@ -65,10 +65,12 @@ pub(crate) async fn open(cluster: Cluster, store: &Path) -> Result<Db, slatedb::
 
 /// Writes batches forever, with the keys "name/batch/row".
 async fn write(name: &str, cluster: Cluster, store: &Path) -> Result<Infallible, slatedb::Error> {
-    let (db, mut in_flight) = (open(cluster, store).await?, std::collections::VecDeque::new());
+    let db = open(cluster, store).await?;
+    let mut in_flight = std::collections::VecDeque::new();
     let mut batch_number = 0;
     loop {
-        let ((rows, value_bytes), mut batch) = (batch_shape(batch_number), WriteBatch::new());
+        let (rows, value_bytes) = batch_shape(batch_number);
+        let mut batch = WriteBatch::new();
         for key in (0..rows).map(|row| format!("{name}/{batch_number}/{row}")) {
             batch.put(&key, value(&key, value_bytes));
         }

@@ -33,7 +33,8 @@ async fn main() {
 }
 
 async fn quorum_loss_blocks_writes_then_closes_database() {
-    let (mut nodes, store) = (Nodes::start(), Arc::new(InMemory::new()));
+    let mut nodes = Nodes::start();
+    let store = Arc::new(InMemory::new());
     let wal = TidelogWal::new(nodes.connect(), "wal", "db").timeout(HANG_TIMEOUT);
     let short_timeout_wal = wal.clone().timeout(Duration::from_secs(3)).buffer_bytes(100_000);
     // Retry, because a busy host can exceed the short timeout even while all nodes are up.

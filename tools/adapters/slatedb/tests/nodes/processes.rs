@@ -31,7 +31,8 @@ pub(crate) struct Nodes {
 
 impl Nodes {
     pub(crate) fn start() -> Nodes {
-        let (addresses, dir) = ([(); 3].map(|()| free_address()), TempDir::new().unwrap());
+        let addresses = [(); 3].map(|()| free_address());
+        let dir = TempDir::new().unwrap();
         // These lines continue the `[cluster]` section of each node's configuration. The sizes are small, so that a
         // node frees disk space soon after the log is trimmed.
         let config_lines = "partitions = 1\n[retention]\nfollower_bytes = \"16MiB\"\n\

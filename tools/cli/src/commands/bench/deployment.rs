@@ -72,8 +72,8 @@ impl DeploymentArgs {
         // On an interrupt, remove the files in `--dir` that are named after this process.
         let mut cleanup = Vec::from_iter(self.dir.clone().map(signals::sweep_guard).transpose()?);
         if let (Some(dir), []) = (&self.dir, &self.cluster[..]) {
-            let (mut config, processes) =
-                (Box::new(self.node.config(dir, /* partitions */ 1)?), self.nodes.or(processes));
+            let mut config = Box::new(self.node.config(dir, /* partitions */ 1)?);
+            let processes = self.nodes.or(processes);
             use_cluster_defaults(&mut config, processes.unwrap_or(1))?;
             if processes.is_some() && !config.node.cpus.is_empty() {
                 return Err(Failure::usage(

@@ -159,7 +159,8 @@ mod tests {
     /// Regression test: `--can-stop` used to report yes while the host's voter was unreachable.
     #[test]
     fn can_stop_assumes_unreachable_node_is_on_host() {
-        let (mut reports, host) = (cluster(), parse_node_or_host("db3").unwrap());
+        let mut reports = cluster();
+        let host = parse_node_or_host("db3").unwrap();
         // The cluster has four nodes, of which nodes 1 to 3 vote. Nodes 3 and 4 are on the host.
         reports[2..].iter_mut().for_each(|report| report.status.host = "db3".into());
         let can_stop =

@@ -45,7 +45,8 @@ struct ClockStep {
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
-    let (mut out, mut unresponsive_addresses) = (Printer::new(), Vec::new());
+    let mut out = Printer::new();
+    let mut unresponsive_addresses = Vec::new();
     for report in node_survey::query_required(&client, &args.cluster.cluster)? {
         let node = report.status.node.get();
         let step = match (report.reachable, args.dry_run) {
@@ -61,7 +62,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             unresponsive_addresses.push(report.status.address);
             continue;
         };
-        let (seconds, verb) = (step_ms as f64 / 1000.0, if args.dry_run { "would jump" } else { "jumped" });
+        let seconds = step_ms as f64 / 1000.0;
+        let verb = if args.dry_run { "would jump" } else { "jumped" };
         match args.output.output {
             Output::Json => out.object(&ClockStep { node, step_ms, accepted: !args.dry_run })?,
             Output::Text if step_ms == 0 => {

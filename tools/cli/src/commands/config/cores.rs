@@ -57,7 +57,8 @@ mod tests {
     fn fake_sysfs(has_numa: bool) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for thread in 0..128 {
-            let (dir, core) = (root.path().join(format!("sys/devices/system/cpu/cpu{thread}")), thread % 64);
+            let dir = root.path().join(format!("sys/devices/system/cpu/cpu{thread}"));
+            let core = thread % 64;
             std::fs::create_dir_all(dir.join("topology")).unwrap();
             std::fs::write(dir.join("topology/thread_siblings_list"), format!("{core},{}\n", core + 64))
                 .unwrap();
@@ -89,7 +90,9 @@ mod tests {
 
     #[test]
     fn cores_are_disjoint_equally_divided_and_local_where_possible() {
-        let (numa, no_numa, all_cpus) = (fake_sysfs(true), fake_sysfs(false), Vec::from_iter(0..128));
+        let numa = fake_sysfs(true);
+        let no_numa = fake_sysfs(false);
+        let all_cpus = Vec::from_iter(0..128);
         let balanced_drives = [0, 0, 0, 0, 1, 1, 1, 1].map(Some);
         // Each expected pair is (cores per drive, total number of cores on their drive's NUMA node).
         assert_eq!(divide_and_check(numa.path(), &all_cpus, &balanced_drives), (8, 64));

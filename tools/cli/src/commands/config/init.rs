@@ -242,7 +242,8 @@ impl Args {
         };
         // Check each pair of directories.
         for (i, j) in (0..dirs.len()).flat_map(|j| (0..j).map(move |i| (i, j))) {
-            let (first, second) = (dirs[i].display(), dirs[j].display());
+            let first = dirs[i].display();
+            let second = dirs[j].display();
             if resolved_dirs[i].starts_with(&resolved_dirs[j])
                 || resolved_dirs[j].starts_with(&resolved_dirs[i])
             {
@@ -261,7 +262,8 @@ impl Args {
         let allowed_cpus = tidelog_io::cores().map_err(Failure::failed)?;
         let cores =
             cores::divide(cores::physical_cores(Path::new("/"), &allowed_cpus), &Vec::from_iter(numa_nodes));
-        let (first_address, mut configs) = (self.first_address()?, Vec::new());
+        let first_address = self.first_address()?;
+        let mut configs = Vec::new();
         for (index, dir) in dirs.iter().enumerate() {
             let id = self.id.saturating_add(index as u64);
             let mut builder = Config::builder(&self.name).node(id, dir);
@@ -292,7 +294,8 @@ impl Args {
     /// Rejects IDs and addresses that cannot form a cluster.
     fn check_addresses(&self, configs: &[Config]) -> Result<(), Failure> {
         for (index, config) in configs.iter().enumerate() {
-            let (node_id, address) = (config.node.id.get(), config.advertised_address());
+            let node_id = config.node.id.get();
+            let address = config.advertised_address();
             // A member must match this node in both id and address, or in neither.
             let is_mismatch = |(id, listed_address): &(u64, &Address)| {
                 (*id == node_id) != (Some(*listed_address) == address.as_ref())
@@ -341,7 +344,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             .advise("choose another path, or overwrite the file with --force"));
     }
     for config in &configs {
-        let (path, id) = (path_for(config), config.node.id);
+        let path = path_for(config);
+        let id = config.node.id;
         let name = path.display().to_string();
         let create_result =
             path.parent().filter(|_| args.host.is_some()).map_or(Ok(()), std::fs::create_dir_all);
@@ -359,7 +363,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         let (_, first_member_address) = &args.nodes[0];
         let join_flag =
             config.local_member().map_or(format!(" --join {first_member_address}"), |_| String::new());
-        let (shards, address) = (config.node.shards, config.advertised_address());
+        let shards = config.node.shards;
+        let address = config.advertised_address();
         let json = serde_json::json!({
             "file": name, "node": id, "cluster": args.name, "address": address, "shards": shards,
             "cpus": config.node.cpus, "joins": !join_flag.is_empty(),

@@ -84,7 +84,8 @@ impl DemoLog {
 
     /// Waits until every node knows a leader for every partition. Returns the leader's node id by partition number.
     pub(super) fn leaders(&self, cluster: &LocalCluster) -> Result<BTreeMap<u64, u64>, Failure> {
-        let (all_partitions, mut replicas) = (Vec::from_iter(0..self.partition_count()), BTreeMap::new());
+        let all_partitions = Vec::from_iter(0..self.partition_count());
+        let mut replicas = BTreeMap::new();
         for node in cluster.nodes() {
             // A high-water mark above zero shows that a leader has committed an entry.
             let has_leader =

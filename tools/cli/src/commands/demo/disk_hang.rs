@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn only_records_sent_to_hung_leader_during_hang_count() {
-        let (ms, mut ledger) = (Duration::from_millis, Ledger::default());
+        let ms = Duration::from_millis;
+        let mut ledger = Ledger::default();
         let acked = |at| Outcome::Acked { offset: 0, acked_at: ms(at) };
         // Each request is a partition, a send time and an outcome. The first three do not count.
         let requests = [

@@ -166,7 +166,8 @@ impl Ledger {
         let mut findings = Findings::default();
         let mut offsets_by_number: BTreeMap<u64, u64> = BTreeMap::new();
         // A writer appends records in the order in which they were sent, so request numbers must increase.
-        let (mut expected_offset, mut highest_number) = (0, 0);
+        let mut expected_offset = 0;
+        let mut highest_number = 0;
         for (offset, number) in log {
             findings.records += 1;
             findings.out_of_order += u64::from(offset != expected_offset);

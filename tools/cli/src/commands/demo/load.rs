@@ -88,7 +88,8 @@ pub(super) fn run(
     load.run_until(duration, progress);
     load.end(progress);
 
-    let (mut failover_start, mut failover_end) = (Duration::MAX, Duration::MAX);
+    let mut failover_start = Duration::MAX;
+    let mut failover_end = Duration::MAX;
     if let Some(kill) = &mut kill {
         let killed_at = Duration::from_millis(kill.at_ms);
         let first_acks: Option<Vec<Duration>> = kill
@@ -107,7 +108,8 @@ pub(super) fn run(
 
     progress.println("\nreading the records back from every node");
     let ledger = &load.ledger;
-    let (mut copies, all_partitions) = (Vec::new(), Vec::from_iter(0..partition_count));
+    let mut copies = Vec::new();
+    let all_partitions = Vec::from_iter(0..partition_count);
     for node in cluster.nodes() {
         copies.push(read_back(demo_log, cluster, node, &all_partitions, ledger)?);
     }
@@ -266,7 +268,8 @@ impl Load {
             self.collect_results(Duration::from_millis(100));
             self.print_progress(progress);
         }
-        let (now, measurements) = (clock::now(), &mut self.measurements);
+        let now = clock::now();
+        let measurements = &mut self.measurements;
         measurements.latencies.end(now);
         measurements.usage.elapsed = now.since(self.started_at);
         (measurements.due, measurements.acked) = (self.next_number, self.ledger.acked());

@@ -87,7 +87,8 @@ impl Outcome {
             ),
         });
         let (sync_method, latency) = preflight.faster_sync();
-        let (p50_us, p99_us) = (latency.p50_us as f64, latency.p99_us as f64);
+        let p50_us = latency.p50_us as f64;
+        let p99_us = latency.p99_us as f64;
         let single_write =
             SingleWriteLatency { back_end: "blocking".into(), sync: sync_method.into(), p50_us, p99_us };
         Report {

@@ -39,7 +39,8 @@ impl HostRequirements {
         };
         // The range excludes 0, which means that the host's memory size is unknown.
         if (1..requirements.memory_bytes).contains(&usable_bytes) {
-            let (needed, available) = (human_size(requirements.memory_bytes), human_size(usable_bytes));
+            let needed = human_size(requirements.memory_bytes);
+            let available = human_size(usable_bytes);
             let source =
                 if machine.memory_limit_bytes.is_some() { "the cgroup allows" } else { "the host has" };
             requirements.warnings.push(format!(
@@ -51,7 +52,8 @@ impl HostRequirements {
         );
         // Check each pair of nodes.
         for (i, j) in (0..configs.len()).flat_map(|j| (0..j).map(move |i| (i, j))) {
-            let (first, second) = (&configs[i].node, &configs[j].node);
+            let first = &configs[i].node;
+            let second = &configs[j].node;
             let checks = [
                 (
                     first.host.is_empty() || first.host != second.host,
@@ -72,7 +74,8 @@ impl HostRequirements {
     }
 
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
-        let (nodes, shards) = (count(self.nodes as u64, "node"), count(self.shards, "shard"));
+        let nodes = count(self.nodes as u64, "node");
+        let shards = count(self.shards, "shard");
         let summary = format!(
             "{nodes} with {shards}: up to {} of buffers, {} file descriptors",
             human_size(self.memory_bytes),

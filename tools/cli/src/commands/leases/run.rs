@@ -53,7 +53,8 @@ pub(crate) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
-    let (core, resource) = (consistent_core(&args.cluster)?, args.resource.as_str());
+    let core = consistent_core(&args.cluster)?;
+    let resource = args.resource.as_str();
     let print_json =
         |json| if args.output.output == Output::Json { args.output.print(&json, "") } else { Ok(()) };
     let lease = match core.lease(resource, args.ttl).wait().map_err(to_failure)? {
@@ -67,7 +68,9 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             return Err(already_held(resource, &conflict));
         }
     };
-    let (result, token, remaining_ttl) = (supervise(args, &lease), lease.token(), lease.remaining());
+    let result = supervise(args, &lease);
+    let token = lease.token();
+    let remaining_ttl = lease.remaining();
     let lease_state = if lease.release().wait_timeout(remaining_ttl).is_ok() {
         "is released"
     } else {
@@ -95,7 +98,8 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
 /// Runs the command to completion. Returns `None` if it was stopped because the lease was lost.
 fn supervise(args: &Args, lease: &Lease) -> Result<Option<ExitStatus>, Failure> {
     // The command gets SIGKILL `kill_margin` before the lease can expire, and SIGTERM `grace_period` before that.
-    let (kill_margin, grace_period) = (args.ttl / 10, args.ttl / 5);
+    let kill_margin = args.ttl / 10;
+    let grace_period = args.ttl / 5;
     // The clock is read before the lease's remaining time, so a pause between the two readings can only make the
     // deadline earlier.
     let deadline = || now() + lease.remaining().saturating_sub(kill_margin);

@@ -58,7 +58,8 @@ pub(crate) fn print_dry_run(
     output: &OutputArgs,
     commands: impl IntoIterator<Item = Command>,
 ) -> Result<Exit, Failure> {
-    let (commands, statuses) = (Vec::from_iter(commands), cluster.nodes()?);
+    let commands = Vec::from_iter(commands);
+    let statuses = cluster.nodes()?;
     let with_up_flag = |node: NodeId| (node, statuses.iter().any(|status| status.node == node));
     let admitted_nodes = commands.iter().filter_map(|command| match command {
         Command::Admit { registration, .. } => Some((registration.node, true)),
@@ -87,7 +88,8 @@ pub(crate) fn print_dry_run(
     };
     let mut out = Printer::new();
     for relocation in &relocations {
-        let (from, to) = (&relocation.from, &relocation.to);
+        let from = &relocation.from;
+        let to = &relocation.to;
         // A replica must also be copied if its node stays a member, but with a new data directory.
         let is_new = |node: &NodeId| !from.contains(*node) || from.directory(*node) != to.directory(*node);
         summary.replicas_copied += to.all().filter(is_new).count() as u64;

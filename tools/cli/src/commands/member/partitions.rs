@@ -804,7 +804,8 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
     let confirmation = args.destructive.begin(&args.cluster)?;
     let cluster = MembersClient::connect(&args.cluster)?;
-    let (partition, node) = (args.scope.id(&cluster.client)?, args.node);
+    let partition = args.scope.id(&cluster.client)?;
+    let node = args.node;
     let action = format!("discard the replica of {} on node {node}", args.scope.label(partition));
     if !confirmation.should_proceed(&action, args.output)? {
         return Ok(Exit::Success);

@@ -214,7 +214,8 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let plan_id = args.plan.clone().or_else(|| args.dry_run.then(|| plan.id.clone()));
     let consent = Consent { lost: args.lost.iter().copied().collect(), plan: plan_id };
     let mut recovery = plan.accept(&consent).map_err(to_failure)?;
-    let (mut out, changed_ids) = (Printer::new(), recovery.partitions());
+    let mut out = Printer::new();
+    let changed_ids = recovery.partitions();
     let is_affected = |partition_plan: &&PartitionPlan| {
         changed_ids.binary_search(&partition_plan.partition).is_ok()
             || partition_plan.is_beyond_recovery()
@@ -311,8 +312,8 @@ fn name_orphans(NameArgs { name, new_name, partitions, cluster, output }: NameAr
     let result =
         admin.name_orphans(new_name.as_ref().unwrap_or(&name).as_str(), first_number, &orphans).wait();
     let log = result.map_err(|error| failure(error.to_string(), retry_advice))?;
-    let (partitions, settings) =
-        (count(log.partitions.len().into(), "partition"), describe_settings(&log.settings));
+    let partitions = count(log.partitions.len().into(), "partition");
+    let settings = describe_settings(&log.settings);
     let json = serde_json::json!({ "name": log.name, "partition_count": log.partitions.len() });
     output.print(&json, format!("named {}: {partitions}, {settings}", log.name))?;
     Ok(Exit::Success)
@@ -454,8 +455,8 @@ fn plan_summary(partitions: &[PartitionPlan]) -> String {
     let count_where = |predicate: fn(&PartitionPlan) -> bool| {
         partitions.iter().filter(|partition_plan| predicate(partition_plan)).count()
     };
-    let (healthy_count, recoverable_count) =
-        (count_where(PartitionPlan::is_healthy), count_where(PartitionPlan::continues_alone));
+    let healthy_count = count_where(PartitionPlan::is_healthy);
+    let recoverable_count = count_where(PartitionPlan::continues_alone);
     let data_loss_count = count_where(|partition_plan| {
         partition_plan.continues_alone() && partition_plan.loses_committed_entries()
             || partition_plan.skips_corrupt_entries
@@ -474,7 +475,8 @@ fn print_partition(
     (plan, names): (&RecoveryPlan, &PartitionNames),
     partition: &PartitionPlan,
 ) -> Result<(), Failure> {
-    let (id, orphan) = (partition.partition, is_orphan(plan, partition));
+    let id = partition.partition;
+    let orphan = is_orphan(plan, partition);
     let name = names.get(&id);
     match args.output.output {
         Output::Json => out.object(&RecoveryLine { partition, plan: &plan.id, name, orphan })?,

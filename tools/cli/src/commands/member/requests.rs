@@ -243,8 +243,8 @@ fn admission_commands(
         .pop()
         .map(|(_, status)| status)
         .unwrap_or_default();
-    let (topology, free_bytes) =
-        (Topology { zone: status.zone, host: status.host, shards: status.shards }, status.disk_free_bytes);
+    let topology = Topology { zone: status.zone, host: status.host, shards: status.shards };
+    let free_bytes = status.disk_free_bytes;
     let registration = Registration { version: 1, address, topology, key: None };
     let directory_registration =
         DirectoryRegistration { node, incarnation: Incarnation(1), joined, registration };
@@ -271,9 +271,11 @@ fn admission_commands(
 
 /// Adds nodes to the cluster.
 pub(crate) fn add(args: &AddArgs) -> Result<Exit, Failure> {
-    let (cluster, output) = (MembersClient::connect(&args.options.cluster)?, &args.options.output);
+    let cluster = MembersClient::connect(&args.options.cluster)?;
+    let output = &args.options.output;
     let session = AdminSession::new(&cluster, args.options.timeout);
-    let (statuses, explicit_address) = (session.nodes()?, args.address.as_ref());
+    let statuses = session.nodes()?;
+    let explicit_address = args.address.as_ref();
     let nodes = match (&args.target.host, NodeId(args.target.node.unwrap_or(0))) {
         (Some(host), _) => discover_host_nodes(&cluster, host, explicit_address)?,
         (None, node) => vec![(node, address_of(&cluster, &statuses, node, explicit_address)?)],
@@ -308,7 +310,8 @@ pub(crate) fn add(args: &AddArgs) -> Result<Exit, Failure> {
 pub(crate) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
     let confirmation =
         args.force.then(|| args.yes.begin(&args.options.cluster, args.options.dry_run)).transpose()?;
-    let (cluster, node) = (MembersClient::connect(&args.options.cluster)?, NodeId(args.node));
+    let cluster = MembersClient::connect(&args.options.cluster)?;
+    let node = NodeId(args.node);
     if let Some(confirmation) = confirmation {
         confirmation.confirm(&format!(
             "abandon the old data directory of node {node}, including all records that have no other replica"
@@ -355,7 +358,8 @@ pub(crate) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
 pub(crate) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
     let confirmation =
         args.force.then(|| args.yes.begin(&args.options.cluster, args.options.dry_run)).transpose()?;
-    let (cluster, output) = (MembersClient::connect(&args.options.cluster)?, &args.options.output);
+    let cluster = MembersClient::connect(&args.options.cluster)?;
+    let output = &args.options.output;
     if let Some(confirmation) = confirmation {
         let nodes = format_nodes(&args.target.nodes(&cluster.client)?.into_iter().collect());
         confirmation.confirm(&format!(

@@ -114,7 +114,8 @@ mod tests {
         let mut reports = cluster();
         let follower = &mut reports[0].status.partitions[0].followers[1];
         (follower.entries_behind, follower.in_sync) = (500, false);
-        let (kind, command) = (kind.into(), command.into());
+        let kind = kind.into();
+        let command = command.into();
         reports[2].status.waits.push(filled!(WaitStatus { kind, partition: Some(PartitionId(0)), command }));
         stopped_node.into_iter().for_each(|node| stop_node(&mut reports[node - 1]));
         explain(&mut reports, |follower| format!("{} behind", follower.entries_behind));
@@ -123,7 +124,8 @@ mod tests {
 
     #[test]
     fn catching_up_replica_shows_progress_instead_of_dangerous_command() {
-        let (recover, remove) = ("tidelog recover plan", "tidelog node remove 3");
+        let recover = "tidelog recover plan";
+        let remove = "tidelog node remove 3";
         for (kind, command) in [("leader", recover), ("move", recover), ("move", remove)] {
             let wait = shown_wait(kind, command, None);
             assert!(
@@ -163,7 +165,8 @@ mod tests {
             let mut reports = cluster();
             let replica = &mut reports[0].status.partitions[0];
             (replica.role, replica.missing_state) = (tidelog::status::ReplicaRole::Candidate, missing_state);
-            let (kind, command) = ("leader".into(), "tidelog recover plan".into());
+            let kind = "leader".into();
+            let command = "tidelog recover plan".into();
             reports[2].status.waits.push(filled!(WaitStatus {
                 kind,
                 partition: Some(PartitionId(0)),

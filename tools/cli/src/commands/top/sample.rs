@@ -112,7 +112,8 @@ impl Sampler {
     }
 
     fn log_rows(&self, reports: &[NodeReport], seconds: f64) -> Vec<LogRow> {
-        let (previous, mut logs) = (most_advanced_replicas(&self.previous), BTreeMap::new());
+        let previous = most_advanced_replicas(&self.previous);
+        let mut logs = BTreeMap::new();
         for (id, current) in most_advanced_replicas(reports) {
             let row = logs
                 .entry(&current.log)
@@ -154,8 +155,8 @@ fn lag_by_shard(node: &NodeStatus, all_reports: &[NodeReport]) -> BTreeMap<u32, 
 }
 
 fn compute_load(reports: &[ShardReport], previous_reports: &[ShardReport], lag_entries: u64) -> Load {
-    let (mut load, [mut append_latencies, mut write_latencies]) =
-        (Load { lag_entries, ..Load::default() }, [Histogram::default(); 2]);
+    let mut load = Load { lag_entries, ..Load::default() };
+    let [mut append_latencies, mut write_latencies] = [Histogram::default(); 2];
     for current in reports {
         load.leaderships += current.replicas.leaders;
         load.wal_bytes += current.metrics.disk_bytes;

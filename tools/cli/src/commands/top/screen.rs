@@ -86,7 +86,8 @@ impl Screen {
                 .take(FINDING_LINES_MAX)
                 .map(|finding| Line::from(finding.to_string()).yellow()),
         );
-        let (nodes, header_rows) = (self.view.node_rows(sample), header.len() as u16);
+        let nodes = self.view.node_rows(sample);
+        let header_rows = header.len() as u16;
         // The 6 fixed lines are three spacers, two table headers and the key help.
         let available_rows = frame.area().height.saturating_sub(header_rows + 6 + LOG_ROWS_MIN).max(1);
         let visible_rows = nodes.len().min(available_rows.into());

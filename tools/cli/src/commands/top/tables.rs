@@ -105,8 +105,9 @@ pub(super) mod tests {
     /// Returns a sample that covers two seconds in which node 1 served 24,600 appends of 700 µs each, and the log
     /// `orders` grew by 600 records. Both statuses also contain 50,000 earlier, slow appends, which must not count.
     pub(in super::super) fn busy_sample() -> Sample {
-        let (mut sampler, start, mut reports) =
-            (Sampler::default(), crate::clock::now(), [cluster(), cluster()]);
+        let mut sampler = Sampler::default();
+        let start = crate::clock::now();
+        let mut reports = [cluster(), cluster()];
         reports
             .iter_mut()
             .for_each(|reports| reports[0].status.reports[0].traffic.append_us.add(900_000, 50_000));

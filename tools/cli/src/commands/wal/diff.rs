@@ -45,7 +45,8 @@ fn compare(io: &mut dyn Io, a_dir: &PathBuf, b_dir: &PathBuf, format: Output) ->
     let partitions: Vec<PartitionDiff> = partitions
         .into_iter()
         .map(|partition| {
-            let (a, b) = (a.logs.get(&partition), b.logs.get(&partition));
+            let a = a.logs.get(&partition);
+            let b = b.logs.get(&partition);
             PartitionDiff::compare(
                 partition.get(),
                 a.unwrap_or(&Entries::default()),
@@ -85,7 +86,8 @@ fn check_same_cluster(io: &mut dyn Io, a: &Path, b: &Path) -> Result<(), Failure
     let (Some(Ok(a_identity)), Some(Ok(b_identity))) = (load_identity(io, a)?, load_identity(io, b)?) else {
         return Ok(());
     };
-    let (a_identity, b_identity) = (a_identity.identity, b_identity.identity);
+    let a_identity = a_identity.identity;
+    let b_identity = b_identity.identity;
     let (Some(a_bootstrap), Some(b_bootstrap)) = (&a_identity.bootstrapped, &b_identity.bootstrapped) else {
         return Ok(());
     };
@@ -212,8 +214,10 @@ struct LogExtent {
 
 impl LogExtent {
     fn new(entries: &Entries, other: &Entries) -> LogExtent {
-        let (first, last) = (entries.first(), entries.last);
-        let (mut beyond, mut present_count) = (0, 0);
+        let first = entries.first();
+        let last = entries.last;
+        let mut beyond = 0;
+        let mut present_count = 0;
         for (index, _) in entries.iter() {
             present_count += 1;
             beyond += u64::from(index > other.last);
@@ -234,8 +238,11 @@ impl LogExtent {
 
 impl PartitionDiff {
     fn compare(partition: u64, a: &Entries, b: &Entries) -> PartitionDiff {
-        let (mut same_entries, mut first_differing) = (0, None);
-        let (mut content_conflict, mut committed_conflict, mut reconverged) = (false, false, false);
+        let mut same_entries = 0;
+        let mut first_differing = None;
+        let mut content_conflict = false;
+        let mut committed_conflict = false;
+        let mut reconverged = false;
         for (index, a_entry) in a.iter() {
             let Some(b_entry) = b.get(index).filter(|_| index >= b.low_water) else { continue };
             if a_entry == b_entry {

@@ -202,7 +202,8 @@ enum Control {
 
 impl Control {
     fn from_header(header: &RecordHeader) -> Option<Control> {
-        let (index, generation) = (header.index.get(), header.generation.get());
+        let index = header.index.get();
+        let generation = header.generation.get();
         Some(match header.kind {
             RecordKind::HardState => Control::HardState {
                 hard_state_generation: generation,

@@ -52,7 +52,8 @@ pub(super) fn replay_record(logs: &mut Logs, header: &RecordHeader) {
         // The log restarts after this index, so all earlier entries are dropped.
         RecordKind::SnapshotPoint => {
             let low_water = header.index.next();
-            let (high_water, last) = (header.index, header.index);
+            let high_water = header.index;
+            let last = header.index;
             *entries_of(logs) = Entries { high_water, low_water, last, ..Entries::default() };
         }
         // The log already contains the entry at this index, so the entries after it are retained.

@@ -116,7 +116,8 @@ fn scan_until_stable(scan: &mut dyn FnMut() -> Inspection) -> Inspection {
 }
 
 fn scan_once(io: &mut dyn Io, dir: &Path, options: InspectOptions) -> Inspection {
-    let (mut corrupt_footers, mut last_entries) = (0, BTreeMap::new());
+    let mut corrupt_footers = 0;
+    let mut last_entries = BTreeMap::new();
     let result = walk(io, dir, options, &mut |item| {
         corrupt_footers += u64::from(matches!(item, Item::Batch { footer: None, .. }));
         if let Item::Record { header, .. } = item

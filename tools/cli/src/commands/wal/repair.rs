@@ -54,7 +54,8 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     };
     let _lock = if args.apply { Some(lock_data_dir(&data_dir)?) } else { None };
     let mut backup = None;
-    let (mut printer, mut exit) = (Printer::new(), Exit::Success);
+    let mut printer = Printer::new();
+    let mut exit = Exit::Success;
     for dir in dirs {
         let identity = load_wal_identity(io, &dir)?;
         let mut plan = RepairPlan::build(io, &dir, identity.as_ref())?;

@@ -34,7 +34,8 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
         Some(into) => salvage::copy(&args.dir, into),
         None => salvage::survey(&args.dir),
     };
-    let (output, mut printer) = (SalvageOutput::new(args, report.map_err(Failure::failed)?), Printer::new());
+    let output = SalvageOutput::new(args, report.map_err(Failure::failed)?);
+    let mut printer = Printer::new();
     match args.output.output {
         Output::Json => printer.object(&output)?,
         Output::Text => output.lines().into_iter().try_for_each(|line| printer.line(line))?,

@@ -150,7 +150,8 @@ impl Selection {
     /// truncation below its end. Hard state and the shard's own records have no index, so they match only if no range
     /// is set.
     fn matches_range(&self, record: &RecordHeader) -> bool {
-        let (from, to) = (self.from.unwrap_or(0), self.to.unwrap_or(u64::MAX));
+        let from = self.from.unwrap_or(0);
+        let to = self.to.unwrap_or(u64::MAX);
         if self.from.is_none() && self.to.is_none() {
             return true;
         }

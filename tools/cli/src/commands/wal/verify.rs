@@ -227,7 +227,8 @@ impl VerifyOutput {
         let startup_notes =
             startup_notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
         let earlier_losses = inspection.earlier_losses();
-        let (report, footers_bad) = (&inspection.report, inspection.corrupt_footers);
+        let report = &inspection.report;
+        let footers_bad = inspection.corrupt_footers;
         let has_redundant_corruption = footers_bad > 0 || !corrupt_headers.is_empty();
         let notes = earlier_losses
             .into_iter()

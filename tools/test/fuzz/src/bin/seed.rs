@@ -50,7 +50,8 @@ fn main() {
     for code in 0..=u8::MAX {
         if let Some(kind) = FrameKind::from_code(code) {
             let (meta_max, payload_max) = kind.limits();
-            let (meta, payload) = (meta_max.min(128) as usize, payload_max.min(64));
+            let meta = meta_max.min(128) as usize;
+            let payload = payload_max.min(64);
             write(format!("frame/kind-{code}"), &frame(kind, &vec![1; meta], payload));
         }
     }
@@ -65,14 +66,15 @@ fn main() {
     write("frame/answers".into(), &frame(FrameKind::Responses, &responses, 0));
     let fence = Fence { resource: ResourceId::numbered(7), token: 3 };
     let conditional = AppendOptions::new().expect(Offset(1)).fence(fence);
-    let (partition, position) = (PartitionId(0), Offset(1).into());
-    let (name, expiry) = (
-        "backup".parse::<tidelog_types::CursorName>().expect("the cursor name is valid"),
-        Some(Duration::from_secs(60)),
-    );
+    let partition = PartitionId(0);
+    let position = Offset(1).into();
+    let name = "backup".parse::<tidelog_types::CursorName>().expect("the cursor name is valid");
+    let expiry = Some(Duration::from_secs(60));
     let operate = |operation| Request::operate(partition, operation);
-    let (from, to, consistency, wait_policy) =
-        (Start::At(position), Some(Offset(20)), ConsistencyLevel::Local, Default::default());
+    let from = Start::At(position);
+    let to = Some(Offset(20));
+    let consistency = ConsistencyLevel::Local;
+    let wait_policy = Default::default();
     let mut requests = Vec::new();
     for (name, request) in [
         ("frame/append", Request::append(partition, AppendOptions::new(), "hello".into())),
@@ -107,7 +109,8 @@ fn main() {
         let frames = (1..).zip(requests).flat_map(|(number, request)| encode_request(number, request));
         write(format!("client_connection/{name}"), &Vec::from_iter([0, 64].into_iter().chain(frames)));
     };
-    let (voters, address) = (vec![NodeId(1)], "10.0.0.2:7101".parse().expect("the address is valid"));
+    let voters = vec![NodeId(1)];
+    let address = "10.0.0.2:7101".parse().expect("the address is valid");
     let query = Query::Accounts(PrincipalId::NONE).encode().into();
     write_connection(
         "admin",
@@ -153,7 +156,9 @@ fn main() {
         epoch_history: vec![WalEpoch { epoch: 1, nonce: 9, recovered_batch: 0 }],
     };
     write("identity/formed".into(), &identity.encode());
-    let (name, holder, ttl_ms) = (|| "jobs065-OqDsqVvp".to_owned(), || "a".to_owned(), 1000);
+    let name = || "jobs065-OqDsqVvp".to_owned();
+    let holder = || "a".to_owned();
+    let ttl_ms = 1000;
     let put = |lease| Command::Put { key: b"k".to_vec(), value: vec![1], expected: None, lease };
     // Each command is paired with an event byte, which the `consistent_core` target interprets: 1 and 2 raise the
     // generation, 3 replaces the command with a task assignment, and 4 restarts from a snapshot. Adding 64 or 128 makes
@@ -197,7 +202,8 @@ fn main() {
             .each_ref()
             .map(|(_, command)| Request::Write(Write::Command { command: command.encode().into() })),
     );
-    let (mut core, mut saved) = (Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3), Vec::new());
+    let mut core = Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
+    let mut saved = Vec::new();
     for (index, (_, command)) in (1..).zip(&commands_with_authors[..4]) {
         core.apply(Position::new(Index(index), Generation(1)), &command.encode());
     }
@@ -210,13 +216,15 @@ fn main() {
 /// Writes the inputs for the messages that nodes exchange, and for the files in which nodes store what they learn about
 /// their peers.
 fn write_peer_inputs(write: impl Fn(String, &[u8])) {
-    let (key, address) = (Some(DirectoryKey([7; 32])), "db:7101".parse().expect("the address is valid"));
+    let key = Some(DirectoryKey([7; 32]));
+    let address = "db:7101".parse().expect("the address is valid");
     let topology = tidelog_metadata::Topology { zone: "a".into(), host: "b".into(), shards: 1 };
     let registration = Registration { version: 1, address, topology, key };
     let allowlist =
         PeerAllowlist { version: 2, access_version: 1, members: [(NodeId(2), (Incarnation(2), key))].into() };
-    let (mut hello, mut address_book, mut encoded_hello) =
-        (tidelog_fuzz::peer_hello(2), AddressBook::default(), Vec::new());
+    let mut hello = tidelog_fuzz::peer_hello(2);
+    let mut address_book = AddressBook::default();
+    let mut encoded_hello = Vec::new();
     address_book.set_local_registration(
         (Incarnation(2), false),
         registration.address.clone(),
@@ -246,8 +254,8 @@ fn write_peer_inputs(write: impl Fn(String, &[u8])) {
 /// bytes at that offset.
 fn doc_example(doc_page: &str, number: usize) -> Vec<u8> {
     let path = format!("{}/../../../docs/internals/formats/{doc_page}.md", env!("CARGO_MANIFEST_DIR"));
-    let (text, mut bytes) =
-        (std::fs::read_to_string(path).expect("the documentation page can be read"), Vec::new());
+    let text = std::fs::read_to_string(path).expect("the documentation page can be read");
+    let mut bytes = Vec::new();
     for line in text
         .split("```hex\n")
         .nth(number + 1)

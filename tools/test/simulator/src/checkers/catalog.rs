@@ -229,7 +229,8 @@ impl Checkers {
         for (node, process) in nodes.filter_map(|node| Some((node.id, node.process.as_ref()?))) {
             let files = self.world.files(node);
             for (&id, _) in self.catalog.created.iter().filter(|(_, created)| created.removed) {
-                let (partition, snapshots) = (PartitionId(id), format!("{SNAPSHOT_DIR}/{id}/"));
+                let partition = PartitionId(id);
+                let snapshots = format!("{SNAPSHOT_DIR}/{id}/");
                 let wal = process.shard_at(process.shard_of(partition)).wal();
                 let leftovers = [
                     (process.replica(partition).is_some(), "a replica"),

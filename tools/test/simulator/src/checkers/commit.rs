@@ -246,7 +246,8 @@ impl Commits {
     /// Checks the end offset and the partition state that a replica has derived from its committed entries (invariants
     /// 40, 46).
     pub(crate) fn check_replica_state(&self, node: u64, partition: u64, replica: &Replica) -> CheckResult {
-        let (high_water, replica_log) = (replica.watermarks().high_water.0, replica.log());
+        let high_water = replica.watermarks().high_water.0;
+        let replica_log = replica.log();
         let is_log_fully_known =
             replica_log.unknown_from(Index(1)).is_none() && !replica.status().low_water_pending;
         let Some(log) = self.logs.get(&partition).filter(|_| is_log_fully_known) else { return Ok(()) };
@@ -469,7 +470,8 @@ impl Commits {
         replica: &Replica,
         leading: bool,
     ) -> CheckResult {
-        let (high_water, commit_generation) = (replica.watermarks().high_water.0, replica.generation().0);
+        let high_water = replica.watermarks().high_water.0;
+        let commit_generation = replica.generation().0;
         let context = || format!("node {node} partition {partition}: high-water mark {high_water}");
         // The high-water mark advanced and a snapshot point replaced the log in the same tick, so only the mark itself
         // can be checked.
@@ -904,7 +906,8 @@ mod tests {
 
     #[test]
     fn trim_needs_cause_and_must_not_pass_cursor() {
-        let (trim, cursor) = (control(kind::LOG_START, &[2, 1]), control(kind::CURSOR, &[0, 0, 7]));
+        let trim = control(kind::LOG_START, &[2, 1]);
+        let cursor = control(kind::CURSOR, &[0, 0, 7]);
         assert_eq!(violation_of(&[control(kind::CURSOR, &[1, 0, 7]), trim.clone()]), None);
         assert_eq!(violation_of(&[cursor.clone(), trim.clone()]), Some(42));
         assert_eq!(violation_of(&[trim, cursor]), Some(42));
@@ -916,8 +919,8 @@ mod tests {
 
     #[test]
     fn carried_set_must_be_complete_and_retained_and_must_not_pass_cursor() {
-        let (carried, cursor) =
-            (Record { bytes: 64, ..control(kind::CARRIED, &[0, 1, 7]) }, control(kind::CURSOR, &[0, 0, 7]));
+        let carried = Record { bytes: 64, ..control(kind::CARRIED, &[0, 1, 7]) };
+        let cursor = control(kind::CURSOR, &[0, 0, 7]);
         // The set consists of entry 2.
         let log_start = |index, end| control(kind::LOG_START, &[index, 0, 2, 2, end, 64]);
         assert_eq!(violation_of(&[carried.clone(), log_start(2, 1), cursor.clone(), log_start(2, 1)]), None);

@@ -101,7 +101,8 @@ static EMPTY_LOG: DurableLog = DurableLog::empty();
 /// Returns the node's new replica number if the record is a lost-quorum recovery that makes the replica with this `log`
 /// the remaining voter. A replica that was added later receives the same entry when it catches up, and keeps its number.
 fn recovered_replica_number(node: u64, log: &DurableLog, record: &Record) -> Option<(u64, u64)> {
-    let (members, number) = (record.members.as_ref()?, (record.index, record.generation));
+    let members = record.members.as_ref()?;
+    let number = (record.index, record.generation);
     let (added_index, added_generation) = log.replica.0;
     let is_newer = (record.generation, record.index) > (added_generation, added_index);
     (is_newer && members.is_forced && members.voters.first() == Some(&(node, number))).then_some(number)
@@ -538,7 +539,8 @@ impl DiskChecker {
 
     /// Checks, at the last batch of a recovery, that everything that was durable before is still present.
     fn finish_recovery(&mut self) -> CheckResult {
-        let (epoch, end) = (self.epoch, self.retain_before);
+        let epoch = self.epoch;
+        let end = self.retain_before;
         self.written.retain(|written| written.epoch == epoch || written.lsn < end);
         self.batches.retain(|location| location.epoch == epoch || location.lsn < end);
         self.completed_opens += 1;
@@ -796,7 +798,8 @@ mod tests {
     fn released_segment_ends_at_its_last_batch() {
         let mut wal = TestWal::new();
         let [empty, live] = [record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)].map(|record| {
-            let (base_lsn, batch) = (wal.next_lsn, wal.batch(false, vec![record]));
+            let base_lsn = wal.next_lsn;
+            let batch = wal.batch(false, vec![record]);
             wal.disk.record_segment_end(base_lsn, &batch);
             wal.disk.on_durable_batch(batch, 0, &mut wal.contents).unwrap();
             base_lsn

@@ -254,7 +254,8 @@ impl DurableLog {
     /// Applies a record that says that a replica has joined or left the partition.
     fn apply_replica_change(&mut self, node: u64, record: &Record) -> CheckResult {
         let replica = ((record.index, record.generation), record.kind == kind::LEFT);
-        let (old_generation, old_index) = (self.replica.0.1, self.replica.0.0);
+        let old_generation = self.replica.0.1;
+        let old_index = self.replica.0.0;
         // Only the current replica can leave, and only once. A replica that joins must have been added by a
         // later entry than its predecessor.
         let is_valid_successor = match replica.1 {

@@ -87,7 +87,8 @@ fn generation_ranges(replica: &Replica, durable: &DurableLog) -> Vec<(u64, u64)>
     let mut first = 1;
     while first <= last_index {
         let generation = generation_at(first);
-        let (mut low, mut high) = (first, last_index);
+        let mut low = first;
+        let mut high = last_index;
         while low < high {
             let middle = low + (high - low).div_ceil(2);
             if generation_at(middle) == generation { low = middle } else { high = middle - 1 }
@@ -133,7 +134,8 @@ impl ElectionChecker {
         disk: &DiskChecker,
         commits: &mut Commits,
     ) -> CheckResult {
-        let (generation, watermarks) = (replica.generation().0, replica.watermarks());
+        let generation = replica.generation().0;
+        let watermarks = replica.watermarks();
         let previous = self.observed.get(&(node, partition)).copied().filter(|state| state.run_id == run_id);
         let added_at = replica.member().added_at;
         let previous = previous.filter(|state| state.added_at == added_at);
@@ -462,10 +464,8 @@ fn check_durable_watermark(
             durable.last_intact_index(watermarks.high_water.0)
         )
     })?;
-    let (believed_generation, stored_generation) = (
-        replica.log().generation_at(watermarks.durable).map(|g| g.0),
-        durable.generation_at(watermarks.durable.0),
-    );
+    let believed_generation = replica.log().generation_at(watermarks.durable).map(|g| g.0);
+    let stored_generation = durable.generation_at(watermarks.durable.0);
     // While a snapshot point is being written, the watermarks still refer to the previous log.
     let is_resetting = believed_generation.is_none() && replica.status().low_water_pending;
     ensure(9, believed_generation == stored_generation || is_resetting, || {

@@ -48,7 +48,8 @@ impl AwaitedAppend {
         append_id: AppendId,
         history: &HistoryChecker,
     ) -> AwaitedAppend {
-        let (acked_index, submitted_ns) = (history.acked_index(partition), history.now);
+        let acked_index = history.acked_index(partition);
+        let submitted_ns = history.now;
         AwaitedAppend {
             partition,
             append_id,
@@ -64,7 +65,8 @@ impl AwaitedAppend {
     /// the fencing tokens are deliberately stale.
     pub(crate) fn randomize_conditions(&mut self, history: &HistoryChecker) {
         // Each choice uses different bits of the random number in the append's ID.
-        let (random, acked_index) = (self.append_id.random, self.acked_index);
+        let random = self.append_id.random;
+        let acked_index = self.acked_index;
         let stale_by = u64::from(random / 32 % 8 == 0);
         let fence = Fence {
             resource: ResourceId::numbered(1 + random / 8 % 3),
@@ -208,7 +210,8 @@ impl HistoryChecker {
         commits: &mut Commits,
     ) -> CheckResult {
         self.outcomes.acked += 1;
-        let (index, generation) = (appended.index.0, appended.generation.0);
+        let index = appended.index.0;
+        let generation = appended.generation.0;
         let AwaitedAppend { partition, append_id, session, expected, fence, acked_index, submitted_ns } =
             append;
         let context = || {
@@ -220,7 +223,8 @@ impl HistoryChecker {
         ensure(7, committed_appends().any(|committed_id| committed_id == *append_id), || {
             format!("{}; committed there is {:?}", context(), Vec::from_iter(committed_appends()))
         })?;
-        let (Offsets { start, end }, entry_end) = (appended.offsets, entry.map_or(0, |entry| entry.end));
+        let Offsets { start, end } = appended.offsets;
+        let entry_end = entry.map_or(0, |entry| entry.end);
         // Only a non-idempotent, unconditional append of one record may share its entry with other appends.
         let has_state_machine =
             self.has_state_machines && !self.led_by_log_only.contains(&(*partition, generation));
@@ -343,7 +347,8 @@ impl HistoryChecker {
     ) -> CheckResult {
         let context = || format!("partition {partition}: a response reports {bounds:?}");
         self.check_log_start(partition, bounds.start.0, commits)?;
-        let (end, min_end) = (bounds.end.0, commits.end_at(partition, min_index));
+        let end = bounds.end.0;
+        let min_end = commits.end_at(partition, min_index);
         ensure(14, end >= min_end, || format!("{}, and must see the records below {min_end}", context()))?;
         // A replica that was reset to a snapshot point may know of a log start inside a batch that it does not have
         // yet.
@@ -383,7 +388,8 @@ impl HistoryChecker {
         })?;
         if previous_session != session {
             // A response about the older session may arrive late.
-            let (older, newer) = (previous_session.min(session), previous_session.max(session));
+            let older = previous_session.min(session);
+            let newer = previous_session.max(session);
             let idle_ms = commits.session_idle_ms(partition, older, newer);
             ensure(12, idle_ms.is_some_and(|ms| ms >= expiry_ms), || {
                 format!(
@@ -408,7 +414,8 @@ impl HistoryChecker {
         commits: &mut Commits,
     ) -> CheckResult {
         let AwaitedRead { partition, from, min_index, .. } = read;
-        let (high_water, bytes) = (response.high_water.0, response.records.concat());
+        let high_water = response.high_water.0;
+        let bytes = response.records.concat();
         let context = || format!("partition {partition}: a read from {from:?} that reflects {min_index}");
         let records: Vec<Record> = match wal_reader::decode_records(&bytes) {
             Ok(records) => records,

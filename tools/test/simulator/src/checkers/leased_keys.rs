@@ -140,7 +140,8 @@ mod tests {
 
     /// Lease 5 lasts until 990 and has the keys `a` and `b`. Key `c` has no lease.
     fn fixture() -> (LeasedKeyChecker, LeaseExpiryChecker) {
-        let (mut checker, mut lease_expiry) = (LeasedKeyChecker::default(), LeaseExpiryChecker::new(false));
+        let mut checker = LeasedKeyChecker::default();
+        let mut lease_expiry = LeaseExpiryChecker::new(false);
         lease_expiry.record_renewal(5, 0, 1000, 1).unwrap();
         let puts = [change(1, 'a', Some(5)), change(2, 'b', Some(5)), change(3, 'c', Some(0))];
         checker.apply_changes(&puts, &mut lease_expiry, 2).unwrap();

@@ -160,7 +160,8 @@ impl Ledger {
         let high_water = replica.watermarks().high_water.0;
         let now = now.max(replica.log().newest_timestamp().0);
         ensure(46, self.states_since(high_water).any(|state| state.matches_replica(replica, now)), || {
-            let (actual, expected) = (replica.state(), self.states_since(high_water).next());
+            let actual = replica.state();
+            let expected = self.states_since(high_water).next();
             format!(
                 "{} has the state {actual:?}; the entries up to its high-water mark {high_water} define {expected:?}",
                 context()
@@ -248,7 +249,8 @@ impl Ledger {
 
     /// Checks a data entry.
     fn check_data_entry(&mut self, entry: &EntryContent, context: &dyn Fn() -> String) -> CheckResult {
-        let (state, EntryContent { user_records: records, fence, .. }) = (self.latest_state(), entry);
+        let state = self.latest_state();
+        let EntryContent { user_records: records, fence, .. } = entry;
         ensure(
             41,
             records.len() as u64 == entry.end - entry.offset && appends_are_complete(records),
@@ -296,8 +298,10 @@ impl Ledger {
         entry: &EntryContent,
         context: &dyn Fn() -> String,
     ) -> CheckResult {
-        let (state, [index, offset, ..]) = (self.latest_state(), entry.extension);
-        let (set, start) = (Set::of_log_start(entry.extension), offset.max(state.start));
+        let state = self.latest_state();
+        let [index, offset, ..] = entry.extension;
+        let set = Set::of_log_start(entry.extension);
+        let start = offset.max(state.start);
         let is_retained = set.map_or(start, |set| set.end) >= state.set.map_or(0, |old| old.end)
             && set.is_none_or(|set| index <= set.first && set.is_complete(preceding, start));
         ensure(55, is_retained, || {
@@ -327,7 +331,8 @@ impl Ledger {
         context: &dyn Fn() -> String,
     ) -> CheckResult {
         // The entry names the first index and the first offset that the log retains.
-        let (state, [index, offset, ..]) = (self.latest_state(), entry.extension);
+        let state = self.latest_state();
+        let [index, offset, ..] = entry.extension;
         let entry_at = |index: u64| preceding.get(usize::try_from(index.checked_sub(1)?).ok()?);
         let released_end_offset = index.checked_sub(1).and_then(entry_at).map_or(0, |last| last.end);
         let is_within_log = offset <= entry.offset && index <= preceding.len() as u64 + 1;
@@ -359,7 +364,8 @@ impl Ledger {
         let is_requested = self.forced_trims.contains(&offset) || self.requested_by_writer(Some(offset));
         let is_snapshotted = flags & UNTIL_SNAPSHOTTED != 0 && offset <= self.snapshotted_end;
         ensure(42, is_requested || is_snapshotted || exceeds_age || max_bytes > 0 && exceeds_size(), || {
-            let (start, settings) = (state.start, state.settings);
+            let start = state.start;
+            let settings = state.settings;
             format!(
                 "{} removes {start}..{offset}; no client with authority requested that trim, and the settings are {settings:?}",
                 context()

@@ -65,8 +65,8 @@ impl MapChecker {
                 format!("two of the voters {voters:?} share a host")
             })
         };
-        let (incarnation, version) =
-            ((node.run_id_of(0), core.map(|core| core.member().added_at)), map.version());
+        let incarnation = (node.run_id_of(0), core.map(|core| core.member().added_at));
+        let version = map.version();
         let previous = self.observed.insert(node.id, (incarnation, version));
         if previous == Some((incarnation, version)) {
             return Ok(());

@@ -53,7 +53,8 @@ impl RetentionChecker {
         if previous.added_at != added_at {
             *previous = ObservedRetention { added_at, ..ObservedRetention::default() };
         }
-        let (watermarks, snapshot) = (replica.watermarks(), replica.log().snapshot());
+        let watermarks = replica.watermarks();
+        let snapshot = replica.log().snapshot();
         let low_water = watermarks.low_water;
         let context = || format!("node {node} partition {partition}");
         ensure(2, low_water.0 >= previous.low_water, || {
@@ -63,8 +64,8 @@ impl RetentionChecker {
             format!("{}: its snapshot went from {:?} to {snapshot:?}", context(), previous.snapshot)
         })?;
         let log_start = replica.durability().log_start();
-        let (local_start, newest_start) =
-            (commits.log_start(partition, watermarks.high_water.0), commits.log_start(partition, u64::MAX));
+        let local_start = commits.log_start(partition, watermarks.high_water.0);
+        let newest_start = commits.log_start(partition, u64::MAX);
         let committed_start_max = log_start_max(
             local_start,
             newest_start,

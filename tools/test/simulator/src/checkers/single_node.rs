@@ -104,7 +104,8 @@ impl SingleNodeChecker {
         disk: &DiskChecker,
     ) -> CheckResult {
         let context = || format!("node {node} partition {partition}, with a hostile member in the cluster");
-        let (watermarks, log) = (replica.watermarks(), disk.log(partition));
+        let watermarks = replica.watermarks();
+        let log = disk.log(partition);
         let observed = self.replicas.entry((node, partition)).or_default();
         // A node that was dropped by a lost-quorum recovery gets a new replica with an empty log.
         let added_at = replica.member().added_at;

@@ -53,7 +53,8 @@ impl Checkers {
     /// the node's retained log.
     pub(crate) fn has_state(&self, node: u64, partition: u64) -> bool {
         let end_offset_at = |index| self.commits.end_at(partition, index);
-        let (applied, log) = (self.applied.get(&(node, partition)), self.log(node, partition));
+        let applied = self.applied.get(&(node, partition));
+        let log = self.log(node, partition);
         applied.zip(log).is_some_and(|((_, index), log)| {
             end_offset_at(*index) >= end_offset_at(log.low_water.saturating_sub(1))
         })
@@ -62,7 +63,8 @@ impl Checkers {
     /// Records whether a node's copy is usable after a tick, and checks any change of the voters that the node has
     /// begun as leader.
     pub(super) fn check_state_copies(&mut self, node: &Node, partition: u64) -> CheckResult {
-        let (id, now) = (PartitionId(partition), self.world.now());
+        let id = PartitionId(partition);
+        let now = self.world.now();
         let replica = node.process.as_ref().and_then(|process| process.replica(id));
         let (Some(replica), Some(log)) = (replica, self.log(node.id, partition)) else { return Ok(()) };
         let applied =
@@ -91,7 +93,8 @@ impl Checkers {
         let replicas_min = replicas_min.entry(partition).or_insert(usize::MAX);
         *replicas_min = (*replicas_min).min(map_entry.replicas as usize);
 
-        let (members, configured_at) = (replica.configuration(), replica.log().configured_at());
+        let members = replica.configuration();
+        let configured_at = replica.log().configured_at();
         let has_begun_change =
             members.is_joint() && replica.is_leader() && configured_at.generation == replica.generation();
         // A log-only leader cannot know that the partition has a state machine until the catalog records it.

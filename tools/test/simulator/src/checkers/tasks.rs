@@ -100,7 +100,8 @@ mod tests {
             version,
             tasks: vec![Task { token, lease, release_requested: false }],
         };
-        let (mut tasks, mut lease_checker) = (TaskChecker::default(), LeaseExpiryChecker::new(false));
+        let mut tasks = TaskChecker::default();
+        let mut lease_checker = LeaseExpiryChecker::new(false);
         lease_checker.record_renewal(5, 0, 1000, 1).unwrap();
         tasks.check_view(&view(10, 10, 5), &mut lease_checker, 2).unwrap();
         if released {

@@ -60,11 +60,9 @@ impl TimestampChecker {
             (*last_index, *last_timestamp) = (0, 0); // A recovery has shortened the log.
         }
         while let Some(entry) = commits.get(partition, *last_index + 1) {
-            let (index, timestamp, ceiling) = (
-                *last_index + 1,
-                entry.timestamp,
-                self.initial_ceiling_ms + Self::ceiling_rise_ms(world) + SLACK_MS,
-            );
+            let index = *last_index + 1;
+            let timestamp = entry.timestamp;
+            let ceiling = self.initial_ceiling_ms + Self::ceiling_rise_ms(world) + SLACK_MS;
             ensure(37, (*last_timestamp..=ceiling).contains(&timestamp), || {
                 format!(
                     "partition {partition}: entry {index} has the timestamp {timestamp}, after an entry with {last_timestamp}; no node's time may be above {ceiling}"

@@ -29,7 +29,8 @@ impl Client {
         }
         let (key, version) = checkers.keys.key();
         let name = format!("key {key}").into_bytes();
-        let (mut operation, mut is_delete) = (key_history::KeyRequest::Get, false);
+        let mut operation = key_history::KeyRequest::Get;
+        let mut is_delete = false;
         let mut request = if self.random.coin() {
             ClientRequest::query(
                 PartitionId::CORE,

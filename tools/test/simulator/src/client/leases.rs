@@ -93,7 +93,8 @@ impl Client {
         if renews.is_some() && self.held_lease.map(|lease| lease.fence) != renews {
             return Ok(());
         }
-        let (now, expires_at) = (self.net.io.clock().now, sent_at.after(ttl - ttl / DRIFT_DIVISOR));
+        let now = self.net.io.clock().now;
+        let expires_at = sent_at.after(ttl - ttl / DRIFT_DIVISOR);
         let expires_at = expires_at.max(
             self.held_lease.filter(|lease| lease.fence == fence).map_or(expires_at, |lease| lease.expires_at),
         );

@@ -43,7 +43,8 @@ impl Client {
         learners: &[u64],
     ) {
         let nodes = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
-        let (partition, expected_config) = (PartitionId(partition), Index(expected_config));
+        let partition = PartitionId(partition);
+        let expected_config = Index(expected_config);
         let request =
             ClientRequest::change_members(partition, expected_config, nodes(voters), nodes(learners));
         self.submit(request.forced(), SentRequest::MembershipChange);

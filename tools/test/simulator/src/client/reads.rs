@@ -43,7 +43,8 @@ impl Client {
         {
             request = request.at(Target::Node(NodeId(node)));
         }
-        let (submitted_ns, linearizable) = (history.now, consistency.is_linearizable());
+        let submitted_ns = history.now;
+        let linearizable = consistency.is_linearizable();
         self.submit(
             request,
             SentRequest::Read(AwaitedRead { partition, from, to, min_index, submitted_ns, linearizable }),
@@ -83,7 +84,8 @@ impl Client {
     /// Submits a linearizable read of the newest records to one specific node, regardless of its role.
     pub(crate) fn submit_read_at(&mut self, partitions: u64, node: u64, checkers: &Checkers) {
         let partition = self.random.below(partitions);
-        let (min_index, submitted_ns) = (checkers.history.acked_index(partition), checkers.history.now);
+        let min_index = checkers.history.acked_index(partition);
+        let submitted_ns = checkers.history.now;
         let from = Offset(checkers.history.acked_end(partition).saturating_sub(10));
         let consistency =
             if self.uses_lease_reads { ConsistencyLevel::Lease } else { ConsistencyLevel::Linearizable };

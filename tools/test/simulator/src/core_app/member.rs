@@ -66,10 +66,13 @@ impl Member {
         random: &mut Random,
         checkers: &mut Checkers,
     ) -> Option<AppRequest> {
-        let (now, ttl_ns) = (checkers.history.now, self.ttl_ms() * MILLI);
+        let now = checkers.history.now;
+        let ttl_ns = self.ttl_ms() * MILLI;
         let Some(lease) = &mut self.lease else {
             let holder = format!("program {}.{}", self.id, self.past_leases);
-            let (group, tasks, ttl_ms) = (GROUP.into(), self.task_count, self.ttl_ms() as u32);
+            let group = GROUP.into();
+            let tasks = self.task_count;
+            let ttl_ms = self.ttl_ms() as u32;
             return random.coin().then_some(AppRequest::Command(Command::Join {
                 group,
                 tasks,
@@ -77,7 +80,8 @@ impl Member {
                 ttl_ms,
             }));
         };
-        let (id, ns_since_renewal) = (lease.id, now - lease.renewed_at);
+        let id = lease.id;
+        let ns_since_renewal = now - lease.renewed_at;
         let command = match lease.end {
             _ if now < lease.renew_until => {
                 (ns_since_renewal >= ttl_ns / 3).then(|| Command::Renew(vec![id]))
@@ -108,7 +112,8 @@ impl Member {
         random: &mut Random,
         checkers: &mut Checkers,
     ) -> CheckResult {
-        let (now, ttl_ns) = (checkers.history.now, self.ttl_ms() * MILLI);
+        let now = checkers.history.now;
+        let ttl_ns = self.ttl_ms() * MILLI;
         match (request, response, &mut self.lease) {
             (_, AppResponse::NoResult, _) => Ok(()),
             (

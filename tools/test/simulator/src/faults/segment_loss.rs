@@ -95,7 +95,8 @@ impl SegmentLoss {
             })?;
             // The record that creates a newer replica of this partition was being written at the crash. That replica is
             // not required to have any earlier entry.
-            let (added_at, (index, generation)) = (replica.member().added_at, log.replica.0);
+            let added_at = replica.member().added_at;
+            let (index, generation) = log.replica.0;
             if (added_at.generation.0, added_at.index.0) > (generation, index) {
                 continue;
             }

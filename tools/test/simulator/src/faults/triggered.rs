@@ -65,9 +65,11 @@ impl FaultTrigger {
 
     /// Returns the node to hit, if the replica is in this state.
     fn victim(self, partition: u64, replica: &Replica, random: &mut Random) -> Option<u64> {
-        let (is_leader, high_water) = (replica.is_leader(), || replica.watermarks().high_water);
-        let (this_node, state, newest_state) =
-            (Some(replica.member().node.0), replica.state(), replica.log().newest_state());
+        let is_leader = replica.is_leader();
+        let high_water = || replica.watermarks().high_water;
+        let this_node = Some(replica.member().node.0);
+        let state = replica.state();
+        let newest_state = replica.log().newest_state();
         // `state` reflects the committed entries, and `newest_state` also the uncommitted ones.
         let is_triggered = match self {
             // Trigger with some probability on each tick, so that the fault can hit any step of the process.

@@ -155,7 +155,8 @@ fn build_frame(kind: FrameKind, meta: &[u8], payload: &[u8]) -> Bytes {
         out.resize(bytes.len().next_multiple_of(64), 0);
         out
     };
-    let (meta_padded, payload_padded) = (padded(meta), padded(payload));
+    let meta_padded = padded(meta);
+    let payload_padded = padded(payload);
     let mut header = FrameHeader::new(kind, [0; 5]).encode();
     let mut put = |offset: usize, word: u32| {
         if let Some(dest) = header.get_mut(offset..offset + 4) {
@@ -214,7 +215,8 @@ pub(super) fn garbage(random: &mut Random) -> Bytes {
             }
         }
         2 => {
-            let (offset, byte) = (random.between((8, 63)), random.below(256) as u8);
+            let offset = random.between((8, 63));
+            let byte = random.below(256) as u8;
             if let Some(dest) = usize::try_from(offset).ok().and_then(|offset| header.get_mut(offset)) {
                 *dest = byte;
             }
@@ -312,7 +314,9 @@ pub(super) fn forge_reply(
             if behaviours.acks_everything =>
         {
             let last = replica.map_or(0, |replica| replica.log().last().index.0);
-            let (generation, round, matched) = (*generation, *round, Index(maybe_inflate(random, last)));
+            let generation = *generation;
+            let round = *round;
+            let matched = Index(maybe_inflate(random, last));
             Message::Asserting(AssertingMessage::HeartbeatReply { generation, round, matched, wall, disk })
         }
         _ => return None,
@@ -362,7 +366,8 @@ impl FrameForger<'_> {
                 if self.random.below(64) == 0 { PartitionId(self.random.bits()) } else { self.partition };
             let mut slot = encode_message(partition, &message);
             if self.random.below(128) == 0 {
-                let (offset, byte) = (self.random.below(SLOT_BYTES as u64), self.random.below(256) as u8);
+                let offset = self.random.below(SLOT_BYTES as u64);
+                let byte = self.random.below(256) as u8;
                 if let Some(target) = usize::try_from(offset).ok().and_then(|offset| slot.get_mut(offset)) {
                     *target = byte;
                 }
@@ -377,8 +382,10 @@ impl FrameForger<'_> {
     fn hard_state_race_frame(&mut self) -> Bytes {
         let last = self.last_position();
         let generation = Generation(self.replica.map_or(1, |replica| replica.generation().0 + 1));
-        let (high_water, round) = (Index(self.high_water()), self.round());
-        let (first, last_requested) = (last.index.next(), last.index.next());
+        let high_water = Index(self.high_water());
+        let round = self.round();
+        let first = last.index.next();
+        let last_requested = last.index.next();
         let messages = [
             PeerBody::Raft(Message::Immediate(ImmediateMessage::Heartbeat { generation, high_water, round })),
             PeerBody::Repair(RepairMessage::Fetch {
@@ -470,7 +477,9 @@ impl FrameForger<'_> {
                 Message::Immediate(ImmediateMessage::PreVoteReply { generation, granted: self.random.coin() })
             }
             2 | APPEND_WITH_ENTRIES => {
-                let (prev, high_water, round) = (self.position(), self.index(), self.round());
+                let prev = self.position();
+                let high_water = self.index();
+                let round = self.round();
                 let count = if self.random.below(8) == 0 { self.perturb(1) } else { 0 };
                 Message::Immediate(ImmediateMessage::Append(Append {
                     generation,
@@ -487,19 +496,24 @@ impl FrameForger<'_> {
                 round: self.round(),
             }),
             5 => {
-                let (last, by_transfer) = (self.claimed_log_end(), self.random.coin());
+                let last = self.claimed_log_end();
+                let by_transfer = self.random.coin();
                 Message::Asserting(AssertingMessage::Vote { generation, last, by_transfer })
             }
             6 => {
-                let (granted, wall) = (self.random.coin(), self.wall());
+                let granted = self.random.coin();
+                let wall = self.wall();
                 Message::Asserting(AssertingMessage::VoteReply { generation, granted, wall })
             }
             7 => {
-                let (matched, round) = (self.index(), self.round());
+                let matched = self.index();
+                let round = self.round();
                 Message::Asserting(AssertingMessage::AppendReply { generation, matched, round })
             }
             8 => {
-                let (prev, hint, round) = (self.index(), self.position(), self.round());
+                let prev = self.index();
+                let hint = self.position();
+                let round = self.round();
                 let corrupt = self.random.coin();
                 Message::Asserting(AssertingMessage::AppendRejected {
                     generation,
@@ -510,8 +524,10 @@ impl FrameForger<'_> {
                 })
             }
             9 => {
-                let (round, matched) = (self.round(), self.index());
-                let (wall, disk) = (self.wall(), self.disk());
+                let round = self.round();
+                let matched = self.index();
+                let wall = self.wall();
+                let disk = self.disk();
                 Message::Asserting(AssertingMessage::HeartbeatReply {
                     generation,
                     round,
@@ -555,8 +571,10 @@ impl FrameForger<'_> {
     }
 
     fn fetch_request(&mut self) -> RepairMessage {
-        let (target, last) = (self.position(), self.index());
-        let (generation, first) = (target.generation, target.index);
+        let target = self.position();
+        let last = self.index();
+        let generation = target.generation;
+        let first = target.index;
         RepairMessage::Fetch { generation, first, last }
     }
 
@@ -571,7 +589,9 @@ impl FrameForger<'_> {
     }
 
     fn snapshot_request(&mut self) -> SnapshotMessage {
-        let (covered, offset, min_index) = (self.snapshot_position(), self.snapshot_offset(), self.index());
+        let covered = self.snapshot_position();
+        let offset = self.snapshot_offset();
+        let min_index = self.index();
         // A replica cannot detect a forged commit of an entry that it has, so this position uses generation 0,
         // which matches no entry.
         let committed = Position::new(min_index, Generation::ZERO);
@@ -598,7 +618,8 @@ impl FrameForger<'_> {
         let prev = if self.random.coin() { self.last_position() } else { self.position() };
         let (payload, count) = self.records(prev, generation);
         let count = if self.random.below(16) == 0 { self.perturb(count) } else { count };
-        let (high_water, round) = (self.index(), self.round());
+        let high_water = self.index();
+        let round = self.round();
         let append = Append { generation, prev, count, high_water, round, frees_space: false };
         let append = PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(append)));
         let mut message = encode_message(self.partition, &append);
@@ -606,7 +627,8 @@ impl FrameForger<'_> {
             return build_frame(FrameKind::Append, &message, &payload);
         }
         // The append appears twice in one frame, and the first copy may declare the wrong share of the payload.
-        let (second_message, payload_len) = (message, payload.len() as u64);
+        let second_message = message;
+        let payload_len = payload.len() as u64;
         let share = if self.random.coin() { payload_len } else { self.random.below(3 * payload_len + 1) };
         set_share(&mut message, share as u32);
         build_frame(FrameKind::Append, &[message, second_message].concat(), &payload.repeat(2))
@@ -656,7 +678,8 @@ impl FrameForger<'_> {
     }
 
     fn snapshot_chunk(&mut self) -> SnapshotMessage {
-        let (covered, offset) = (self.snapshot_position(), self.snapshot_offset());
+        let covered = self.snapshot_position();
+        let offset = self.snapshot_offset();
         SnapshotMessage::Chunk { covered, offset, file_bytes: self.perturb(100_000) }
     }
 
@@ -674,7 +697,9 @@ impl FrameForger<'_> {
 
     /// Returns encoded records that follow `prev`, and their count. Most are what a leader of `generation` would send.
     fn records(&mut self, prev: Position, generation: Generation) -> (Vec<u8>, u64) {
-        let (mut encoded, mut previous, mut timestamp) = (Vec::new(), prev, 0);
+        let mut encoded = Vec::new();
+        let mut previous = prev;
+        let mut timestamp = 0;
         let count = self.random.between((1, 4));
         let mut end_offset = self.replica.map_or(0, |replica| replica.log().end_at_least(prev.index).0);
         if self.behaviours.plausible || self.random.coin() {

@@ -123,7 +123,8 @@ impl HostileMember {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
-            let (op, key) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
+            let op = completion.tag.value >> 32;
+            let key = completion.tag.value & 0xffff_ffff;
             match (op, completion.result) {
                 (LISTEN, Ok(Output::Listening { listener, .. })) => {
                     self.listener = Some(listener);

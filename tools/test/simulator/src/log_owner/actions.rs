@@ -140,7 +140,8 @@ async fn delete(owner: &OwnerState, name: &'static str) {
 
 /// Changes one setting. If that succeeds, every partition must have committed the change.
 async fn alter(owner: &OwnerState, name: &'static str) {
-    let (change, node_count) = (LogChange::new(), owner.profile.nodes.len() as u64);
+    let change = LogChange::new();
+    let node_count = owner.profile.nodes.len() as u64;
     let bytes = Some(owner.between(SIZE_LIMIT_BYTES));
     let change = match owner.below(7) {
         0 => change.partitions(owner.between((1, PARTITIONS_MAX.into())) as u32),
@@ -156,7 +157,8 @@ async fn alter(owner: &OwnerState, name: &'static str) {
         _ => change.require_fence(owner.one_in(2)),
     };
     let Ok(log) = owner.client.cluster().alter_log(name, change).await else { return };
-    let (info, settings_words) = (log.info().clone(), log.info().settings.to_words());
+    let info = log.info().clone();
+    let settings_words = log.info().settings.to_words();
     owner
         .check(move |checkers| {
             info.partitions.iter().try_for_each(|id| {
@@ -192,7 +194,8 @@ async fn random_authority(owner: &OwnerState, id: u64) -> Authority {
 }
 
 async fn trim(owner: &OwnerState, partition: &Partition) {
-    let (id, trim_offset) = (partition.id().0, owner.random_offset(partition).await);
+    let id = partition.id().0;
+    let trim_offset = owner.random_offset(partition).await;
     let authority = random_authority(owner, id).await;
     owner
         .check(move |checkers| {
@@ -247,8 +250,10 @@ async fn seal(owner: &OwnerState, partition: &Partition) {
 
 /// Sets or deletes a cursor. Half of the cursors expire.
 async fn update_cursor(owner: &OwnerState, partition: &Partition) {
-    let (id, name) = (partition.id().0, owner.pick(&["backup", "consumer"]).unwrap_or_default());
-    let (offset, authority) = (owner.random_offset(partition).await, random_authority(owner, id).await);
+    let id = partition.id().0;
+    let name = owner.pick(&["backup", "consumer"]).unwrap_or_default();
+    let offset = owner.random_offset(partition).await;
+    let authority = random_authority(owner, id).await;
     let result = match owner.below(3) {
         0 => return drop(partition.delete_cursor_with(authority, name).await),
         1 => partition.set_cursor_with(authority, name, offset, None).await,

@@ -21,12 +21,15 @@ pub(super) async fn compact(owner: &OwnerState) {
 
 /// Returns whether the cycle has ended successfully.
 async fn run_cycle(owner: &OwnerState, partition: &Partition) -> Result<bool, Error> {
-    let (id, cycle) = (partition.id(), owner.random.borrow_mut().bits());
+    let id = partition.id();
+    let cycle = owner.random.borrow_mut().bits();
     let set =
         owner.check(move |checkers| Ok(checkers.commits_mut().state(id.0).and_then(|state| state.set))).await;
     let description = partition.describe().await?;
-    let (start, end) = (description.bounds.start, description.bounds.end);
-    let (mut builder, mut from) = (SetBuilder::new(cycle, start), start);
+    let start = description.bounds.start;
+    let end = description.bounds.end;
+    let mut builder = SetBuilder::new(cycle, start);
+    let mut from = start;
     while from < end {
         let page = partition.read_page(from..end, ConsistencyLevel::Linearizable).await?;
         if page.next.offset <= from || page.bounds.recovery_epoch != description.bounds.recovery_epoch {

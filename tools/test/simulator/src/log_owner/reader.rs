@@ -22,7 +22,8 @@ fn with_random_target(owner: &OwnerState, partition: &Partition) -> Partition {
 
 /// Performs and checks one linearizable read.
 pub(super) async fn read(owner: &OwnerState, partition: &Partition) {
-    let (id, from) = (partition.id().0, owner.random_offset(partition).await);
+    let id = partition.id().0;
+    let from = owner.random_offset(partition).await;
     let (min_index, submitted_ns) =
         owner.check(move |checkers| Ok((checkers.history.acked_index(id), checkers.history.now))).await;
     let awaited_read = AwaitedRead {
@@ -78,8 +79,8 @@ async fn tail(owner: &OwnerState, partition: &Partition) {
     let acked_end = owner.check(move |checkers| Ok(checkers.history.acked_end(id))).await;
     let from = draw_start(&mut owner.random.borrow_mut(), acked_end);
     let checker = owner.check(move |checkers| Ok(TailChecker::new(id, from, checkers))).await;
-    let (checker, mut tail) =
-        (Rc::new(RefCell::new(checker)), with_random_target(owner, partition).tail(from));
+    let checker = Rc::new(RefCell::new(checker));
+    let mut tail = with_random_target(owner, partition).tail(from);
     while let Some(next) = tail.next().await {
         let is_last = match &next {
             Ok(TailEvent::Record(_)) => {
@@ -89,7 +90,8 @@ async fn tail(owner: &OwnerState, partition: &Partition) {
             Err(TailError::Failed(error)) => *error == RequestError::LogDeleted,
             other => matches!(other, Ok(TailEvent::Sealed { .. })),
         };
-        let (is_error, checker) = (next.is_err(), checker.clone());
+        let is_error = next.is_err();
+        let checker = checker.clone();
         // The task does not wait for the result of the check, so that it can consume many records in one poll.
         owner
             .checks

@@ -22,7 +22,8 @@ fn random_payload_len(owner: &OwnerState) -> usize {
 
 /// Performs and checks one non-idempotent append.
 pub(super) async fn append(owner: &OwnerState, partition: &Partition) {
-    let (id, append_id) = (partition.id().0, owner.new_append_id(owner.id, owner.next_number()));
+    let id = partition.id().0;
+    let append_id = owner.new_append_id(owner.id, owner.next_number());
     let append = owner
         .check(move |checkers| Ok(AwaitedAppend::non_idempotent(id, append_id, &checkers.history)))
         .await;
@@ -51,7 +52,8 @@ async fn open_writer(
     partition: &Partition,
     options: WriterOptions,
 ) -> Result<Writer, Error> {
-    let (id, writer) = (partition.id().0, partition.writer_with(options).await?);
+    let id = partition.id().0;
+    let writer = partition.writer_with(options).await?;
     let (Some(fence), end) = (writer.fence(), writer.end()) else { return Ok(writer) };
     owner
         .check(move |checkers| {
@@ -92,7 +94,8 @@ pub(super) async fn write(owner: &OwnerState) {
         Ok(writer) => writer,
         Err(error) => return owner.check_error(id, error).await,
     };
-    let (client, fence) = (FIRST_WRITER_ID * owner.id + owner.next_number(), writer.fence());
+    let client = FIRST_WRITER_ID * owner.id + owner.next_number();
+    let fence = writer.fence();
     let mut in_flight = VecDeque::new();
     for number in (1..=owner.between(BATCHES_PER_WRITER)).take_while(|_| owner.may_operate.get()) {
         let append_id = owner.new_append_id(client, number);

@@ -62,7 +62,8 @@ pub(super) fn check_core_liveness(run: &mut Run) -> CheckResult {
     if run.testbed.profile.core_apps.count == 0 || !run.testbed.lost_entries.is_empty() {
         return Ok(());
     }
-    let (started_at, version) = (run.testbed.now(), run.testbed.checkers.watches.latest_version());
+    let started_at = run.testbed.now();
+    let version = run.testbed.checkers.watches.latest_version();
     let deadline = started_at + SERVE_MAX_NS;
     let leases_ended =
         run.run_until(deadline, |testbed| testbed.checkers.lease_expiry.overdue(started_at).is_empty())?;
@@ -310,8 +311,8 @@ mod tests {
             {
                 run.testbed.workload.send_core_command(&Command::Move { partition, from, to });
             }
-            let (id, delay) =
-                (run.testbed.random.between((1, 4)), run.testbed.random.between((0, SECOND / 2)));
+            let id = run.testbed.random.between((1, 4));
+            let delay = run.testbed.random.between((0, SECOND / 2));
             run.run_for(delay).unwrap();
             let power_lost = true;
             run.testbed.terminate(id, power_lost);

@@ -37,7 +37,8 @@ pub(super) struct CatchUpDeadline {
 impl CatchUpDeadline {
     pub(super) fn new(testbed: &Testbed) -> CatchUpDeadline {
         let now = testbed.now();
-        let (deadline, pause_clients_at) = (now + NO_PROGRESS_MAX_NS, now + UNDER_LOAD_NS);
+        let deadline = now + NO_PROGRESS_MAX_NS;
+        let pause_clients_at = now + UNDER_LOAD_NS;
         CatchUpDeadline {
             deadline,
             hard_deadline: deadline + 9 * NO_PROGRESS_MAX_NS,

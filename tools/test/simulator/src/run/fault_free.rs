@@ -47,7 +47,8 @@ pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
     }
     // A node that was opening its WAL on a slow disk comes back only when that has finished.
     run.testbed.forget_ticks();
-    let (booted_at, node_count) = (run.testbed.now(), run.testbed.profile.nodes.len());
+    let booted_at = run.testbed.now();
+    let node_count = run.testbed.profile.nodes.len();
     let are_all_back = move |testbed: &Testbed| testbed.ticked_nodes().len() == node_count;
     if !run.run_until(booted_at + WAL_OPEN_UNDER_LOAD_NS, are_all_back)? {
         run.testbed.workload.set_paused(true);

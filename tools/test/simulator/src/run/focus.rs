@@ -58,7 +58,8 @@ impl Focus {
             profiles.find(|profile| self.is_compatible(profile)).expect("the iterator is infinite");
         let needs_core_apps = matches!(self, Focus::LostMajority | Focus::KeyFlood);
         if profile.replication > 1 && (needs_core_apps || random.coin()) {
-            let (count, tasks) = (random.between((2, 3)), random.between((1, 8)) as u32);
+            let count = random.between((2, 3));
+            let tasks = random.between((1, 8)) as u32;
             profile.core_apps = CoreAppProfile { count, tasks, flood: self == Focus::KeyFlood };
         }
         // Each of these draws uses its own random stream, so that it does not change the other draws of the seed.

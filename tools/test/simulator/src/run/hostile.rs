@@ -142,7 +142,9 @@ mod tests {
 
     #[test]
     fn honest_nodes_survive_hostile_member() {
-        let (mut channels, mut frames, mut resumed_partitions) = (0, 0, 0);
+        let mut channels = 0;
+        let mut frames = 0;
+        let mut resumed_partitions = 0;
         for seed in 41..44 {
             let mut run = Run::warmed_up(seed, |profile| profile.has_hostile_member = true);
             run_hostile_phase(&mut run).unwrap();
@@ -163,7 +165,8 @@ mod tests {
     #[test]
     #[ignore = "a search: `.ci/long` runs it"]
     fn forged_repair_and_snapshot_messages_are_harmless() {
-        let (mut to_leaders, mut to_followers) = (0, 0);
+        let mut to_leaders = 0;
+        let mut to_followers = 0;
         for seed in 51..53 {
             let mut run = Run::warmed_up(seed, |profile| profile.has_hostile_member = true);
             run.hostile = HostileTakeover::with_behaviours(Behaviours::repair_only());

@@ -139,7 +139,8 @@ impl ScriptedRun {
     /// lagging follower and the other follower.
     fn make_follower_lag(&mut self) -> (u64, u64, u64) {
         let leader = self.leader();
-        let (lagging, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let lagging = leader % 3 + 1;
+        let other = (leader + 1) % 3 + 1;
         let links = [(lagging, leader), (lagging, other)];
         self.partition_links(&links);
         let last = self.replica(lagging).watermarks().last;
@@ -555,9 +556,11 @@ fn feature_level_rises_only_after_all_nodes_are_upgraded() {
 fn snapshot_point_is_installed_atomically() {
     let mut script = ScriptedRun::with_profile(7, Profile::limit_follower_lag);
     let leader = script.leader();
-    let (lagging, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let lagging = leader % 3 + 1;
+    let other = (leader + 1) % 3 + 1;
     let links = [(lagging, leader), (lagging, other)];
-    let (mut old_logs, mut new_logs) = (0, 0);
+    let mut old_logs = 0;
+    let mut new_logs = 0;
     while (old_logs < 2 || new_logs < 2) && old_logs + new_logs < 30 {
         script.partition_links(&links);
         let are_entries_removed = script.run_until(60_000, |script| {
@@ -740,7 +743,8 @@ fn lagging_replica_with_full_disk_receives_log_start() {
 #[test]
 #[ignore = "a search: `.ci/long` runs it"]
 fn missing_or_truncated_segment_is_detected() {
-    let (mut script, mut detected_losses) = (ScriptedRun::new(9), 0);
+    let mut script = ScriptedRun::new(9);
+    let mut detected_losses = 0;
     for (round, fault) in (0..8)
         .flat_map(|round| [(round, InjectedFault::LoseSegment), (round, InjectedFault::TruncateSegment)])
     {

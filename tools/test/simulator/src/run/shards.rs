@@ -16,7 +16,8 @@ fn write_error_recovers_only_the_failed_shard() {
     let mut failures_by_shard = [0; 2];
     for seed in 1..=12 {
         let mut run = Run::warmed_up(seed, |profile| profile.use_shards(2));
-        let (epochs_before, boots) = (epochs(&run.testbed), run.testbed.cluster.nodes[&1].boots);
+        let epochs_before = epochs(&run.testbed);
+        let boots = run.testbed.cluster.nodes[&1].boots;
         run.testbed.world.fail_next(1, DiskFault::WriteError);
         let deadline = run.testbed.now() + 10 * SECOND;
         assert!(

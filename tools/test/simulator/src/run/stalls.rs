@@ -133,8 +133,8 @@ mod tests {
                 profile.state_machines = true;
                 profile.draw_state_machine_profile(&mut tidelog_sim::Random::new(seed));
             });
-            let (node, factor) =
-                (run.testbed.checkers.leader(0).unwrap(), Schedule::draw_slowdown(&mut run.testbed.random));
+            let node = run.testbed.checkers.leader(0).unwrap();
+            let factor = Schedule::draw_slowdown(&mut run.testbed.random);
             run.testbed.workload.add_appender(
                 node,
                 run.testbed.profile.stall_timeout() * 2,
@@ -143,8 +143,8 @@ mod tests {
             run.testbed.world.slow_disk(node, factor);
             let duration = 2 * ack_gap_max(&run.testbed);
             let violation = check_acks_continue(&mut run, duration, node, true).err()?;
-            let (state_machine_profile, nodes) =
-                (run.testbed.profile.state_machine_profile, run.testbed.cluster.describe());
+            let state_machine_profile = run.testbed.profile.state_machine_profile;
+            let nodes = run.testbed.cluster.describe();
             Some(format!(
                 "seed {seed}, {factor} times slower, {state_machine_profile:?}: {}; {nodes:?}",
                 violation.message
@@ -161,7 +161,8 @@ mod tests {
     #[test]
     #[ignore = "a search: `.ci/long` runs it"]
     fn short_stalls_cause_no_leader_change() {
-        let (mut stalls, mut clusters) = (0, 0);
+        let mut stalls = 0;
+        let mut clusters = 0;
         for seed in 1..=2 * crate::test_rounds() {
             let mut run = Run::warmed_up(seed, crate::profile::Profile::use_default_settings);
             let stall_max_ns = (nanos(run.testbed.profile.stall_timeout()) / 2).min(120_000_000);

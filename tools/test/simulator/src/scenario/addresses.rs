@@ -49,7 +49,8 @@ fn join(s: &Scenario, node: u64) {
 /// Returns the number of partitions in which a node is a voter with its admitted data directory, or 0 while a replica
 /// move is pending.
 fn voter_count(s: &Scenario, node: u64) -> usize {
-    let (node, count) = (NodeId(node), Cell::new(0));
+    let node = NodeId(node);
+    let count = Cell::new(0);
     s.map_satisfies(|map| {
         let voter_entries = map
             .entries()
@@ -153,7 +154,8 @@ fn repeatedly_rejoining_node_id_gets_replicas() {
         join(s, 4);
         let incarnation = || s.testbed.borrow().identities().read(4).unwrap().incarnation;
         // Incarnations are random, so repeat until a new one has been both higher and lower than its predecessor.
-        let (mut increased, mut decreased) = (false, false);
+        let mut increased = false;
+        let mut decreased = false;
         while !(increased && decreased) {
             s.wait_until(WAIT_TIMEOUT, "the node has its share of the replicas", || voter_count(s, 4) == 3);
             let old_incarnation = incarnation();

@@ -89,7 +89,8 @@ fn clock_skew_raises_alarm_on_skewed_node_only() {
 #[test]
 fn slow_disk_raises_alarm_without_stalling() {
     scenario(|s| {
-        let (client, slow_node) = (s.client(), s.others(s.leader(P0))[0]);
+        let client = s.client();
+        let slow_node = s.others(s.leader(P0))[0];
         for _ in 0..50 {
             s.world.hang_disk(slow_node, ms(150));
             s.wait(client.append(P0)).unwrap();
@@ -104,7 +105,8 @@ fn slow_disk_raises_alarm_without_stalling() {
 #[test]
 fn nearly_full_disk_is_reported_while_appends_succeed() {
     scenario(|s| {
-        let (client, node) = (s.client(), s.leader(P0));
+        let client = s.client();
+        let node = s.leader(P0);
         s.run_for(secs(5));
         let used_bytes: u64 = s.world.files(node).iter().map(|(_, bytes)| bytes).sum();
         s.world.set_capacity(node, Some(used_bytes + (64 << 10)));

@@ -91,7 +91,8 @@ impl ClientProcess {
         // it.
         loop {
             self.tasks.append(&mut self.shared.spawned_tasks.borrow_mut());
-            let (task_count_before, mut cx) = (self.tasks.len(), Context::from_waker(Waker::noop()));
+            let task_count_before = self.tasks.len();
+            let mut cx = Context::from_waker(Waker::noop());
             self.tasks.retain_mut(|task| task.as_mut().poll(&mut cx).is_pending());
             if self.tasks.len() == task_count_before {
                 break;
@@ -161,8 +162,8 @@ impl Client {
             ..AwaitedAppend::non_idempotent(partition.0, append_id, &self.testbed.borrow().checkers.history)
         };
         let payload = [&append_id.payload(0), text.as_bytes()].concat();
-        let (response, testbed) =
-            (self.partition(partition).append_with(options, payload), self.testbed.clone());
+        let response = self.partition(partition).append_with(options, payload);
+        let testbed = self.testbed.clone();
         self.spawn(async move {
             let response = response.await;
             checked(&testbed, |testbed| match &response {
@@ -192,7 +193,8 @@ impl Client {
             ConsistencyLevel::Session(token) => token.position.index.0,
             _ => history.acked_index(partition.0),
         };
-        let (submitted_ns, linearizable) = (history.now, consistency.is_linearizable());
+        let submitted_ns = history.now;
+        let linearizable = consistency.is_linearizable();
         let read = AwaitedRead {
             partition: partition.0,
             from: from.into(),
@@ -255,7 +257,8 @@ impl Client {
             successes: Cell::new(0),
             stop_requested: Cell::new(false),
         });
-        let (client, task_state) = (self.clone(), state.clone());
+        let client = self.clone();
+        let task_state = state.clone();
         let task = self.spawn(async move {
             while !task_state.stop_requested.get() {
                 let result = operation(&client).await;

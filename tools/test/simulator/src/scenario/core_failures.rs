@@ -159,7 +159,9 @@ fn random_command(random: &mut Random, leases: &[u64]) -> Command {
 fn random_commands_yield_same_state_after_restart() {
     // The assignment of 1,024 tasks of a group with a long name does not fit a small batch.
     scenario_with(Profile::use_large_batches, |s| {
-        let (client, mut random, mut leases) = (s.client(), Random::new(s.world.seed()), vec![0]);
+        let client = s.client();
+        let mut random = Random::new(s.world.seed());
+        let mut leases = vec![0];
         for round in 0..400 {
             let request = ClientRequest::command(&random_command(&mut random, &leases));
             let reply = s.wait(client.request(request));

@@ -31,7 +31,8 @@ fn on_one_and_three_nodes(configure: impl Fn(&mut Profile), body: impl Fn(&Scena
 /// Appends records, each in a batch of its own, and returns the last one.
 fn append(s: &Scenario, id: PartitionId, records: usize) -> Appended {
     s.leader(id);
-    let (client, text) = (s.client(), "x".repeat(1500));
+    let client = s.client();
+    let text = "x".repeat(1500);
     let last =
         (0..records).map(|_| s.wait(client.append_with(id, AppendOptions::new(), &text)).unwrap()).last();
     s.kill(client.id());
@@ -147,7 +148,8 @@ fn session_and_fence_of_a_corrupt_record_stay_in_force() {
         let configure =
             |profile: &mut Profile| _ = (part == RecordPart::Header).then(|| profile.scrub_often());
         on_one_and_three_nodes(configure, |s, id| {
-            let (client, fence) = (s.client(), |token| Fence { resource: ResourceId::numbered(7), token });
+            let client = s.client();
+            let fence = |token| Fence { resource: ResourceId::numbered(7), token };
             let session = s.wait(client.partition(id).open_session(SessionKey(1))).unwrap();
             let idempotent = AppendOptions::new().session(SessionRef { session, sequence: Sequence(1) });
             let send = |options| s.wait(s.client().partition(id).append_with(options, "once"));
@@ -297,7 +299,8 @@ fn skip_is_rejected_at_cursor_limit() {
     let configure = |profile: &mut Profile| (profile.nodes, profile.replication) = (vec![1], 1);
     scenario_with(configure, |s| {
         let log = s.wait(s.client().handle.cluster().create_log("wal", LogOptions::until_trimmed()));
-        let (id, client) = (log.unwrap().partition(0).id(), s.client());
+        let id = log.unwrap().partition(0).id();
+        let client = s.client();
         append(s, id, 1);
         for reader in 0..tidelog_types::limits::CURSORS_MAX {
             s.wait(client.partition(id).set_cursor(&format!("reader-{reader}"), Offset(1))).unwrap();

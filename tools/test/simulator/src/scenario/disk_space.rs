@@ -27,7 +27,9 @@ fn deleting_one_of_ten_logs_frees_a_full_disk() {
         profile.wal_budget_bytes = 1 << 30;
     };
     scenario_with(configure, |s| {
-        let (operator, writer, text) = (s.client(), s.client(), "x".repeat(25_000));
+        let operator = s.client();
+        let writer = s.client();
+        let text = "x".repeat(25_000);
         let cluster = operator.handle.cluster();
         let create = |n| s.wait(cluster.create_log(&format!("log{n}"), LogOptions::until_trimmed())).unwrap();
         let logs = Vec::from_iter((0..10).map(create));
@@ -64,7 +66,9 @@ fn offline_node_does_not_fill_small_disks() {
     scenario_with(
         |profile| profile.set_retention_bytes(256 << 10),
         |s| {
-            let (client, text, offline_node) = (s.client(), "x".repeat(50_000), s.others(s.leader(P0))[0]);
+            let client = s.client();
+            let text = "x".repeat(50_000);
+            let offline_node = s.others(s.leader(P0))[0];
             s.wait(client.append(P0)).unwrap();
             s.wait_for_convergence();
             s.kill(offline_node);
@@ -90,7 +94,8 @@ fn undeletable_file_raises_alarm_until_fixed() {
         profile.set_retention_bytes(256 << 10);
     };
     scenario_with(configure, |s| {
-        let (client, text) = (s.client(), "x".repeat(50_000));
+        let client = s.client();
+        let text = "x".repeat(50_000);
         // Pick the segment that is written next. The first segment is never deleted, because it contains the core's
         // entries.
         let segments =

@@ -44,7 +44,8 @@ fn node_behind_one_cut_link_keeps_its_replicas_and_gets_metadata() {
         let held = partitions_on_node_4(s);
         s.make_leader(1, CORE);
         s.make_leader(4, held[0]);
-        let (probe, start) = (s.probe(held[0], ms(500)), s.now());
+        let probe = s.probe(held[0], ms(500));
+        let start = s.now();
         s.world.partition(1, 4);
         for _ in 0..50 {
             s.run_for(secs(1));
@@ -110,7 +111,8 @@ fn moves_and_new_logs_reach_a_node_behind_a_cut_link() {
         // The placement depends on the seed. Most seeds have a partition on the nodes 1 to 3, like the core.
         let partition = (0..4).map(PartitionId).min_by_key(|id| s.voters(*id)).expect("a partition");
         let mut voters = s.voters(partition);
-        let (leader, source) = (voters[0], voters[1]);
+        let leader = voters[0];
+        let source = voters[1];
         let target = (1..=4).find(|node| !voters.contains(node)).expect("a node without a replica");
         [CORE, partition].into_iter().for_each(|id| _ = s.make_leader(leader, id));
         s.world.partition(leader, target);

@@ -51,7 +51,8 @@ fn assert_unaffected(s: &Scenario, probes: &[Probe], start: Duration, time: Dura
 /// Hangs the leader's disk for `time`. The load is dense during the handover, and sparse afterwards to save CPU time.
 fn hang_leader_disk_under_load(s: &Scenario, time: Duration) {
     lead_all_from_node_1(s);
-    let (dense, sparse) = (both_probes(s, ms(5)), both_probes(s, ms(500)));
+    let dense = both_probes(s, ms(5));
+    let sparse = both_probes(s, ms(500));
     let start = s.now();
     s.run_for(ms(50));
     s.hang_disk(1);
@@ -77,7 +78,8 @@ fn leader_whose_disk_hangs_hands_over_before_it_runs_out_of_room() {
     scenario_with(default_settings, |s| {
         lead_all_from_node_1(s);
         let options = ProbeOptions { record_bytes: 200 << 10, ..ProbeOptions::small(P0, ms(2)) };
-        let (probe, start) = (s.probe_with(&s.client(), options), s.now());
+        let probe = s.probe_with(&s.client(), options);
+        let start = s.now();
         s.hang_disk(1);
         assert_unaffected(s, &[probe], start, ms(120));
         assert_ne!(s.leader(P0), 1);
@@ -107,7 +109,8 @@ fn leader_whose_disk_hangs_hands_over_after_its_follower_replicas_have_used_up_t
             testbed.cluster.nodes[&1].process.as_ref().unwrap().shard().wal().unwrap().room() < 200 << 10
         });
         bulk.stop();
-        let (start, probe) = (s.now(), s.probe_with(&s.client(), large(P0, ms(50))));
+        let start = s.now();
+        let probe = s.probe_with(&s.client(), large(P0, ms(50)));
         s.run_for(ms(200));
         probe.stop();
         let figures = s.figures(&probe, start..s.now());
@@ -127,7 +130,8 @@ fn appends_continue_while_two_of_five_disks_hang() {
     };
     scenario_with(five_nodes, |s| {
         lead_all_from_node_1(s);
-        let (probes, start) = (both_probes(s, ms(20)), s.now());
+        let probes = both_probes(s, ms(20));
+        let start = s.now();
         s.hang_disk(1);
         s.hang_disk(2);
         assert_unaffected(s, &probes, start, secs(3));
@@ -223,7 +227,8 @@ fn state_is_not_flushed_after_a_batch_that_is_ahead_of_the_log() {
 fn appends_continue_while_follower_disk_hangs() {
     scenario_with(default_settings, |s| {
         lead_all_from_node_1(s);
-        let (probes, start) = (both_probes(s, ms(20)), s.now());
+        let probes = both_probes(s, ms(20));
+        let start = s.now();
         s.hang_disk(2);
         assert_unaffected(s, &probes, start, secs(2));
         s.world.resume_disk(2);
@@ -252,7 +257,8 @@ fn tail_keeps_up_while_leader_disk_hangs() {
     scenario_with(default_settings, |s| {
         lead_all_from_node_1(s);
         let interval = ms(10);
-        let (_probe, tail) = (s.probe(P0, interval), s.client().tail(P0, Start::First, Target::Leader));
+        let _probe = s.probe(P0, interval);
+        let tail = s.client().tail(P0, Start::First, Target::Leader);
         s.wait_for_progress(&tail, 5);
         s.hang_disk(1);
         // The tail may pause once for the append, and once more to find the new leader.
@@ -289,7 +295,8 @@ fn read_of_old_records_leaves_a_leader_whose_disk_hangs() {
     scenario(|s| {
         lead_all_from_node_1(s);
         let options = ProbeOptions { record_bytes: 32 << 10, ..ProbeOptions::small(P0, ms(10)) };
-        let (filler, client) = (s.probe_with(&s.client(), options), s.client());
+        let filler = s.probe_with(&s.client(), options);
+        let client = s.client();
         // These records exceed the cache.
         s.run_for(secs(1));
         filler.stop();
@@ -310,7 +317,9 @@ fn read_of_old_records_leaves_a_leader_whose_disk_hangs() {
 fn parked_reads_leave_a_leader_whose_disk_hangs() {
     scenario_with(with_default_partitions(2), |s| {
         lead_all_from_node_1(s);
-        let (idle, writer, reader) = (PartitionId(1), s.client(), s.client());
+        let idle = PartitionId(1);
+        let writer = s.client();
+        let reader = s.client();
         let end = s.wait(writer.append(idle)).unwrap().offsets.end;
         let tail = s.client().tail(idle, end.into(), Target::Leader);
         let long_poll = ClientRequest::new(Request::Read(Read::Records {
@@ -372,7 +381,8 @@ fn even_network() -> WorldConfig {
 fn slow_down_leader_disk(s: &Scenario) {
     lead_all_from_node_1(s);
     let probe = s.probe(P0, ms(20));
-    let (healthy, start) = (s.measure(&probe, secs(1)), s.now());
+    let healthy = s.measure(&probe, secs(1));
+    let start = s.now();
     s.world.slow_flushes(1, ms(200));
     s.run_for(secs(5));
     let slow = s.measure(&probe, secs(2));
@@ -393,7 +403,8 @@ fn latency_of_state_machine_recovers_from_slow_leader_disk() {
 #[test]
 fn no_leader_moves_when_all_disks_are_equally_slow() {
     scenario_with(with_default_partitions(2), |s| {
-        let (probe, elections) = (s.probe(P0, ms(50)), s.elections());
+        let probe = s.probe(P0, ms(50));
+        let elections = s.elections();
         s.nodes().into_iter().for_each(|node| s.world.slow_flushes(node, ms(200)));
         s.measure(&probe, secs(10)).assert_all_acknowledged();
         assert_eq!(s.elections(), elections);
@@ -404,7 +415,8 @@ fn no_leader_moves_when_all_disks_are_equally_slow() {
 #[test]
 fn no_leader_moves_because_of_jitter() {
     scenario_with(default_settings, |s| {
-        let (probe, elections) = (s.probe(P0, ms(20)), s.elections());
+        let probe = s.probe(P0, ms(20));
+        let elections = s.elections();
         let stalls =
             DiskFaults { stall: Rate::percent(3), stall_ns: (2_000_000, 50_000_000), ..DiskFaults::NONE };
         s.nodes().into_iter().for_each(|node| s.world.set_disk_faults(node, stalls));

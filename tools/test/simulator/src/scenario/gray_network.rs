@@ -15,7 +15,8 @@ fn small_append_takes_one_round_trip_and_one_flush_despite_a_hung_follower() {
     scenario_with(default_settings, |s| {
         // A node with a hung disk would rightly give up the leadership of the core, which counts as an election.
         s.make_leader(s.leader(P0), CORE);
-        let (followers, elections) = (s.others(s.leader(P0)), s.elections());
+        let followers = s.others(s.leader(P0));
+        let elections = s.elections();
         s.shape_links(WIDE_AREA);
         s.hang_disk(followers[0]);
         s.world.slow_flushes(followers[1], ms(20));
@@ -45,7 +46,9 @@ fn burst(s: &Scenario, shape: LinkShape, options: ProbeOptions, time: Duration) 
     let other = PartitionId(1);
     s.make_leader(s.leader(P0), other);
     s.shape_links(shape);
-    let (small, elections, start) = (s.probe(other, ms(100)), s.elections(), s.now());
+    let small = s.probe(other, ms(100));
+    let elections = s.elections();
+    let start = s.now();
     let bulk = Probe::start(&s.client(), &s.world, options);
     s.run_for(time);
     bulk.stop();
@@ -97,7 +100,9 @@ fn largest_record_crosses_a_narrow_link_once_and_without_an_election() {
         let other = PartitionId(1);
         s.make_leader(s.leader(P0), other);
         s.shape_links(LinkShape { bandwidth: Some(Bandwidth::mbit(10)), ..WIDE_AREA });
-        let (small, elections, start) = (s.probe(other, ms(200)), s.elections(), s.now());
+        let small = s.probe(other, ms(200));
+        let elections = s.elections();
+        let start = s.now();
         let options = ProbeOptions { record_bytes: 2 << 20, ..ProbeOptions::bulk(P0, 1) };
         let bulk = Probe::start(&s.client(), &s.world, options);
         s.run_for(ms(100));
@@ -107,7 +112,8 @@ fn largest_record_crosses_a_narrow_link_once_and_without_an_election() {
         beside_record.assert_all_acknowledged();
         assert!(beside_record.max <= ms(200), "{beside_record:?}");
         // A second copy of the record would still be ahead of this partition's next appends.
-        let (next_at, client) = (s.now(), s.client());
+        let next_at = s.now();
+        let client = s.client();
         s.wait(client.append(P0)).unwrap();
         assert!(s.now() - next_at <= ms(300), "{:?}", s.now() - next_at);
         assert_eq!(s.elections(), elections);
@@ -122,7 +128,8 @@ fn busy_leader_with_a_slow_network_can_be_drained() {
         for follower in s.others(leader) {
             s.world.shape_link(leader, follower, LinkShape { round_trip: ms(200), ..LinkShape::default() });
         }
-        let (probe, start) = (s.probe(P0, ms(20)), s.now());
+        let probe = s.probe(P0, ms(20));
+        let start = s.now();
         s.run_for(secs(1));
         s.wait(s.client().request(ClientRequest::drain(NodeId(leader), true))).unwrap();
         s.wait_until(secs(2), "another node leads", || {
@@ -156,11 +163,14 @@ fn congested_leader_that_nobody_hears_steps_down() {
 fn small_appends_overtake_bulk_appends_of_another_partition() {
     const CARD: Bandwidth = Bandwidth::mbit(100);
     scenario_with(two_partitions, |s| {
-        let (leader, other) = (s.leader(P0), PartitionId(1));
+        let leader = s.leader(P0);
+        let other = PartitionId(1);
         s.make_leader(leader, other);
         s.shape_links(LinkShape { round_trip: ms(1), ..LinkShape::default() });
         s.world.shape_card(leader, CARD);
-        let (small, bulk_client, elections) = (s.probe(other, ms(50)), s.client(), s.elections());
+        let small = s.probe(other, ms(50));
+        let bulk_client = s.client();
+        let elections = s.elections();
         // Until the writer has uploaded its first window, it saturates the card's other direction too, and the card's
         // own queues delay a small append four times. A window of 4 MiB ends that phase early, and would still delay
         // the small appends by 0.7 s if they waited behind it.
@@ -223,8 +233,8 @@ fn distant_tail_keeps_up_with_a_fast_writer() {
         let tail = distant_client(s).tail(P0, Start::First, Target::Leader);
         s.wait_for_progress(&tail, 1);
         let pace = Pace::Every(Duration::from_micros(3125));
-        let (start, writer) =
-            (s.now(), s.probe_with(&s.client(), ProbeOptions { pace, ..ProbeOptions::bulk(P0, 0) }));
+        let start = s.now();
+        let writer = s.probe_with(&s.client(), ProbeOptions { pace, ..ProbeOptions::bulk(P0, 0) });
         s.run_for(ms(1200));
         writer.stop();
         let records = s.figures(&writer, start..s.now() + ms(1)).appends;

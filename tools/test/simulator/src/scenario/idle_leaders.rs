@@ -62,7 +62,8 @@ fn quiesced_leader_steps_down_when_disk_hangs() {
         const IDLE: PartitionId = PartitionId(1);
         let leader = s.leader(P0);
         s.make_leader(leader, IDLE);
-        let (busy_client, client) = (s.client(), s.client_with(s.options(&s.nodes()).timeout(ms(500))));
+        let busy_client = s.client();
+        let client = s.client_with(s.options(&s.nodes()).timeout(ms(500)));
         s.wait(client.append(IDLE)).unwrap();
         s.run_for(secs(3));
 

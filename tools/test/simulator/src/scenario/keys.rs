@@ -162,7 +162,8 @@ fn possibly_applied_write_is_not_reported_as_rejected() {
 fn keys_are_linearizable_while_leaders_pause_and_die() {
     scenario(|s| {
         let workers = [1, 2, 3, 4].map(|worker: u64| {
-            let (testbed, mut number) = (s.testbed.clone(), worker << 32);
+            let testbed = s.testbed.clone();
+            let mut number = worker << 32;
             s.client_with(s.options(&s.nodes()).timeout(secs(2))).repeat(ms(5), async move |client| {
                 number += 1;
                 run_key_operation(client, number, &testbed).await
@@ -180,7 +181,8 @@ async fn run_key_operation(
     testbed: &RefCell<Testbed>,
 ) -> Result<KeyOutcome, Error> {
     let (key, version) = testbed.borrow_mut().checkers.keys.key();
-    let (core, name) = (client.core(), format!("key {key}"));
+    let core = client.core();
+    let name = format!("key {key}");
     let expected = if number.is_multiple_of(3) { 0 } else { version.unwrap_or(0) };
     let request = match number % 8 {
         0..=3 => KeyRequest::Get,
@@ -227,7 +229,8 @@ fn run_with_lost_response<T: 'static>(
     s.wait_for_convergence();
     let leader = s.leader(CORE);
     let last_index = |node| s.replica(node, CORE).map(|replica| replica.watermarks().last);
-    let (index_before, task) = (last_index(leader), client.spawn(command));
+    let index_before = last_index(leader);
+    let task = client.spawn(command);
     s.wait_until(WAIT_TIMEOUT, "a follower has the command", || {
         s.others(leader).into_iter().any(|node| last_index(node) > index_before)
     });
@@ -244,7 +247,8 @@ fn run_with_lost_response<T: 'static>(
 #[test]
 fn command_with_unknown_outcome_never_overwrites_later_one() {
     scenario(|s| {
-        let (first_client, other_core) = (s.client(), || s.client().core());
+        let first_client = s.client();
+        let other_core = || s.client().core();
         let is_unknown = |result: Result<u64, Error>| matches!(result, Err(Error::Unknown { .. }));
         for change in [first_client.core().put("k", "early"), first_client.core().delete("k")] {
             let result = run_with_lost_response(s, &first_client, change, || {

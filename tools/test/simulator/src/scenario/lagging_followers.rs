@@ -31,7 +31,8 @@ fn follower_receives_commit_and_snapshot_point_in_one_tick() {
     };
     scenario_with(configure, |s| {
         let leader = s.leader(P0);
-        let (client, follower) = (s.client_of(&[leader]), s.others(leader)[0]);
+        let client = s.client_of(&[leader]);
+        let follower = s.others(leader)[0];
         let watermarks = |node| s.replica(node, P0).expect("the node is running").watermarks();
         let both_arrive_in_one_tick = |_| {
             s.wait_for_convergence();
@@ -109,7 +110,8 @@ fn follower_catches_up_when_snapshot_transfer_outlasts_retention() {
 fn read_barrier_satisfied_by_snapshot_point_returns_later_offset() {
     scenario_with(Profile::limit_follower_lag, |s| {
         let leader = s.leader(P0);
-        let (client, follower) = (s.client(), s.others(leader)[0]);
+        let client = s.client();
+        let follower = s.others(leader)[0];
         s.isolate(follower);
         let appended = s.wait(client.append(P0)).unwrap();
         let low_water = || s.replica(leader, P0).expect("the node is running").watermarks().low_water;
@@ -132,7 +134,8 @@ fn read_barrier_satisfied_by_snapshot_point_returns_later_offset() {
 fn replica_with_corrupt_snapshot_point_reports_no_stale_end() {
     scenario_with(Profile::limit_follower_lag, |s| {
         let leader = s.leader(P0);
-        let (client, follower) = (s.client_of(&[leader]), s.others(leader)[0]);
+        let client = s.client_of(&[leader]);
+        let follower = s.others(leader)[0];
         let watermarks = |node| s.replica(node, P0).map(|replica| replica.watermarks());
         s.isolate(follower);
         let first_index = s.wait(client.append(P0)).unwrap().position.index;

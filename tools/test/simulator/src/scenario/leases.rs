@@ -27,7 +27,8 @@ fn fenced_by(later_fence: Fence) -> Result<(), Error> {
 fn superseded_holder_cannot_trim_sealed_log() {
     scenario(|s| {
         // `client` holds the lease first, and seals the log. Its successor never appends.
-        let (client, successor_client) = (s.client(), s.client());
+        let client = s.client();
+        let successor_client = s.client();
         let lease = s.wait(client.core().lease("disk", HOUR)).unwrap().unwrap();
         append(s, &client, P0, lease.fence()).unwrap();
         // Tell the checkers to expect a seal.
@@ -134,7 +135,8 @@ fn watch_reports_all_keys_deleted_by_lease_expiry() {
             // Keep all five leases alive while the keys are written. `renew` returns the leases that have ended.
             assert_eq!(s.wait(core.renew(leases.clone())), Ok(Vec::new()));
         }
-        let (mut watch, mut deleted_keys) = (core.watch("", 1), BTreeSet::new());
+        let mut watch = core.watch("", 1);
+        let mut deleted_keys = BTreeSet::new();
         while deleted_keys.len() < 5 * 1024 {
             let change = s.wait(watch.next()).unwrap();
             assert!(change.value.is_some() || deleted_keys.insert(change.key), "a key is deleted once");
@@ -243,7 +245,8 @@ fn every_node_routes_key_to_same_partition() {
 #[test]
 fn leases_are_renewed_until_no_node_responds() {
     scenario(|s| {
-        let (core, ttl) = (s.client().core(), secs(4));
+        let core = s.client().core();
+        let ttl = secs(4);
         let lease = |name: &str| s.wait(core.lease(name, ttl)).unwrap();
         let leases: Vec<_> = (0..20).map(|number| lease(&format!("r{number}")).unwrap()).collect();
         assert_eq!(lease("r7").unwrap_err().holder.len(), 33, "the holder has a random name");
@@ -264,7 +267,8 @@ fn leases_are_renewed_until_no_node_responds() {
 #[test]
 fn leader_changes_do_not_keep_lease_alive() {
     scenario(|s| {
-        let (core, ttl) = (s.client().core(), secs(10));
+        let core = s.client().core();
+        let ttl = secs(10);
         let renewed_lease = s.wait(core.lease("kept", ttl)).unwrap().unwrap();
         let started_at = s.now();
         s.wait(core.grant("job", "dead", ttl)).unwrap().unwrap();
@@ -284,7 +288,8 @@ fn leader_changes_do_not_keep_lease_alive() {
 #[test]
 fn released_or_dropped_lease_is_free_immediately() {
     scenario(|s| {
-        let (holder, other) = (s.client().core(), s.client().core());
+        let holder = s.client().core();
+        let other = s.client().core();
         let acquire = || s.wait(holder.lease("printer", HOUR)).unwrap().unwrap();
         s.wait(acquire().release()).unwrap();
         drop(acquire());
@@ -296,7 +301,8 @@ fn released_or_dropped_lease_is_free_immediately() {
 #[test]
 fn watch_continues_when_core_leader_dies() {
     scenario(|s| {
-        let (core, watcher) = (s.client().core(), s.client());
+        let core = s.client().core();
+        let watcher = s.client();
         let mut watch = watcher.core().watch("a/", 1);
         let changes = watcher.repeat(Duration::ZERO, async move |_| watch.next().await);
         for number in 0..40u8 {
@@ -321,7 +327,8 @@ fn watch_continues_when_core_leader_dies() {
 fn watch_fails_over_from_isolated_node() {
     scenario(|s| {
         let isolated = s.leader(CORE);
-        let (core, watcher) = (s.client_of(&s.others(isolated)).core(), s.client());
+        let core = s.client_of(&s.others(isolated)).core();
+        let watcher = s.client();
         let mut watch = watcher.core().watch("", 1);
         let changes = watcher.repeat(Duration::ZERO, async move |_| watch.next().await);
         // This put redirects the watcher's client to the leader.
@@ -397,8 +404,8 @@ fn each_part_of_job_is_completed_exactly_once() {
     for kill_worker in [true, false] {
         scenario(|s| {
             let start_worker = || {
-                let (client, busy) =
-                    (s.client_with(s.options(&s.nodes()).timeout(WAIT_TIMEOUT)), Rc::default());
+                let client = s.client_with(s.options(&s.nodes()).timeout(WAIT_TIMEOUT));
+                let busy = Rc::default();
                 (client.id(), client.spawn(run_worker(client.clone(), Rc::clone(&busy))), busy)
             };
             let (paused_id, paused_worker, busy) = start_worker();
@@ -418,7 +425,8 @@ fn each_part_of_job_is_completed_exactly_once() {
                 s.start(leader);
             }
             other_workers.into_iter().for_each(|(_, worker, _)| s.wait(worker));
-            let (reader, all_parts) = (s.client(), Vec::from_iter(0..PARTS));
+            let reader = s.client();
+            let all_parts = Vec::from_iter(0..PARTS);
             assert_eq!(s.wait(completed_parts(&reader)), all_parts);
             s.resume(paused_id);
             s.wait(paused_worker);

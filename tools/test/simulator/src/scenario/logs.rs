@@ -68,11 +68,12 @@ fn offline_node_drops_deleted_log_and_never_recreates_it() {
 #[test]
 fn handles_of_deleted_log_never_reach_recreated_log() {
     scenario(|s| {
-        let (client, deleted_error) = (s.client(), Error::Rejected(RequestError::LogDeleted));
+        let client = s.client();
+        let deleted_error = Error::Rejected(RequestError::LogDeleted);
         let log = create(s, &client, LogOptions::until_trimmed());
         let old_partition = log.partition(0);
-        let (writer, mut tail) =
-            (s.wait(old_partition.acquire_writer()).unwrap(), old_partition.tail(Start::First));
+        let writer = s.wait(old_partition.acquire_writer()).unwrap();
+        let mut tail = old_partition.tail(Start::First);
         assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
         delete(s, &client, &log);
         let new = create(s, &client, LogOptions::until_trimmed()).partition(0);
@@ -137,7 +138,8 @@ fn stale_catalog_never_reports_live_log_as_deleted_or_missing() {
         s.start_all();
         s.wait_for_convergence();
         wait_for_cleanup(s);
-        let (partition, stale_error) = (cached_log.partition(0), Error::StaleCatalog);
+        let partition = cached_log.partition(0);
+        let stale_error = Error::StaleCatalog;
         assert_eq!(s.wait(partition.describe()), Err(stale_error.clone()));
         assert_eq!(s.wait(partition.append("late")), Err(stale_error.clone()));
         assert_eq!(s.wait(partition.acquire_writer()).err(), Some(stale_error.clone()));
@@ -226,7 +228,8 @@ fn leader_sends_snapshot_point_after_crash_right_after_trim() {
         scenario_with(configure, |s| {
             let client = s.client();
             let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
-            let (id, leader) = (partition.id(), s.leader(partition.id()));
+            let id = partition.id();
+            let leader = s.leader(partition.id());
             let lagging = s.others(leader)[0];
             let append = || s.wait(client.append_with(id, AppendOptions::new(), &"x".repeat(1500))).unwrap();
             append();
@@ -263,7 +266,8 @@ fn repair_below_trim_retains_records_covered_by_snapshot() {
     scenario_with(configure, |s| {
         let client = s.client();
         let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
-        let (id, corrupt_node) = (partition.id(), s.others(s.leader(partition.id()))[0]);
+        let id = partition.id();
+        let corrupt_node = s.others(s.leader(partition.id()))[0];
         let append = || s.wait(client.append_with(id, AppendOptions::new(), &"x".repeat(1500))).unwrap();
         let watermarks = |node| s.replica(node, id).expect("the node is running").watermarks();
         s.run_for(secs(1));
@@ -301,9 +305,11 @@ fn trim_after_long_uncommitted_tail_frees_full_followers() {
     for one_is_down in [false, true] {
         let configure = |profile: &mut Profile| profile.uncommitted_entries = 16;
         scenario_with(configure, |s| {
-            let (operator, writer) = (s.client(), s.client());
+            let operator = s.client();
+            let writer = s.client();
             let partition = create(s, &operator, LogOptions::until_trimmed()).partition(0);
-            let (id, text) = (partition.id(), "x".repeat(50_000));
+            let id = partition.id();
+            let text = "x".repeat(50_000);
             let append = |client: &Client| client.append_with(id, AppendOptions::new(), &text);
             let leader = s.leader(id);
             let watermarks = || s.replica(leader, id).unwrap().watermarks();
@@ -342,8 +348,10 @@ fn followers_retain_trimmed_entries_only_for_lagging_replica() {
     scenario(|s| {
         let client = s.client();
         let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
-        let (id, leader) = (partition.id(), s.leader(partition.id()));
-        let (follower, offline) = (s.others(leader)[0], s.others(leader)[1]);
+        let id = partition.id();
+        let leader = s.leader(partition.id());
+        let follower = s.others(leader)[0];
+        let offline = s.others(leader)[1];
         let low_water =
             |node| s.replica(node, id).map_or(Index::ZERO, |replica| replica.watermarks().low_water);
         let append_and_trim = |end| {
@@ -390,9 +398,11 @@ fn retention_can_be_set_when_every_disk_is_full() {
 fn assert_frees_space_on_full_disks(free_space: fn(&Scenario, &Client, &Log)) {
     for configure in [single_node, |_: &mut Profile| {}] {
         scenario_with(configure, |s| {
-            let (operator, writer) = (s.client(), s.client());
+            let operator = s.client();
+            let writer = s.client();
             let log = create(s, &operator, LogOptions::until_trimmed());
-            let (id, text) = (log.partition(0).id(), "x".repeat(50_000));
+            let id = log.partition(0).id();
+            let text = "x".repeat(50_000);
             let append = |client: &Client, id| client.append_with(id, AppendOptions::new(), &text);
             (0..60).for_each(|_| _ = s.wait(append(&writer, id)).unwrap());
             s.nodes().into_iter().for_each(|node| s.world.set_capacity(node, Some(s.world.disk_used(node))));
@@ -438,7 +448,8 @@ fn assert_deletion_frees_full_follower(puts: usize, follows_core: bool) {
     scenario(move |s| {
         let client = s.client();
         let log = create(s, &client, LogOptions::until_trimmed());
-        let (id, text) = (log.partition(0).id(), "x".repeat(50_000));
+        let id = log.partition(0).id();
+        let text = "x".repeat(50_000);
         let append = || s.wait(client.append_with(id, AppendOptions::new(), &text)).unwrap();
         (0..60).for_each(|_| _ = append());
         let leaders = [s.leader(CORE), s.leader(id)];
@@ -514,7 +525,8 @@ fn handle_discovers_partitions_added_by_another_client() {
 #[test]
 fn seal_covers_undiscovered_partitions_and_prevents_new_ones() {
     scenario(|s| {
-        let (other_cluster_handle, client) = (s.client().handle.cluster(), s.client());
+        let other_cluster_handle = s.client().handle.cluster();
+        let client = s.client();
         let grow = |count| s.wait(other_cluster_handle.alter_log("wal", LogChange::new().partitions(count)));
         let old_log = create(s, &client, LogOptions::until_trimmed().replicas(1));
         for id in grow(3).unwrap().info().partitions.iter() {
@@ -535,7 +547,8 @@ fn seal_covers_undiscovered_partitions_and_prevents_new_ones() {
 fn moving_default_log_retains_records_covered_by_snapshot() {
     let configure = |profile: &mut Profile| (profile.state_machines, profile.replication) = (true, 1);
     scenario_with(configure, |s| {
-        let (client, from) = (s.client(), s.leader(P0));
+        let client = s.client();
+        let from = s.leader(P0);
         let to = s.others(from)[0];
         (0..20).for_each(|_| _ = s.wait(client.append(P0)).unwrap());
         s.wait(client.partition(P0).set_cursor("reader", Offset(10))).unwrap();

@@ -45,7 +45,8 @@ pub(super) fn restart_wiped(s: &Scenario, node: u64) {
 /// new data directory.
 fn request_replacement(s: &Scenario, node: u64) {
     let directory = s.testbed.borrow().identities().read(node).map(|identity| identity.incarnation);
-    let (operator, request) = (s.client(), ClientRequest::admit(NodeId(node), s.address(node), true));
+    let operator = s.client();
+    let request = ClientRequest::admit(NodeId(node), s.address(node), true);
     drop(operator.repeat(ms(100), async move |operator| operator.request(request.clone()).await));
     s.wait_until(WAIT_TIMEOUT, "the replacement is recorded", || {
         s.map_satisfies(|map| map.directory(NodeId(node)) == directory)
@@ -55,7 +56,8 @@ fn request_replacement(s: &Scenario, node: u64) {
 
 /// Waits until a node is a member of the core and has all its replicas in its current data directory.
 fn wait_replaced(s: &Scenario, node: u64) {
-    let (operator, id) = (s.client(), NodeId(node));
+    let operator = s.client();
+    let id = NodeId(node);
     s.wait(async {
         while !operator.core().progress(id).await.is_ok_and(|progress| progress.lost_partitions == 0) {
             operator.sleep(ms(100)).await;
@@ -81,7 +83,8 @@ pub(super) fn find_wait_status(s: &Scenario, kind: &str) -> WaitStatus {
 #[test]
 fn partition_moves_under_load_while_leaders_are_killed() {
     scenario_with(with_nodes(5), |s| {
-        let ((old_voters, free_nodes), load) = (freeze_placement(s), s.start_appending(ms(5)));
+        let (old_voters, free_nodes) = freeze_placement(s);
+        let load = s.start_appending(ms(5));
         for (from, to) in old_voters.iter().copied().zip(free_nodes.iter().copied()) {
             let mut last_configuration = s.configuration(P0);
             s.wait(s.client().core().move_replica(P0, NodeId(from), NodeId(to))).unwrap();
@@ -121,8 +124,10 @@ fn leader_with_stale_map_does_not_execute_cancelled_move() {
     for leads_from_start in [false, true] {
         scenario_with(with_nodes(4), |s| {
             let (old_voters, free_nodes) = freeze_placement(s);
-            let (stale_node, other_voter, from, to) =
-                (old_voters[0], old_voters[1], old_voters[2], free_nodes[0]);
+            let stale_node = old_voters[0];
+            let other_voter = old_voters[1];
+            let from = old_voters[2];
+            let to = free_nodes[0];
             s.make_leader(
                 s.voters(CORE)
                     .into_iter()
@@ -187,7 +192,8 @@ fn core_survives_one_failure_while_drained_node_is_down() {
 fn fourth_node_joins_and_initial_member_leaves() {
     let configure = |profile: &mut Profile| profile.later_nodes = vec![4];
     scenario_with(configure, |s| {
-        let (load, client) = (s.start_appending(ms(5)), s.client());
+        let load = s.start_appending(ms(5));
+        let client = s.client();
         s.start_joining(4);
         let error = reconfigure(s, &[1, 2, 3], &[4], false).unwrap_err().to_string();
         assert!(error.contains("tidelog node add 4"), "node 4 is not a member of the cluster: {error}");
@@ -336,7 +342,8 @@ fn replacement_waits_for_leaderless_partitions() {
             s.testbed.borrow().cluster.voters(1, CORE.0).len() == 5
         });
         s.run_for(secs(1));
-        let (down_node, wiped_node) = (old_voters[0], old_voters[1]);
+        let down_node = old_voters[0];
+        let wiped_node = old_voters[1];
         let has_both_voters =
             |partition: &PartitionId| old_voters[..2].iter().all(|node| s.voters(*partition).contains(node));
         let leaderless_count = (0..8).map(PartitionId).filter(has_both_voters).count() as u64;
@@ -420,7 +427,8 @@ fn going_below_replication_factor_requires_force() {
 #[test]
 fn status_suggests_command_for_blocked_move_and_replacement() {
     scenario_with(with_nodes(4), |s| {
-        let ((old_voters, free_nodes), core) = (freeze_placement(s), s.client().core());
+        let (old_voters, free_nodes) = freeze_placement(s);
+        let core = s.client().core();
         s.testbed.borrow().cluster.nodes[&free_nodes[0]].drop_messages_of(Some(P0));
         s.wait(core.move_replica(P0, NodeId(old_voters[0]), NodeId(free_nodes[0]))).unwrap();
         let wait = find_wait_status(s, "move");

@@ -11,7 +11,8 @@ use tidelog_net::reads::Target;
 fn paused_first_node_leaves_time_to_try_others() {
     scenario(|s| {
         let leader = s.leader(P0);
-        let (paused, other_follower) = (s.others(leader)[0], s.others(leader)[1]);
+        let paused = s.others(leader)[0];
+        let other_follower = s.others(leader)[1];
         s.pause(paused);
         for nodes in [[paused, leader, other_follower], [paused, other_follower, leader]] {
             for timeout in [ms(500), secs(1), secs(2)] {
@@ -28,7 +29,8 @@ fn paused_first_node_leaves_time_to_try_others() {
 fn paused_leader_fails_only_a_few_appends() {
     for knows_leader in [false, true] {
         scenario(|s| {
-            let (client, leader) = (s.client_with(s.options(&s.nodes()).timeout(ms(500))), s.leader(P0));
+            let client = s.client_with(s.options(&s.nodes()).timeout(ms(500)));
+            let leader = s.leader(P0);
             if knows_leader {
                 s.wait(client.append(P0)).unwrap();
             }
@@ -53,7 +55,8 @@ fn paused_leader_fails_only_a_few_appends() {
 fn appends_in_flight_to_paused_leader_do_not_block_failover() {
     scenario(|s| {
         let options = s.options(&s.nodes()).timeout(secs(60)).in_flight_max(64);
-        let (client, leader) = (s.client_with(options.clone()), s.leader(P0));
+        let client = s.client_with(options.clone());
+        let leader = s.leader(P0);
         // Sends 64 appends at once. Returns `None` for each success, and the outcome of each failure.
         let append_64 = || {
             let appends: Vec<_> = (0..64).map(|_| client.append(P0)).collect();

@@ -136,7 +136,9 @@ impl Probe {
 
     /// Returns the figures of the appends that were sent within `period`. They must all have ended.
     pub(super) fn figures(&self, period: Range<Duration>) -> Figures {
-        let (samples, mut latencies, mut errors) = (self.0.samples.borrow(), Vec::new(), Vec::new());
+        let samples = self.0.samples.borrow();
+        let mut latencies = Vec::new();
+        let mut errors = Vec::new();
         for sample in samples.iter().filter(|sample| period.contains(&sample.sent_at)) {
             let (ended_at, error) = sample.end.as_ref().expect("the append has ended");
             latencies.push(*ended_at - sample.sent_at);
@@ -172,7 +174,8 @@ impl State {
             true => Some(client.partition(partition).writer().await.expect("the probe's writer opens")),
             false => None,
         };
-        let (text, mut number) = ("x".repeat(record_bytes - LABEL_BYTES), 0);
+        let text = "x".repeat(record_bytes - LABEL_BYTES);
+        let mut number = 0;
         while !self.is_stopped.get() {
             let sent_at = self.now();
             number += 1;
@@ -198,7 +201,8 @@ impl State {
 
     /// Adds a sample, which a task of its own completes.
     fn track(self: &Rc<Self>, client: &Client, sent_at: Duration, response: Response) {
-        let (state, index) = (self.clone(), self.samples.borrow().len());
+        let state = self.clone();
+        let index = self.samples.borrow().len();
         self.samples.borrow_mut().push(Sample { sent_at, end: None });
         self.in_flight.update(|count| count + 1);
         client.spawn(async move {

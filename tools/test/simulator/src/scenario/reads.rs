@@ -14,8 +14,8 @@ fn every_node_serves_every_consistency_level() {
         for lagging in s.others(s.leader(P0)) {
             s.isolate(lagging);
             let appended = s.wait(client.append(P0)).unwrap();
-            let (offset, token) =
-                (appended.offsets.start, client.partition(P0).read_token(appended.position).unwrap());
+            let offset = appended.offsets.start;
+            let token = client.partition(P0).read_token(appended.position).unwrap();
             let levels = [
                 ConsistencyLevel::Linearizable,
                 ConsistencyLevel::Lease,
@@ -50,7 +50,8 @@ fn every_node_serves_every_consistency_level() {
 #[test]
 fn expired_read_times_out_even_if_leader_steps_down() {
     scenario(|s| {
-        let (client, leader) = (s.client(), s.leader(P0));
+        let client = s.client();
+        let leader = s.leader(P0);
         s.wait(client.append(P0)).unwrap();
         s.isolate(leader);
         let read =
@@ -79,7 +80,8 @@ fn expired_read_times_out_even_if_leader_steps_down() {
 fn read_by_time_skips_older_records_committed_during_search() {
     scenario(|s| {
         let writer = s.client().repeat(ms(1), async |client| client.append(P0).await);
-        let (node, far_future) = (s.others(s.leader(P0))[0], Start::Time(ReplicatedMs(1 << 50)));
+        let node = s.others(s.leader(P0))[0];
+        let far_future = Start::Time(ReplicatedMs(1 << 50));
         let read = move || {
             ClientRequest::read_from(P0, far_future, None, ConsistencyLevel::Local)
                 .at(Target::Node(NodeId(node)))
@@ -105,7 +107,8 @@ fn read_by_time_skips_older_records_committed_during_search() {
 #[test]
 fn tail_continues_when_leader_is_killed() {
     scenario(|s| {
-        let (writer, leader) = (s.client(), s.leader(P0));
+        let writer = s.client();
+        let leader = s.leader(P0);
         let append = || Some(s.wait(writer.append(P0)).unwrap().index);
         // `None` stands for the tail's `CaughtUp` event.
         let mut expected_indexes = vec![append(), append(), None];
@@ -133,8 +136,8 @@ fn reads_are_linearizable_while_leaders_pause_and_die() {
         let client = || s.client_with(s.options(&s.nodes()).timeout(secs(2)));
         let writers = [(); 2].map(|()| client().repeat(ms(10), async |client| client.append(P0).await));
         let readers = [1, 2, 3].map(|node| {
-            let (mut levels, mut from) =
-                ([ConsistencyLevel::Linearizable, ConsistencyLevel::Lease], Offset::ZERO);
+            let mut levels = [ConsistencyLevel::Linearizable, ConsistencyLevel::Lease];
+            let mut from = Offset::ZERO;
             client().repeat(ms(10), async move |client| {
                 levels.reverse();
                 let read = client.read(P0, from, levels[0], Target::Node(NodeId(node))).await;

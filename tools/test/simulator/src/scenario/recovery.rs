@@ -66,7 +66,8 @@ fn accept(s: &Scenario, lost: impl Into<Nodes>) -> Result<Recovery, RecoveryErro
 pub(super) fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), RecoveryError> {
     let mut recovery = accept(s, lost)?;
     let operator = s.client_of(&running_nodes(s));
-    let (admin, deadline) = (Admin::new(operator.handle), s.now() + WAIT_TIMEOUT);
+    let admin = Admin::new(operator.handle);
+    let deadline = s.now() + WAIT_TIMEOUT;
     while let Some(step) = recovery.next(&s.wait(admin.statuses(recovery.nodes())).unwrap())? {
         let waits_for = s.wait(admin.perform(step)).unwrap();
         assert!(s.now() < deadline, "{waits_for}");
@@ -78,7 +79,8 @@ pub(super) fn apply(s: &Scenario, lost: impl Into<Nodes>) -> Result<(), Recovery
 /// Applies the current plan until the reason for which it waits contains `reason`.
 pub(super) fn apply_until_blocked(s: &Scenario, reason: &str) {
     let mut recovery = accept(s, []).unwrap();
-    let (admin, deadline) = (Admin::new(s.client().handle), s.now() + WAIT_TIMEOUT);
+    let admin = Admin::new(s.client().handle);
+    let deadline = s.now() + WAIT_TIMEOUT;
     loop {
         let step = recovery.next(&s.wait(admin.statuses(recovery.nodes())).unwrap()).unwrap();
         let waits_for = s.wait(admin.perform(step.expect("the recovery does not finish"))).unwrap();
@@ -121,10 +123,12 @@ fn wait_until_committed(s: &Scenario, nodes: &[u64], partition: PartitionId, ind
 
 /// Changes the first partition to these members. New voters are added as learners first.
 fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64]) {
-    let (client, deadline) = (s.client_of(&running_nodes(s)), s.now() + WAIT_TIMEOUT);
+    let client = s.client_of(&running_nodes(s));
+    let deadline = s.now() + WAIT_TIMEOUT;
     loop {
         let status = replica_status(s, s.leader(P0), P0).expect("the leader has a replica");
-        let (current_voters, current_learners) = (raw_ids(&status.voters), raw_ids(&status.learners));
+        let current_voters = raw_ids(&status.voters);
+        let current_learners = raw_ids(&status.learners);
         if (&current_voters[..], &current_learners[..]) == (voters, learners)
             && status.high_water >= status.configuration
             && status.outgoing.is_empty()
@@ -425,8 +429,10 @@ fn core_recovers_with_remaining_nodes() {
 fn recovery_keeps_everything_up_to_the_highest_high_water_mark() {
     scenario_with(five_replicas, |s| {
         let first_leader = s.leader(P0);
-        let (client, others) = (s.client_of(&[first_leader]), s.others(first_leader));
-        let (informed, rest) = (others[0], &others[1..]);
+        let client = s.client_of(&[first_leader]);
+        let others = s.others(first_leader);
+        let informed = others[0];
+        let rest = &others[1..];
         let marks = |node| s.replica(node, P0).map(|replica| replica.watermarks());
         let leads = |node: &u64| s.replica(*node, P0).is_some_and(|replica| replica.is_leader());
         s.wait(client.append(P0)).unwrap();
@@ -810,7 +816,8 @@ fn recovered_partition_does_not_apply_disabled_retention() {
         let cluster = s.client().handle.cluster();
         let log =
             s.wait(cluster.create_log("kept", LogOptions::until_trimmed().retention_age(secs(8)))).unwrap();
-        let (client, id) = (s.client(), log.partition(0).id());
+        let client = s.client();
+        let id = log.partition(0).id();
         let last = (0..10).map(|_| s.wait(client.append(id)).unwrap()).last().unwrap();
         let survivor = s.others(s.leader(id))[0];
         wait_until_committed(s, &[survivor], id, last.position.index.0);
@@ -836,7 +843,8 @@ fn recovery_suspends_retention_until_operator_resumes_it() {
         let cluster = || s.client_of(&running_nodes(s)).handle.cluster();
         let log =
             s.wait(cluster().create_log("kept", LogOptions::until_trimmed().retention_age(secs(8)))).unwrap();
-        let (client, id) = (s.client(), log.partition(0).id());
+        let client = s.client();
+        let id = log.partition(0).id();
         (0..10).for_each(|_| _ = s.wait(client.append(id)).unwrap());
         s.run_for(secs(1));
         s.kill(3);
@@ -903,7 +911,9 @@ fn orphan_partitions_become_normal_log_once_named() {
         apply(s, [1]).unwrap();
 
         let operator = s.client_of(&running_nodes(s)).handle;
-        let (cluster, admin, orphans) = (operator.cluster(), Admin::new(operator.clone()), plan(s).orphans);
+        let cluster = operator.cluster();
+        let admin = Admin::new(operator.clone());
+        let orphans = plan(s).orphans;
         assert!(matches!(s.wait(cluster.open_log("orders")), Err(Error::NoSuchLog { .. })));
         assert!(s.wait(admin.name_orphans("default", 0, &orphans)).is_err(), "another log has this name");
         for _ in 0..2 {

@@ -61,7 +61,8 @@ fn wait_until_rereplicated(s: &Scenario, node: u64) {
 /// Starts a client that appends to all data partitions round-robin.
 fn appending_to_all(s: &Scenario, pause: Duration) -> Load<Result<Appended, Error>> {
     // `partitions()` includes the consistent core, which takes no appends.
-    let (data_partitions, mut append_count) = (s.partitions().len() as u64 - 1, 0);
+    let data_partitions = s.partitions().len() as u64 - 1;
+    let mut append_count = 0;
     s.client().repeat(pause, async move |client| {
         append_count += 1;
         client.append(PartitionId(append_count % data_partitions)).await
@@ -75,7 +76,8 @@ fn failed_wiped_and_rolled_back_drives_are_rereplicated() {
     scenario_with(two_drives(3), |s| {
         admit_later_nodes(s);
         enable_rereplication(s, REREPLICATE_AFTER);
-        let (load, mut random) = (appending_to_all(s, ms(50)), Random::new(s.world.seed()));
+        let load = appending_to_all(s, ms(50));
+        let mut random = Random::new(s.world.seed());
         let mut node = s.leader(CORE);
         let host = node % 3;
         for round in 0..2 {
@@ -131,7 +133,8 @@ fn isolated_zone_and_maintenance_move_no_data() {
     };
     scenario_with(configure, |s| {
         enable_rereplication(s, REREPLICATE_AFTER);
-        let (moves_before, core) = (move_count(s), s.client_of(&[1, 2]).core());
+        let moves_before = move_count(s);
+        let core = s.client_of(&[1, 2]).core();
         [3, 6].into_iter().for_each(|node| s.isolate(node));
         s.assert_throughout(REREPLICATE_AFTER + DETECTION_TIME, "a zone is not re-replicated", || {
             move_count(s) == moves_before
@@ -156,7 +159,8 @@ fn flapping_node_is_drained_permanently_despite_elections() {
     let configure = |profile: &mut Profile| (profile.nodes, profile.partitions) = ((1..=4).collect(), 4);
     scenario_with(configure, |s| {
         enable_rereplication(s, 15 * MINUTE);
-        let (mut drained_at_minute, mut moves_when_drained) = (None, None);
+        let mut drained_at_minute = None;
+        let mut moves_when_drained = None;
         for minute in 0..45 {
             s.kill(4);
             s.run_for(MINUTE / 4);

@@ -108,7 +108,8 @@ fn replica_with_corrupt_snapshot_is_not_a_usable_copy() {
     for on_disk in [IN_MEMORY, ON_DISK] {
         scenario_with(scrubbed_state_machines(on_disk), |s| {
             let id = create_log(s, LogOptions::until_snapshotted());
-            let (end, leader) = (append(s, id), s.leader(id));
+            let end = append(s, id);
+            let leader = s.leader(id);
             let block = |node| (node, corrupt_and_block_replacement(s, node, &snapshot(s, id, node)));
             let obstacles = Vec::from_iter(s.others(leader).into_iter().map(block));
             snapshot(s, id, leader);

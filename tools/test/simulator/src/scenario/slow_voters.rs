@@ -27,8 +27,8 @@ fn assert_survivors_elect_leaders(nodes: u64, partitions: u64, slow_nodes: &[u64
             assert!(s.now() < deadline, "partition {partition} has no leader");
             s.run_for(flush_time / 8);
         }
-        let (elections, client) =
-            (s.elections(), s.client_with(s.options(&s.nodes()).timeout(5 * flush_time)));
+        let elections = s.elections();
+        let client = s.client_with(s.options(&s.nodes()).timeout(5 * flush_time));
         let probe = s.probe_with(&client, ProbeOptions::small(P0, flush_time / 4));
         s.measure(&probe, 4 * flush_time).assert_all_acknowledged();
         assert_eq!(s.elections(), elections, "the new leaders stay");

@@ -68,7 +68,9 @@ fn snapshot_transfer_sends_many_chunks_in_each_round_trip() {
             s.run_for(secs(2));
             s.shape_links(LinkShape { round_trip: ROUND_TRIP, ..LinkShape::default() });
             s.start(3);
-            let (mut first_chunk_at, mut previous_bytes, mut chunks) = (s.now(), 0, 0);
+            let mut first_chunk_at = s.now();
+            let mut previous_bytes = 0;
+            let mut chunks = 0;
             s.wait_until(WAIT_TIMEOUT, "node 3 has nearly all of the snapshot", || {
                 let status = s.status(3).partitions.into_iter().find(|status| status.partition == P0);
                 let bytes =
@@ -82,7 +84,8 @@ fn snapshot_transfer_sends_many_chunks_in_each_round_trip() {
                 bytes >= BYTES as u64 - (1 << 20)
             });
             let has_small_chunks = BYTES / (chunks as usize) < 400 << 10;
-            let (elapsed, round_trips_max) = (s.now() - first_chunk_at, if has_small_chunks { 6 } else { 5 });
+            let elapsed = s.now() - first_chunk_at;
+            let round_trips_max = if has_small_chunks { 6 } else { 5 };
             assert!(elapsed < round_trips_max * ROUND_TRIP, "{chunks} chunks took {elapsed:?}");
             s.wait_until(WAIT_TIMEOUT, "node 3 installs the snapshot", || has_caught_up(s, P0));
         });

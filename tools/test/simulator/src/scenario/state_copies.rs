@@ -47,7 +47,8 @@ fn append_and_trim(s: &Scenario, id: PartitionId) {
 /// Creates a log with one replica and trims it, so that the effects of its records exist only in that replica's state.
 /// Returns the partition and the node.
 fn create_single_copy(s: &Scenario, name: &str) -> (PartitionId, u64) {
-    let (id, client) = (create_log(s, name), s.client());
+    let id = create_log(s, name);
+    let client = s.client();
     s.wait(client.handle.cluster().alter_log(name, LogChange::new().replicas(1))).unwrap();
     s.wait_until(WAIT_TIMEOUT, "one replica remains", || {
         s.map_satisfies(|map| map.entry(id).unwrap().members.all().count() == 1)
@@ -124,7 +125,8 @@ fn log_only_node_gets_state_only_once_it_runs_state_machine() {
 fn move_waits_for_state_machine_that_cannot_open() {
     scenario_with(log_only_from(4), |s| {
         let (id, from) = create_single_copy(s, "kv");
-        let (to, core) = (s.others(from)[0], s.client().core());
+        let to = s.others(from)[0];
+        let core = s.client().core();
         let set_state_machine_fails =
             |fails| s.testbed.borrow().cluster.nodes[&to].journal.set_stops_partition(fails);
         set_state_machine_fails(true);
@@ -143,7 +145,8 @@ fn move_waits_for_state_machine_that_cannot_open() {
 #[test]
 fn leader_with_stopped_state_machine_yields_to_deprioritized_disk() {
     scenario_with(log_only_from(4), |s| {
-        let (id, client) = (create_log(s, "kv"), s.client());
+        let id = create_log(s, "kv");
+        let client = s.client();
         let health = |node| s.replica(node, id).unwrap().environment().disk.health;
         let load = s.start_appending(ms(20));
         // Each repeated stall doubles the time for which a disk is deprioritized in elections.

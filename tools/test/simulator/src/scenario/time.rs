@@ -30,7 +30,8 @@ impl Scenario {
             let read = self
                 .wait(client.read(partition, offset, ConsistencyLevel::Linearizable, Target::Leader))
                 .unwrap();
-            let (timestamp, wall) = (read.records[0].timestamp.0, self.world.clock(1).wall.0);
+            let timestamp = read.records[0].timestamp.0;
+            let wall = self.world.clock(1).wall.0;
             // Round the difference in milliseconds to the nearest second.
             (timestamp.cast_signed() - wall.cast_signed() + 500).div_euclid(1000)
         };

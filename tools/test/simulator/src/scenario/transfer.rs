@@ -27,7 +27,8 @@ fn make_leader_of_all(s: &Scenario, node: u64) {
 #[test]
 fn leadership_is_transferred_on_request() {
     scenario_with(with_partitions(3), |s| {
-        let (target, generation_before) = (s.others(s.leader(P0))[0], s.generation(P0));
+        let target = s.others(s.leader(P0))[0];
+        let generation_before = s.generation(P0);
         let load = s.start_appending(Duration::ZERO);
         assert_eq!(s.make_leader(target, P0), generation_before + 1, "there was one election");
         assert_all_acknowledged(s, load);
@@ -48,7 +49,8 @@ fn leadership_is_transferred_on_request() {
 #[test]
 fn transfer_to_offline_node_is_rejected_until_it_returns() {
     scenario(|s| {
-        let (leader, generation) = (s.leader(P0), s.generation(P0));
+        let leader = s.leader(P0);
+        let generation = s.generation(P0);
         let target = s.others(leader)[0];
         s.kill(target);
         s.run_for(secs(1));
@@ -67,7 +69,9 @@ fn node_transfers_leadership_before_shutdown() {
         let generations = || s.partitions().into_iter().map(|p| s.generation(p)).collect::<Vec<_>>();
         let transfers = || s.testbed.borrow().checkers.transfers();
         let load = s.start_appending(Duration::ZERO);
-        let (generations_before, transfers_before, stopped_at) = (generations(), transfers(), s.now());
+        let generations_before = generations();
+        let transfers_before = transfers();
+        let stopped_at = s.now();
         s.stop(1);
         // There are five transfers: four data partitions and the consistent core.
         assert!(

@@ -68,7 +68,8 @@ fn snapshot_removes_only_covered_records_and_then_log_is_idle() {
 fn snapshots_remove_nothing_until_log_is_altered() {
     scenario_with(state_machines_below(4), |s| {
         let id = create_log(s, LogOptions::until_trimmed());
-        let (end, cluster) = (append(s, id), s.client().handle.cluster());
+        let end = append(s, id);
+        let cluster = s.client().handle.cluster();
         snapshot(s, id, s.leader(id));
         assert!(s.wait(cluster.create_log("kv", LogOptions::until_snapshotted())).is_err());
         assert_start_stays(s, id, Offset(0));
@@ -81,7 +82,8 @@ fn snapshots_remove_nothing_until_log_is_altered() {
 fn cursor_holds_snapshotted_records() {
     scenario_with(state_machines_below(4), |s| {
         let id = create_log(s, LogOptions::until_snapshotted());
-        let (end, partition) = (append(s, id), s.client().partition(id));
+        let end = append(s, id);
+        let partition = s.client().partition(id);
         s.wait(partition.set_cursor("audit", Offset(2))).unwrap();
         snapshot(s, id, s.leader(id));
         wait_for_start(s, id, Offset(2));
@@ -111,7 +113,8 @@ fn snapshotted_records_stay_until_majority_has_state() {
 fn follower_without_snapshot_rebuilds_state_after_leader_is_lost() {
     scenario_with(state_machines_below(4), |s| {
         let id = create_log(s, LogOptions::until_snapshotted());
-        let (end, old_leader) = (append(s, id), s.leader(id));
+        let end = append(s, id);
+        let old_leader = s.leader(id);
         snapshot(s, id, old_leader);
         wait_for_start(s, id, end);
         s.run_for(secs(3));

@@ -28,7 +28,8 @@ pub struct BareClient {
 impl BareClient {
     /// Creates a client without connections.
     pub fn new(io: Box<dyn Io>, options: ClientOptions) -> BareClient {
-        let (queue, dispatcher) = (Coalescer::new(&options), Dispatcher::new(options));
+        let queue = Coalescer::new(&options);
+        let dispatcher = Dispatcher::new(options);
         let (finished, completions, queued, tags) = Default::default();
         BareClient { io, dispatcher, finished, completions, queue, queued, tags, next_tag: 0 }
     }
@@ -104,7 +105,8 @@ impl BareClient {
 /// Delivers I/O completions to a transport and runs its timers. The caller must handle the returned events, and then
 /// flush the transport.
 pub fn poll_transport(transport: &mut dyn Transport, io: &mut dyn Io, wait: Wait) -> Vec<TransportEvent> {
-    let (mut completions, mut events) = (Vec::new(), Vec::new());
+    let mut completions = Vec::new();
+    let mut events = Vec::new();
     io.poll(wait, &mut completions);
     for completion in completions {
         assert_eq!(completion.tag.class, IoClass::Net);

@@ -53,7 +53,8 @@ impl SumMachine {
     }
 
     fn store(&self, at: Applied) -> io::Result<()> {
-        let (mut file, bytes) = (self.file()?, [&self.sum.to_le_bytes()[..], &at.to_bytes()].concat());
+        let mut file = self.file()?;
+        let bytes = [&self.sum.to_le_bytes()[..], &at.to_bytes()].concat();
         // With this bug, the 8 bytes of the sum and the position are separate writes, and a crash can fall between
         // them.
         let first_write_len = if self.bug == Bug::PositionNotWrittenAtomically { 8 } else { bytes.len() };
@@ -175,7 +176,8 @@ fn sum_cluster(root: &Path, nodes: u64, seed: u64) -> TestCluster {
 }
 
 fn sum_cluster_with(root: &Path, nodes: u64, seed: u64, settings: &[(&str, &str)]) -> TestCluster {
-    let (root, settings) = (root.to_owned(), [settings, &[("retention.follower_bytes", "0B")]].concat());
+    let root = root.to_owned();
+    let settings = [settings, &[("retention.follower_bytes", "0B")]].concat();
     TestCluster::with(seed, nodes, &settings, move |node| {
         let path = root.join(node.to_string());
         tidelog::machines(move |_| Some(SumMachine { bug: Bug::None, path: path.clone(), sum: 0 }))
@@ -258,7 +260,8 @@ fn new_cluster_rejects_state_from_old_cluster() {
 fn state_moves_with_replica_off_drained_node_and_back() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = sum_cluster(root.path(), 4, 5);
-    let (admin, drained_node) = (Admin::new(cluster.client()), cluster.leader(PARTITION));
+    let admin = Admin::new(cluster.client());
+    let drained_node = cluster.leader(PARTITION);
     append_and_flush(&mut cluster, &[], 10);
     assert_eq!(cluster.run(admin.drain(drained_node, false)).unwrap().movable_replicas, Some(0));
     let others: Vec<u64> = (1..=4).filter(|node| *node != drained_node.0).collect();

@@ -65,7 +65,8 @@ impl Harness {
             .fold(config, |config, value| config.set("replication.leader_first", *value));
         let mut config = config.build().unwrap();
         (config.wal.segment_size, config.wal.batch_max) = (648 << 10, 256 << 10);
-        let (io, options) = (self.world.boot(node), Options::from(&config));
+        let io = self.world.boot(node);
+        let options = Options::from(&config);
         let (sender, commands) = command_channel(options.limits.inbox, tidelog_io::Io::waker(&io));
         let mut process = SimProcess { shards: Vec::new(), handles: Some(sender.handles().seeded(node)) };
         let transport = Box::new(NetTransport::new(net_options(&options)));
@@ -86,7 +87,8 @@ impl Harness {
     }
 
     fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
-        let (mut future, mut cx) = (std::pin::pin!(future), Context::from_waker(Waker::noop()));
+        let mut future = std::pin::pin!(future);
+        let mut cx = Context::from_waker(Waker::noop());
         self.run_until(TIMEOUT, |_| {
             if let Poll::Ready(output) = future.as_mut().poll(&mut cx) { Some(output) } else { None }
         })
@@ -189,7 +191,8 @@ fn cut_power_repeatedly(partitions: usize, leader_first: Option<&'static str>) -
         100 * std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| rounds.parse::<u64>().unwrap());
     let mut epochs_by_loss = Vec::new();
     for seed in 0..losses / LOSSES_PER_CLUSTER {
-        let (mut harness, mut random) = (Harness::new(seed, partitions, leader_first), Random::new(seed));
+        let mut harness = Harness::new(seed, partitions, leader_first);
+        let mut random = Random::new(seed);
         // On slow disks, the replicas are more often writing the same entries at the same time.
         let flush_delay = Duration::from_millis([0, 2][random.below(2) as usize]);
         for _ in 0..LOSSES_PER_CLUSTER {

@@ -55,7 +55,8 @@ fn cluster_with_unannounced_commit(root: &Path) -> (TestCluster, u64) {
     append_and_flush(&mut cluster, &[1, 2], 9);
     let leader = cluster.leader(PARTITION).0;
     let log = cluster.replica(NodeId(leader), PARTITION);
-    let (append, trim) = (log.append(vec![1]), log.trim(Offset(10)));
+    let append = log.append(vec![1]);
+    let trim = log.trim(Offset(10));
     let last = cluster.run(append).unwrap().index;
     cluster.run(trim).unwrap();
     assert!(watermarks(&cluster, 3 - leader).high_water < last);
@@ -82,8 +83,8 @@ fn lost_state_is_rebuilt_from_leader_that_applied_less() {
 fn replica_without_state_acknowledges_new_leader_but_not_new_appends() {
     let root = tempfile::tempdir().unwrap();
     let (mut cluster, leader) = cluster_with_unannounced_commit(root.path());
-    let (last_applied, snapshot_blocker) =
-        (watermarks(&cluster, leader).applied, block_call(root.path(), leader, "snapshot"));
+    let last_applied = watermarks(&cluster, leader).applied;
+    let snapshot_blocker = block_call(root.path(), leader, "snapshot");
     cluster.kill(NodeId(leader));
     lose_state(&mut cluster, root.path(), 3 - leader);
     cluster.start(NodeId(leader));

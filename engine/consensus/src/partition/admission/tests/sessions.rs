@@ -20,7 +20,8 @@ impl Partition {
     }
 
     fn start(restored: RestoredState, clock: Clock) -> Partition {
-        let (mut replica, mut effects) = (Replica::new(config(), restored, clock), Effects::default());
+        let mut replica = Replica::new(config(), restored, clock);
+        let mut effects = Effects::default();
         replica.tick(clock, &mut effects);
         let mut partition = Partition { replica, clock };
         partition.complete_writes(effects);
@@ -74,7 +75,8 @@ impl Partition {
     /// Appends a record and returns its offset. A `token` of 0 means no fencing token.
     fn append(&mut self, session: SessionId, sequence: u64, token: u64) -> Result<u64, Rejection> {
         let session = Some(SessionRef { session, sequence: Sequence(sequence) });
-        let (batch, fence) = (BatchHead::ONE, (token > 0).then_some(Fence::writer(token)));
+        let batch = BatchHead::ONE;
+        let fence = (token > 0).then_some(Fence::writer(token));
         let append =
             Proposal::Append { batch, session, fence, expected_end: None, record_bytes: 192, payload_crc: 0 };
         self.request(append).map(|receipt| receipt.offset.0)

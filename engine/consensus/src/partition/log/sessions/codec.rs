@@ -27,7 +27,8 @@ pub(super) const RESULT_BYTES: usize = 8 * 4;
 /// Appends the index and the count of each sequence range. Sequence numbers that belong to unknown entries are written
 /// as a range with index 0.
 fn put_ranges(out: &mut Vec<u8>, session: &Session) {
-    let (mut next_sequence, mut ranges) = (session.last_pruned + 1, Vec::new());
+    let mut next_sequence = session.last_pruned + 1;
+    let mut ranges = Vec::new();
     for range in &session.ranges {
         ranges.extend((range.sequence > next_sequence).then(|| [0, range.sequence - next_sequence]));
         ranges.push([range.index, range.count]);
@@ -54,7 +55,8 @@ fn take_timestamps(
     let mut previous: Option<(u64, u64)> = None;
     (0..input.count(TIMESTAMP_BYTES)?)
         .map(|_| {
-            let (index, timestamp) = (input.number()?, input.number()?);
+            let index = input.number()?;
+            let timestamp = input.number()?;
             let is_ascending = previous.is_none_or(|(previous_index, previous_timestamp)| {
                 previous_index < index && previous_timestamp < timestamp
             });
@@ -132,9 +134,11 @@ impl Sessions {
         const SESSION_BYTES_MIN: usize = 48;
         for _ in 0..input.count(SESSION_BYTES_MIN)? {
             let id = input.number()?;
-            let (flags, key) = (input.number()?, take_key(input)?);
+            let flags = input.number()?;
+            let key = take_key(input)?;
             // `encode_after` lists the values of both kinds.
-            let (open_kind, end_kind) = (flags & 0xff, flags >> 8 & 0xff);
+            let open_kind = flags & 0xff;
+            let end_kind = flags >> 8 & 0xff;
             let terms = SessionTerms::from_word(flags >> 16).ok_or(INVALID)?;
             let mut session = Session { key: (open_kind > 0).then_some(key), terms, ..Session::default() };
             session.expiry_ms = input.number()?;

@@ -42,7 +42,8 @@ impl SessionSlot {
         if table.len() < SESSIONS_MAX / 2 {
             return Ok(SessionSlot::default());
         }
-        let (mut pinned_count, mut open_count) = (0, 0);
+        let mut pinned_count = 0;
+        let mut open_count = 0;
         for session in
             table.sessions.values().filter(|session| session.acquisition.is_none() && session.is_open(now))
         {
@@ -96,8 +97,8 @@ impl SessionSlot {
     /// every slot it can therefore blocks others for a minute, not for the whole configured time.
     pub(crate) fn expiry_ms(self, configured: Duration) -> u64 {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (free_slots, half_of_slots) =
-            (SESSIONS_MAX.saturating_sub(self.pinned_count) as u128, SESSIONS_MAX as u128 / 2);
+        let free_slots = SESSIONS_MAX.saturating_sub(self.pinned_count) as u128;
+        let half_of_slots = SESSIONS_MAX as u128 / 2;
         let scaled_ms = u128::from(ms(configured)) * free_slots.min(half_of_slots) / half_of_slots;
         u64::try_from(scaled_ms).unwrap_or(u64::MAX).max(ms(configured.min(REDUCED_EXPIRY_MIN)))
     }

@@ -85,7 +85,8 @@ impl Fences {
         if !tokens.is_empty() {
             let median_slot = tokens.len() / 2;
             self.floor = self.floor.max(*tokens.select_nth_unstable(median_slot).1);
-            let (tokens, floor) = (&mut self.tokens, self.floor);
+            let tokens = &mut self.tokens;
+            let floor = self.floor;
             tokens.retain(|resource, token| {
                 !resource.is_named() || *token > floor || pinned_resources.contains(resource)
             });
@@ -257,7 +258,8 @@ impl Fences {
         const RAISE_BYTES: usize = 32;
         let mut previous_resource = None;
         for _ in 0..input.count(TOKEN_BYTES)? {
-            let (resource, token) = (take_resource(input)?, input.number()?);
+            let resource = take_resource(input)?;
+            let token = input.number()?;
             if previous_resource >= Some(resource) || token == 0 {
                 return Err(INVALID);
             }
@@ -265,8 +267,9 @@ impl Fences {
             fences.tokens.insert(resource, token);
         }
         for _ in 0..input.count(RAISE_BYTES)? {
-            let (index, resource, previous_token) =
-                (Index(input.number()?), take_resource(input)?, input.number()?);
+            let index = Index(input.number()?);
+            let resource = take_resource(input)?;
+            let previous_token = input.number()?;
             if index > last || fences.raises.back().is_some_and(|raise| raise.index >= index) {
                 return Err(INVALID);
             }

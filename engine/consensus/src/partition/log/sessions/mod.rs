@@ -267,7 +267,8 @@ impl Sessions {
     ) -> SequenceStatus {
         let session = self.sessions.get(&request.session).filter(|session| session.is_open(now));
         let Some(session) = session else { return SequenceStatus::Expired };
-        let (sequence, next) = (request.sequence.0, session.next_sequence());
+        let sequence = request.sequence.0;
+        let next = session.next_sequence();
         if sequence == next {
             let is_superseded = session.acquisition.is_some_and(|(token, _)| Some(token) < writer_token);
             return if is_superseded { SequenceStatus::Superseded } else { SequenceStatus::Next };
@@ -307,7 +308,8 @@ impl Sessions {
     /// entry.
     #[inline]
     pub(crate) fn apply_batched(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
-        let (index, timestamp) = (entry.position.index, entry.timestamp);
+        let index = entry.position.index;
+        let timestamp = entry.timestamp;
         if index <= self.pruned_to {
             return Ok(()); // the table from the snapshot already includes this entry
         }
@@ -376,7 +378,8 @@ impl Sessions {
     /// Ends the session that the entry closes or evicts, unless this table has already dropped it. If an unknown entry
     /// opened the session, a placeholder records its end.
     fn end_session(&mut self, entry: &EntryMeta) {
-        let (index, is_eviction) = (entry.position.index, entry.control.session().is_some());
+        let index = entry.position.index;
+        let is_eviction = entry.control.session().is_some();
         if let Some(id) = entry.control.ended_session().filter(|id| id.0 < index.0)
             && (self.sessions.contains_key(&id) || self.unknown.contains(Index(id.0)))
         {
@@ -391,7 +394,8 @@ impl Sessions {
         entry: &EntryMeta,
         high_water: Index,
     ) -> Result<(), SessionFault> {
-        let (index, SessionRef { session: id, sequence }) = (entry.position.index, request);
+        let index = entry.position.index;
+        let SessionRef { session: id, sequence } = request;
         let ranges_max = self.ranges_max();
         let session = match self.sessions.get_mut(&id) {
             Some(session) if session.ended_by.is_none() => {

@@ -228,7 +228,8 @@ impl Session {
     /// requests. Returns the index of the last pruned request.
     #[inline]
     pub(super) fn prune_excess(&mut self, ranges_max: usize, high_water: Index) -> Index {
-        let (mut last_pruned_index, newest_sequence) = (Index::ZERO, self.next_sequence() - 1);
+        let mut last_pruned_index = Index::ZERO;
+        let newest_sequence = self.next_sequence() - 1;
         while self.ranges.len() > ranges_max || newest_sequence - self.last_pruned > RETRY_WINDOW as u64 {
             let retained_count = newest_sequence - self.last_pruned;
             let range_count = self.ranges.len();

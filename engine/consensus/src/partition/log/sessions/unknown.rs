@@ -47,7 +47,8 @@ impl Sessions {
     /// # Errors
     /// If the entry contradicts the table, which is then unchanged.
     pub(crate) fn resolve_entry(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
-        let (index, timestamp) = (entry.position.index, entry.timestamp);
+        let index = entry.position.index;
+        let timestamp = entry.timestamp;
         if !self.unknown.contains(index) {
             return Ok(());
         }
@@ -236,8 +237,9 @@ impl Session {
         let mut merged = self.clone();
         for range in other.ranges.iter().filter(|range| range.last_index() > end.0) {
             let skipped_count = end.next().0.saturating_sub(range.index);
-            let (sequence, index, count) =
-                (range.sequence + skipped_count, range.index + skipped_count, range.count - skipped_count);
+            let sequence = range.sequence + skipped_count;
+            let index = range.index + skipped_count;
+            let count = range.count - skipped_count;
             if sequence < merged.next_sequence() {
                 return false;
             }
@@ -404,8 +406,8 @@ mod tests {
                     .filter(|id| sessions.sessions[id].ended_by.is_none());
                 let next = match action {
                     8 | 9 if session_to_end.is_some() => {
-                        let (key, terms) =
-                            (tidelog_types::SessionKey(u128::from(index % 8)), Default::default());
+                        let key = tidelog_types::SessionKey(u128::from(index % 8));
+                        let terms = Default::default();
                         let eviction = Control::Session { key, expiry_ms: 0, terms, evicts: session_to_end };
                         let control =
                             session_to_end.filter(|_| action == 8).map_or(eviction, Control::SessionClose);
@@ -498,7 +500,8 @@ mod tests {
         ) {
             let mut log = log;
             let build = |log: &[EntryMeta], unknown_indexes: &[u64]| {
-                let (mut table, mut high_water) = (Sessions::default(), Index::ZERO);
+                let mut table = Sessions::default();
+                let mut high_water = Index::ZERO;
                 for (entry_index, entry) in (1..).zip(log) {
                     if unknown_indexes.contains(&entry_index) {
                         table.append_unknown(Index(entry_index), Index(entry_index));
@@ -515,7 +518,8 @@ mod tests {
             let property_holds = |table: &Sessions, log: &[EntryMeta]| {
                 let intact = table_from(log);
                 (1..4).map(ResourceId::named).all(|resource| {
-                    let (reported, actual) = (table.newest_token(resource), intact.newest_token(resource));
+                    let reported = table.newest_token(resource);
+                    let actual = intact.newest_token(resource);
                     reported == actual || reported == 0 && actual <= table.token_floor()
                 })
             };
@@ -550,9 +554,12 @@ mod tests {
             unknown_indexes in proptest::collection::vec(1u64..60, 0..4),
             (end, pruned_at) in (0usize..60, 0usize..60),
         ) {
-            let (end, pruned_at, last) = (end.min(log.len()), pruned_at.min(log.len()), Index(log.len() as u64));
+            let end = end.min(log.len());
+            let pruned_at = pruned_at.min(log.len());
+            let last = Index(log.len() as u64);
             let pruned = |table: Sessions, index: usize| table.pruned(Index(index as u64), Index::ZERO);
-            let (mut table, mut bytes) = (pruned(table_with_unknown(&log, &unknown_indexes), pruned_at), Vec::new());
+            let mut table = pruned(table_with_unknown(&log, &unknown_indexes), pruned_at);
+            let mut bytes = Vec::new();
             table.encode(&mut bytes);
             prop_assert_eq!(&Sessions::decode(&mut NumberReader::new(&bytes), last, table.unknown.clone()).unwrap(), &table);
             prop_assert!(table.resolve_prefix(&pruned(table_from(&log[..end]), end), Index(end as u64), Index::ZERO));

@@ -41,7 +41,8 @@ impl CorruptSources {
         else {
             return false;
         };
-        let (file, reason) = (shared.path_of(base), "its record is corrupt".into());
+        let file = shared.path_of(base);
+        let reason = "its record is corrupt".into();
         let error = ReadError::Corrupt { file, offset: 0, partition, index: first, through: last, reason };
         shared.events.push(WalEvent::Corrupt { partition, first, last, generation, error });
         self.0.insert(base, entries);

@@ -173,7 +173,8 @@ impl Rewriter {
 
     /// The conditions for planning, assuming that appends have not paused.
     fn conditions(&self, shared: &SharedState) -> RewriteConditions {
-        let (segment_bytes, pressure) = (shared.options.segment_bytes, shared.disk_pressure());
+        let segment_bytes = shared.options.segment_bytes;
+        let pressure = shared.disk_pressure();
         RewriteConditions {
             segment_bytes,
             interleaved_budget: shared.options.interleaved_budget,
@@ -211,7 +212,8 @@ impl Rewriter {
 
     /// Plans and starts the next job, if any is needed.
     fn plan_next_job(&mut self, shared: &mut SharedState) {
-        let (now, conditions) = (shared.clock.now, self.conditions(shared));
+        let now = shared.clock.now;
+        let conditions = self.conditions(shared);
         let is_paused = now >= self.throttle.paused_from();
         if is_paused {
             shared.allocator.drop_surplus();
@@ -317,8 +319,8 @@ impl Rewriter {
                 && shared.is_tight()
                 && self.corrupt_sources.insert(shared, base, entries)
             {
-                let (subject, message) =
-                    (shared.path_of(base).display().to_string(), "it has a corrupt entry".into());
+                let subject = shared.path_of(base).display().to_string();
+                let message = "it has a corrupt entry".into();
                 self.writer.abandon(IoError {
                     kind: IoErrorKind::Other,
                     operation: "free",

@@ -140,7 +140,8 @@ impl SortedOutput {
         level: u8,
         fills_spare: bool,
     ) -> SortedOutput {
-        let (mut range_by_partition, mut ranges) = (FixedMap::default(), Vec::new());
+        let mut range_by_partition = FixedMap::default();
+        let mut ranges = Vec::new();
         let is_small = |bytes: u64| bytes * SMALL_PARTITION_DIVISOR < segment_bytes && !fills_spare;
         // The small partitions are assigned first, and leave at least one range for the others.
         for (has_small_partitions, ranges_max) in
@@ -163,7 +164,8 @@ impl SortedOutput {
         let buffer_bytes = bytes_per_range.clamp(*BUFFER_BYTES.start(), *BUFFER_BYTES.end()) as usize;
         let stagger_step_bytes = buffer_bytes / ranges.len().max(1);
         ranges.iter_mut().enumerate().for_each(|(i, range)| range.stagger_bytes = i * stagger_step_bytes);
-        let (pending_flush, files) = (None, Vec::new());
+        let pending_flush = None;
+        let files = Vec::new();
         SortedOutput {
             range_by_partition,
             ranges,
@@ -210,8 +212,10 @@ impl SortedOutput {
         } else if overflows_file && range.base.is_some() {
             self.pending_flush = Some((range_index, PendingFlush::File { is_full: true }));
         } else {
-            let (len, offset) = (bytes.len() as u32, range.buffer.len() as u64); // bounded by the record size
-            let (first, generation) = (header.index, header.generation);
+            let len = bytes.len() as u32;
+            let offset = range.buffer.len() as u64; // bounded by the record size
+            let first = header.index;
+            let generation = header.generation;
             let span = SummarySpan {
                 first,
                 count: 1,
@@ -291,7 +295,9 @@ impl SortedOutput {
         if first_run == 0 {
             range.buffered_runs.sort_unstable_by_key(|run| (run.partition, run.span.first));
         }
-        let (mut end_run, mut bytes, bytes_max) = (first_run, 0, WRITE_BYTES_MAX.min(*budget));
+        let mut end_run = first_run;
+        let mut bytes = 0;
+        let bytes_max = WRITE_BYTES_MAX.min(*budget);
         while let Some(run) = range.buffered_runs.get(end_run).filter(|_| bytes < bytes_max) {
             let span = SummarySpan { offset: range.written_bytes, ..run.span };
             EntryRun { span, ..*run }.append_to(&mut range.written_runs);
@@ -318,8 +324,8 @@ impl SortedOutput {
     ) {
         let range = &mut self.ranges[range_index];
         let Some(base) = range.base.take() else { return };
-        let (mut written_runs, entry_bytes) =
-            (std::mem::take(&mut range.written_runs), std::mem::take(&mut range.written_bytes));
+        let mut written_runs = std::mem::take(&mut range.written_runs);
+        let entry_bytes = std::mem::take(&mut range.written_bytes);
         written_runs.sort_by_key(|run| (run.partition, run.span.first));
         let mut spans = PartitionSpans::default();
         for runs in written_runs.chunk_by(|a, b| a.partition == b.partition) {
@@ -364,9 +370,12 @@ fn copied_runs(written_runs: &[EntryRun]) -> Vec<(PartitionId, CopiedRange)> {
         (a.partition, a.source, a.next_index()) == (b.partition, b.source, b.span.first)
     };
     let merged_runs = written_runs.chunk_by(continues).rev().map(|runs| {
-        let (first, last) = (runs[0], runs[runs.len() - 1]);
+        let first = runs[0];
+        let last = runs[runs.len() - 1];
         let bytes = runs.iter().map(|run| run.span.bytes).sum();
-        let (source, before, after) = (first.source, first.span.before, last.after);
+        let source = first.source;
+        let before = first.span.before;
+        let after = last.after;
         (
             first.partition,
             CopiedRange {

@@ -100,7 +100,8 @@ impl RewriteConditions {
     /// Plans a rewrite of the longest prefix of `files` for which there is disk space. `level` is the merge level of
     /// the output. Sorted segments are read first, because they hold the older entries.
     fn plan_prefix(&self, files: impl Iterator<Item = Candidate>, level: u8) -> Option<RewritePlan> {
-        let (mut copied_bytes, bytes_max) = (0, self.available_bytes.min(SEGMENTS_MAX * self.segment_bytes));
+        let mut copied_bytes = 0;
+        let bytes_max = self.available_bytes.min(SEGMENTS_MAX * self.segment_bytes);
         let fitting_files = files.take(SOURCES_MAX).take_while(|(_, file)| {
             copied_bytes += file.live_bytes;
             // The first file may exceed `SEGMENTS_MAX` on its own, as long as the disk has room for it.
@@ -258,7 +259,8 @@ mod tests {
                 },
             )
         };
-        let (all_files, mut totals): (Vec<_>, _) = ((0..).zip(files).map(file).collect(), Totals::default());
+        let all_files: Vec<_> = (0..).zip(files).map(file).collect();
+        let mut totals: _ = Totals::default();
         all_files.iter().for_each(|(_, file)| totals.replace(Totals::default(), file.totals()));
         let includes_dense =
             conditions.pressure.rewrites_dense_files(totals.live_bytes, totals.garbage_bytes);

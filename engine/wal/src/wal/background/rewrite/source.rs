@@ -314,8 +314,8 @@ impl LoadedExtent {
                 break;
             }
             if let Some((header, _)) = &intact_record {
-                let (bytes, before) =
-                    (&remaining_bytes[..header.record_bytes()], Boundary::before(header).tighter(boundary));
+                let bytes = &remaining_bytes[..header.record_bytes()];
+                let before = Boundary::before(header).tighter(boundary);
                 if !copy(LiveRecord { header, bytes, before }) {
                     live_span.span = LookupSpan { before, ..span.rest_from(live_span.first, before) };
                     return false;

@@ -149,7 +149,8 @@ mod tests {
     /// Regression test: one small batch per second used to keep a WAL from ever freeing its garbage and its spares.
     #[test]
     fn trickle_of_writes_still_counts_as_paused() {
-        let (mut throttle, second) = (Throttle::new(Monotonic(0)), |n: u64| Monotonic(n * 1_000_000_000));
+        let mut throttle = Throttle::new(Monotonic(0));
+        let second = |n: u64| Monotonic(n * 1_000_000_000);
         throttle.record_traffic(MIB as u64, second(1));
         (2..10).for_each(|n| throttle.record_traffic(4096, second(n)));
         assert_eq!(throttle.paused_from(), second(6));

@@ -128,8 +128,8 @@ fn tools_report_a_corrupt_snapshot_that_replaces_the_log() {
     };
     assert!(script.run_until(60_000, snapshot_replaces_log));
     script.crash(1);
-    let (world, options) =
-        (&script.run.testbed.world, script.run.testbed.profile.options(1, &script.run.testbed.world));
+    let world = &script.run.testbed.world;
+    let options = script.run.testbed.profile.options(1, &script.run.testbed.world);
     let dry_run = || tidelog::internal::directory::DryRun::for_shard(&mut world.boot(1), &options);
     let intact = dry_run();
     assert!(intact.rejection.is_none() && intact.corrupt_files.is_empty(), "{intact:?}");

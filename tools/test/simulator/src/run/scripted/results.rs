@@ -10,7 +10,8 @@ fn entries_leader_cannot_apply_are_acknowledged_without_result() {
         profile.state_machines = true;
         profile.state_machine_profile.delay_max = Duration::from_millis(300);
     });
-    let (leader, outcomes_before) = (script.leader(), script.run.testbed.checkers.history.outcomes);
+    let leader = script.leader();
+    let outcomes_before = script.run.testbed.checkers.history.outcomes;
     assert!(outcomes_before.results > 0);
     script.run.testbed.world.hang_disk(leader, Duration::from_secs(60));
     assert!(
