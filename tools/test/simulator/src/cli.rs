@@ -44,6 +44,12 @@ struct Args {
     /// Corrupt stored bytes in every seed, not only in some. One intact copy of each entry always remains
     #[arg(long)]
     corruption: bool,
+    /// Include this workload, fault or trial in every seed whose cluster allows it. May be repeated
+    #[arg(long, value_name = "SWITCH")]
+    with: Vec<String>,
+    /// Leave out this workload, fault or trial. May be repeated
+    #[arg(long, value_name = "SWITCH")]
+    without: Vec<String>,
     /// Number of seeds that run in parallel. Default: the number of CPU cores
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
@@ -128,7 +134,10 @@ fn run(args: Args) -> std::io::Result<bool> {
         (None, None) => 0..=0,
     };
     let trace_lines = args.trace_lines.unwrap_or(if args.seed.is_some() { TRACE_LINES } else { 0 });
+    let forced_on = args.with.into_iter().map(|name| (name, true));
+    let forced_off = args.without.into_iter().map(|name| (name, false));
     let options = SimOptions {
+        overrides: forced_on.chain(forced_off).collect(),
         seconds: args.seconds,
         corruption: args.corruption,
         trace_lines,

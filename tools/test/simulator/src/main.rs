@@ -44,6 +44,7 @@ mod schedule;
 mod scheduled_event;
 mod shared_io;
 mod state_machine;
+mod switches;
 mod tail_checker;
 mod tap;
 mod testbed;
@@ -75,11 +76,19 @@ struct SimOptions {
     corruption: bool,
     /// The number of trace lines to report with a failure.
     trace_lines: usize,
+    /// The switches that are forced on or off.
+    overrides: switches::Overrides,
 }
 
 impl Default for SimOptions {
     fn default() -> SimOptions {
-        SimOptions { seed: 0, seconds: 60, corruption: false, trace_lines: 0 }
+        SimOptions {
+            seed: 0,
+            seconds: 60,
+            corruption: false,
+            trace_lines: 0,
+            overrides: switches::Overrides::new(),
+        }
     }
 }
 
@@ -87,6 +96,10 @@ impl SimOptions {
     /// Returns the command that reproduces this run.
     fn replay_command(&self) -> String {
         let corruption = if self.corruption { " --corruption" } else { "" };
-        format!("tidelog-simulator --seed {} --seconds {}{corruption}", self.seed, self.seconds)
+        let flag = |(name, is_on): (&String, &bool)| {
+            format!(" --{} {name}", if *is_on { "with" } else { "without" })
+        };
+        let overrides: String = self.overrides.iter().map(flag).collect();
+        format!("tidelog-simulator --seed {} --seconds {}{corruption}{overrides}", self.seed, self.seconds)
     }
 }

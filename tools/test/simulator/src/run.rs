@@ -42,6 +42,7 @@ use crate::profile::Profile;
 use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport};
 use crate::schedule::{InjectedFault, Schedule};
 use crate::scheduled_event::ScheduledEvent;
+use crate::switches::{Overrides, Switches};
 use crate::testbed::{RestartPolicy, Testbed};
 use crate::time::{MILLISECOND, SECOND};
 use focus::Focus;
@@ -57,6 +58,7 @@ const ALL_TRIALS_FROM_SECONDS: u64 = 60;
 /// A run in progress.
 struct Run {
     testbed: Testbed,
+    switches: Switches,
     schedule: Schedule,
     triggered: TriggeredFaults,
     gray: GrayFaults,
@@ -72,8 +74,9 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     let world = World::new(options.seed);
     world.retain_trace_lines(options.trace_lines);
     let mut random = Random::new(options.seed ^ 0x5EED_0F7E_5713_0001);
+    let switches = Switches::new(options.seed, options.overrides.clone());
     let focus = Focus::draw(&mut random);
-    let profile = focus.profile(&mut random);
+    let profile = focus.profile(&switches, &mut random);
     let mut schedule = Schedule::draw(options, &profile.nodes, &mut random);
     if let Some(ppm) = profile.extreme_drift_ppm {
         schedule.plan.drift_ppm_max = ppm;
@@ -83,6 +86,7 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     }
     focus.add_faults(&mut schedule, options.seconds, &mut random);
     let mut run = Run::new(world, profile, schedule, random);
+    run.switches = switches;
     run.triggered = TriggeredFaults::draw(focus.required_trigger(), options.seconds, &mut run.testbed.random);
     let failure = match panics::catch(|| run_all_phases(&mut run, options.seconds)) {
         Ok(Ok(())) => None,
@@ -146,9 +150,9 @@ fn check_liveness(run: &mut Run, seconds: u64) -> CheckResult {
     fault_free::wait_for_repairs(run)?;
     consistent_core::check_core_liveness(run)?;
     progress::check_progress(run)?;
-    maybe_run_trial(run, seconds, stalls::check_disk_stall)?;
-    maybe_run_trial(run, seconds, fault_free::check_wal_space)?;
-    maybe_run_trial(run, seconds, disk_rollback::check_disk_rollback)
+    maybe_run_trial(run, seconds, "trial-disk-stall", stalls::check_disk_stall)?;
+    maybe_run_trial(run, seconds, "trial-wal-space", fault_free::check_wal_space)?;
+    maybe_run_trial(run, seconds, "trial-disk-rollback", disk_rollback::check_disk_rollback)
 }
 
 /// Recovers the partitions that wait for an operator, and checks that they make progress again.
@@ -165,13 +169,13 @@ fn recover_undecided_partitions(run: &mut Run) -> CheckResult {
 /// Runs the trials that change the cluster's members or destroy data.
 fn run_destructive_trials(run: &mut Run, seconds: u64) -> CheckResult {
     joined_node::add_node(run)?;
-    maybe_run_trial(run, seconds, disk_replacement::replace_disk)?;
-    maybe_run_trial(run, seconds, addresses::remove_and_rejoin_node)?;
+    maybe_run_trial(run, seconds, "trial-disk-replacement", disk_replacement::replace_disk)?;
+    maybe_run_trial(run, seconds, "trial-rejoin", addresses::remove_and_rejoin_node)?;
     run.testbed.checkers.check_linearizable()?;
     lost_quorum::lose_majority(run)?;
     hostile::run_hostile_phase(run)?;
     if !run.hostile.has_begun() {
-        maybe_run_trial(run, seconds, every_copy::corrupt_every_copy)?;
+        maybe_run_trial(run, seconds, "trial-every-copy", every_copy::corrupt_every_copy)?;
         fault_free::wait_for_convergence(run)?;
     }
     Ok(())
@@ -179,8 +183,13 @@ fn run_destructive_trials(run: &mut Run, seconds: u64) -> CheckResult {
 
 /// Runs an optional trial. A trial takes at least as long as the faults of a short run, so it is included with a
 /// probability that rises with the run's `seconds`.
-fn maybe_run_trial(run: &mut Run, seconds: u64, trial: fn(&mut Run) -> CheckResult) -> CheckResult {
-    if run.testbed.random.below(ALL_TRIALS_FROM_SECONDS) < seconds { trial(run) } else { Ok(()) }
+fn maybe_run_trial(
+    run: &mut Run,
+    seconds: u64,
+    name: &'static str,
+    trial: fn(&mut Run) -> CheckResult,
+) -> CheckResult {
+    if run.switches.is_on(name, 100 * seconds / ALL_TRIALS_FROM_SECONDS) { trial(run) } else { Ok(()) }
 }
 
 impl Run {
@@ -193,6 +202,7 @@ impl Run {
         testbed.fault_counts.declare([restarts::CORRUPT_END, stalls::STALL_SURVIVED]);
         Run {
             gray: GrayFaults::draw(testbed.world.seed()),
+            switches: Switches::new(testbed.world.seed(), Overrides::new()),
             testbed,
             schedule,
             triggered: TriggeredFaults::default(),
@@ -346,6 +356,7 @@ impl Run {
             rejected: outcomes.rejected,
             reads: outcomes.reads,
             faults: self.event_counts().into_iter().map(|(name, count)| (name.to_owned(), count)).collect(),
+            switches: self.switches.turned_on(),
             marks: take_coverage_marks(),
             failure,
         }

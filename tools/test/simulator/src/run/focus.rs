@@ -10,6 +10,7 @@
 use crate::faults::triggered::FaultTrigger;
 use crate::profile::{CoreAppProfile, Profile};
 use crate::schedule::{InjectedFault, Schedule};
+use crate::switches::Switches;
 use tidelog_sim::Random;
 
 /// The feature that a seed is guaranteed to exercise.
@@ -52,7 +53,7 @@ impl Focus {
     }
 
     /// Generates a random profile that is compatible with the focus.
-    pub(super) fn profile(self, random: &mut Random) -> Profile {
+    pub(super) fn profile(self, switches: &Switches, random: &mut Random) -> Profile {
         let mut profiles = std::iter::repeat_with(|| Profile::draw(random));
         let mut profile =
             profiles.find(|profile| self.is_compatible(profile)).expect("the iterator is infinite");
@@ -62,12 +63,11 @@ impl Focus {
             let tasks = random.between((1, 8)) as u32;
             profile.core_apps = CoreAppProfile { count, tasks, flood: self == Focus::KeyFlood };
         }
-        // Each of these draws uses its own random stream, so that it does not change the other draws of the seed.
-        profile.draw_failing_core(&mut Random::new(random.clone().bits() ^ 0xC04E));
-        profile.draw_state_machine_profile(&mut Random::new(random.clone().bits() ^ 0x57A7));
-        profile.draw_tuning(&mut Random::new(random.clone().bits() ^ 0x7E5E));
-        profile.draw_wal_budget(&mut Random::new(random.clone().bits() ^ 0x5027));
-        profile.certificates = Random::new(random.clone().bits() ^ 0x715).below(3) == 0;
+        profile.draw_failing_core(&mut switches.random("failing-core"));
+        profile.draw_state_machine_profile(&mut switches.random("state-machines"));
+        profile.draw_tuning(&mut switches.random("tuning"));
+        profile.draw_wal_budget(&mut switches.random("wal-budget"));
+        profile.certificates = switches.is_on("certificates", 33);
         if self == Focus::Logs || random.coin() {
             profile.add_log_owners();
         }
