@@ -110,8 +110,7 @@ impl<T> Pending<T> {
     /// Returns the request's error, or [`Error::Unknown`] if the engine stopped without responding.
     ///
     /// # Panics
-    /// On a shard thread (one of an embedded node's own threads, which run state machines and wakers), where blocking
-    /// would deadlock.
+    /// On a thread of an embedded node, as in a state machine or a waker, where blocking would deadlock.
     pub fn wait(self) -> Result<T, Error> {
         self.wait_for(None)
     }

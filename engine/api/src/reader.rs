@@ -184,8 +184,7 @@ impl<S: Stream + Unpin> Iterator for Blocking<S> {
     type Item = S::Item;
 
     /// # Panics
-    /// On a shard thread (one of an embedded node's own threads, which run state machines and wakers), where blocking
-    /// would deadlock.
+    /// On a thread of an embedded node, as in a state machine or a waker, where blocking would deadlock.
     fn next(&mut self) -> Option<S::Item> {
         assert_may_block("the iterator of a read or a tail");
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self.0).poll_next(cx)).flatten()

@@ -192,8 +192,7 @@ impl<T> RequestQueue<T> {
     /// without a response only on a timeout, or if nothing is in flight.
     ///
     /// # Panics
-    /// On a shard thread (one of an embedded node's own threads, which run state machines and wakers), where blocking
-    /// would deadlock.
+    /// On a thread of an embedded node, as in a state machine or a waker, where blocking would deadlock.
     pub fn wait(&mut self, timeout: Option<Duration>, completed: &mut Vec<Completed<T>>) {
         assert_may_block("RequestQueue::wait");
         // A spurious wake-up does not end the wait.

@@ -20,8 +20,7 @@ impl<F: Future + Unpin> Waiting<F> {
     /// Blocks this thread until the result is available.
     ///
     /// # Panics
-    /// On a shard thread (one of an embedded node's own threads, which run state machines and wakers), where blocking
-    /// would deadlock.
+    /// On a thread of an embedded node, as in a state machine or a waker, where blocking would deadlock.
     pub fn wait(mut self) -> F::Output {
         assert_may_block("Waiting::wait");
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self.0).poll(cx))

@@ -18,7 +18,7 @@ use tidelog_types::{Principal, PrincipalId};
 /// The name of the account that holds the default quotas. A default applies to each client that does not have its own
 /// limit for that quota.
 pub const EVERY_CLIENT: &str = "*";
-/// The maximum number of accounts, that is, of clients that have permissions or a quota, or are revoked.
+/// The maximum number of clients that have permissions or a quota, or are revoked.
 const ACCOUNTS_MAX: usize = 4096;
 /// The maximum number of grants per client.
 pub const GRANTS_MAX: usize = 64;

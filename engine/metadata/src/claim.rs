@@ -1,8 +1,4 @@
 //! The resources and task groups that leases are granted for: their names, and the ids that identify them in fences.
-//!
-//! A *resource* is any name that applications lock with a lease, such as `printer`. A *fence*
-//! ([`tidelog_types::Fence`]) is the resource id and fencing token that an append carries, so that a partition can
-//! reject the appends of an earlier holder.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

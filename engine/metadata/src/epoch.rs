@@ -1,8 +1,7 @@
 //! The layout of the numbers that the core issues: fencing tokens, versions and partition ids.
 //!
-//! The highest 16 bits of each number are the consistent core's *recovery epoch*, which advances whenever the core may
-//! have lost the tail of its log. So the numbers keep increasing even after such a loss. The recovery epoch is the
-//! generation divided by 65,536.
+//! The highest 16 bits of each number are the consistent core's recovery epoch, so the numbers keep increasing even
+//! after the core has lost the tail of its log. The epoch is computed as the generation divided by 65,536.
 
 use tidelog_types::{Generation, Position, RecoveryEpoch};
 
@@ -10,8 +9,7 @@ use tidelog_types::{Generation, Position, RecoveryEpoch};
 const INDEX_BITS: u32 = 48;
 
 /// Returns the lower bound of all tokens and versions from `generation` on. When the core is recovered without the tail
-/// of its log, it skips 65,536 generations (one recovery epoch), so the bound rises above all numbers issued in the
-/// lost part.
+/// of its log, it skips 65,536 generations, so the bound rises above all numbers issued in the lost part.
 pub(crate) fn epoch_floor(generation: Generation) -> u64 {
     (generation.0 >> 16).min(u16::MAX.into()) << INDEX_BITS
 }

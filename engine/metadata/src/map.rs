@@ -1,5 +1,4 @@
-//! The partition map, with the catalog of logs (their names, settings and partitions). Both are part of the state of
-//! the consistent core.
+//! The partition map, with the catalog of logs. Both are part of the state of the consistent core.
 //!
 //! A partition's own log determines its *current* members. The map holds a copy of them, as reported by the partition's
 //! leader, and its move requests ([`MoveRequest`]) give the *desired* members. A move request ends when a report shows

@@ -1,9 +1,8 @@
 //! The registry of nodes: the data directory that each node id stands for, and the address that the node has
 //! registered.
 //!
-//! The registry decides which data directory is admitted for a node. A directory is identified by its *incarnation*, a
-//! random id that changes when the directory is wiped. Addresses are only recorded here, because each node is the
-//! authority on its own [`Registration`].
+//! The registry decides which data directory is admitted for a node. A directory is identified by its incarnation.
+//! Addresses are only recorded here, because each node is the authority on its own [`Registration`].
 //!
 //! A directory counts as replaced only if the registry lists it as such. That fact never becomes false, so a node with
 //! a stale copy of the registry cannot exclude a directory that was admitted since.

@@ -1,8 +1,8 @@
 //! The partition map's record of which nodes run a state machine for each partition.
 //!
 //! The application on each node decides which partitions have a state machine there, so only the replicas know. A
-//! replica without one is *log-only*: it stores the log, but is not a copy of the state. The planner uses the replicas'
-//! reports to avoid moves that could never finish. Whether a move is safe is decided by the partition's leader.
+//! replica without one is log-only, and so is not a copy of the state. The planner uses the replicas' reports to avoid
+//! moves that could never finish. Whether a move is safe is decided by the partition's leader.
 
 use serde::{Deserialize, Serialize};
 use tidelog_types::NodeId;

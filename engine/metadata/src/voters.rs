@@ -3,10 +3,10 @@
 //! Every node of the cluster is a member of the core, so the partition map reaches each node by replication. Five of
 //! them vote, or three if fewer than five hosts have a node that is not drained. Each voter is on a different host.
 //!
-//! The voters follow the same rules as those of every other partition. A drained node (one that is being emptied of
-//! replicas) hands its vote to another node, and keeps it only if no other node can take it. Wherever possible, a
-//! majority survives the loss of one zone, if necessary with three voters instead of five. In addition, a voter that
-//! has been down for a long time hands its vote to a connected node.
+//! The voters follow the same rules as those of every other partition. A drained node hands its vote to another node,
+//! and keeps it only if no other node can take it. Wherever possible, a majority survives the loss of one zone, if
+//! necessary with three voters instead of five. In addition, a voter that has been down for a long time hands its vote
+//! to a connected node.
 
 use crate::map::PartitionMap;
 use std::collections::BTreeMap;

@@ -153,7 +153,7 @@ impl Request {
                         {
                             // The fencing tokens of an application-numbered resource are not granted by the cluster.
                             // The client chooses its own token and could fence all other writers with it, so it must
-                            // own the log. A resource is anything that applications lock, such as a device or a role.
+                            // own the log.
                             Some(resource) if !resource.is_named() && resource != ResourceId::WRITER => {
                                 ("append with a self-assigned fencing token", OwnLog, Never)
                             }

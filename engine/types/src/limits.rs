@@ -17,8 +17,7 @@ pub const CURSORS_MAX: usize = 64;
 /// Maximum number of [holds](crate::CursorName::is_hold), the cursors of running backups, per partition. They do not
 /// count towards the cursor limit.
 pub const HOLDS_MAX: usize = 16;
-/// Maximum number of resources with application-chosen ids whose fencing tokens a partition tracks. A resource is
-/// anything that applications lock, such as a device or a role.
+/// Maximum number of resources with application-chosen ids whose fencing tokens a partition tracks.
 pub const NUMBERED_FENCES_MAX: usize = 8 << 10;
 /// Maximum size of a state machine result that is returned to the client that appended the entry.
 pub const RESULT_BYTES_MAX: usize = 32 << 10;

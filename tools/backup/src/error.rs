@@ -6,7 +6,7 @@ use tidelog_protocol::{InvalidReason, RequestError};
 /// The reason why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The destination (the directory or S3 bucket that holds the backups) cannot be accessed.
+    /// The destination cannot be accessed.
     #[error("{destination}: {reason}")]
     Store {
         /// The destination, or a file in it.

@@ -1,5 +1,5 @@
-//! The history of a destination (the directory or bucket that holds backups): a numbered sequence of entries. Each
-//! entry is a file, and is either the manifest of a backup or the record of a prune.
+//! The history of a destination: a numbered sequence of entries. Each entry is a file, and is either the manifest of a
+//! backup or the record of a prune.
 //!
 //! Each backup or prune claims the next number with a conditional write, so it has seen every earlier entry. A prune
 //! first lists the backups that it retains and the files that it *condemns* (marks for deletion), and deletes only

@@ -1,4 +1,4 @@
-//! Lists and verifies the backups in a destination (a directory or an S3 bucket). Neither needs a cluster.
+//! Lists and verifies the backups in a destination. Neither needs a cluster.
 //!
 //! A *complete* backup covers all logs and was read from a quorum, unlike a partial or a stale one.
 

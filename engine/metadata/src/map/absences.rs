@@ -1,8 +1,8 @@
 //! Counts how long nodes have been offline, so that their replicas are eventually re-replicated to other nodes.
 //!
 //! In each *interval* (a fifteenth of the cluster setting `rereplicate-after`), the absence counter of an offline node
-//! increases and that of any other node decreases. At 15, the node counts as drained. A *hold* is a reason not to
-//! re-replicate, and caps the counter at 10. [`crate::rereplication`] has the details.
+//! increases and that of any other node decreases. At 15, the node counts as drained. Any reason to hold back
+//! re-replication caps the counter at 10. [`crate::rereplication`] has the details.
 
 use super::{PartitionMap, apply_each};
 use crate::rereplication::{RereplicationHold, RereplicationState};

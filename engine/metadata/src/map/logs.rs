@@ -52,8 +52,7 @@ impl PartitionMap {
         result.map_or_else(Outcome::LogRejected, |log| Outcome::Log(self.log_view(&log)))
     }
 
-    /// Creates the cluster's initial log (named `default`), once in the lifetime of a cluster. Returns whether the map
-    /// changed.
+    /// Creates the log `default`, once in the lifetime of a cluster. Returns whether the map changed.
     pub(super) fn create_first_log(&mut self, id: LogId, spec: LogSpec, nodes: &[NodeId]) -> bool {
         if self.is_bootstrapped() {
             return false;
@@ -137,7 +136,7 @@ impl PartitionMap {
         let owner = if grows && author != PrincipalId::NONE { author } else { log.owner };
         let log = self.apply_spec(LogInfo { owner, ..log }, spec, placement_nodes)?;
         if grows && !cursors.is_empty() {
-            // Only an admin may set a hold, which is the cursor of a running backup.
+            // Only an admin may set a hold.
             let cursors = cursors.into_iter().filter(|(name, _)| !name.is_hold());
             self.catalog.set_initial_cursors(id, cursors.take(CURSORS_MAX).collect());
         }

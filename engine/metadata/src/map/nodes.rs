@@ -1,7 +1,7 @@
 //! The commands that change the nodes in the partition map, and the predicates that say which roles a node may take.
 //!
 //! A node's data directory is identified by its incarnation, which changes when the directory is wiped. The
-//! [registry](crate::registry) records which directory is *admitted* for each node, that is, may act as that node.
+//! [registry](crate::registry) records which directory is admitted for each node.
 
 use super::PartitionMap;
 use crate::disk_forecast::DiskForecast;

@@ -76,8 +76,7 @@ pub struct Options {
     /// The maximum drift of any node's clock in parts per million, if lease reads are allowed.
     pub lease_drift_ppm: Option<u32>,
     /// The number of resources per partition whose fencing tokens are remembered. Beyond that, tokens that the
-    /// consistent core has granted are evicted, because the core knows them. A resource is anything that applications
-    /// lock, such as a device or a role.
+    /// consistent core has granted are evicted, because the core knows them.
     pub fences_retained: usize,
     /// The maximum number of a shard's replicas that campaign at once. Without this limit, thousands of simultaneous
     /// elections would exceed their timeouts and start over. Simulations lower it.

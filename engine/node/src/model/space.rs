@@ -129,7 +129,7 @@ impl SpaceRequirement {
     }
 }
 
-/// Returns this shard's even share of the replicas of the cluster's initial log (named `default`).
+/// Returns this shard's even share of the replicas of the log `default`.
 fn replicas_per_shard(options: &Options) -> u64 {
     let shards = options.nodes.len().max(options.replicas) as u64 * u64::from(options.shards.max(1));
     (options.partitions * options.replicas as u64).div_ceil(shards)

@@ -1,5 +1,5 @@
 //! The space that records take in a batch, and the classes of records. The class decides whether a record may use the
-//! *reserve*, the part of each batch that is kept free for control records such as hard state.
+//! part of each batch that is reserved for control records.
 //!
 //! This module only does arithmetic, and never inspects a batch.
 

@@ -1,10 +1,9 @@
 //! Builds the *spans* of a batch: the items in its footer that list its contents.
 //!
-//! A footer lists the records of its own batch, and repeats the list of the previous batch (the *echo*), so that
+//! A footer lists the records of its own batch, and repeats the list of the previous batch as its echo, so that
 //! recovery can identify the contents of a corrupt batch. There is one span for each range of consecutive entries of a
-//! partition and generation, even if other records lie between them, and one for each *control record* (a WAL record
-//! that is not a log entry, such as a vote or a truncation). This module does not know the batch's size limit, so the
-//! caller checks the footer's length before it puts a record.
+//! partition and generation, even if other records lie between them, and one for each control record. This module does
+//! not know the batch's size limit, so the caller checks the footer's length before it puts a record.
 
 use crate::format::{Span, footer_bytes};
 use crate::index::partition::PartitionLog;

@@ -1,5 +1,4 @@
-//! The record that ends a checkpoint, with the checkpoint's identity and the locations of its chunks. A checkpoint is
-//! the saved state from which recovery starts, and its *chunks* are the WAL records that hold that state. See
+//! The record that ends a checkpoint, with the checkpoint's identity and the locations of its chunks. See
 //! `docs/internals/formats/checkpoint.md`.
 
 use super::{FieldReader, FormatError};

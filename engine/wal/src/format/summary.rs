@@ -1,6 +1,6 @@
 //! A *summary* is the on-disk index of a segment or a sorted segment: it lists where the entries are, partition by
 //! partition. It is stored in chunks that can be read separately, and each chunk has one *group* of spans per
-//! partition. A *span* locates consecutive entries. See `docs/internals/formats/summary.md`.
+//! partition. See `docs/internals/formats/summary.md`.
 
 use super::{Boundary, FieldReader, FormatError, varint};
 use tidelog_types::limits::RECORD_ALIGN;

@@ -1,9 +1,9 @@
 //! The index of one partition: the location and the generation of each of its entries.
 //!
-//! Entries in the newest segments are found through *spans* in memory, sorted by index. A span covers consecutive
-//! entries of one generation within one batch, over at most [`SPAN_RANGE_MAX`] bytes, so finding an entry scans a
-//! bounded range. Records of other partitions may lie between a span's entries. A contiguous span has no such records,
-//! and is read as a whole without a scan.
+//! Entries in the newest segments are found through spans in memory, sorted by index. A span covers consecutive entries
+//! of one generation within one batch, over at most [`SPAN_RANGE_MAX`] bytes, so finding an entry scans a bounded
+//! range. Records of other partitions may lie between a span's entries. A contiguous span has no such records, and is
+//! read as a whole without a scan.
 //!
 //! For older segments and sorted segments, only *refs* stay in memory. A ref says that the entries from some index on
 //! are in a file, whose summary has the spans. A ref extends up to the next ref or span, so every range of old entries

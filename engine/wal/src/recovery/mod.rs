@@ -1,6 +1,6 @@
 //! WAL recovery: reading the log, classifying the invalid batches at its end, and starting a new epoch.
 //!
-//! Every successful open starts a new epoch, a numbered period that writes only to new segments.
+//! Every successful open starts a new WAL epoch, which writes only to new segments.
 
 pub(crate) mod epoch_replay;
 pub(crate) mod epoch_tail;

@@ -41,7 +41,7 @@ pub struct RecoveryReport {
     pub removed: usize,
     /// Files that could not be opened or deleted, and that recovery did not need.
     pub bad_files: Vec<BadFile>,
-    /// Whether the disk was too full to create all spare segments (preallocated files for future segments).
+    /// Whether the disk was too full to create all spare segments.
     pub no_space: bool,
     /// The LSN of the checkpoint from which recovery started. Nothing before it was replayed.
     pub checkpoint: Option<Lsn>,

@@ -1,9 +1,9 @@
 //! Determines which segments make up the WAL: those of the newest epoch in use, and the known-durable part of each
 //! earlier epoch.
 //!
-//! Each open of the WAL starts a new *epoch*, whose segment headers record where the previous epoch ends. All other
-//! segments are leftovers: they belong to an epoch whose recovery did not finish, or lie after the recorded end of
-//! their epoch. This module does no I/O; it only turns segment headers into lists.
+//! The segment headers of each WAL epoch record where the previous epoch ends. All other segments are leftovers: they
+//! belong to an epoch whose recovery did not finish, or lie after the recorded end of their epoch. This module does no
+//! I/O; it only turns segment headers into lists.
 
 use crate::format::SegmentHeader;
 use tidelog_types::Lsn;

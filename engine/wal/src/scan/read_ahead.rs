@@ -1,9 +1,9 @@
 //! Sequential reading of one file, with read-ahead in large chunks and tracking of unreadable pages.
 //!
 //! Chunks stay in the buffers that the device filled, and only a view that crosses a chunk boundary is copied. The
-//! read-ahead grows as reading continues, so a short probe (is there a batch at all?) does not pay for long reads. A
-//! reader created by [`ReadAhead::background`] returns while reads are still in flight, so that the device and the
-//! caller work in parallel. [`ReadAhead::drain`] waits for the remaining reads.
+//! read-ahead grows as reading continues, so a short check for a batch does not pay for long reads. A reader created by
+//! [`ReadAhead::background`] returns while reads are still in flight, so that the device and the caller work in
+//! parallel. [`ReadAhead::drain`] waits for the remaining reads.
 //!
 //! Only part of the read-ahead is in flight at once, because a device that serves reads in sequence may report them
 //! only when it has finished all of them, and would then be idle until the first has been consumed. A completed read

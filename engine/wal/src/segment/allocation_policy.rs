@@ -1,4 +1,4 @@
-//! Chooses how a new spare segment (a file that is prepared before the WAL needs it) gets its disk space.
+//! Chooses how a new spare segment gets its disk space.
 //!
 //! An fsync of blocks that were only allocated must also update the file system's metadata to mark them as written.
 //! That cost is paid once per batch, whereas zero-filling a file costs once per byte. So small batches need zero-filled

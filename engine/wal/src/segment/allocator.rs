@@ -1,8 +1,7 @@
 //! Preallocates and recycles segment files, so that the next segment and some spares are always ready.
 //!
-//! A *spare* is a full-length file that has no LSN range yet. The next segment and the spares together are the
-//! *prepared*, or *ready*, segments, and those beyond the normal number are the *surplus*. The WAL *rolls* when it
-//! moves on to the next segment, and *reclaims* a segment when nothing in it is needed any more.
+//! Prepared segments are also called *ready*, and those beyond the normal number are the *surplus*. The WAL *rolls*
+//! when it moves on to the next segment, and *reclaims* a segment when nothing in it is needed any more.
 //!
 //! One job runs at a time, with one I/O operation in flight alongside the batch writes, so that the next segment is
 //! ready when the WAL rolls over to it. A new spare is a file of zeros, which are either written in bounded chunks or

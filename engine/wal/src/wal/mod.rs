@@ -1,9 +1,9 @@
 //! The running WAL of one shard: sequencing, group commit, durability, sync markers and failure handling.
 //!
-//! Records go into the *growing batch*, which [`Wal::flush`] submits as one durable write whenever fewer batches are in
+//! Records go into the growing batch, which [`Wal::flush`] submits as one durable write whenever fewer batches are in
 //! flight than allowed. A batch is reported durable only after all batches before it. Each batch header records how far
-//! the WAL was durable, so that recovery can tell corruption from a torn write. An idle WAL writes a *sync marker*, a
-//! batch without entries, to record this for its last batch.
+//! the WAL was durable, so that recovery can tell corruption from a torn write. An idle WAL writes a sync marker to
+//! record this for its last batch.
 //!
 //! A caller tags each append with a ticket, which the WAL reports back once the batch is durable. *Hints* are records
 //! of the partitions' high-water marks, which are added to batches periodically.

@@ -1,6 +1,6 @@
 //! Disk space management: which segments the WAL reserves for control records, and when it rejects entries.
 //!
-//! A disk counts as full when no further segment can be created and only the *reserve* of prepared segments is left:
+//! A disk counts as full when no further segment can be created and only the reserve of prepared segments is left:
 //! - one for control records or the next recovery, and one for the recovery after that;
 //! - up to two for segment rewrites, which fill them in order to free other segments;
 //! - room for the checkpoints that free space, if they exceed the rest of the active segment.

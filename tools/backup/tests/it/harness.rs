@@ -1,5 +1,4 @@
-//! The test harness: simulated clusters, an in-memory destination (the place where backups are stored), and helpers to
-//! compare logs.
+//! The test harness: simulated clusters, an in-memory destination, and helpers to compare logs.
 
 use bytes::Bytes;
 use futures_util::{FutureExt, TryStreamExt};

@@ -39,8 +39,8 @@ fn admin_port_and_monitoring_commands_report_node_state() {
     );
     cluster.run_ok(&["log", "create", "many", "--partitions", "100"]);
     cluster.run_ok(&["cursor", "set", "reader", "--offset", "0"]);
-    // More partitions must not add time series. The node now leads 102: the 100 new ones, that of the cluster's initial
-    // log (named `default`), and the consistent core.
+    // More partitions must not add time series. The node now leads 102: the 100 new ones, that of the log `default`,
+    // and the consistent core.
     assert_eq!(
         wait_for_metric("tidelog_partitions_led", " 102.0").lines().count(),
         baseline_metrics.lines().count()

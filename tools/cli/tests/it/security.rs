@@ -82,8 +82,8 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     assert_output(&run_as("shop", "backup create --to backups"), 1, "has the permission admin");
     // `append` is a permission on logs, so it cannot be granted for metadata keys.
     assert_output(&run_as("admin", "acl grant shop append --keys k"), 2, "permissions do not match");
-    // `--log` grants access to exactly one name, so `def` does not cover the cluster's initial log (named `default`).
-    // `--logs` below takes a prefix.
+    // `--log` grants access to exactly one name, so `def` does not cover the log `default`. `--logs` below takes a
+    // prefix.
     assert_output(&run_as("admin", "acl grant shop read --log def --wait 60s"), 0, "has read --log \"def\"");
     assert_output(&run_as("shop", "read"), 1, "missing permission");
     // The admin (HTTP) port does not show the names of logs and clients to a request without a certificate.

@@ -21,7 +21,7 @@ pub(crate) const CORE: u64 = tidelog_types::PartitionId::CORE.get();
 pub(crate) struct ClusterSpec<'a> {
     pub(crate) name: &'a str,
     pub(crate) nodes: u64,
-    /// The number of partitions of the cluster's initial log (named `default`). Their ids count from 0.
+    /// The number of partitions of the log `default`. Their ids count from 0.
     pub(crate) partitions: u64,
     /// Additional TOML that is appended to the configuration of every node.
     pub(crate) extra_config: &'a str,

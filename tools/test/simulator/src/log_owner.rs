@@ -3,7 +3,7 @@
 //!
 //! Two owners use the same two log names, so they fence each other's writers and delete logs for which the other still
 //! has handles. Each retains its stale handles and continues to use them. A third application of this type only tails
-//! the cluster's initial log (named `default`).
+//! the log `default`.
 //!
 //! The work is written as async tasks. They have no wakers, because every tick polls all of them.
 

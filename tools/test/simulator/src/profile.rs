@@ -142,8 +142,7 @@ pub(crate) struct Profile {
     /// How long the logs of removed replicas are retained.
     pub(crate) removed_age: Duration,
     pub(crate) session_expiry: Duration,
-    /// The number of resources whose fencing tokens a partition remembers. A resource is anything that applications
-    /// lock, such as a device or a role.
+    /// The number of resources whose fencing tokens a partition remembers.
     fences_retained: usize,
     pub(crate) campaigns_max: usize,
     /// Whether clients write into each other's sessions, which deduplicate the retried appends of a producer.

@@ -117,8 +117,7 @@ pub(crate) struct Record {
     pub(crate) timestamp: u64,
     /// (session, sequence) of a data entry.
     pub(crate) session: Option<(u64, u64)>,
-    /// The resource and the fencing token with which a data entry was appended. A resource is anything that
-    /// applications lock, such as a device or a role.
+    /// The resource and the fencing token with which a data entry was appended.
     pub(crate) fence: Option<Fence>,
     /// The offset of the entry's first record, and the number of offsets that it takes.
     pub(crate) offset: u64,

@@ -22,7 +22,7 @@ pub(crate) struct Workload {
     /// The applications that use the consistent core's task groups, keys and watches.
     core_apps: BTreeMap<u64, CoreApp>,
     /// The log owners, which are applications that create, write, trim and delete logs, and the application that tails
-    /// the cluster's initial log (named `default`).
+    /// the log `default`.
     owners: BTreeMap<u64, LogOwner>,
     /// Whether log owners may start new operations.
     owners_may_operate: bool,

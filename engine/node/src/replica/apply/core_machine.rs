@@ -53,8 +53,7 @@ impl CoreMachine {
         &self.core
     }
 
-    /// The resources and task groups that have changed recently, for watch queries. A resource is anything that
-    /// applications lock, such as a device or a role.
+    /// The resources and task groups that have changed recently, for watch queries.
     pub(crate) fn claims(&self) -> &ClaimHistory {
         &self.claims
     }

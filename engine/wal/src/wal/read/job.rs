@@ -1,9 +1,9 @@
 //! A read of older entries from disk: which bytes to read, and which records to extract from them.
 //!
 //! The index locates entries by spans. A read fetches the pages of its spans from one file, with one disk operation per
-//! extent (a contiguous range of pages). It may return fewer entries than requested, but returns at least one. Each
-//! record is verified (both checksums, cluster, partition, index and generation) and compared with the index as it is
-//! when the bytes arrive, so entries that were truncated meanwhile are not returned.
+//! extent. It may return fewer entries than requested, but returns at least one. Each record is verified (both
+//! checksums, cluster, partition, index and generation) and compared with the index as it is when the bytes arrive, so
+//! entries that were truncated meanwhile are not returned.
 
 use crate::error::FOREIGN_FILE;
 use crate::event::{ReadId, ReadLocality, RecordRange};

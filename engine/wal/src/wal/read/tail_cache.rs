@@ -102,8 +102,8 @@ pub(crate) trait BatchInMemory {
     /// Adds the bytes `from .. to` to `out`.
     fn slice(&self, from: usize, to: usize, out: &mut RecordCollector);
 
-    /// Adds the records `first ..= last` of `span` (the location of consecutive entries of `partition` in this batch)
-    /// to `out`, up to `bytes_max` but at least one if `out` is still empty. Returns the last index added, if any.
+    /// Adds the records `first ..= last` of `span`, one of the spans of `partition` in this batch, to `out`, up to
+    /// `bytes_max` but at least one if `out` is still empty. Returns the last index added, if any.
     fn gather(
         &self,
         partition: PartitionId,

@@ -46,8 +46,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes 1 to `node_count`, and waits until the consistent core and the cluster's initial log (named
-    /// `default`) have leaders. That log then has one record.
+    /// Starts the nodes 1 to `node_count`, and waits until the consistent core and the log `default` have leaders. That
+    /// log then has one record.
     pub(crate) fn start(seed: u64, node_count: u64) -> Cluster {
         Cluster::start_with(seed, node_count, BTreeMap::new(), None)
     }

@@ -4,8 +4,8 @@
 //! A log has *settled* when all of its partitions have applied its latest change. A node that has lost its disk returns
 //! with a new data directory, which the consistent core must admit in place of the old one.
 //!
-//! A cluster is started with `Cluster::start(seed, node_count)`. It has an initial log (named `default`), whose only
-//! partition has the ID 0. `append` returns the offset of its record.
+//! A cluster is started with `Cluster::start(seed, node_count)`. It has the log `default`, whose only partition has the
+//! ID 0. `append` returns the offset of its record.
 
 pub(crate) mod cluster;
 

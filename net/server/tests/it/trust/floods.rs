@@ -3,7 +3,7 @@
 //!
 //! Two kinds of request are parked at the node: a tail waits for the next record of a log, and a watch waits for a
 //! change in the key-value store of the consistent core. The hostile client has permissions on names that start with
-//! `def`, such as the cluster's initial log (named `default`).
+//! `def`, such as the log `default`.
 
 use super::permissions::{PREFIX_PERMISSIONS, requests_by_permission};
 use super::*;

@@ -21,7 +21,7 @@ use tidelog_protocol::{Reply, RequestError};
 use tidelog_tls::{Authority, Credentials, Files};
 use tidelog_types::{NodeId, PartitionId, Principal};
 
-/// The partition of the cluster's initial log (named `default`).
+/// The partition of the log `default`.
 const PARTITION: PartitionId = PartitionId(0);
 /// The simulated machine of the client `admin`, which is the first client of every cluster.
 const ADMIN: u64 = crate::logs::cluster::CLIENT;

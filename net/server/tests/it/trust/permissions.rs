@@ -14,9 +14,9 @@ use tidelog_types::*;
 pub(super) const PREFIX_PERMISSIONS: [PermissionKind; 7] =
     [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
 
-/// Returns groups of requests about names that start with `def`, such as the cluster's initial log (named `default`),
-/// whose ID is `log`. Each group comes with a list of permissions, any one of which allows its requests. `Admin` allows
-/// everything, and is not listed.
+/// Returns groups of requests about names that start with `def`, such as the log `default`, whose ID is `log`. Each
+/// group comes with a list of permissions, any one of which allows its requests. `Admin` allows everything, and is not
+/// listed.
 pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKind], Vec<ClientRequest>)> {
     use ClientRequest as R;
     const CORE: PartitionId = PartitionId::CORE;

@@ -1,8 +1,8 @@
 //! The code of the thread-per-core example servers that is the same for each runtime.
 //!
 //! A node runs one shard on each CPU core. Core c listens on PORT + c, and owns shard c, which has a partition of the
-//! cluster's initial log (named `default`). Each datagram is one record, and the response is its offset. The core that
-//! leads the partition receives the record, appends it, replicates it and responds.
+//! log `default`. Each datagram is one record, and the response is its offset. The core that leads the partition
+//! receives the record, appends it, replicates it and responds.
 
 use std::error::Error;
 use std::net::SocketAddr;

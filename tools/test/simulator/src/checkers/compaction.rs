@@ -1,5 +1,5 @@
-//! A reference model of a compacted log's *carried set*: the entries that hold its surviving records up to some offset
-//! (invariant 55). Like the [ledger](super::ledger), it is written from `docs/internals/formats/record.md`.
+//! A reference model of a compacted log's carried set (invariant 55). Like the [ledger](super::ledger), it is written
+//! from `docs/internals/formats/record.md`.
 //!
 //! Simulated records have no key field, so their offsets define their keys. Every third record has no key, and the
 //! others take turns between two keys.

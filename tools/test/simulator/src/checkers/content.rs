@@ -22,8 +22,7 @@ pub(crate) struct EntryContent {
     pub(crate) timestamp: u64,
     /// The session and the sequence number of a data entry.
     pub(crate) session: Option<(u64, u64)>,
-    /// The resource and the fencing token under which a data entry was appended. A resource is anything that
-    /// applications lock, such as a device or a role.
+    /// The resource and the fencing token under which a data entry was appended.
     pub(crate) fence: Option<Fence>,
     /// The first offset, and the offset after the last record.
     pub(crate) offset: u64,

@@ -153,7 +153,7 @@ impl DiskChecker {
             .sum()
     }
 
-    /// Returns whether a batch is known durable, which means that a later batch records that it was fsynced.
+    /// Returns whether a batch is known durable.
     pub(crate) fn is_known_durable(&self, location: &BatchLocation) -> bool {
         location.lsn < if location.epoch == self.epoch { self.known_durable_lsn } else { self.retain_before }
     }
@@ -556,7 +556,7 @@ impl DiskChecker {
             if new_log.dropped {
                 continue;
             }
-            // A hard state is a pair of generation and vote, where the vote 0 means none.
+            // In a hard state, the vote 0 means none.
             ensure(2, new_log.hard_state.0 >= old_log.hard_state.0, || {
                 format!(
                     "node {} partition {partition}: recovery forgot generation {}",

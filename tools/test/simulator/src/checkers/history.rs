@@ -32,8 +32,7 @@ pub(crate) struct AwaitedAppend {
     pub(crate) session: Option<(u64, u64)>,
     /// The offset at which the log must end for a conditional append to succeed.
     pub(crate) expected: Option<OffsetAndEpoch>,
-    /// The resource and the fencing token that the append is sent with. A resource is anything that applications lock,
-    /// such as a device or a role.
+    /// The resource and the fencing token that the append is sent with.
     pub(crate) fence: Option<Fence>,
     /// The highest index acknowledged to any client when the append was first submitted.
     pub(crate) acked_index: u64,

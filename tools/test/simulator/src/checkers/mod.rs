@@ -335,8 +335,7 @@ impl Checkers {
         self.elections.elections_won
     }
 
-    /// Returns how often a quiesced follower (one that expects no heartbeats for its partition) was observed after a
-    /// tick.
+    /// Returns how often a quiesced follower was observed after a tick.
     pub(crate) fn quiesced_observations(&self) -> u64 {
         self.quiescence.quiesced_observations
     }

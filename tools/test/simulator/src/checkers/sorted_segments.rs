@@ -2,9 +2,8 @@
 //! release the segments that the entries came from.
 //!
 //! A sorted segment counts from the moment at which both its bytes and its name are durable until the WAL releases it.
-//! A checkpoint records the WAL's state, including the sorted segments that it uses. The model does not read
-//! checkpoints, so it does not know which copy of an entry the WAL uses. The *position* of a sorted segment is the
-//! number in its file name.
+//! A checkpoint records the sorted segments that it uses. The model does not read checkpoints, so it does not know
+//! which copy of an entry the WAL uses. The position of a sorted segment is the number in its file name.
 
 use crate::wal_reader::{self, kind};
 use std::collections::{BTreeMap, BTreeSet};

@@ -36,7 +36,7 @@ pub(crate) struct SpaceLimits {
     segment_bytes: u64,
     /// The setting `wal.budget`: the bytes of unsorted segments above which the WAL starts a segment rewrite.
     budget: u64,
-    /// The maximum number of bytes that a replica of the cluster's initial log (named `default`) retains.
+    /// The maximum number of bytes that a replica of the log `default` retains.
     retained_bytes_max: Option<u64>,
     /// The number of partitions of the log `default`. They have the lowest partition IDs.
     partitions: u64,

@@ -59,8 +59,7 @@ pub(super) async fn follow(owner: &OwnerState) {
         .await;
 }
 
-/// Tails random partitions of the cluster's initial log (named `default`), one at a time, for as long as clients may
-/// send requests.
+/// Tails random partitions of the log `default`, one at a time, for as long as clients may send requests.
 pub(super) async fn follow_default(owner: Rc<OwnerState>) {
     loop {
         owner.sleep((10, 100)).await;

@@ -8,7 +8,7 @@ use crate::time::SECOND;
 use tidelog_metadata::Command;
 use tidelog_types::NodeId;
 
-/// The time limit, after the faults end, for all nodes to learn each other's registrations (address and zone).
+/// The time limit, after the faults end, for all nodes to learn each other's registrations.
 const PROPAGATION_MAX_NS: u64 = 30 * SECOND;
 /// The interval between two checks.
 const POLL_INTERVAL_NS: u64 = SECOND / 8;

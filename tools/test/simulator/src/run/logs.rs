@@ -62,8 +62,8 @@ fn poll_until(
     Ok(())
 }
 
-/// Checks that every partition has committed the settings of its log. Because later trials take nodes down, each
-/// log is also either deleted or given as many replicas as the cluster's initial log (named `default`).
+/// Checks that every partition has committed the settings of its log. Because later trials take nodes down, each log is
+/// also either deleted or given as many replicas as the log `default`.
 fn check_catalog_settled(testbed: &mut Testbed) -> Result<(), String> {
     let map = testbed.leader_map().ok_or("the core has no leader")?;
     let replicas = testbed.profile.replication as u32;

@@ -1,5 +1,5 @@
-//! Alarms, which are the problems that a node lists in its status. Each fault is reported on the right node and on no
-//! other, and the alarm clears when its cause ends.
+//! The alarms in the status of a node. Each fault is reported on the right node and on no other, and the alarm clears
+//! when its cause ends.
 
 use super::*;
 use tidelog::status::AlarmKind::{self, ClockSkew, DiskLow, DiskSlow, NodeSlow, PeerUnreachable};

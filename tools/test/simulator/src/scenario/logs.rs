@@ -541,8 +541,8 @@ fn seal_covers_undiscovered_partitions_and_prevents_new_ones() {
     });
 }
 
-/// Regression test: the cluster's initial log (named `default`) had no settings, so its new replica began at the
-/// snapshot, which was past the cursor.
+/// Regression test: the log `default` had no settings, so its new replica began at the snapshot, which was past the
+/// cursor.
 #[test]
 fn moving_default_log_retains_records_covered_by_snapshot() {
     let configure = |profile: &mut Profile| (profile.state_machines, profile.replication) = (true, 1);

@@ -1,4 +1,4 @@
-//! Segment rewrites: background jobs that copy the live entries of old segments into immutable *sorted segments*, in
+//! Segment rewrites: background jobs that copy the live entries of old segments into immutable sorted segments, in
 //! which the entries of each partition are contiguous. This makes reads of old entries sequential, keeps the index
 //! small, and frees the space of dead entries.
 //!

@@ -2,9 +2,9 @@
 //! behind.
 //!
 //! A rewrite may read twice as fast as the WAL writes, and always at least at [`RATE_MIN`]. It is not throttled while
-//! the WAL is idle, or while the rewrite is *urgent* because the disk is nearly full or the rewrite is far behind.
-//! *Far behind* means that the segments in which many partitions are interleaved exceed twice their budget. The same
-//! ratio then throttles appends, as long as the rewrite makes progress.
+//! the WAL is idle, or while the rewrite is urgent because the disk is nearly full or the rewrite is far behind. *Far
+//! behind* means that the segments in which many partitions are interleaved exceed twice their budget. The same ratio
+//! then throttles appends, as long as the rewrite makes progress.
 //!
 //! A rewrite writes an entire buffer between two reads, and a batch's fsync waits for everything that the device has
 //! accepted before it. Writes are therefore throttled separately, at twice the rates of reads.
