@@ -1,4 +1,4 @@
-//! Coverage marks: counters on the rarely taken branches of the protocol.
+//! Coverage marks: counters on the rarely taken branches of the protocol, the WAL and the node.
 //!
 //! A simulation proves nothing about a branch that it never took. Each rare branch therefore has one line that counts
 //! it, and the simulator reports the branches that a campaign (a series of seeds) never reached. This module lists all
@@ -13,6 +13,7 @@
 //! use tidelog_types::Branch;
 //! Branch::JointElection.mark();
 //! Branch::JointElection.mark_if(false);
+//! assert_eq!(Branch::JointElection.count(), 1);
 //! assert_eq!(Branch::JointElection.take(), 1);
 //! assert_eq!(Branch::JointElection.take(), 0);
 //! ```
@@ -22,7 +23,7 @@ use core::cell::Cell;
 /// Declares the enum `Branch` from a list of variants and their names.
 macro_rules! branches {
     ($($branch:ident: $name:literal,)*) => {
-        /// A rarely taken branch of the protocol. A test checks that production code marks each branch at least once.
+        /// A rarely taken branch. A test checks that production code marks each branch at least once.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Branch {
             $(#[doc = $name] $branch,)*
@@ -85,6 +86,40 @@ branches! {
     WatchResponseFull: "watch: a response has no room for all changes",
     WatchCompacted: "watch: the requested changes were compacted",
     HistoryTrimmed: "watch: the oldest changes are dropped",
+    CheckpointSkipped: "WAL recovery: a corrupt checkpoint is skipped",
+    TornBatchTruncated: "WAL recovery: a torn batch is truncated",
+    SuspectBatchFound: "WAL recovery: a batch may be torn or corrupt",
+    CorruptBatchFound: "WAL recovery: a durable batch is corrupt",
+    StateSalvaged: "WAL recovery: a partition's state is salvaged from an invalid batch",
+    SparesMissing: "WAL recovery: the disk has no space for all spare segments",
+    AbortedEpochRemoved: "WAL recovery: segments of an interrupted recovery are removed",
+    UnfinishedFileRemoved: "WAL recovery: an unfinished file is removed",
+    CheckpointBegun: "WAL checkpoint: begun",
+    CheckpointAbandoned: "WAL checkpoint: abandoned",
+    ShutdownCheckpoint: "WAL checkpoint: written at a shutdown",
+    RewriteFinished: "WAL rewrite: finished",
+    RewriteAbandoned: "WAL rewrite: abandoned",
+    FileReclaimed: "WAL space: a file is reclaimed",
+    DiskFull: "WAL space: a full disk rejects entries",
+    SpaceAvailable: "WAL space: a full disk accepts entries again",
+    ScrubFoundCorruption: "WAL scrubber: finds a corrupt range",
+    ScrubMovedEntries: "WAL scrubber: moves intact entries out of a corrupt range",
+    SegmentHeaderRepaired: "WAL scrubber: repairs a segment header",
+    SnapshotTaken: "snapshot: taken",
+    SnapshotFailed: "snapshot: cannot be taken",
+    SnapshotStreamed: "snapshot: a stream to a peer begins",
+    SnapshotFetched: "snapshot: a fetch from a peer completes",
+    StateInstalled: "state machine: installs a snapshot",
+    RebuildRequested: "state machine: requests a rebuild",
+    LogIntactAgain: "corruption: a log is intact again",
+    CorruptEntriesSkipped: "recovery: a Skip entry gives up corrupt entries",
+    ReplicaDormant: "replica: dormant, because its origin is lost",
+    ReplicaAdded: "replica: added to a node",
+    RemovedLogDeleted: "replica: its log is deleted after its removal",
+    PartitionDropped: "replica: dropped with its deleted log",
+    StopTransferredLeadership: "shutdown: all leaderships are transferred",
+    StopAsLeader: "shutdown: a node stops while it is still a leader",
+    StopAbandonsRequests: "shutdown: requests do not complete in time",
 }
 
 thread_local! {
@@ -103,6 +138,11 @@ impl Branch {
         if taken {
             self.mark();
         }
+    }
+
+    /// Returns how often this thread has taken the branch since the last call of [`Branch::take`].
+    pub fn count(self) -> u64 {
+        COUNTS.with(|counts| counts[self as usize].get())
     }
 
     /// Returns how often this thread has taken the branch since the last call, and resets the counter.
@@ -136,7 +176,7 @@ mod tests {
     fn every_branch_is_marked_in_production_code() {
         let engine_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut sources = String::new();
-        for folder in ["node/src", "consensus/src", "metadata/src"] {
+        for folder in ["node/src", "consensus/src", "metadata/src", "wal/src"] {
             read_sources(&engine_dir.join(folder), &mut sources);
         }
         let unmarked =

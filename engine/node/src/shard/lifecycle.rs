@@ -190,6 +190,7 @@ impl Shard {
     pub(super) fn close(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let is_drained = self.state.is_drained();
         if !is_drained {
+            tidelog_types::Branch::StopAbandonsRequests.mark();
             // The remaining requests are waiting for the disk or for other nodes, and the drain timeout has expired.
             tracing::warn!(
                 "stopping: some requests did not complete in time, and their outcome is unknown. The node waits up to {} s for the disk",

@@ -82,6 +82,7 @@ impl StopState {
                     return;
                 }
                 if was_leader {
+                    tidelog_types::Branch::StopTransferredLeadership.mark();
                     *self = StopState::Redirecting { deadline: now.after(heartbeat) };
                     return;
                 }

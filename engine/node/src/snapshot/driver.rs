@@ -411,6 +411,7 @@ impl Snapshots {
                 let bytes = totals.meta_bytes + totals.state_bytes;
                 let ms = u64::try_from(cx.clock.now.since(started_at).as_millis()).unwrap_or(u64::MAX);
                 tracing::info!(%partition, ?covered, bytes, ms, "snapshot taken");
+                tidelog_types::Branch::SnapshotTaken.mark();
                 for requester in requesters {
                     cx.respond(requester, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })));
                 }
@@ -427,6 +428,7 @@ impl Snapshots {
         reason: &str,
     ) {
         tracing::warn!(%partition, %reason, "snapshot failed; it will be retried later");
+        tidelog_types::Branch::SnapshotFailed.mark();
         self.not_before.insert(partition, cx.clock.now.after(RETRY_AFTER));
         for requester in requesters {
             let reason = format!("cannot take a snapshot of partition {partition}: {reason}");

@@ -640,6 +640,7 @@ impl FetchJob {
             Ok(meta) if meta.position() == covered => replica.install_snapshot(cx, &meta, from),
             _ => false,
         };
+        tidelog_types::Branch::SnapshotFetched.mark();
         if is_installed {
             let ms = u64::try_from(cx.clock.now.since(self.started_at).as_millis()).unwrap_or(u64::MAX);
             tracing::info!(%partition, %from, covered = %covered.index, bytes = self.file_bytes, ms, "installed a peer's snapshot");

@@ -61,6 +61,7 @@ impl PeerStreams {
         let stream = existing_stream.filter(|stream| stream.covered.index >= min_index).and_then(|stream| stream.resume_stream(covered, offset)).or_else(|| {
             let input = (self.0.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(min_index))??;
             tracing::info!(%partition, to = %to.node, covered = %input.covered.index, "started streaming a snapshot to a peer");
+            tidelog_types::Branch::SnapshotStreamed.mark();
             let header = SnapshotHeader { partition, covered: input.covered, cluster: cx.cluster.tag };
             let source = SnapshotSource::new(header, cx.storage.io.random(), input);
             Some(PeerStream {

@@ -161,6 +161,7 @@ impl WalOpener<'_, '_> {
         // Files are modified from here on. Leftovers are removed first, because they may be what fills the disk.
         let unlisted_summaries =
             self.adopt_unlisted(disk, &directory, scan_result.end, &mut scan_result.state.files)?;
+        tidelog_types::Branch::UnfinishedFileRemoved.mark_if(!directory.unfinished.is_empty());
         for path in &directory.unfinished {
             self.remove(disk, path)?;
         }
@@ -175,6 +176,7 @@ impl WalOpener<'_, '_> {
         let leftovers = || chain.leftovers.iter().filter_map(|&index| sources.get(index));
         let (truncated_tails, aborted_segments): (Vec<_>, Vec<_>) =
             leftovers().partition(|source| source.header.epoch < newest_epoch);
+        tidelog_types::Branch::AbortedEpochRemoved.mark_if(!aborted_segments.is_empty());
         for path in aborted_segments.iter().map(|source| &source.path) {
             self.remove(disk, path)?;
         }
@@ -393,6 +395,7 @@ impl Wal {
         }
         other_completions.extend(disk.finish());
         let wal = result?;
+        report.mark_coverage();
         tracing::info!(
             epoch = report.epoch,
             segments = report.segments,

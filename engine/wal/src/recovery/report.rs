@@ -1,9 +1,9 @@
 //! The report that recovery returns to the caller of [`crate::Wal::open`].
 
-use crate::error::Finding;
+use crate::error::{Classification, Finding};
 use crate::wal::BadFile;
 use core::time::Duration;
-use tidelog_types::Lsn;
+use tidelog_types::{Branch, Lsn};
 
 /// What recovery found and did when the WAL was opened.
 #[derive(Clone, Debug, Default)]
@@ -47,4 +47,17 @@ pub struct RecoveryReport {
     pub checkpoint: Option<Lsn>,
     /// The corrupt checkpoints: the LSN at which each ends, and what is wrong with it.
     pub bad_checkpoints: Vec<(Lsn, String)>,
+}
+
+impl RecoveryReport {
+    /// Counts the coverage marks of a completed recovery. A dry run takes the same branches, but must not count.
+    pub(super) fn mark_coverage(&self) {
+        let has_found = |class| self.findings.iter().any(|finding| finding.classification == class);
+        Branch::TornBatchTruncated.mark_if(has_found(Classification::Torn));
+        Branch::SuspectBatchFound.mark_if(has_found(Classification::Suspect));
+        Branch::CorruptBatchFound.mark_if(has_found(Classification::Corrupt));
+        Branch::CheckpointSkipped.mark_if(!self.bad_checkpoints.is_empty());
+        Branch::StateSalvaged.mark_if(self.salvaged_state_records > 0);
+        Branch::SparesMissing.mark_if(self.no_space);
+    }
 }

@@ -96,10 +96,12 @@ impl Wal {
         shared.allocator.set_demand(shared.spare_demand());
         if has_changed && shared.is_full() {
             shared.events.push(WalEvent::Full);
+            tidelog_types::Branch::DiskFull.mark();
             tracing::warn!(dir = %shared.options.dir.display(), "disk full: rejecting new entries");
             self.checkpoints.protect_reserve(shared);
         } else if has_changed {
             shared.events.push(WalEvent::SpaceAvailable);
+            tidelog_types::Branch::SpaceAvailable.mark();
             tracing::info!(dir = %shared.options.dir.display(), "disk space is available again; accepting entries");
         }
     }

@@ -66,6 +66,7 @@ impl Wal {
                     }
                     self.checkpoints.begin(&mut self.shared, save);
                     has_started = true;
+                    tidelog_types::Branch::ShutdownCheckpoint.mark();
                 }
                 while self.checkpoints.is_encoding() {
                     self.checkpoints.encode(&self.shared);

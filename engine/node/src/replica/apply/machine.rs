@@ -447,6 +447,7 @@ impl Machine {
             }
             MachineError::Rebuild(reason) => {
                 tracing::warn!(%partition, call, %reason, "the state machine requests a rebuild from a peer's snapshot");
+                tidelog_types::Branch::RebuildRequested.mark();
                 self.unusable_snapshot =
                     (replica.log().snapshot().index, format!("`{call}` reported corruption: {reason}"));
                 self.unmarked_snapshot = None;
@@ -651,6 +652,7 @@ impl Machine {
             _ if self.is_halted() => {}
             InstallOutcome::Unneeded => self.applied = covered_index,
             InstallOutcome::Done(end) => {
+                tidelog_types::Branch::StateInstalled.mark();
                 (self.applied, self.end_offset, self.health, self.halt) =
                     (covered_index, end, MachineHealth::Healthy, None);
                 // An on-disk state takes a snapshot immediately. That snapshot is only a flush, and it replaces the

@@ -84,6 +84,7 @@ impl<'a> RecoveryHandler<'a> {
             Ok(position) => {
                 if let Some(first) = first_skipped {
                     tracing::warn!(partition = %self.id, %first, "corrupt entries are skipped at an operator's request");
+                    tidelog_types::Branch::CorruptEntriesSkipped.mark();
                 }
                 tracing::warn!(partition = %self.id, entry = %position.index, "an operator has declared the quorum lost: the partition continues with this node as its only voter");
                 Ok(Reply::Admin(AdminReply::Reconfigured { position }))

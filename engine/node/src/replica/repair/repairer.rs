@@ -112,6 +112,7 @@ impl Repairer {
     pub(super) fn observe(&mut self, replica: &Replica) {
         if std::mem::replace(&mut self.was_corrupt, replica.log().is_corrupt()) && !self.was_corrupt {
             tracing::info!(partition = %replica.partition(), "the log is intact again");
+            tidelog_types::Branch::LogIntactAgain.mark();
             self.location.clear();
         }
     }

@@ -124,6 +124,7 @@ impl ReplicaManager {
                     tracing::warn!(partition = %id, "the partition's creation metadata is missing from the WAL. The \
                          replica will start once the consistent core has supplied it");
                     replicas.absent.insert_dormant(id, restored);
+                    tidelog_types::Branch::ReplicaDormant.mark();
                 }
             }
         }
@@ -301,6 +302,7 @@ impl ReplicaManager {
         let (had_state, machine) = replicas.forget(&mut cx, id);
         if had_state {
             tracing::debug!(%id, "dropping the partition of a deleted log");
+            tidelog_types::Branch::PartitionDropped.mark();
             open.pending_drops.push_back((open.wal.growing_batch(), id, machine));
         }
         self.lifecycle.replicas.remove(id);

@@ -443,6 +443,7 @@ impl Replicas {
         let ticket = cx.storage.wal.append_joined(id, added_at).ok()?;
         self.absent.on_log_replaced(id);
         tracing::info!(partition = %id, added_at = %added_at.index, "added a replica of the partition on this node");
+        tidelog_types::Branch::ReplicaAdded.mark();
         self.drop_replica(cx, id).into_iter().for_each(Machine::remove);
         Some(RestoredState::joining(added_at, ticket, hard_state))
     }

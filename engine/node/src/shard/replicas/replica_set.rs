@@ -271,6 +271,7 @@ impl ReplicaSet {
             let transfer_result = local_replica.begin_transfer(cx, None);
             if let Err(reason) = &transfer_result {
                 tracing::warn!(partition = %id, %reason, "the node is stopping while it is still the leader: an election will follow");
+                tidelog_types::Branch::StopAsLeader.mark();
             }
             transfer_result.is_ok()
         });

@@ -62,6 +62,7 @@ impl RetainedLogs {
             && wal.append_left(partition, added_at).is_ok()
         {
             tracing::info!(%partition, early = now < expires_at, "deleted the log of a removed replica");
+            tidelog_types::Branch::RemovedLogDeleted.mark();
             self.logs.pop_front();
         }
     }

@@ -299,6 +299,7 @@ impl Checkpoints {
     ) {
         assert!(shared.growing.is_empty(), "a checkpoint must start at a batch boundary");
         self.is_freeing_space = self.frees_space(shared);
+        tidelog_types::Branch::CheckpointBegun.mark();
         let captured_lsn = shared.growing.lsn;
         let ids: Vec<_> = shared.partitions.ids().collect();
         // Expect about the size of the last checkpoint, or a page for the first, and leave an eighth for growth.
@@ -531,6 +532,7 @@ impl Checkpoints {
 
     fn abandon(&mut self, shared: &mut SharedState, reason: &'static str) {
         tracing::warn!(reason, "checkpoint abandoned");
+        tidelog_types::Branch::CheckpointAbandoned.mark();
         self.finish_job(shared);
     }
 

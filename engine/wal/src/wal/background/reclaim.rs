@@ -77,6 +77,7 @@ pub(crate) fn run(shared: &mut SharedState, checkpoints: &Checkpoints, reader: &
         let is_reusable = is_recyclable && removed_file.epoch == shared.epoch;
         reader.evict_file(base, &removed_file);
         shared.stats.reclaimed += 1;
+        tidelog_types::Branch::FileReclaimed.mark();
         tracing::debug!(base = base.0, "file reclaimed");
         let path = shared.path_of(base);
         let file = shared.open_files.remove(base);

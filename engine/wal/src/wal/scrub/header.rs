@@ -106,6 +106,7 @@ impl Scrubber {
         result: Result<Output, IoError>,
     ) {
         self.stats.rewritten += u64::from(result.is_ok());
+        tidelog_types::Branch::SegmentHeaderRepaired.mark_if(result.is_ok());
         self.finish_header_repair(shared, io, result.err().as_ref());
     }
 

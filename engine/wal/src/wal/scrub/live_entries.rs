@@ -298,6 +298,7 @@ impl Scrubber {
         }
         self.entries_to_move.pop_front();
         self.stats.moved += live_records.len() as u64;
+        tidelog_types::Branch::ScrubMovedEntries.mark_if(!live_records.is_empty());
         !live_records.is_empty()
     }
 

@@ -501,6 +501,7 @@ impl Scrubber {
         let file = shared.path_of(base).display().to_string();
         self.stats.last_corruption = format!("{file}: byte {}: {description}", lsn.0 - base.0);
         tracing::warn!(location = self.stats.last_corruption, "scrubber found a corrupt range");
+        tidelog_types::Branch::ScrubFoundCorruption.mark();
         self.corruption_end = self.corruption_end.max(to);
     }
 

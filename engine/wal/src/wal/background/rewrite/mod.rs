@@ -335,6 +335,7 @@ impl Rewriter {
         if self.progress == Progress::Needs(Need::Nothing) {
             if let Some(Job::Rewrite(rewrite)) = self.job.take() {
                 shared.stats.rewrites += 1;
+                tidelog_types::Branch::RewriteFinished.mark();
                 self.findings = RewriteFindings {
                     lost_entries: rewrite.lost_entries,
                     repaired_files: rewrite.repaired_files,
@@ -347,6 +348,7 @@ impl Rewriter {
     /// Ends a failed job, whose output files are deleted, and backs off.
     fn fail(&mut self, shared: &SharedState, error: &IoError) {
         tracing::warn!(%error, "segment rewrite abandoned; its sources are retained and it will be retried");
+        tidelog_types::Branch::RewriteAbandoned.mark();
         let schedule = &mut self.schedule;
         schedule.backoff =
             Some(schedule.backoff.map_or(PLAN_INTERVAL, |backoff| BACKOFF_MAX.min(2 * backoff)));
