@@ -89,8 +89,8 @@ enum BatchContents {
 }
 
 const CONTENTS_NAMES: [(BatchContents, &str); 2] = [
-    (BatchContents::Moved, "corruption of moved entries"),
-    (BatchContents::Checkpoint, "corruption of a checkpoint"),
+    (BatchContents::Moved, "corruption: moved entries"),
+    (BatchContents::Checkpoint, "corruption: checkpoint"),
 ];
 
 impl BatchContents {
@@ -103,7 +103,7 @@ impl BatchContents {
 }
 
 /// The name in reports for corruption of the last batch of a WAL.
-pub(crate) const TAIL_CORRUPTED: &str = "corruption: unproven tail";
+pub(crate) const TAIL_CORRUPTED: &str = "corruption: tail that is not known durable";
 const SEGMENT_MISSING: &str = "corruption: old segment missing";
 
 /// Returns the names in reports of all kinds and targets of corruption.

@@ -156,7 +156,7 @@ impl Summary {
     /// other replica's log. That is rare here, so the consensus crate's test `corruption_below_peer_log_start` covers
     /// it.
     pub(crate) const OPTIONAL_FAULTS: &'static [&'static str] =
-        &["misdirected write", "retention: a base makes a log whole"];
+        &["misdirected write", "retention: a snapshot point repairs a log"];
 
     /// Adds one seed's report.
     pub(crate) fn add(&mut self, report: &SeedReport) {

@@ -190,9 +190,12 @@ impl Journal {
         let mut journal = self.lock();
         journal.steps.clear();
         for (partition, (current, flushed)) in std::mem::take(&mut journal.disk) {
-            if !(journal.loses_state && journal.draw_fault("states: lost", 3)) {
-                let current =
-                    if journal.draw_fault("states: back at their flush", 2) { flushed } else { current };
+            if !(journal.loses_state && journal.draw_fault("state machines: state lost", 3)) {
+                let current = if journal.draw_fault("state machines: state reverts to its last flush", 2) {
+                    flushed
+                } else {
+                    current
+                };
                 journal.disk.insert(partition, (current, flushed));
             }
         }
@@ -235,7 +238,8 @@ impl RecordingStateMachine {
     /// Fails with `RetryAfter` once in `one_in` calls, if the profile enables retries.
     fn maybe_request_retry(&self, one_in: u64) -> Result<()> {
         let mut journal = self.journal.lock();
-        if journal.profile.retries && journal.draw_fault("states: calls that say later", one_in) {
+        if journal.profile.retries && journal.draw_fault("state machines: calls that request a retry", one_in)
+        {
             return Err(MachineError::RetryAfter(Duration::from_micros(journal.random.below(20_000))));
         }
         Ok(())
@@ -288,7 +292,10 @@ impl StateMachine for RecordingStateMachine {
         let mut journal = self.journal.lock();
         let mut state = self.state;
         let mut result = Vec::new();
-        if self.on_disk && journal.loses_state && journal.draw_fault("states: found corrupt", 2_000) {
+        if self.on_disk
+            && journal.loses_state
+            && journal.draw_fault("state machines: state found corrupt", 2_000)
+        {
             return Err(MachineError::Rebuild("as drawn".into()));
         }
         for entry in batch {
@@ -358,7 +365,7 @@ impl StateMachine for RecordingStateMachine {
     /// stale state.
     fn removed(self: Box<Self>) {
         let mut journal = self.journal.lock();
-        if self.on_disk && !journal.draw_fault("states: left behind by their replica", 2) {
+        if self.on_disk && !journal.draw_fault("state machines: stale state left behind", 2) {
             journal.disk.remove(&self.partition);
         }
     }

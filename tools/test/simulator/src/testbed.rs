@@ -285,15 +285,15 @@ impl Testbed {
         if self.random.below(3) == 0 {
             let zone = self.random.pick(&["a", "b", "c"]).copied().unwrap_or_default();
             configs.zones.insert(id, zone.into());
-            self.fault_counts.record("statements: another zone");
+            self.fault_counts.record("restarts: with another zone");
         }
         if self.random.below(8) == 0 {
             configs.short_retention.insert(id);
-            self.fault_counts.record("statements: another retention");
+            self.fault_counts.record("restarts: with another retention");
         }
         if configs.use_host_names && self.profile.nodes.first() != Some(&id) && self.random.coin() {
             configs.rename(&self.world, id);
-            self.fault_counts.record("statements: another address");
+            self.fault_counts.record("restarts: with another address");
         }
     }
 

@@ -354,9 +354,9 @@ impl Checkers {
     pub(crate) fn rewrite_counts(&self) -> [(&'static str, u64); 3] {
         let sum = |count: fn(&DiskChecker) -> u64| self.disks.values().map(count).sum();
         [
-            ("sorting: passes", sum(|disk| disk.sorted.rewrites)),
-            ("sorting: sorted segments", sum(|disk| disk.sorted.written)),
-            ("sorting: a sorted segment is sorted again", sum(|disk| disk.sorted.rewritten_again)),
+            ("segment rewrites: finished", sum(|disk| disk.sorted.rewrites)),
+            ("segment rewrites: sorted segments written", sum(|disk| disk.sorted.written)),
+            ("segment rewrites: a sorted segment is rewritten", sum(|disk| disk.sorted.rewritten_again)),
         ]
     }
 

@@ -35,9 +35,9 @@ impl GrayFault {
     /// Returns the name of this fault in reports.
     const fn name(self) -> &'static str {
         match self {
-            GrayFault::ShapeNetwork => "driver: network shaped",
-            GrayFault::SlowFlushes => "driver: disks flush slowly",
-            GrayFault::HangLeaderDiskBriefly => "driver: disk of a leader hangs briefly",
+            GrayFault::ShapeNetwork => "network: narrow, long or lossy links",
+            GrayFault::SlowFlushes => "disk: slow flushes",
+            GrayFault::HangLeaderDiskBriefly => "disk: a leader's hangs briefly",
         }
     }
 }

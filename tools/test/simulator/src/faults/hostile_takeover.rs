@@ -157,14 +157,14 @@ impl TakeoverCounters {
     /// Returns the counters by their names in reports.
     pub(crate) fn counts(self) -> [(&'static str, u64); 8] {
         [
-            ("liar: a member lies", self.takeovers),
-            ("liar: channels", self.sent.channels),
-            ("liar: partitions that went on", self.resumed_partitions),
-            ("liar: partitions that it divided", self.diverged_partitions),
-            ("liar: nodes that it excluded", self.excluded_nodes),
-            ("liar: nodes restarted", self.restarts),
-            ("liar: replaced by an empty disk", self.replaced_by_empty_disk),
-            ("liar: committed entries compared", self.compared_entries),
+            ("hostile member: takes over a node", self.takeovers),
+            ("hostile member: channels opened", self.sent.channels),
+            ("hostile member: partitions that continued", self.resumed_partitions),
+            ("hostile member: partitions that diverged", self.diverged_partitions),
+            ("hostile member: nodes excluded", self.excluded_nodes),
+            ("hostile member: nodes restarted", self.restarts),
+            ("hostile member: replaced by an empty disk", self.replaced_by_empty_disk),
+            ("hostile member: committed entries compared", self.compared_entries),
         ]
     }
 }

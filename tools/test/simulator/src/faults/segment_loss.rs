@@ -37,9 +37,9 @@ impl SegmentLoss {
     /// Returns the counters by their report names.
     pub(crate) fn counts(&self) -> [(&'static str, u64); 3] {
         [
-            ("segment lost or cut: start rejected", self.start_failed),
-            ("segment lost or cut: nothing wanted was in it", self.nothing_lost),
-            ("segment lost or cut: corruption named", self.corruption_reported),
+            ("segment lost or truncated: start rejected", self.start_failed),
+            ("segment lost or truncated: it had no live data", self.nothing_lost),
+            ("segment lost or truncated: corruption reported", self.corruption_reported),
         ]
     }
 

@@ -53,13 +53,13 @@ impl FaultTrigger {
     /// The name under which reports count this trigger's faults.
     const fn name(self) -> &'static str {
         match self {
-            FaultTrigger::JointConfiguration => "ambush: a joint configuration",
-            FaultTrigger::UncommittedConfiguration => "ambush: an uncommitted configuration",
-            FaultTrigger::Transfer => "ambush: a transfer",
-            FaultTrigger::NewLeader => "ambush: a new leader",
-            FaultTrigger::Creation => "ambush: a creation",
-            FaultTrigger::UncommittedControlEntry => "ambush: an uncommitted change of a log's state",
-            FaultTrigger::Deletion => "ambush: a deletion",
+            FaultTrigger::JointConfiguration => "triggered by: a joint configuration",
+            FaultTrigger::UncommittedConfiguration => "triggered by: an uncommitted configuration",
+            FaultTrigger::Transfer => "triggered by: a leadership transfer",
+            FaultTrigger::NewLeader => "triggered by: a new leader",
+            FaultTrigger::Creation => "triggered by: the creation of a partition",
+            FaultTrigger::UncommittedControlEntry => "triggered by: an uncommitted change of a log's state",
+            FaultTrigger::Deletion => "triggered by: the deletion of a partition",
         }
     }
 

@@ -86,7 +86,7 @@ pub(super) fn replace_disk(run: &mut Run) -> CheckResult {
 
     wipe_and_restart(&mut run.testbed, id)?;
     admit_replacement(run, id)?;
-    run.testbed.fault_counts.record("members: a disk replaced for good");
+    run.testbed.fault_counts.record("members: a disk is replaced");
     exercise_logs_after_disk_loss(run)?;
     wait_for_progress(run)
 }

@@ -73,7 +73,7 @@ pub(super) fn lose_majority(run: &mut Run) -> CheckResult {
         run.run_for(RETRY_INTERVAL_NS)?;
     }
     run.testbed.workload.set_paused(false);
-    run.testbed.fault_counts.record("members: a majority lost for good");
+    run.testbed.fault_counts.record("members: a majority is lost permanently");
     exercise_logs_after_disk_loss(run)?;
     wait_for_progress(run)
 }

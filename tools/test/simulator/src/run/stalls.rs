@@ -16,7 +16,7 @@ use std::time::Duration;
 use tidelog_types::PartitionId;
 
 /// The name of this trial in reports.
-pub(super) const STALL_SURVIVED: &str = "calm: a disk stalls";
+pub(super) const STALL_SURVIVED: &str = "progress: beside a stalled disk";
 /// A partition must acknowledge a new append within the stall timeout plus this many election timeouts.
 const ELECTION_TIMEOUTS: u32 = 10;
 /// The longest wait for lagging replicas.
