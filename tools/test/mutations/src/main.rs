@@ -7,18 +7,20 @@
 #![allow(clippy::disallowed_methods)] // The tool times other programs, and is never part of a simulated run.
 
 mod process;
+mod results;
 mod scratch;
 mod source;
 mod table;
 mod trial;
 
+use results::{BugResult, Results};
 use source::Source;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use table::Bug;
-use trial::{SeedSearch, TrialOutcome, Trials};
+use trial::{SeedSearch, Trials};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -26,12 +28,15 @@ const USAGE: &str = "\
 usage: cargo xtask bugs [OPTIONS] [NAME...]
 
 Runs the seeded bugs whose names contain one of the NAMEs, or all of them.
+A NAME may also be the directory of a crate, such as engine/wal.
 The exit code is 1 if a bug is not caught, and 2 if the tool cannot do its work.
 
   --seconds N   simulated seconds of each seed (default 15)
   --seeds N     most seeds that are tried on one bug (default 200)
   --first N     the first seed (default 1)
-  --seeds-only  tries seeds also on the bugs that name a test
+  --seeds-only  runs no named test. Gives each bug one minute of CPU time in the protocol
+                fuzzer and the simulator's seeds, and prints the share caught in each crate
+  --results F   records the results in the file F, and skips the bugs that it already has
   --jobs N      bugs that run at the same time (default: one for each core)
   --budget N    stops N seconds after the build, and reports the other bugs as not run";
 
@@ -39,8 +44,9 @@ struct Options {
     /// Substrings of the names of the bugs to run. If there are none, all bugs run.
     names: Vec<String>,
     seed_search: SeedSearch,
-    /// Whether to search simulator seeds even for the bugs that name a test.
+    /// Whether to run only the random searches, even for the bugs that name a test.
     seeds_only: bool,
+    results_file: Option<PathBuf>,
     jobs: u64,
     budget: Option<Duration>,
 }
@@ -51,6 +57,7 @@ impl Options {
             names: Vec::new(),
             seed_search: SeedSearch { first: 1, seeds: 200, seconds: 15 },
             seeds_only: false,
+            results_file: None,
             jobs: std::thread::available_parallelism()?.get() as u64,
             budget: None,
         };
@@ -64,6 +71,9 @@ impl Options {
                 "--seeds" => options.seed_search.seeds = number()?,
                 "--first" => options.seed_search.first = number()?,
                 "--seeds-only" => options.seeds_only = true,
+                "--results" => {
+                    options.results_file = Some(args.next().ok_or("--results needs a file")?.into())
+                }
                 "--jobs" => options.jobs = number()?,
                 "--budget" => options.budget = Some(Duration::from_secs(number()?)),
                 _ if arg.starts_with('-') => return Err(format!("{arg} is no option\n{USAGE}").into()),
@@ -73,12 +83,21 @@ impl Options {
         Ok(options)
     }
 
-    fn select<'a>(&self, bugs: &'a [Bug]) -> Result<Vec<&'a Bug>> {
-        if let Some(name) = self.names.iter().find(|name| !bugs.iter().any(|bug| bug.name.contains(*name))) {
-            return Err(format!("no bug in bugs.toml has `{name}` in its name").into());
+    /// Returns the bugs to run, each with the directory of its crate.
+    fn select<'a>(&self, bugs: &'a [Bug], source: &Source) -> Result<Vec<(&'a Bug, String)>> {
+        let located = bugs.iter().map(|bug| Ok((bug, bug.crate_dir(source)?)));
+        let mut located = located.collect::<Result<Vec<_>>>()?;
+        let is_named =
+            |(bug, crate_dir): &(&Bug, String), name: &String| bug.name.contains(name) || crate_dir == name;
+        if let Some(name) = self.names.iter().find(|name| !located.iter().any(|bug| is_named(bug, name))) {
+            return Err(format!("no bug in bugs.toml has `{name}` in its name, or as its crate").into());
         }
-        let is_named = |bug: &&Bug| self.names.iter().any(|name| bug.name.contains(name));
-        Ok(bugs.iter().filter(|bug| self.names.is_empty() || is_named(bug)).collect())
+        located.retain(|bug| self.names.is_empty() || self.names.iter().any(|name| is_named(bug, name)));
+        Ok(located)
+    }
+
+    fn is_search(&self, bug: &Bug) -> bool {
+        self.seeds_only || bug.test().is_none()
     }
 }
 
@@ -105,7 +124,13 @@ fn repository() -> &'static Path {
 fn run(options: &Options) -> Result<bool> {
     let bugs = table::read(repository())?;
     let source = Source::read(repository())?;
-    let selected = options.select(&bugs)?;
+    let mut selected = options.select(&bugs, &source)?;
+    let mut results = match &options.results_file {
+        Some(path) => Results::open(path).map_err(|error| format!("{}: {error}", path.display()))?,
+        None => Results::default(),
+    };
+    results.retain(&selected.iter().map(|(bug, _)| (bug.name.as_str(), options.is_search(bug))).collect());
+    selected.retain(|(bug, _)| !results.contains(&bug.name));
     let work_dir = repository().join("target/mutations");
     let started_at = Instant::now();
     println!("building {} seeded bugs in {}", bugs.len(), work_dir.display());
@@ -115,18 +140,20 @@ fn run(options: &Options) -> Result<bool> {
     let started_at = Instant::now();
     let trials =
         Trials::new(&work_dir, &source, executables, options.budget.map(|budget| started_at + budget))?;
-    let queue = Mutex::new(selected.iter());
-    let outcomes = Mutex::new(Vec::new());
+    let queue = Mutex::new(selected.into_iter());
+    let results = Mutex::new(results);
     let next_bug = || queue.lock().expect("no job panics").next();
     let job = || -> Result<()> {
-        while let Some(bug) = next_bug() {
-            let test = bug.test().filter(|_| !options.seeds_only);
-            let outcome = test.map_or_else(
-                || trials.search_seeds(bug, options.seed_search),
-                |test| trials.run_test(bug, test),
-            )?;
+        while let Some((bug, crate_dir)) = next_bug() {
+            let outcome = match bug.test() {
+                _ if options.seeds_only => trials.search_briefly(bug, &crate_dir, options.seed_search),
+                Some(test) => trials.run_test(bug, test),
+                None => trials.search_seeds(bug, options.seed_search),
+            }?;
             println!("{:<44} {outcome}", bug.name);
-            outcomes.lock().expect("no job panics").push((test.is_none(), outcome));
+            let result =
+                BugResult { name: bug.name.clone(), crate_dir, is_search: options.is_search(bug), outcome };
+            results.lock().expect("no job panics").add(result)?;
         }
         Ok(())
     };
@@ -134,37 +161,10 @@ fn run(options: &Options) -> Result<bool> {
         let jobs: Vec<_> = (0..options.jobs).map(|_| scope.spawn(job)).collect();
         jobs.into_iter().try_for_each(|job| job.join().expect("no job panics"))
     })?;
-    Ok(summarize(&outcomes.into_inner()?, started_at.elapsed()))
-}
-
-/// Prints the totals. Each outcome is paired with whether it came from a seed search. Returns true if no bug was
-/// missed.
-fn summarize(outcomes: &[(bool, TrialOutcome)], elapsed: Duration) -> bool {
-    let missed = outcomes.iter().filter(|(_, outcome)| matches!(outcome, TrialOutcome::Missed(_))).count();
-    let not_run = outcomes.iter().filter(|(_, outcome)| matches!(outcome, TrialOutcome::NotRun)).count();
-    let total = outcomes.len();
-    let seconds = elapsed.as_secs();
-    let caught = total - missed - not_run;
-    println!(
-        "\n{caught} of {total} seeded bugs caught in {seconds} s; {missed} not caught, {not_run} not run"
-    );
-    for (label, by_seeds_filter) in [("by seeds", Some(true)), ("by tests", Some(false)), ("in all", None)] {
-        let mut times: Vec<f64> = outcomes
-            .iter()
-            .filter(|(by_seeds, _)| {
-                by_seeds_filter.is_none_or(|by_seeds_filter| by_seeds_filter == *by_seeds)
-            })
-            .filter_map(|(_, outcome)| outcome.time_to_catch().map(|time| time.as_secs_f64()))
-            .collect();
-        times.sort_by(f64::total_cmp);
-        if let Some(worst) = times.last() {
-            let count = times.len();
-            let sum = times.iter().sum::<f64>();
-            let median = (times[(count - 1) / 2] + times[count / 2]) / 2.0;
-            println!(
-                "{count} {label}: processor time median {median:.2} s, worst {worst:.2} s, sum {sum:.0} s"
-            );
-        }
+    let results = results.into_inner()?;
+    print!("\nran for {} s\n{}", started_at.elapsed().as_secs(), results.summary());
+    if options.seeds_only {
+        print!("{}", results.shares());
     }
-    missed == 0
+    Ok(results.missed() == 0)
 }

@@ -21,6 +21,16 @@ pub(crate) struct ProcessOutcome {
 
 /// Runs the command. Its output is also saved in the file `log`.
 pub(crate) fn run(command: &mut Command, log: &Path, timeout: Duration) -> Result<ProcessOutcome> {
+    run_with_cpu_limit(command, log, timeout, Duration::MAX)
+}
+
+/// Like [`run`], but the process also times out when its CPU time reaches `cpu_limit`.
+pub(crate) fn run_with_cpu_limit(
+    command: &mut Command,
+    log: &Path,
+    timeout: Duration,
+    cpu_limit: Duration,
+) -> Result<ProcessOutcome> {
     let file = File::create(log).map_err(|error| format!("{}: {error}", log.display()))?;
     let child = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn();
     let mut child = child.map_err(|error| format!("{command:?} did not start: {error}"))?;
@@ -31,7 +41,7 @@ pub(crate) fn run(command: &mut Command, log: &Path, timeout: Duration) -> Resul
         if let Some(status) = child.try_wait()? {
             break (Some(status.success()), cpu_time);
         }
-        if started_at.elapsed() >= timeout {
+        if started_at.elapsed() >= timeout || cpu_time >= cpu_limit {
             child.kill()?;
             child.wait()?;
             break (None, cpu_time);

@@ -89,14 +89,17 @@ impl Source {
     /// Returns the directory of the package that defines the test with this name.
     pub(crate) fn package_of_test(&self, name: &str) -> Result<&Path> {
         match self.tests.get(name).map_or(&[][..], Vec::as_slice) {
-            [path] => {
-                let package = path.ancestors().find(|dir| self.files.contains_key(&dir.join("Cargo.toml")));
-                package.ok_or_else(|| format!("{} is in no package", path.display()).into())
-            }
+            [path] => self.package_of(path),
             paths => {
                 Err(format!("the test `{name}` must be defined once, and is defined in {paths:?}").into())
             }
         }
+    }
+
+    /// Returns the directory of the package that contains a file.
+    pub(crate) fn package_of<'a>(&self, path: &'a Path) -> Result<&'a Path> {
+        let package = path.ancestors().find(|dir| self.files.contains_key(&dir.join("Cargo.toml")));
+        package.ok_or_else(|| format!("{} is in no package", path.display()).into())
     }
 
     /// Whether a line of a file is production code, as opposed to test code.

@@ -1,6 +1,7 @@
 //! Loads the table of seeded bugs. The header comment of `bugs.toml` explains the fields.
 
 use crate::Result;
+use crate::source::Source;
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -36,6 +37,13 @@ impl Bug {
     /// Returns the name of the test that catches the bug, or `None` if the simulator's seed search catches it.
     pub(crate) fn test(&self) -> Option<&str> {
         Some(self.caught_by.as_str()).filter(|name| *name != "seeds")
+    }
+
+    /// Returns the directory of the crate that has the bug's first edit, such as `engine/wal`.
+    pub(crate) fn crate_dir(&self, source: &Source) -> Result<String> {
+        let (path, _) =
+            source.find(&self.edits[0]).map_err(|error| format!("bugs.toml: {}: {error}", self.name))?;
+        Ok(source.package_of(path)?.display().to_string())
     }
 }
 

@@ -1,4 +1,4 @@
-//! The trial of one bug: runs either a named test, or a search over simulator seeds.
+//! The trial of one bug: runs a named test, or a search over the seeds of the simulator and the protocol fuzzer.
 //!
 //! A bug counts as caught only if the test or seed fails with the bug and passes without it. A failure does not count
 //! if only an assertion in production code noticed it, or if the run timed out.
@@ -8,7 +8,7 @@ use crate::process::{self, ProcessOutcome};
 use crate::scratch::{Executables, SWITCH_ENV_VAR};
 use crate::source::Source;
 use crate::table::Bug;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -18,8 +18,16 @@ use std::time::{Duration, Instant};
 
 /// The timeout of one test or seed.
 const RUN_TIME_MAX: Duration = Duration::from_secs(120);
-/// A seed search starts no further seed once it has used this much CPU time.
+/// The CPU time of a seed search.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(300);
+/// The CPU time of a brief search, and the part of it that the protocol fuzzer gets.
+const BRIEF_SEARCH_TIME: Duration = Duration::from_secs(60);
+const FUZZER_TIME: Duration = Duration::from_secs(20);
+/// The crates whose code the protocol fuzzer runs.
+const FUZZED_CRATES: [&str; 2] = ["engine/consensus", "engine/types"];
+/// The test that runs the fuzzer's seeds, and the number of seeds in one of its runs.
+const FUZZER_TEST: &str = "fuzzer::first_seeds_pass";
+const FUZZER_BATCH: u64 = 1_000;
 
 /// The seeds that are tried on a bug.
 #[derive(Clone, Copy)]
@@ -30,6 +38,7 @@ pub(crate) struct SeedSearch {
     pub(crate) seconds: u64,
 }
 
+#[derive(Serialize, Deserialize)]
 pub(crate) enum TrialOutcome {
     /// The test or seed that caught the bug, and the CPU time of all runs with the bug.
     Caught(String, Duration),
@@ -128,7 +137,9 @@ impl Trials<'_> {
         command.current_dir(&test.package).args(["--exact", &test.path, "--include-ignored"]);
         // Without this variable, some randomized tests run only a sample of their cases, and could miss the bug.
         command.env("TIDELOG_TEST_ROUNDS", "1");
-        let Some(outcome) = self.run(&mut command, bug, true)? else { return Ok(TrialOutcome::NotRun) };
+        let Some(outcome) = self.run(&mut command, bug, true, Duration::MAX)? else {
+            return Ok(TrialOutcome::NotRun);
+        };
         match outcome.passed {
             None => missed("has reached its time-out"),
             Some(true) => missed("passes with the bug"),
@@ -143,9 +154,50 @@ impl Trials<'_> {
         }
     }
 
+    /// Runs the protocol fuzzer, if it can reach the bug, and then simulator seeds, for [`BRIEF_SEARCH_TIME`] in all.
+    pub(crate) fn search_briefly(
+        &self,
+        bug: &Bug,
+        crate_dir: &str,
+        search: SeedSearch,
+    ) -> Result<TrialOutcome> {
+        let mut cpu_time = Duration::ZERO;
+        let mut first = search.first;
+        while FUZZED_CRATES.contains(&crate_dir) && cpu_time < FUZZER_TIME {
+            let test =
+                self.tests.iter().find(|test| test.path == FUZZER_TEST).ok_or("the fuzzer was not built")?;
+            let mut command = Command::new(&test.executable);
+            command.current_dir(&test.package).args(["--exact", FUZZER_TEST]);
+            command.env("TIDELOG_FUZZ_SEEDS", format!("{first}..{}", first + FUZZER_BATCH));
+            first += FUZZER_BATCH;
+            let Some(outcome) = self.run(&mut command, bug, true, BRIEF_SEARCH_TIME / 2 - cpu_time)? else {
+                return Ok(TrialOutcome::NotRun);
+            };
+            // A run that is too short to be measured must still use up the time.
+            cpu_time += outcome.cpu_time.max(Duration::from_millis(10));
+            let Some(seed) = seed_failed_by_fuzzer_check(self.source, &outcome.output) else { continue };
+            match self.run_control(&mut command, bug)? {
+                None => return Ok(TrialOutcome::NotRun),
+                Some(Ok(())) => return Ok(TrialOutcome::Caught(format!("fuzzer seed {seed}"), cpu_time)),
+                Some(Err(_)) => {}
+            }
+        }
+        self.search_seeds_within(bug, search, cpu_time, BRIEF_SEARCH_TIME)
+    }
+
     /// Runs simulator seeds until a checker reports a violation of one of the bug's invariants.
     pub(crate) fn search_seeds(&self, bug: &Bug, search: SeedSearch) -> Result<TrialOutcome> {
-        let mut cpu_time = Duration::ZERO;
+        self.search_seeds_within(bug, search, Duration::ZERO, SEARCH_TIME_MAX)
+    }
+
+    /// Continues a search that has already used `cpu_time`, until it has used `cpu_limit`.
+    fn search_seeds_within(
+        &self,
+        bug: &Bug,
+        search: SeedSearch,
+        mut cpu_time: Duration,
+        cpu_limit: Duration,
+    ) -> Result<TrialOutcome> {
         let mut seeds_tried = 0;
         let mut ignored_failures = BTreeMap::<String, u64>::new();
         let format_ignored = |ignored_failures: &BTreeMap<String, u64>| -> String {
@@ -154,15 +206,18 @@ impl Trials<'_> {
                 .map(|(reason, count)| format!("; {count} passed over for {reason}"))
                 .collect()
         };
-        while seeds_tried < search.seeds && cpu_time < SEARCH_TIME_MAX {
+        while seeds_tried < search.seeds && cpu_time < cpu_limit {
             let seed = search.first + seeds_tried;
             let mut command = Command::new(&self.simulator);
             command.args([format!("--seed={seed}"), format!("--seconds={}", search.seconds)]);
             command.args(["--trace-lines=0", "--output=json"]);
-            let Some(outcome) = self.run(&mut command, bug, true)? else { return Ok(TrialOutcome::NotRun) };
+            let Some(outcome) = self.run(&mut command, bug, true, cpu_limit - cpu_time)? else {
+                return Ok(TrialOutcome::NotRun);
+            };
             (cpu_time, seeds_tried) = (cpu_time + outcome.cpu_time, seeds_tried + 1);
             let reason = match (outcome.passed, parse_failure(&outcome.output)) {
                 (Some(true), _) => continue,
+                (None, _) if cpu_time >= cpu_limit => break,
                 (None, _) => "a time-out".into(),
                 (_, None) => "an end without a report".into(),
                 (_, Some(Failure { noticed_by, .. })) if noticed_by != "checker" => "a panic".into(),
@@ -198,12 +253,13 @@ impl Trials<'_> {
 
     /// Returns whether the command passes without the bug, or `None` if the time budget runs out first.
     fn run_control(&self, command: &mut Command, bug: &Bug) -> Result<Option<ControlResult>> {
-        let key = format!("{:?} {:?}", command.get_program(), command.get_args());
+        let variables = Vec::from_iter(command.get_envs().filter(|(name, _)| *name != SWITCH_ENV_VAR));
+        let key = format!("{:?} {:?} {variables:?}", command.get_program(), command.get_args());
         let controls = || self.control_results.lock().expect("no job panics");
         if let Some(result) = controls().get(&key) {
             return Ok(Some(*result));
         }
-        let result = self.run(command, bug, false)?.map(|outcome| match outcome.passed {
+        let result = self.run(command, bug, false, Duration::MAX)?.map(|outcome| match outcome.passed {
             Some(true) => Ok(()),
             Some(false) => Err("also fails"),
             None => Err("reaches its time-out"),
@@ -213,7 +269,13 @@ impl Trials<'_> {
     }
 
     /// Runs the command with the bug switched on or off. Returns `None` if the time budget runs out first.
-    fn run(&self, command: &mut Command, bug: &Bug, is_bug_enabled: bool) -> Result<Option<ProcessOutcome>> {
+    fn run(
+        &self,
+        command: &mut Command,
+        bug: &Bug,
+        is_bug_enabled: bool,
+        cpu_limit: Duration,
+    ) -> Result<Option<ProcessOutcome>> {
         let remaining_budget = self
             .deadline
             .map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
@@ -223,10 +285,12 @@ impl Trials<'_> {
         command
             .env(SWITCH_ENV_VAR, if is_bug_enabled { bug.name.as_str() } else { "" })
             .env("RUST_BACKTRACE", "0");
+        let log = self.log_path(bug, is_bug_enabled);
         let outcome =
-            process::run(command, &self.log_path(bug, is_bug_enabled), remaining_budget.min(RUN_TIME_MAX))?;
+            process::run_with_cpu_limit(command, &log, remaining_budget.min(RUN_TIME_MAX), cpu_limit)?;
         // A timeout that the budget has shortened says nothing about the bug, so the trial counts as not run.
-        Ok(Some(outcome).filter(|outcome| outcome.passed.is_some() || remaining_budget >= RUN_TIME_MAX))
+        let has_ended = outcome.passed.is_some() || outcome.cpu_time >= cpu_limit;
+        Ok((has_ended || remaining_budget >= RUN_TIME_MAX).then_some(outcome))
     }
 
     fn log_path(&self, bug: &Bug, is_bug_enabled: bool) -> PathBuf {
@@ -241,6 +305,14 @@ fn parse_failure(output: &str) -> Option<Failure> {
         failure: Failure,
     }
     output.lines().find_map(|line| serde_json::from_str::<Report>(line).ok()).map(|report| report.failure)
+}
+
+/// Returns a seed that the fuzzer's output reports as failed by one of its own checks, not by a production assertion.
+fn seed_failed_by_fuzzer_check(source: &Source, output: &str) -> Option<u64> {
+    let mut failures = output.split("# Fuzzer seed ").skip(1);
+    let failure = failures
+        .find(|failure| !failure.contains(" panicked at ") || panicked_in_test_code(source, failure))?;
+    failure.split(':').next()?.parse().ok()
 }
 
 /// Whether the first panic in a test's output comes from test code, as opposed to production code.
@@ -265,5 +337,22 @@ mod tests {
         assert!(!panicked_in_test_code(&source, production_panic));
         assert!(!panicked_in_test_code(&source, &format!("{production_panic}{test_panic}")));
         assert!(!panicked_in_test_code(&source, "memory allocation failed"));
+    }
+
+    #[test]
+    fn fuzzer_catches_bug_only_by_its_own_checks() {
+        let source = Source::new([("engine/consensus/src/a.rs".into(), b"assert!(false);".to_vec())].into());
+        let seed_of = |failures: &[&str]| {
+            let output = format!(
+                "thread 'fuzzer' panicked at engine/consensus/tests/b.rs:1:1:\n{}",
+                failures.concat()
+            );
+            seed_failed_by_fuzzer_check(&source, &output)
+        };
+        let assertion = "# Fuzzer seed 1: bad\n# It panicked at engine/consensus/src/a.rs:1:1\n";
+        let check = "# Fuzzer seed 2: two leaders\n# It panicked at engine/consensus/tests/b.rs:9:1\n";
+        let no_progress = "# Fuzzer seed 3: no leader\n";
+        assert_eq!([seed_of(&[]), seed_of(&[assertion])], [None, None]);
+        assert_eq!([seed_of(&[assertion, check]), seed_of(&[no_progress, assertion])], [Some(2), Some(3)]);
     }
 }

@@ -11,7 +11,7 @@ mod events;
 
 use crate::transcripts::Interpreter;
 use events::{Event, Scenario};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,6 +23,8 @@ const FAILURES_MAX: usize = 200;
 thread_local! {
     /// Whether a panic on this thread is an expected way for a transcript to fail, and so is not printed.
     static CATCHES_PANICS: Cell<bool> = const { Cell::new(false) };
+    /// The source location of the last such panic. It tells the fuzzer's checks from assertions of production code.
+    static PANIC_LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
 /// Runs `play`, and returns the message of its error or its panic.
@@ -31,7 +33,9 @@ fn failure_of(play: impl FnOnce() -> Result<(), String>) -> Option<String> {
     INSTALL_HOOK.call_once(|| {
         let print_panic = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            if !CATCHES_PANICS.get() {
+            if CATCHES_PANICS.get() {
+                PANIC_LOCATION.set(panic.location().map(ToString::to_string).unwrap_or_default());
+            } else {
                 print_panic(panic)
             }
         }));
@@ -43,7 +47,8 @@ fn failure_of(play: impl FnOnce() -> Result<(), String>) -> Option<String> {
         Ok(result) => result.err(),
         Err(panic) => {
             let message = panic.downcast_ref::<String>().cloned();
-            message.or(panic.downcast_ref::<&str>().map(|message| (*message).to_owned()))
+            let message = message.or(panic.downcast_ref::<&str>().map(|message| (*message).to_owned()))?;
+            Some(format!("{message}\nIt panicked at {}", PANIC_LOCATION.take()))
         }
     }
 }
