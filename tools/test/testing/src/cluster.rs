@@ -1,7 +1,8 @@
 //! [`TestCluster`]: several nodes and a client in one simulation, which runs on the caller's thread.
 
-use crate::internal::{NodeExit, SimNodes, SimProcess, net_options};
+use crate::internal::{EventLoop, HostSet, Hosts, NodeExit, SimProcess, net_options};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog::config::Config;
@@ -13,7 +14,7 @@ use tidelog_client::internal::Driver;
 use tidelog_client::{Admin, Client, ClientOptions, Error};
 use tidelog_io::Io;
 use tidelog_net::internal::{NetOptions, NetTransport};
-use tidelog_sim::World;
+use tidelog_sim::{SimEvent, World};
 
 const PORT: u16 = 7100;
 /// The id of the simulated host that the client runs on.
@@ -42,13 +43,12 @@ pub struct TestCluster {
     pub(crate) world: World,
     /// The configuration of each node.
     configs: BTreeMap<u64, Config>,
-    nodes: SimNodes,
+    nodes: Hosts<SimProcess>,
     /// The errors with which nodes have exited or failed to start.
     failures: BTreeMap<u64, EngineError>,
     state_machines: Box<dyn FnMut(NodeId) -> MachineFactory>,
-    client: Driver,
-    /// The clients of the nodes, by host id.
-    node_clients: BTreeMap<u64, Driver>,
+    /// The client of the cluster, and those of the nodes.
+    clients: Hosts<Driver>,
 }
 
 impl TestCluster {
@@ -64,6 +64,19 @@ impl TestCluster {
     /// # Panics
     /// Panics if the configuration is invalid.
     pub fn with(
+        seed: u64,
+        nodes: u64,
+        settings: &[(&str, &str)],
+        state_machines: impl FnMut(NodeId) -> MachineFactory + 'static,
+    ) -> TestCluster {
+        let mut cluster = TestCluster::stopped(seed, nodes, settings, state_machines);
+        (1..=nodes).for_each(|id| cluster.start(NodeId(id)));
+        cluster
+    }
+
+    /// Like [`Self::with`], but starts no node, so that [`Self::config_mut`] also affects the first start.
+    #[doc(hidden)]
+    pub fn stopped(
         seed: u64,
         nodes: u64,
         settings: &[(&str, &str)],
@@ -89,20 +102,21 @@ impl TestCluster {
         };
         let configs = (1..=nodes).map(config).collect();
         let options = ClientOptions::new((1..=nodes).map(|id| world.address(id, PORT)).collect());
-        let client = Driver::new(Box::new(world.boot(CLIENT_HOST)), options);
-        let failures = BTreeMap::new();
-        let state_machines = Box::new(state_machines);
-        let sim_nodes = SimNodes::new(&world);
-        let node_clients = BTreeMap::new();
-        let mut cluster =
-            TestCluster { nodes: sim_nodes, world, configs, failures, state_machines, client, node_clients };
-        (1..=nodes).for_each(|id| cluster.start(NodeId(id)));
-        cluster
+        let mut clients = Hosts::new(&world);
+        clients.insert(CLIENT_HOST, Driver::new(Box::new(world.boot(CLIENT_HOST)), options));
+        TestCluster {
+            nodes: Hosts::new(&world),
+            world,
+            configs,
+            failures: BTreeMap::new(),
+            state_machines: Box::new(state_machines),
+            clients,
+        }
     }
 
     /// Returns a client of the cluster. Injected faults never disconnect it.
     pub fn client(&self) -> Client {
-        self.client.client().clone()
+        self.clients[&CLIENT_HOST].client().clone()
     }
 
     /// Returns a client that stands for the one with which a node forwards requests. Later network partitions affect it
@@ -110,7 +124,7 @@ impl TestCluster {
     #[doc(hidden)]
     pub fn client_on(&mut self, node: NodeId) -> Client {
         let host = NODE_CLIENT_HOSTS + node.0;
-        let driver = self.node_clients.entry(host).or_insert_with(|| {
+        let driver = self.clients.entry(host).or_insert_with(|| {
             let options = ClientOptions::new(vec![self.world.address(node.0, PORT)]);
             Driver::new(Box::new(self.world.boot(host)), options)
         });
@@ -140,13 +154,13 @@ impl TestCluster {
     /// Returns the configuration and the handles of a running node.
     #[doc(hidden)]
     pub fn config_and_handles(&self, node: NodeId) -> (&Config, &tidelog::internal::engine::Handles) {
-        let handles = self.nodes.running.get(&node.0).and_then(|process| process.handles.as_ref());
+        let handles = self.nodes.get(&node.0).and_then(|process| process.handles.as_ref());
         (&self.configs[&node.0], handles.unwrap_or_else(|| panic!("node {node} is down")))
     }
 
     /// Whether the node is running.
     pub fn is_up(&self, node: NodeId) -> bool {
-        self.nodes.running.contains_key(&node.0)
+        self.nodes.contains_key(&node.0)
     }
 
     /// Returns the error with which a node exited or failed to start. The error is cleared when the node is started
@@ -159,11 +173,8 @@ impl TestCluster {
     /// the leader, returns the one with the highest generation.
     pub fn leader(&mut self, partition: PartitionId) -> NodeId {
         self.until(|cluster| {
-            let leaderships = cluster
-                .nodes
-                .running
-                .keys()
-                .filter_map(|id| cluster.replica(NodeId(*id), partition).leadership());
+            let leaderships =
+                cluster.nodes.keys().filter_map(|id| cluster.replica(NodeId(*id), partition).leadership());
             leaderships
                 .filter(|leadership| leadership.role == Role::Leader)
                 .max_by_key(|leadership| leadership.generation)?
@@ -185,23 +196,19 @@ impl TestCluster {
     /// # Panics
     /// Panics if `check` has not returned a value after ten simulated minutes.
     pub fn until<T>(&mut self, mut check: impl FnMut(&TestCluster) -> Option<T>) -> T {
-        let deadline = self.deadline_after(RUN_TIMEOUT);
-        loop {
-            if let Some(value) = check(self) {
-                return value;
-            }
-            assert!(
-                self.step(deadline),
-                "timed out after ten simulated minutes. Nodes that have exited: {:?}",
-                self.failures
-            );
-        }
+        let mut value = None;
+        let Ok(_) = self.wait_for(self.deadline_after(RUN_TIMEOUT), |cluster| {
+            value = check(cluster);
+            value.is_some()
+        });
+        value.unwrap_or_else(|| {
+            panic!("timed out after ten simulated minutes. Nodes that have exited: {:?}", self.failures)
+        })
     }
 
     /// Runs the cluster for the given amount of simulated time.
     pub fn run_for(&mut self, time: Duration) {
-        let deadline = self.deadline_after(time);
-        while self.step(deadline) {}
+        let Ok(_) = self.step_until(self.deadline_after(time), |_| false);
     }
 
     /// Kills the process of a node. Its state machines are dropped.
@@ -235,7 +242,7 @@ impl TestCluster {
             commands,
             state_machines,
         ) {
-            Ok(()) => drop(self.nodes.running.insert(node.0, process)),
+            Ok(()) => drop(self.nodes.insert(node.0, process)),
             Err(error) => drop(self.failures.insert(node.0, error)),
         }
     }
@@ -258,7 +265,7 @@ impl TestCluster {
     pub fn partition(&self, first: NodeId, second: NodeId) {
         self.world.partition(first.0, second.0);
         for (host, node) in [(NODE_CLIENT_HOSTS + first.0, second), (NODE_CLIENT_HOSTS + second.0, first)] {
-            if self.node_clients.contains_key(&host) {
+            if self.clients.contains_key(&host) {
                 self.world.partition(host, node.0);
             }
         }
@@ -308,24 +315,27 @@ impl TestCluster {
     pub(crate) fn deadline_after(&self, time: Duration) -> u64 {
         self.world.now().saturating_add(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
     }
+}
 
-    /// Runs one event-loop iteration of a node or of the client. Returns `false` if the simulated time reached
-    /// `deadline` instead.
-    pub(crate) fn step(&mut self, deadline: u64) -> bool {
-        if self.client.has_work() {
-            self.world.wake(CLIENT_HOST);
+#[doc(hidden)]
+impl EventLoop for TestCluster {
+    type Error = Infallible;
+
+    fn world(&self) -> &World {
+        &self.world
+    }
+
+    fn visit_hosts(&self, visit: &mut dyn FnMut(&dyn HostSet)) {
+        visit(&self.clients);
+        visit(&self.nodes);
+    }
+
+    fn on_event(&mut self, event: SimEvent) -> Result<(), Infallible> {
+        self.clients.handle_event(event);
+        if let Some((node, NodeExit::Failed(error))) = self.nodes.handle_event(event) {
+            self.failures.insert(node, error);
         }
-        let busy_clients = self.node_clients.iter().filter(|(_, client)| client.has_work());
-        busy_clients.for_each(|(host, _)| self.world.wake(*host));
-        let mut tick_client = |host| self.node_clients.get_mut(&host).unwrap_or(&mut self.client).tick();
-        match self.nodes.step(deadline, &mut tick_client) {
-            Ok(false) => return false,
-            Ok(true) => {}
-            Err(NodeExit { node, error }) => self.failures.extend(error.map(|error| (node, error))),
-        }
-        self.client.set_time(self.world.clock(CLIENT_HOST).now);
-        self.node_clients.iter().for_each(|(host, client)| client.set_time(self.world.clock(*host).now));
-        true
+        Ok(())
     }
 }
 

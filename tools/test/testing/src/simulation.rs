@@ -8,6 +8,7 @@ use crate::checked_machine::{CheckedMachine, RunState};
 use crate::checker::Checker;
 use crate::cluster::{TestCluster, poll_once};
 use crate::files::{self, DiskImage, FileTracker};
+use crate::internal::EventLoop;
 use crate::lock;
 use crate::shadows::{self, ShadowReplicas, SharedShadows};
 use crate::subject::Subject;
@@ -424,7 +425,7 @@ impl<'a, S: Subject> Run<'a, S> {
                 // Send a burst of four appends one time in four, and a single append otherwise.
                 (0..=self.random.below(4) / 3 * 3).for_each(|_| self.append());
             }
-            self.cluster.step(self.next_append_at.map_or(deadline, |at| at.min(deadline)));
+            let Ok(_) = self.cluster.step(self.next_append_at.map_or(deadline, |at| at.min(deadline)));
             self.poll_results()?;
         }
         Ok(true)

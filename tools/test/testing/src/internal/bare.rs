@@ -1,7 +1,9 @@
 //! The two ends of a network connection, for tests that drive them directly: a client without its async handles, and a
 //! transport without a shard.
 
+use super::Host;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use tidelog::internal::transport::{Transport, TransportEvent};
 use tidelog_client::ClientOptions;
 use tidelog_client::internal::Coalescer;
@@ -99,6 +101,14 @@ impl BareClient {
         self.submit_queued();
         self.dispatcher.flush(&mut *self.io);
         self.dispatcher.deadline()
+    }
+}
+
+impl Host for BareClient {
+    type Exit = Infallible;
+
+    fn tick(&mut self) -> Result<Option<Monotonic>, Infallible> {
+        Ok(BareClient::tick(self, Wait::No))
     }
 }
 

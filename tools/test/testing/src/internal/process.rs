@@ -1,5 +1,6 @@
 //! [`SimProcess`]: the shards of one node, run without threads.
 
+use super::Host;
 use std::any::Any;
 use tidelog::EngineError;
 use tidelog::embedded::{MachineFactory, no_machines};
@@ -89,7 +90,7 @@ impl SimProcess {
 
     /// Whether any shard has received a message since its last tick. This must be polled, because there are no threads
     /// to wake each other.
-    pub(super) fn has_new_messages(&self) -> bool {
+    fn has_new_messages(&self) -> bool {
         self.shards
             .iter()
             .any(|sim_shard| sim_shard.node.shard().pending_messages() > sim_shard.pending_messages)
@@ -119,6 +120,26 @@ impl SimProcess {
         let timer = self.handles.as_ref().and_then(|handles| handles.set_time(self.now()));
         Ok(Some(timer.map_or(next_tick, |timer| timer.min(next_tick))))
     }
+}
+
+impl Host for SimProcess {
+    type Exit = NodeExit;
+
+    fn tick(&mut self) -> Result<Option<Monotonic>, NodeExit> {
+        SimProcess::tick(self).map_err(NodeExit::Failed)?.map(Some).ok_or(NodeExit::Stopped)
+    }
+
+    fn has_work(&self) -> bool {
+        self.has_new_messages()
+    }
+}
+
+/// How the process of a node has ended by itself.
+#[derive(Debug)]
+pub enum NodeExit {
+    /// A clean stop.
+    Stopped,
+    Failed(EngineError),
 }
 
 /// Returns the default transport settings for a node.
