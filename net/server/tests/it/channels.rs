@@ -225,8 +225,7 @@ fn duplicate_process_is_rejected_while_first_is_alive() {
 fn node_reconnects_soon_after_power_loss() {
     for seed in 0..10 {
         let mut cluster = Cluster::connected(seed);
-        cluster.world.crash(2);
-        cluster.nodes.remove(&2);
+        cluster.nodes.cut_power(2);
         cluster.start(hello(2));
         assert!(cluster.run_until(3 * SECOND, Cluster::all_up), "seed {seed}");
     }

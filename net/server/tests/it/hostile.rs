@@ -143,8 +143,7 @@ fn flood_of_silent_connections_does_not_lock_out_clients() {
         let client_id = 20 + round;
         cluster.add_default_client(client_id);
         call(&mut cluster, client_id, ClientRequest::append(PARTITION, "x"), SECOND).unwrap();
-        cluster.world.kill(client_id);
-        cluster.clients.remove(&client_id);
+        cluster.clients.kill(client_id);
     }
     assert_healthy(&mut cluster);
 }

@@ -11,6 +11,7 @@ pub(crate) mod requests;
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::bootstrap::{BootstrapRecord, Hello, Member};
@@ -29,10 +30,10 @@ use tidelog_net::client::wire::{ClientRequest, FinishedRequest};
 use tidelog_net::internal::{Limits, NetOptions, NetTransport};
 use tidelog_protocol::Start;
 use tidelog_sim::{SimEvent, SimIo, World};
-use tidelog_testing::internal::{BareClient, poll_transport};
+use tidelog_testing::internal::{BareClient, EventLoop, Host, HostSet, Hosts, poll_transport};
 use tidelog_types::{
-    ClusterId, Generation, Incarnation, Index, NodeId, Offset, OffsetAndEpoch, Offsets, PartitionId,
-    Position, SessionId, SessionRef, filled,
+    ClusterId, Generation, Incarnation, Index, Monotonic, NodeId, Offset, OffsetAndEpoch, Offsets,
+    PartitionId, Position, SessionId, SessionRef, filled,
 };
 
 /// One second in nanoseconds, the simulator's unit of time.
@@ -184,7 +185,7 @@ impl RawEndpoint {
     }
 
     /// Handles the I/O completions that have arrived.
-    fn tick(&mut self) {
+    fn handle_completions(&mut self) {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
@@ -260,11 +261,20 @@ impl RawEndpoint {
     }
 }
 
+impl Host for RawEndpoint {
+    type Exit = Infallible;
+
+    fn tick(&mut self) -> Result<Option<Monotonic>, Infallible> {
+        self.handle_completions();
+        Ok(None)
+    }
+}
+
 pub(crate) struct Cluster {
     pub(crate) world: World,
-    pub(crate) nodes: BTreeMap<u64, Node>,
-    pub(crate) clients: BTreeMap<u64, BareClient>,
-    pub(crate) raw_endpoints: BTreeMap<u64, RawEndpoint>,
+    pub(crate) nodes: Hosts<Node>,
+    pub(crate) clients: Hosts<BareClient>,
+    pub(crate) raw_endpoints: Hosts<RawEndpoint>,
     /// The limits of the nodes that are started from now on.
     pub(crate) limits: Limits,
     /// How long a channel may be silent before it is closed, for the nodes that are started from now on.
@@ -335,11 +345,12 @@ pub(crate) fn append(round: u64, bytes: usize) -> PeerMessage {
 
 impl Cluster {
     pub(crate) fn new(seed: u64) -> Cluster {
+        let world = World::new(seed);
         Cluster {
-            world: World::new(seed),
-            nodes: BTreeMap::new(),
-            clients: BTreeMap::new(),
-            raw_endpoints: BTreeMap::new(),
+            nodes: Hosts::new(&world),
+            clients: Hosts::new(&world),
+            raw_endpoints: Hosts::new(&world),
+            world,
             limits: Limits::default(),
             channel_timeout: 10 * HEARTBEAT,
             last_process_nonce: 1000,
@@ -426,8 +437,7 @@ impl Cluster {
 
     /// Kills a node's process.
     pub(crate) fn kill(&mut self, id: u64) {
-        self.world.kill(id);
-        self.nodes.remove(&id);
+        self.nodes.kill(id);
     }
 
     pub(crate) fn add_client(&mut self, id: u64, options: ClientOptions) {
@@ -505,29 +515,13 @@ impl Cluster {
 
     /// Runs one event-loop iteration of whatever runs on the simulated machine `id`.
     pub(crate) fn tick(&mut self, id: u64) {
-        if let Some(node) = self.nodes.get_mut(&id) {
-            node.tick();
-            self.world.sleep_until(id, node.net.deadline());
-        }
-        if let Some(endpoint) = self.raw_endpoints.get_mut(&id) {
-            endpoint.tick();
-        }
-        if let Some(bare_client) = self.clients.get_mut(&id) {
-            self.world.sleep_until(id, bare_client.tick(Wait::No));
-        }
+        let Ok(()) = self.on_event(SimEvent::Tick(id));
     }
 
     /// Runs until `condition` holds. Returns `false` if that takes longer than `limit_ns`.
-    pub(crate) fn run_until(&mut self, limit_ns: u64, mut condition: impl FnMut(&Cluster) -> bool) -> bool {
-        let end = self.world.now() + limit_ns;
-        while !condition(self) {
-            match self.world.step_until(end) {
-                Some(SimEvent::Tick(id)) => self.tick(id),
-                Some(_) => {}
-                None => return false,
-            }
-        }
-        true
+    pub(crate) fn run_until(&mut self, limit_ns: u64, condition: impl FnMut(&Cluster) -> bool) -> bool {
+        let Ok(holds) = self.wait_for(self.world.now() + limit_ns, condition);
+        holds
     }
 
     /// Runs until `condition` holds, and panics if that takes longer than `limit_ns`.
@@ -550,6 +544,27 @@ impl Cluster {
     }
 }
 
+impl EventLoop for Cluster {
+    type Error = Infallible;
+
+    fn world(&self) -> &World {
+        &self.world
+    }
+
+    fn visit_hosts(&self, visit: &mut dyn FnMut(&dyn HostSet)) {
+        visit(&self.nodes);
+        visit(&self.raw_endpoints);
+        visit(&self.clients);
+    }
+
+    fn on_event(&mut self, event: SimEvent) -> Result<(), Infallible> {
+        self.nodes.handle_event(event);
+        self.raw_endpoints.handle_event(event);
+        self.clients.handle_event(event);
+        Ok(())
+    }
+}
+
 /// A read of the default size, 1 MiB.
 pub(crate) const READ: Request = Request::Read(Read::Records {
     partition: PartitionId(0),
@@ -560,9 +575,18 @@ pub(crate) const READ: Request = Request::Read(Read::Records {
     wait_policy: tidelog::internal::request::WaitPolicy::NONE,
 });
 
+impl Host for Node {
+    type Exit = Infallible;
+
+    fn tick(&mut self) -> Result<Option<Monotonic>, Infallible> {
+        self.handle_transport_events();
+        Ok(self.net.deadline())
+    }
+}
+
 impl Node {
-    /// Runs one event-loop iteration: records the transport's events, checks their order, and handles requests.
-    fn tick(&mut self) {
+    /// Records the transport's events, checks their order, and handles requests.
+    fn handle_transport_events(&mut self) {
         for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
             match event {
                 TransportEvent::Hello { hello, .. } => self.hellos.push(*hello),

@@ -18,8 +18,8 @@ use tidelog_net::client::wire::ClientRequest;
 use tidelog_net::client::{ClientOptions, Error};
 use tidelog_net::internal::{Limits, Security};
 use tidelog_protocol::{ConsistencyLevel, Description, Operation, PartitionStatus, Reply, Request};
-use tidelog_sim::World;
-use tidelog_testing::internal::{BareClient, SimNodes, SimProcess, net_options};
+use tidelog_sim::{SimEvent, World};
+use tidelog_testing::internal::{BareClient, EventLoop, HostSet, Hosts, NodeExit, SimProcess, net_options};
 use tidelog_types::{LogId, NodeId, PartitionId};
 
 /// The simulated machine of the first client. Further clients get the following IDs.
@@ -31,7 +31,7 @@ pub(crate) struct Cluster {
     pub(crate) world: World,
     /// The number of initial members.
     node_count: u64,
-    nodes: SimNodes,
+    nodes: Hosts<SimProcess>,
     /// The nodes whose disks were erased. When they boot, they ask to join the cluster instead of bootstrapping it.
     pub(crate) wiped: BTreeSet<u64>,
     /// The security settings of each node. Like `seeds` and `limits`, they take effect when a node next boots.
@@ -39,10 +39,28 @@ pub(crate) struct Cluster {
     /// The addresses of other nodes that a booting node contacts, in addition to the configured members.
     pub(crate) seeds: Vec<tidelog_types::Address>,
     pub(crate) limits: Option<Limits>,
-    clients: BTreeMap<u64, BareClient>,
+    clients: Hosts<BareClient>,
     /// The simulated machine of the active client, which sends all requests.
     active_client: u64,
     last_log_id: u128,
+}
+
+impl EventLoop for Cluster {
+    type Error = (u64, NodeExit);
+
+    fn world(&self) -> &World {
+        &self.world
+    }
+
+    fn visit_hosts(&self, visit: &mut dyn FnMut(&dyn HostSet)) {
+        visit(&self.nodes);
+        visit(&self.clients);
+    }
+
+    fn on_event(&mut self, event: SimEvent) -> Result<(), (u64, NodeExit)> {
+        self.clients.handle_event(event);
+        self.nodes.handle_event(event).map_or(Ok(()), Err)
+    }
 }
 
 impl Cluster {
@@ -60,17 +78,15 @@ impl Cluster {
         tls: Option<Arc<dyn LayerFactory>>,
     ) -> Cluster {
         let world = World::new(seed);
-        let (wiped, seeds, clients) = Default::default();
-        let nodes = SimNodes::new(&world);
         let mut cluster = Cluster {
+            nodes: Hosts::new(&world),
+            clients: Hosts::new(&world),
             world,
             node_count,
-            nodes,
-            wiped,
+            wiped: BTreeSet::new(),
             security,
-            seeds,
+            seeds: Vec::new(),
             limits: None,
-            clients,
             active_client: CLIENT,
             last_log_id: 0,
         };
@@ -100,11 +116,11 @@ impl Cluster {
     }
 
     fn node(&self, node: u64) -> &Node {
-        self.nodes.running[&node].node()
+        self.nodes[&node].node()
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = u64> {
-        self.nodes.running.keys().copied()
+        self.nodes.keys().copied()
     }
 
     pub(crate) fn status(&self, node: u64) -> tidelog::status::NodeStatus {
@@ -129,7 +145,7 @@ impl Cluster {
         network_options.limits = self.limits.clone().unwrap_or(network_options.limits);
         (network_options.security, network_options.seeds) =
             (self.security.get(&node).cloned().unwrap_or_default(), self.seeds.clone());
-        self.nodes.running.insert(
+        self.nodes.insert(
             node,
             SimProcess::server(Box::new(self.world.boot(node)), options, network_options).unwrap(),
         );
@@ -157,14 +173,8 @@ impl Cluster {
     }
 
     /// Runs until the condition holds, for at most `limit_ns`. Returns whether it holds.
-    pub(crate) fn run_until(&mut self, limit_ns: u64, mut condition: impl FnMut(&Cluster) -> bool) -> bool {
-        let end = self.world.now() + limit_ns;
-        while !condition(self) {
-            if !self.nodes.step(end, &mut |id| self.clients.get_mut(&id)?.tick(Wait::No)).unwrap() {
-                return false;
-            }
-        }
-        true
+    pub(crate) fn run_until(&mut self, limit_ns: u64, condition: impl FnMut(&Cluster) -> bool) -> bool {
+        self.wait_for(self.world.now() + limit_ns, condition).expect("no node exits by itself")
     }
 
     #[track_caller]

@@ -7,15 +7,11 @@
 
 use super::*;
 use std::collections::VecDeque;
-use std::task::{Context, Poll, Waker};
-use tidelog::config::Config;
-use tidelog::internal::{Options, engine::command_channel};
 use tidelog::{Appended, LocalReplica, Offset, PartitionId, Pending};
-use tidelog_net::internal::NetTransport;
-use tidelog_sim::{CrashPoint, World};
-use tidelog_testing::internal::{SimNodes, SimProcess, net_options};
+use tidelog_sim::CrashPoint;
 
-const NODES: [u64; 3] = [1, 2, 3];
+const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+/// The simulated time within which a partition must have a leader, and a request must have a response.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The records of one partition that were acknowledged, and the recovery epoch in which it was last read.
@@ -27,10 +23,7 @@ struct Ledger {
 
 /// A three-node cluster, with the appends that were sent to it.
 struct Harness {
-    world: World,
-    nodes: SimNodes,
-    /// The value of `replication.leader_first`, unless it has its default.
-    leader_first: Option<&'static str>,
+    cluster: TestCluster,
     in_flight: VecDeque<(usize, Pending<Appended>, String)>,
     /// One ledger for each partition.
     ledgers: Vec<Ledger>,
@@ -39,71 +32,49 @@ struct Harness {
 
 impl Harness {
     fn new(seed: u64, partitions: usize, leader_first: Option<&'static str>) -> Harness {
-        let world = World::new(seed);
-        let mut harness = Harness {
-            nodes: SimNodes::new(&world),
-            world,
-            leader_first,
-            in_flight: VecDeque::new(),
-            ledgers: vec![Ledger::default(); partitions],
-            record_count: 0,
-        };
-        NODES.into_iter().for_each(|node| harness.start(node));
-        harness.run_until(Duration::from_secs(2), |_| None::<()>);
+        let partition_count = partitions.to_string();
+        let mut settings = vec![("cluster.partitions", partition_count.as_str())];
+        settings.extend(leader_first.map(|value| ("replication.leader_first", value)));
+        let mut cluster = TestCluster::stopped(seed, 3, &settings, |_| tidelog::embedded::no_machines());
+        for node in NODES {
+            let wal = &mut cluster.config_mut(node).wal;
+            (wal.segment_size, wal.batch_max) = (648 << 10, 256 << 10);
+        }
+        let ledgers = vec![Ledger::default(); partitions];
+        let mut harness = Harness { cluster, in_flight: VecDeque::new(), ledgers, record_count: 0 };
+        harness.start_all();
+        harness.cluster.run_for(Duration::from_secs(2));
         harness
     }
 
-    fn start(&mut self, node: u64) {
-        let config =
-            Config::builder("test").node(node, "/data").set("node.create", true).set("node.shards", 1);
-        let config =
-            NODES.iter().fold(config, |config, id| config.initial_member(*id, self.world.address(*id, 7100)));
-        let config = config.set("cluster.partitions", self.ledgers.len()).set("cluster.replication", 3);
-        let config = self
-            .leader_first
-            .iter()
-            .fold(config, |config, value| config.set("replication.leader_first", *value));
-        let mut config = config.build().unwrap();
-        (config.wal.segment_size, config.wal.batch_max) = (648 << 10, 256 << 10);
-        let io = self.world.boot(node);
-        let options = Options::from(&config);
-        let (sender, commands) = command_channel(options.limits.inbox, tidelog_io::Io::waker(&io));
-        let mut process = SimProcess { shards: Vec::new(), handles: Some(sender.handles().seeded(node)) };
-        let transport = Box::new(NetTransport::new(net_options(&options)));
-        process
-            .open_shard(Box::new(io), options, transport, commands, tidelog::embedded::no_machines())
-            .unwrap();
-        self.nodes.running.insert(node, process);
-    }
-
-    fn run_until<T>(&mut self, time: Duration, mut check: impl FnMut(&SimNodes) -> Option<T>) -> Option<T> {
-        let deadline = self.world.now() + time.as_nanos() as u64;
-        loop {
-            let value = check(&self.nodes);
-            if value.is_some() || matches!(self.nodes.step(deadline, &mut |_| None), Ok(false)) {
-                return value;
-            }
+    fn start_all(&mut self) {
+        for node in NODES {
+            self.cluster.start(node);
+            assert!(self.cluster.is_up(node), "node {node} does not start: {:?}", self.cluster.failure(node));
         }
     }
 
+    /// Calls `wait`, and checks that it takes no longer than [`TIMEOUT`].
+    #[track_caller]
+    fn in_time<T>(&mut self, wait: impl FnOnce(&mut TestCluster) -> T) -> T {
+        let started_at = self.cluster.world().now();
+        let value = wait(&mut self.cluster);
+        let time = Duration::from_nanos(self.cluster.world().now() - started_at);
+        assert!(time <= TIMEOUT, "seed {}: the wait took {time:?}", self.cluster.world().seed());
+        value
+    }
+
+    #[track_caller]
     fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
-        let mut future = std::pin::pin!(future);
-        let mut cx = Context::from_waker(Waker::noop());
-        self.run_until(TIMEOUT, |_| {
-            if let Poll::Ready(output) = future.as_mut().poll(&mut cx) { Some(output) } else { None }
-        })
-        .unwrap()
+        self.in_time(|cluster| cluster.run(future))
     }
 
     /// Waits for a partition's leader. Returns its node, its recovery epoch and its replica.
-    fn leader(&mut self, id: PartitionId) -> (u64, u64, LocalReplica) {
-        let leader = self.run_until(TIMEOUT, |nodes| {
-            nodes.running.iter().find_map(|(node, process)| {
-                let replica = process.node().shard().replica(id).filter(|replica| replica.is_leader())?;
-                Some((*node, replica.generation().recovery_epoch().0, process.handles.as_ref()?.replica(id)))
-            })
-        });
-        leader.unwrap_or_else(|| panic!("seed {}: partition {id} has no leader", self.world.seed()))
+    #[track_caller]
+    fn leader(&mut self, id: PartitionId) -> (NodeId, u64, LocalReplica) {
+        let leader = self.in_time(|cluster| cluster.leader(id));
+        let replica = self.cluster.replica(leader, id);
+        (leader, replica.leadership().unwrap().generation.recovery_epoch().0, replica)
     }
 
     /// Appends 1 KiB records from `writers` concurrent writers, to the partitions in turn. The last append of each
@@ -131,8 +102,8 @@ impl Harness {
     /// Cuts the power to all nodes and restarts them. Checks that every partition then serves all its acknowledged
     /// records without an operator, and returns the number of partitions that needed a new recovery epoch for that.
     fn survive_power_loss(&mut self) -> usize {
-        NODES.into_iter().for_each(|node| self.nodes.cut_power(node));
-        NODES.into_iter().for_each(|node| self.start(node));
+        NODES.into_iter().for_each(|node| self.cluster.cut_power(node));
+        self.start_all();
         self.await_responses(0);
         self.leader(PartitionId::CORE);
         assert!(self.ledgers.iter().any(|ledger| !ledger.acknowledged.is_empty()));
@@ -141,7 +112,7 @@ impl Harness {
 
     /// Reads a partition's acknowledged records. Returns whether it has begun a recovery epoch since the last call.
     fn check_partition(&mut self, partition: usize) -> bool {
-        let context = format!("seed {}, partition {partition}", self.world.seed());
+        let context = format!("seed {}, partition {partition}", self.cluster.world().seed());
         let (_, recovery_epoch, log) = self.leader(PartitionId(partition as u64));
         let records =
             self.run(log.read(..).consistency(ConsistencyLevel::Linearizable).all()).expect(&context);
@@ -161,20 +132,20 @@ fn write_torn_on_two_replicas_costs_a_recovery_epoch_unless_leader_first() {
     let needs_epoch = |leader_first, seed| {
         let mut harness = Harness::new(seed, 1, Some(leader_first));
         harness.append_records(1, 1);
-        harness.run_until(Duration::from_secs(1), |_| None::<()>);
+        harness.cluster.run_for(Duration::from_secs(1));
+        let world = harness.cluster.world().clone();
         let (leader, ..) = harness.leader(PARTITION);
         // The leader's write takes longer than those of the followers, so only the setting makes it finish first.
-        harness.world.slow_flushes(leader, Duration::from_millis(5));
+        world.slow_flushes(leader.0, Duration::from_millis(5));
         // Each follower loses power during its next write, and the second sector of that write is lost.
         NODES
             .into_iter()
             .filter(|id| *id != leader)
-            .for_each(|id| harness.world.crash_at(id, harness.world.disk_ops(id), CrashPoint::Sectors(!2)));
+            .for_each(|id| world.crash_at(id.0, world.disk_ops(id.0), CrashPoint::Sectors(!2)));
         harness.append_records(1, 1);
-        let world = harness.world.clone();
-        harness
-            .run_until(TIMEOUT, |_| NODES.iter().all(|id| world.is_up(*id) == (*id == leader)).then_some(()))
-            .unwrap();
+        let is_only_leader_up =
+            |cluster: &TestCluster| NODES.iter().all(|id| cluster.is_up(*id) == (*id == leader));
+        harness.in_time(|cluster| cluster.until(|cluster| is_only_leader_up(cluster).then_some(())));
         harness.survive_power_loss() > 0
     };
     assert_eq!(
@@ -196,10 +167,10 @@ fn cut_power_repeatedly(partitions: usize, leader_first: Option<&'static str>) -
         // On slow disks, the replicas are more often writing the same entries at the same time.
         let flush_delay = Duration::from_millis([0, 2][random.below(2) as usize]);
         for _ in 0..LOSSES_PER_CLUSTER {
-            NODES.into_iter().for_each(|node| harness.world.slow_flushes(node, flush_delay));
+            NODES.into_iter().for_each(|node| harness.cluster.world().slow_flushes(node.0, flush_delay));
             let writers = [1, 16, 64, 128][random.below(4) as usize];
             harness.append_records(writers, partitions + writers + random.below(2 * writers as u64) as usize);
-            harness.run_until(Duration::from_micros(random.below(1000)), |_| None::<()>);
+            harness.cluster.run_for(Duration::from_micros(random.below(1000)));
             epochs_by_loss.push(harness.survive_power_loss());
         }
     }
