@@ -22,7 +22,7 @@ use tidelog_consensus::Replica;
 use tidelog_io::Io;
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_sim::{CrashPoint, Random, World};
-use tidelog_testing::internal::{SimProcess, net_options};
+use tidelog_testing::internal::{Hosts, SimProcess, net_options};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, PartitionId, ShardId};
 
@@ -42,7 +42,7 @@ pub(crate) const DISK_ERROR_FAULTS: [&str; 8] = [
 pub(crate) struct Cluster {
     world: World,
     pub(crate) profile: Profile,
-    pub(crate) nodes: BTreeMap<u64, Node>,
+    pub(crate) nodes: Hosts<Node>,
     /// Nodes that lost their first disk and start with `--join`.
     pub(crate) joined: BTreeSet<u64>,
     /// Nodes that run a newer version, which supports one more feature level.
@@ -56,15 +56,15 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(world: &World, profile: &Profile) -> Cluster {
-        let nodes = profile.all_nodes().map(|id| {
+        let mut nodes = Hosts::new(world);
+        for id in profile.all_nodes() {
             world.watch_durable(id);
-            (id, Node::new(id, profile, world.seed()))
-        });
+            nodes.insert(id, Node::new(id, profile, world.seed()));
+        }
         let mut node_configs = NodeConfigs::default();
         node_configs.use_host_names = profile.host_names;
         let world = world.clone();
         let profile = profile.clone();
-        let nodes = nodes.collect();
         Cluster {
             nodes,
             world,
@@ -206,15 +206,8 @@ impl Cluster {
 
     /// Runs one tick of a node's event loop. Returns the exit of its process if the tick ended it.
     pub(crate) fn tick(&mut self, id: u64) -> Option<ProcessExit> {
-        let process = self.nodes.get_mut(&id)?.process.as_mut()?;
         let _span = log_span(&self.world, id);
-        match process.tick() {
-            Ok(deadline) => {
-                self.world.sleep_until(id, Some(deadline));
-                None
-            }
-            Err(exit) => Some(exit),
-        }
+        self.nodes.tick(id)
     }
 
     /// Returns the hello that a node's process sends to its peers.
@@ -251,9 +244,7 @@ impl Cluster {
 
     /// Removes a process that exited or crashed, and saves the counters of its application.
     pub(crate) fn reap_process(&mut self, id: u64) {
-        if let Some(node) = self.nodes.get_mut(&id) {
-            node.process = None;
-        }
+        self.nodes.drop_process(id);
         if let Some(app) = self.apps.remove(&id) {
             self.past_app_counters += app.counters();
         }

@@ -14,7 +14,7 @@ use tidelog::internal::Shard;
 use tidelog::internal::request::{NodeStatus, PartitionStatus};
 use tidelog::internal::transport::{PeerMessage, Transport, owner};
 use tidelog_consensus::Replica;
-use tidelog_testing::internal::{SimProcess, SimShard};
+use tidelog_testing::internal::{Host, SimProcess, SimShard};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 /// One machine of the cluster.
@@ -118,6 +118,19 @@ impl Node {
             .and_then(|process| process.shard_at(shard).recovery())
             .map_or(0, |report| report.epoch);
         (self.boots, epoch)
+    }
+}
+
+impl Host for Node {
+    type Exit = ProcessExit;
+
+    fn tick(&mut self) -> Result<Option<Monotonic>, ProcessExit> {
+        self.process.as_mut().map(Process::tick).transpose()
+    }
+
+    fn without_process(mut self) -> Option<Node> {
+        self.process = None;
+        Some(self)
     }
 }
 

@@ -48,6 +48,7 @@ use crate::time::{MILLISECOND, SECOND};
 use focus::Focus;
 use std::collections::BTreeMap;
 use tidelog_sim::{Random, SimEvent, World};
+use tidelog_testing::internal::{EventLoop, HostSet};
 use tidelog_types::Branch;
 
 /// The invariant that a panic of the product violates.
@@ -192,6 +193,26 @@ fn maybe_run_trial(
     if run.switches.is_on(name, 100 * seconds / ALL_TRIALS_FROM_SECONDS) { trial(run) } else { Ok(()) }
 }
 
+impl EventLoop for Run {
+    type Error = Violation;
+
+    fn world(&self) -> &World {
+        &self.testbed.world
+    }
+
+    fn visit_hosts(&self, visit: &mut dyn FnMut(&dyn HostSet)) {
+        self.testbed.visit_hosts(visit);
+    }
+
+    fn on_event(&mut self, event: SimEvent) -> CheckResult {
+        self.handle_event(event)
+    }
+
+    fn on_time(&mut self) {
+        self.testbed.on_time();
+    }
+}
+
 impl Run {
     fn new(world: World, profile: Profile, schedule: Schedule, random: Random) -> Run {
         let restart_policy = RestartPolicy::new(schedule.downtime_ns, schedule.crashes_in_recovery);
@@ -236,13 +257,7 @@ impl Run {
         deadline_ns: u64,
         mut is_done: impl FnMut(&Testbed) -> bool,
     ) -> Result<bool, Violation> {
-        while let Some(event) = self.testbed.next_event(deadline_ns) {
-            self.handle_event(event)?;
-            if is_done(&self.testbed) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        self.step_until(deadline_ns, |run| is_done(&run.testbed))
     }
 
     /// Like [`Run::run_until`], with a deadline that is `timeout_ns` from now.

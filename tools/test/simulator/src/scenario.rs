@@ -40,14 +40,14 @@ mod time;
 mod transfer;
 mod until_snapshotted;
 
-use crate::checkers::{CheckResult, MapChecker};
+use crate::checkers::{CheckResult, MapChecker, Violation};
 use crate::profile::{FIRST_CLIENT_ID, PORT, Profile};
 use crate::test_rounds;
 use crate::testbed::{RestartPolicy, STOP_MAX, Testbed};
 use client::{Client, ClientProcess, Load};
 use probe::{Figures, Pace, Probe, ProbeOptions};
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::pin::pin;
@@ -61,6 +61,7 @@ use tidelog_net::client::wire::{AdminReply, Reply};
 use tidelog_net::client::{Appended, Offset, RequestError};
 use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::{Bandwidth, LinkShape, Random, SimEvent, World, WorldConfig};
+use tidelog_testing::internal::{EventLoop, HostSet, Hosts};
 use tidelog_types::{Index, NodeId, PartitionId};
 
 /// The first partition.
@@ -127,7 +128,7 @@ fn with_partitions(count: u64) -> impl Fn(&mut Profile) {
 struct Scenario {
     world: World,
     testbed: Rc<RefCell<Testbed>>,
-    clients: RefCell<BTreeMap<u64, ClientProcess>>,
+    clients: RefCell<Hosts<ClientProcess>>,
     /// The highest client ID that is in use.
     last_client: Cell<u64>,
     /// The nodes and clients that are paused.
@@ -148,7 +149,7 @@ impl Scenario {
         testbed.disable_restarts_after_exit();
         testbed.workload.start();
         let testbed = Rc::new(RefCell::new(testbed));
-        let clients = RefCell::default();
+        let clients = RefCell::new(Hosts::new(&world));
         let paused = RefCell::default();
         let isolated = RefCell::default();
         let scenario = Scenario { world, testbed, clients, last_client, paused, isolated };
@@ -161,7 +162,7 @@ impl Scenario {
 
     /// Stops the remaining nodes cleanly, and then checks the client histories and the disks.
     fn finish(&self) {
-        self.clients.take();
+        self.clients.borrow_mut().clear();
         self.world.clear_faults();
         self.world.clear_shapes();
         self.run_checked(|testbed| {
@@ -244,22 +245,21 @@ impl Scenario {
 
     /// Runs for `time`, or until `is_done` returns true. Returns whether `is_done` ended it.
     #[track_caller]
-    fn advance(&self, time: Duration, mut is_done: impl FnMut() -> bool) -> bool {
-        let deadline =
-            u64::try_from((self.now() + time).as_nanos()).expect("the deadline in nanoseconds fits in a u64");
-        while !is_done() {
-            self.clients.borrow().values().for_each(ClientProcess::wake_if_needed);
-            let event = self.world.step_until(deadline);
-            self.testbed.borrow_mut().checkers.history.now = self.world.now();
-            let mut clients = self.clients.borrow_mut();
-            clients.values().for_each(ClientProcess::set_time);
-            match event {
-                Some(SimEvent::Tick(id)) if let Some(client) = clients.get_mut(&id) => client.tick(),
-                Some(event) => self.run_checked(|testbed| testbed.handle_event(event, |_, _| {})),
-                None => return false,
-            }
+    fn advance(&self, time: Duration, is_done: impl FnMut() -> bool) -> bool {
+        match self.try_advance(time, is_done) {
+            Ok(is_done) => is_done,
+            Err(violation) => panic!("{violation}"),
         }
-        true
+    }
+
+    /// Like `advance`, but returns a violation instead of panicking.
+    fn try_advance(
+        mut self: &Self,
+        time: Duration,
+        mut is_done: impl FnMut() -> bool,
+    ) -> Result<bool, Violation> {
+        let deadline_ns = self.world.now() + crate::time::nanos(time);
+        EventLoop::wait_for(&mut self, deadline_ns, |_| is_done())
     }
 
     // Clients.
@@ -627,6 +627,32 @@ impl Scenario {
 
     fn has_replica(&self, node: u64, partition: PartitionId) -> bool {
         self.replica(node, partition).is_some()
+    }
+}
+
+/// The methods of a scenario take a shared reference, so that the conditions of its waits can inspect it.
+impl EventLoop for &Scenario {
+    type Error = Violation;
+
+    fn world(&self) -> &World {
+        &self.world
+    }
+
+    fn visit_hosts(&self, visit: &mut dyn FnMut(&dyn HostSet)) {
+        visit(&*self.clients.borrow());
+        self.testbed.borrow().visit_hosts(visit);
+    }
+
+    fn on_event(&mut self, event: SimEvent) -> CheckResult {
+        if matches!(event, SimEvent::Tick(id) if self.clients.borrow().contains_key(&id)) {
+            self.clients.borrow_mut().handle_event(event);
+            return Ok(());
+        }
+        self.testbed.borrow_mut().on_event(event)
+    }
+
+    fn on_time(&mut self) {
+        self.testbed.borrow_mut().on_time();
     }
 }
 

@@ -4,10 +4,12 @@
 //! tick. While faults are injected, it restarts each node whose process ends. Once the *fault-free phase* has begun, a
 //! node that crashes stays down until it is booted, and a node that fails by itself is a violation.
 //!
-//! The testbed does not know which faults exist or when they strike, and it has no event loop. Its *driver* takes each
-//! event from [`Testbed::next_event`], handles those that it has caused itself, and passes the rest to
-//! [`Testbed::handle_event`]. A [fault](crate::faults) acts through the public fields and the methods here.
+//! The testbed does not know which faults exist or when they strike. It stands on the shared
+//! [`EventLoop`](tidelog_testing::internal::EventLoop). A random run and a scenario each handle the events that they
+//! have caused themselves, and pass the rest to [`Testbed::handle_event`]. A [fault](crate::faults) acts through the
+//! public fields and the methods here.
 
+mod event_loop;
 mod fault_counts;
 mod identities;
 mod impostors;
@@ -146,13 +148,6 @@ impl Testbed {
     /// Schedules an event for `delay_ns` from now.
     pub(crate) fn schedule_after(&self, delay_ns: u64, event: ScheduledEvent) {
         self.schedule_at(self.now() + delay_ns, event);
-    }
-
-    /// Advances the time to the next event and returns that event, or `None` if there is none until `deadline_ns`.
-    pub(crate) fn next_event(&mut self, deadline_ns: u64) -> Option<SimEvent> {
-        let event = self.world.step_until(deadline_ns)?;
-        self.checkers.history.now = self.now();
-        Some(event)
     }
 
     /// Handles the tick of a node or a client, the crash of a node, or one of the testbed's own scheduled events.
@@ -307,16 +302,16 @@ impl Testbed {
     /// true, and otherwise as SIGKILL does.
     pub(crate) fn terminate(&mut self, id: u64, power_lost: bool) {
         if power_lost {
-            self.world.crash(id)
+            self.cluster.nodes.cut_power(id)
         } else {
-            self.world.kill(id)
+            self.cluster.nodes.kill(id)
         }
         self.on_process_lost(id);
     }
 
     /// Cuts a node's power and shows the checkers what its disk has kept. No restart is scheduled.
     pub(crate) fn power_off(&mut self, id: u64) -> CheckResult {
-        self.world.crash(id);
+        self.cluster.nodes.cut_power(id);
         self.cluster.reap_process(id);
         self.checkers.read_disk(id)
     }
@@ -538,17 +533,6 @@ impl Testbed {
         }
         testbed.run_for(2 * crate::time::SECOND, |_, _| {});
         testbed
-    }
-
-    /// Drives the testbed for `duration_ns`, and shows every scheduled event to `fault` first.
-    pub(crate) fn run_for(&mut self, duration_ns: u64, mut fault: impl FnMut(&mut Testbed, ScheduledEvent)) {
-        let deadline = self.now() + duration_ns;
-        while let Some(event) = self.next_event(deadline) {
-            if let SimEvent::Alarm(tag) = event {
-                fault(self, ScheduledEvent::from_tag(tag).unwrap());
-            }
-            self.handle_event(event, |_, _| {}).unwrap();
-        }
     }
 }
 

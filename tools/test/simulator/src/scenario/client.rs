@@ -7,6 +7,7 @@ use crate::payload::{AppendId, LABEL_BYTES};
 use crate::tail_checker::TailChecker;
 use crate::testbed::Testbed;
 use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -22,6 +23,7 @@ use tidelog_net::client::{
 use tidelog_net::reads::Target;
 use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::World;
+use tidelog_testing::internal::Host;
 use tidelog_types::Monotonic;
 
 /// Runs `action`, and panics if it returns an invariant violation.
@@ -73,19 +75,20 @@ impl ClientProcess {
             Client { handle: driver.client().clone(), testbed: testbed.clone(), shared: shared.clone() };
         (ClientProcess { driver, tasks: Vec::new(), shared }, client)
     }
+}
 
-    pub(super) fn set_time(&self) {
-        self.driver.set_time(self.shared.world.clock(self.shared.id).now);
+impl Host for ClientProcess {
+    type Exit = Infallible;
+
+    fn has_work(&self) -> bool {
+        self.driver.has_work() || !self.shared.spawned_tasks.borrow().is_empty()
     }
 
-    /// Schedules a tick if there are new requests or tasks.
-    pub(super) fn wake_if_needed(&self) {
-        if self.driver.has_work() || !self.shared.spawned_tasks.borrow().is_empty() {
-            self.shared.world.wake(self.shared.id);
-        }
+    fn advance_clock(&self, now: impl FnOnce() -> Monotonic) {
+        self.driver.advance_clock(now);
     }
 
-    pub(super) fn tick(&mut self) {
+    fn tick(&mut self) -> Result<Option<Monotonic>, Infallible> {
         let deadline = self.driver.tick();
         // Tasks have no wakers. Whenever a task completes, all tasks are polled again, because one may be waiting for
         // it.
@@ -99,8 +102,7 @@ impl ClientProcess {
             }
         }
         let timer = self.driver.client().cluster().backend().clock().next_timer();
-        let next_tick_at = [deadline, timer, self.shared.wake_at.take()].into_iter().flatten().min();
-        self.shared.world.sleep_until(self.shared.id, next_tick_at);
+        Ok([deadline, timer, self.shared.wake_at.take()].into_iter().flatten().min())
     }
 }
 
