@@ -474,9 +474,7 @@ impl Client {
         client_session.open_in_flight = false;
         match client_session.id {
             // The session had expired, and this request opened a new one.
-            Some(id) if id.without_recovery_epoch() < session.without_recovery_epoch() => {
-                client_session.restart(Some(session))
-            }
+            Some(id) if id < session => client_session.restart(Some(session)),
             Some(_) => {}
             None => client_session.id = Some(session),
         }
@@ -548,9 +546,13 @@ impl Client {
                 }
             }
             _ => {
+                let mut first_lost = None;
                 if let Error::Rejected(RequestError::SequenceGap { expected }) = error {
                     count_rejection(SEQUENCE_GAP);
-                    checkers.commits_mut().check_sequence_gap(partition, session_id, expected.0)?;
+                    let commits = checkers.commits_mut();
+                    commits.check_sequence_gap(partition, session_id, expected.0)?;
+                    first_lost =
+                        commits.has_lost_sequence(partition, (session_id, expected.0)).then_some(expected.0);
                 }
                 if let Some(session) = own_session.filter(|_| is_pending) {
                     let is_too_old = matches!(error, Error::Rejected(RequestError::SequenceTooOld));
@@ -563,6 +565,7 @@ impl Client {
                         entry.outcome_unknown |= matches!(error, Error::Unknown { .. });
                     }
                     session.awaiting_retry.insert(sequence);
+                    first_lost.into_iter().for_each(|sequence| session.continue_after_loss(sequence));
                 }
             }
         }

@@ -138,8 +138,7 @@ impl CoreApp {
         checkers: &mut Checkers,
     ) -> Result<Option<Monotonic>, Violation> {
         self.client.tick(Wait::No);
-        // Responses cannot be checked once a hostile member sends false messages.
-        let checks_responses = checkers.checks_client_responses();
+        let checks_responses = checkers.checks_core_apps();
         for completion in std::mem::take(&mut self.client.finished) {
             let component = completion.tag as usize;
             let Some((request, sent_ns)) = self.in_flight[component].take() else {

@@ -74,7 +74,15 @@ impl KeyHistories {
 
     /// Records the response to a call. A call without a response has an unknown outcome.
     pub(crate) fn respond(&mut self, call: Call, outcome: KeyOutcome) {
-        self.0[call.key].respond(call.index, outcome);
+        if !self.0[call.key].has_ended {
+            self.0[call.key].respond(call.index, outcome);
+        }
+    }
+
+    /// Ends the histories of the keys so far, because a recovery may have undone their changes. Their pending calls get
+    /// no response, and clients continue with a new key.
+    pub(crate) fn end_histories(&mut self) {
+        self.0.iter_mut().for_each(|history| history.has_ended = true);
     }
 
     /// Returns the number of operations in all histories.
@@ -103,6 +111,7 @@ struct KeyHistory {
     events: Vec<(usize, bool)>,
     /// The value of each version that a client has seen.
     versions: BTreeMap<u64, Value>,
+    has_ended: bool,
 }
 
 impl KeyHistory {
@@ -127,7 +136,7 @@ impl KeyHistory {
     fn is_full(&self) -> bool {
         let unknown_outcomes =
             self.outcomes.values().filter(|outcome| **outcome == KeyOutcome::Unknown).count();
-        self.requests.len() >= OPERATIONS_MAX || unknown_outcomes >= UNKNOWN_OUTCOMES_MAX
+        self.has_ended || self.requests.len() >= OPERATIONS_MAX || unknown_outcomes >= UNKNOWN_OUTCOMES_MAX
     }
 
     fn is_linearizable(&self) -> bool {

@@ -63,6 +63,15 @@ impl LogHistory {
         self.operations.push(TimedOperation { operation: Operation::Read(end), called_at, responded_at });
     }
 
+    /// Forgets the operations that depend on the entries from `first_lost` on.
+    pub(crate) fn forget_from(&mut self, first_lost: u64) {
+        self.operations.retain(|timed| {
+            let (Operation::Appended(index) | Operation::Read(index)) = timed.operation;
+            index < first_lost
+        });
+        self.packed_entries.retain(|index, _| *index < first_lost);
+    }
+
     /// Checks that each window is linearizable: some order of its operations, consistent with their call and response
     /// times, explains all responses.
     ///

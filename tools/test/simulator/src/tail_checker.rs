@@ -29,6 +29,10 @@ pub(crate) struct TailChecker {
     /// Whether the tail began at an offset without a recovery epoch, and has not delivered a record yet. The recovery
     /// epoch rises when a partition is recovered after losing its majority, which may reuse the offsets of lost records.
     is_recovery_epoch_unknown: bool,
+    /// The number of recoveries that had lost entries of the partition when the tail began.
+    earlier_losses: usize,
+    /// Whether the tail has delivered a record that was already lost, from a replica that had missed the recovery.
+    has_delivered_lost: bool,
 }
 
 impl TailChecker {
@@ -41,6 +45,8 @@ impl TailChecker {
             acked_end: checkers.history.acked_end(partition),
             caught_up: false,
             is_recovery_epoch_unknown: matches!(start, Start::At(at) if at.recovery_epoch.is_none()),
+            earlier_losses: checkers.losses(partition),
+            has_delivered_lost: false,
         }
     }
 
@@ -53,13 +59,20 @@ impl TailChecker {
         let TailChecker { partition, next, acked_end, .. } = *self;
         let context = || format!("a tail of partition {partition} at {next:?}");
         let (history, commits) = checkers.history_and_commits();
+        let acked_end = commits.surviving_end(partition, acked_end, self.earlier_losses);
+        let may_be_in_lost_history =
+            self.has_delivered_lost || next.is_none() || commits.losses(partition) > self.earlier_losses;
         match event {
             Ok(TailEvent::Record(record)) => {
                 let offset = record.offset.0;
                 ensure(14, next.is_none_or(|next| commits.may_skip(partition, next, offset)), || {
                     format!("{} delivered offset {offset}", context())
                 })?;
-                commits.check_delivered(partition, &record)?;
+                let entry = (record.index.0, record.generation.0);
+                commits.in_history_of(partition, Some(entry), |commits| {
+                    commits.check_delivered(partition, &record)
+                })?;
+                self.has_delivered_lost |= commits.is_lost(partition, entry);
                 (self.next, self.is_recovery_epoch_unknown) = (Some(offset + 1), false);
                 return Ok(true);
             }
@@ -107,6 +120,14 @@ impl TailChecker {
                     && commits.recovery_epoch_begins_at(partition, end.0) =>
             {
                 self.next = Some(end.0);
+            }
+            Err(TailError::Diverged { next: end })
+                if may_be_in_lost_history
+                    && next.is_none_or(|next| next > end.0)
+                    && commits.has_lost_offset(partition, end.0)
+                    && commits.recovery_epoch_begins_at(partition, end.0) =>
+            {
+                (self.next, self.caught_up) = (Some(end.0), false);
             }
             Err(TailError::Diverged { next }) => {
                 return violated(

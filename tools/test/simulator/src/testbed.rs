@@ -421,6 +421,14 @@ impl Testbed {
         }
     }
 
+    /// Allows the loss of entries that a recovery of a partition from the running nodes may cause.
+    pub(crate) fn allow_loss_in_recovery(&mut self, partition: u64) {
+        let nodes = self.cluster.running_nodes().into_iter().filter(|id| !self.impostors.contains(*id));
+        let replicas =
+            Vec::from_iter(nodes.filter_map(|id| self.cluster.replica(id, PartitionId(partition))));
+        self.checkers.allow_loss_in_recovery(partition, &replicas);
+    }
+
     /// Makes each flush of a node's disk take `delay` longer, also after restarts under faults.
     pub(crate) fn set_flush_delay(&mut self, id: u64, delay: Duration) {
         self.flush_delays.insert(id, delay);

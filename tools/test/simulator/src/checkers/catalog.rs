@@ -31,6 +31,10 @@ struct CreatedPartition {
     replicas_min: usize,
     /// Whether the consistent core has removed it from the partition map.
     removed: bool,
+    /// The core's commit index when the partition's creation or removal was seen.
+    changed_by_index: u64,
+    /// Whether the core may have lost that change.
+    may_be_undone: bool,
 }
 
 /// Tracks the partitions of all logs, and the deletions that clients have requested.
@@ -138,9 +142,26 @@ impl CatalogChecker {
         self.wiped.extend(self.created.keys().map(|partition| (node, *partition)));
     }
 
+    /// Records that a recovery has just removed entries of a partition, or of the core, from `commits`.
+    pub(super) fn record_loss(&mut self, partition: u64, commits: &Commits) {
+        let writer = commits.state(partition).and_then(|state| state.writer);
+        self.tokens.retain(|(other, token)| *other != partition || Some(*token) <= writer);
+        for created in self.created.values_mut().filter(|_| partition == PartitionId::CORE.get()) {
+            created.may_be_undone |= created.changed_by_index > commits.len(partition);
+        }
+    }
+
     /// Records the partitions of a partition map. Checks that no partition id moves to another log or reappears, and
     /// that none disappears without a deletion.
-    pub(super) fn observe_map(&mut self, map: &PartitionMap, now: u64, commits: &mut Commits) -> CheckResult {
+    ///
+    /// The map reflects no entry of the core after `core_index`.
+    pub(super) fn observe_map(
+        &mut self,
+        map: &PartitionMap,
+        core_index: u64,
+        now: u64,
+        commits: &mut Commits,
+    ) -> CheckResult {
         let is_newest = self.seen_map_versions.last() < Some(&map.version());
         if !map.is_bootstrapped() || !self.seen_map_versions.insert(map.version()) {
             return Ok(());
@@ -163,8 +184,14 @@ impl CatalogChecker {
                     seen_ns: now,
                     replicas_min: entry.initial_replicas.len(),
                     removed: !is_newest,
+                    changed_by_index: core_index,
+                    may_be_undone: false,
                 }
             });
+            if is_newest && created.may_be_undone {
+                // The deletion was lost, or the creation was, and `tidelog recover name` has created a new log.
+                (created.removed, created.log) = (false, entry.log);
+            }
             created.replicas_min = created.replicas_min.min(entry.replicas as usize);
             ensure(45, created.log == entry.log && !(created.removed && is_newest), || {
                 format!(
@@ -177,9 +204,15 @@ impl CatalogChecker {
             return Ok(());
         }
         for id in std::mem::replace(&mut self.live, map.entries().map(|(id, _)| id.0).collect()) {
-            if map.entry(PartitionId(id)).is_none() {
+            let is_undone = |created: &CreatedPartition| {
+                created.may_be_undone && self.check_deleted(id, commits, "").is_err()
+            };
+            if map.entry(PartitionId(id)).is_none() && !self.created.get(&id).is_some_and(is_undone) {
                 self.check_deleted(id, commits, "the consistent core has removed it")?;
-                self.created.entry(id).and_modify(|created| created.removed = true);
+                self.created.entry(id).and_modify(|created| {
+                    (created.removed, created.changed_by_index, created.may_be_undone) =
+                        (true, core_index, false);
+                });
             }
         }
         Ok(())

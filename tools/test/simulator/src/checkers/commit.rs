@@ -4,6 +4,8 @@
 //! The first argument of `ensure` and `violated` is the number of an invariant in `docs/internals/invariants.md`. `R4`
 //! and `R15` are requirements in `docs/internals/requirements.md`.
 
+mod abandoned;
+
 use super::compaction::{Set, covered_offsets, is_superseded};
 use super::content::{CommittedEntry, Contents, EntryContent};
 use super::ledger::{Ledger, LedgerState, appends};
@@ -11,6 +13,7 @@ use super::violation::{CheckResult, ensure, violated};
 use crate::members::{Member, Members};
 use crate::payload::AppendId;
 use crate::wal_reader::{UserRecord, kind};
+use abandoned::AbandonedLog;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidelog::RequestError;
@@ -109,12 +112,18 @@ impl CommittedLog {
 pub(crate) struct Commits {
     contents: Contents,
     logs: BTreeMap<u64, CommittedLog>,
+    /// The logs whose ends were lost in recoveries, by partition, the oldest first.
+    abandoned: BTreeMap<u64, Vec<AbandonedLog>>,
 }
 
 impl Commits {
     /// See [`Contents::new`].
     pub(crate) fn new(replication: usize, nodes: &[u64]) -> Commits {
-        Commits { contents: Contents::new(replication, nodes), logs: BTreeMap::new() }
+        Commits {
+            contents: Contents::new(replication, nodes),
+            logs: BTreeMap::new(),
+            abandoned: BTreeMap::new(),
+        }
     }
 
     /// Returns the number of committed membership changes in all partitions.
@@ -276,10 +285,12 @@ impl Commits {
         })
     }
 
-    /// Whether a committed or [quorum-durable](Self::durable_on_quorum) entry satisfies `supports`. Used for responses
-    /// that do not identify an entry.
+    /// Whether a committed, lost or [quorum-durable](Self::durable_on_quorum) entry satisfies `supports`. Used for
+    /// responses that do not identify an entry.
     pub(crate) fn has_evidence(&self, partition: u64, supports: impl Fn(Evidence) -> bool) -> bool {
-        let mut entries = self.logs.get(&partition).into_iter().flat_map(|log| log.entries.iter().rev());
+        let entries = self.logs.get(&partition).into_iter().flat_map(|log| log.entries.iter().rev());
+        let mut entries =
+            entries.chain(self.abandoned(partition).iter().flat_map(AbandonedLog::lost_entries));
         entries.any(|entry| supports((entry.kind, entry.end, entry.extension)))
             || self
                 .durable_on_quorum(partition)
@@ -300,10 +311,11 @@ impl Commits {
             })
     }
 
-    /// Returns the highest committed fencing token of a resource.
+    /// Returns the highest fencing token of a resource that was ever committed.
     fn highest_token(&self, partition: u64, resource: ResourceId) -> u64 {
-        let log = self.logs.get(&partition);
-        log.map_or(0, |log| CommittedLog::highest_token(&log.fences, resource))
+        let abandoned = self.abandoned(partition).iter().map(|abandoned| &abandoned.log);
+        let logs = self.logs.get(&partition).into_iter().chain(abandoned);
+        logs.map(|log| CommittedLog::highest_token(&log.fences, resource)).max().unwrap_or(0)
     }
 
     /// Checks the rejection of a conditional append: the reported log end or fencing token must be correct.
@@ -410,6 +422,9 @@ impl Commits {
         session: u64,
         expiry_ms: u64,
     ) -> CheckResult {
+        if self.has_lost_session(partition, session) {
+            return Ok(());
+        }
         let idle_ms = self.session_idle_ms(partition, session, self.len(partition));
         ensure(21, idle_ms.is_some_and(|ms| ms >= expiry_ms), || {
             format!(
@@ -426,6 +441,7 @@ impl Commits {
         let log = self.logs.get(&partition);
         let has_previous = expected == 1
             || log.is_some_and(|log| log.sequences.contains_key(&(session, expected - 1)))
+            || self.has_lost_sequence(partition, (session, expected - 1))
             || self.durable_on_quorum(partition).any(|entry| entry.session == Some((session, expected - 1)));
         ensure(21, has_previous, || {
             format!(
@@ -453,7 +469,7 @@ impl Commits {
                 .durable_on_quorum(partition)
                 .any(|entry| entry.offset == offset && is_other_append(entry.session, &entry.user_records)),
         };
-        ensure(21, is_confirmed, || {
+        ensure(21, is_confirmed || self.has_lost_sequence(partition, sequence), || {
             format!(
                 "partition {partition}: {sequence:?} of {append_id:?} was reported to be used at offset {offset}: {committed_entry:?}"
             )
@@ -516,6 +532,20 @@ impl Commits {
         generation: u64,
         context: &dyn Fn() -> String,
     ) -> CheckResult {
+        if self.is_lost(partition, (index, generation)) {
+            return Ok(()); // It was checked before it was lost.
+        }
+        self.check_chain_committed(partition, index, generation, context)
+    }
+
+    /// Checks the claim that an entry and all its predecessors are committed.
+    pub(super) fn check_chain_committed(
+        &mut self,
+        partition: u64,
+        index: u64,
+        generation: u64,
+        context: &dyn Fn() -> String,
+    ) -> CheckResult {
         let mut chain = vec![(index, generation)];
         while let Some((index, generation)) = chain.last().copied()
             && index > self.len(partition) + 1
@@ -543,7 +573,7 @@ impl Commits {
         generation: u64,
         context: &dyn Fn() -> String,
     ) -> CheckResult {
-        let Commits { contents, logs } = self;
+        let Commits { contents, logs, .. } = self;
         let log = logs.entry(partition).or_default();
         if let Some(committed_entry) = usize::try_from(index - 1).ok().and_then(|at| log.entries.get(at)) {
             return ensure(5, committed_entry.generation == generation, || {
@@ -812,6 +842,25 @@ mod tests {
                     && commits.check_sequence_gap(0, 9, 3).is_err()
             );
         }
+    }
+
+    #[test]
+    fn checks_continue_after_a_loss() {
+        let append_id = |number| AppendId { client: 1, number, random: 0 };
+        let mut commits = stored(&[
+            (record(1, 1, 0, Some((9, 1)), 1), &[1, 2]),
+            (record(2, 1, 1, Some((9, 2)), 1), &[1, 2]),
+            (record(2, 7, 1, Some((9, 2)), 2), &[1, 2]),
+            (record(3, 7, 7, Some((9, 1)), 2), &[1, 2]),
+        ]);
+        commits.check_exposed(0, 2, 1, &context).unwrap();
+        commits.abandon_after(0, 1).unwrap();
+        commits.check_exposed(0, 2, 1, &context).unwrap();
+        assert_eq!(commits.len(0), 1, "a late response does not commit the lost entry again");
+        assert_eq!([1, 2].map(|number| commits.has_lost_append(0, &append_id(number))), [false, true]);
+        assert_eq!(violated_invariant(commits.check_truncation(1, 0, 1, 1)), 8, "a kept entry");
+        commits.check_exposed(0, 2, 7, &context).unwrap();
+        assert_eq!(violated_invariant(commits.check_exposed(0, 3, 7, &context)), 12, "a kept sequence");
     }
 
     #[test]

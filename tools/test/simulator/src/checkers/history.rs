@@ -17,6 +17,7 @@ use crate::log_history::LogHistory;
 use crate::payload::AppendId;
 use crate::wal_reader::{self, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 use tidelog::Appended;
 use tidelog::internal::request::{Bounds, Page, Records, Start};
@@ -121,6 +122,14 @@ pub(crate) struct Outcomes {
     pub(crate) without_result: u64,
 }
 
+/// Committed entries that a recovery has lost.
+#[derive(Debug)]
+struct Loss {
+    indexes: RangeInclusive<u64>,
+    /// The true time of the recovery, in nanoseconds.
+    at_ns: u64,
+}
+
 /// Records the histories of all clients and checks each response against them.
 #[derive(Debug, Default)]
 pub(crate) struct HistoryChecker {
@@ -149,6 +158,8 @@ pub(crate) struct HistoryChecker {
     pub(crate) outcomes: Outcomes,
     /// The appends and linearizable reads of each partition, for the external linearizability checker.
     logs: BTreeMap<u64, LogHistory>,
+    /// The losses of each partition, in the order of its abandoned histories.
+    losses: BTreeMap<u64, Vec<Loss>>,
 }
 
 impl HistoryChecker {
@@ -169,6 +180,50 @@ impl HistoryChecker {
 
     pub(crate) fn record_hidden_end(&mut self, partition: u64, high_water: u64) {
         self.hidden_ends.insert((partition, high_water));
+    }
+
+    /// Forgets the responses about the entries that a recovery has just removed from `commits`.
+    pub(super) fn record_loss(&mut self, partition: u64, indexes: RangeInclusive<u64>, commits: &Commits) {
+        let first_lost = *indexes.start();
+        self.ack_timeline.entry(partition).or_default().retain(|(_, index, _)| *index < first_lost);
+        self.acked_ends.insert(partition, commits.end_at(partition, self.acked_index(partition)));
+        self.acked.retain(|(other, _), (index, _)| *other != partition || *index < first_lost);
+        self.sessions.retain(|(other, _), session| *other != partition || *session < first_lost);
+        self.logs.entry(partition).or_default().forget_from(first_lost);
+        self.losses.entry(partition).or_default().push(Loss { indexes, at_ns: self.now });
+    }
+
+    fn losses(&self, partition: u64) -> &[Loss] {
+        self.losses.get(&partition).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns how far the entries up to `index` still reach after the losses since `since_ns`.
+    fn surviving_index(&self, partition: u64, index: u64, since_ns: u64) -> u64 {
+        let losses = self.losses(partition).iter().filter(|loss| loss.at_ns >= since_ns);
+        losses.fold(
+            index,
+            |index, loss| if loss.indexes.contains(&index) { loss.indexes.start() - 1 } else { index },
+        )
+    }
+
+    /// Runs `check` on the response to a read. If that fails, the response may come from an abandoned history, unless
+    /// the read is linearizable and began after that history's loss.
+    fn check_in_any_history(
+        &mut self,
+        read: &AwaitedRead,
+        commits: &mut Commits,
+        check: impl Fn(&mut HistoryChecker, &mut Commits) -> CheckResult,
+    ) -> CheckResult {
+        let Err(violation) = check(self, commits) else { return Ok(()) };
+        for number in 0..self.losses(read.partition).len() {
+            let may_see =
+                !read.linearizable || read.submitted_ns <= self.losses(read.partition)[number].at_ns;
+            if may_see && commits.in_abandoned(read.partition, number, |commits| check(self, commits)).is_ok()
+            {
+                return Ok(());
+            }
+        }
+        Err(violation)
     }
 
     /// Returns the highest index acknowledged so far.
@@ -216,6 +271,10 @@ impl HistoryChecker {
         let context = || {
             format!("partition {partition}: {append_id:?} (session {session:?}) was acknowledged at {index}")
         };
+        if commits.is_lost(*partition, (index, generation)) {
+            let is_late = self.losses(*partition).iter().any(|loss| *submitted_ns <= loss.at_ns);
+            return ensure(7, is_late, || format!("{}, after a recovery had lost that entry", context()));
+        }
         commits.check_exposed(*partition, index, generation, &context)?;
         let entry = commits.get(*partition, index);
         let committed_appends = || entry.into_iter().flat_map(|entry| appends(&entry.user_records));
@@ -255,7 +314,7 @@ impl HistoryChecker {
         } else {
             self.logs.entry(*partition).or_default().record_append(*submitted_ns, self.now, index);
         }
-        ensure(7, index > *acked_index, || {
+        ensure(7, index > self.surviving_index(*partition, *acked_index, *submitted_ns), || {
             format!("{}, though {acked_index} was acknowledged before it was submitted", context())
         })?;
         self.advance_acked(*partition, index, generation, entry_end);
@@ -297,7 +356,10 @@ impl HistoryChecker {
         commits: &Commits,
     ) -> CheckResult {
         self.outcomes.acked += 1;
-        let AwaitedAppend { partition, append_id, expected, acked_index, .. } = *append;
+        let AwaitedAppend { partition, append_id, expected, acked_index, submitted_ns, .. } = *append;
+        if commits.has_lost_append(partition, &append_id) {
+            return Ok(());
+        }
         let context =
             || format!("partition {partition}: {append_id:?} was acknowledged with the offsets {offsets}");
         let Some((index, entry, first_record)) = commits.record(partition, offsets.start.0) else {
@@ -313,7 +375,7 @@ impl HistoryChecker {
         ensure(30, expected.is_none_or(|expected| expected.offset == offsets.start), || {
             format!("{}, but its expected end was {expected:?}", context())
         })?;
-        ensure(7, index > acked_index, || {
+        ensure(7, index > self.surviving_index(partition, acked_index, submitted_ns), || {
             format!("{} in entry {index}; {acked_index} was acknowledged before", context())
         })?;
         self.acked.insert((partition, append_id), (index, entry.generation));
@@ -347,7 +409,7 @@ impl HistoryChecker {
         let context = || format!("partition {partition}: a response reports {bounds:?}");
         self.check_log_start(partition, bounds.start.0, commits)?;
         let end = bounds.end.0;
-        let min_end = commits.end_at(partition, min_index);
+        let min_end = commits.end_at(partition, self.surviving_index(partition, min_index, 0));
         ensure(14, end >= min_end, || format!("{}, and must see the records below {min_end}", context()))?;
         // A replica that was reset to a snapshot point may know of a log start inside a batch that it does not have
         // yet.
@@ -381,6 +443,9 @@ impl HistoryChecker {
         commits: &mut Commits,
         expiry_ms: u64,
     ) -> CheckResult {
+        if commits.is_lost(partition, (session, generation)) {
+            return Ok(());
+        }
         let previous_session = *self.sessions.entry((partition, key)).or_insert(session);
         commits.check_exposed(partition, session, generation, &|| {
             format!("partition {partition}: session {session} was opened")
@@ -407,6 +472,17 @@ impl HistoryChecker {
 
     /// Checks the raw response to a read.
     pub(crate) fn check_read(
+        &mut self,
+        read: &AwaitedRead,
+        response: &Records,
+        commits: &mut Commits,
+    ) -> CheckResult {
+        self.check_in_any_history(read, commits, |history, commits| {
+            history.check_entries(read, response, commits)
+        })
+    }
+
+    fn check_entries(
         &mut self,
         read: &AwaitedRead,
         response: &Records,
@@ -449,7 +525,7 @@ impl HistoryChecker {
         })?;
         self.outcomes.reads += 1;
         match Page::try_from(response) {
-            Ok(page) => self.check_page(read, &page, commits),
+            Ok(page) => self.check_records(read, &page, commits),
             Err(reason) => violated(5, format!("{} returned {}: {reason}", context(), response.offsets)),
         }
     }
@@ -462,7 +538,14 @@ impl HistoryChecker {
         page: &Page,
         commits: &mut Commits,
     ) -> CheckResult {
-        let AwaitedRead { partition, from, to, min_index, .. } = *read;
+        self.check_in_any_history(read, commits, |history, commits| {
+            history.check_records(read, page, commits)
+        })
+    }
+
+    fn check_records(&mut self, read: &AwaitedRead, page: &Page, commits: &mut Commits) -> CheckResult {
+        let AwaitedRead { partition, from, to, min_index, submitted_ns, .. } = *read;
+        let min_index = self.surviving_index(partition, min_index, submitted_ns);
         self.check_freshness(read, page.high_water.0, page.staleness)?;
         page.records.iter().try_for_each(|record| commits.check_delivered(partition, record))?;
         let Page { next: OffsetAndEpoch { offset: next, .. }, bounds, .. } = *page;
@@ -526,10 +609,11 @@ impl HistoryChecker {
         staleness: Option<Duration>,
     ) -> CheckResult {
         let AwaitedRead { partition, from, min_index, submitted_ns, linearizable, .. } = read;
-        if *linearizable {
+        let min_index = self.surviving_index(*partition, *min_index, *submitted_ns);
+        if *linearizable && self.surviving_index(*partition, high_water, *submitted_ns) == high_water {
             self.logs.entry(*partition).or_default().record_read(*submitted_ns, self.now, high_water);
         }
-        ensure(14, high_water >= *min_index, || {
+        ensure(14, high_water >= min_index, || {
             format!(
                 "partition {partition}: a read from {from:?} saw a high-water mark of {high_water}; it must reflect {min_index}"
             )

@@ -96,6 +96,8 @@ pub(crate) struct Ledger {
     /// The requests that are not forced, as (the offset of a trim or `None` for a seal, the writer's fencing token in
     /// the request).
     unforced_requests: BTreeSet<(Option<u64>, Option<u64>)>,
+    /// The indexes of the entries whose effects a recovery has skipped.
+    pub(super) skipped: BTreeSet<u64>,
 }
 
 /// Returns the appends that have records in an entry, in order. A `Writer` packs several appends into one entry.
@@ -119,6 +121,18 @@ fn appends_are_complete(records: &[UserRecord]) -> bool {
 }
 
 impl Ledger {
+    /// Returns a ledger with the same requests, to which the entries up to `last_index` can be applied again.
+    pub(super) fn without_entries(&self, last_index: u64) -> Ledger {
+        Ledger {
+            states: Vec::new(),
+            last_batches: BTreeMap::new(),
+            forced_trims: self.forced_trims.clone(),
+            unforced_requests: self.unforced_requests.clone(),
+            skipped: self.skipped.range(..=last_index).copied().collect(),
+            ..*self
+        }
+    }
+
     /// The newest committed state.
     pub(crate) fn latest_state(&self) -> &LedgerState {
         self.states.last().map_or(&INITIAL_STATE, |(_, state)| state)
@@ -194,6 +208,7 @@ impl Ledger {
         let [a, b, c, d, e, f, g] = entry.extension;
         let mut state = match entry.kind {
             kind::DATA => return self.check_data_entry(entry, &context),
+            _ if self.skipped.contains(&index) => return Ok(()),
             kind::LOG_START | kind::ACQUIRE_WRITER..=kind::CURSOR => self.latest_state().clone(),
             _ => return Ok(()),
         };

@@ -41,6 +41,11 @@ impl MapChecker {
         self.operator_moves.len() as u64
     }
 
+    /// Forgets the maps so far, because the core has lost entries, and may give their versions to other maps.
+    pub(super) fn forget_versions(&mut self) {
+        self.versions.clear();
+    }
+
     /// Returns a node's copy of the partition map.
     pub(crate) fn map_of(node: &Node) -> Option<&PartitionMap> {
         node.process.as_ref()?.shards().find_map(Shard::partition_map)

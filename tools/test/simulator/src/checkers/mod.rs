@@ -17,12 +17,14 @@ mod denials;
 mod disk;
 mod durable_log;
 mod election;
+mod exemptions;
 mod history;
 mod holders;
 mod leader_leases;
 mod lease_expiry;
 mod leased_keys;
 mod ledger;
+mod loss;
 mod map;
 mod quiescence;
 mod reread;
@@ -69,8 +71,10 @@ pub(crate) use compaction::is_superseded;
 use content::Contents;
 use denials::DenialChecker;
 pub(crate) use disk::DiskChecker;
+use disk::PendingTruncation;
 pub(crate) use durable_log::{DurableLog, StoredEntry};
 use election::ElectionChecker;
+use exemptions::Exemptions;
 use holders::HolderChecker;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
@@ -105,6 +109,8 @@ pub(crate) struct Checkers {
     disks: BTreeMap<(u64, u32), DiskChecker>,
     /// The number of shards of each node.
     shards: BTreeMap<u64, u32>,
+    /// The record of which fault has touched what.
+    exemptions: Exemptions,
     elections: ElectionChecker,
     quiescence: QuiescenceChecker,
     leader_leases: LeaderLeaseChecker,
@@ -158,6 +164,7 @@ impl Checkers {
                 .map(|shard| (shard, DiskChecker::new(shard.0)))
                 .collect(),
             shards: profile.all_nodes().map(|node| (node, profile.shards_of(node))).collect(),
+            exemptions: Exemptions::default(),
             elections: ElectionChecker::default(),
             quiescence: QuiescenceChecker::new(
                 u64::try_from(profile.election_timeout_max().as_nanos()).unwrap_or(u64::MAX),
@@ -368,8 +375,12 @@ impl Checkers {
     /// Runs all checks after a node's tick, even if the tick ended its process.
     pub(crate) fn after_tick(&mut self, node: &mut Node) -> CheckResult {
         let id = node.id;
-        if let Some(map) = MapChecker::map_of(node) {
-            let map_result = self.catalog.observe_map(map, self.world.now(), &mut self.commits);
+        let core = node.process.as_ref().and_then(|process| process.replica(PartitionId::CORE));
+        let core_index = core.map_or(0, |core| core.watermarks().high_water.0);
+        let has_lost_map = core.is_some_and(|core| self.commits.lost_entry_of(core).is_some());
+        if let Some(map) = MapChecker::map_of(node).filter(|_| !has_lost_map) {
+            let core_index = core_index.max(self.commits.len(PartitionId::CORE.get()));
+            let map_result = self.catalog.observe_map(map, core_index, self.world.now(), &mut self.commits);
             if self.single_node.is_none() {
                 map_result?;
             }
@@ -383,7 +394,7 @@ impl Checkers {
         self.check_removals(node)?;
         self.check_replicas(node, &hosted)?;
         self.check_sent_messages(node)?;
-        if self.single_node.is_none() {
+        if self.single_node.is_none() && !has_lost_map {
             self.maps.observe(node)?;
         }
         self.check_wal_failures(node)?;
@@ -409,15 +420,18 @@ impl Checkers {
     /// Checks the truncations, the dropped partitions and the released segments of a node's disks.
     fn check_removals(&mut self, node: &mut Node) -> CheckResult {
         let id = node.id;
-        let Checkers { catalog, disks, commits, single_node, world, .. } = self;
         for shard in 0..node.shards {
-            let Some(disk) = disks.get_mut(&(id, shard)) else { continue };
-            for truncated in std::mem::take(&mut disk.pending_truncations) {
-                if single_node.is_some() {
-                    continue; // `SingleNodeChecker` checks committed entries itself.
+            let Some(disk) = self.disks.get_mut(&(id, shard)) else { continue };
+            for PendingTruncation { partition, index, generation } in
+                std::mem::take(&mut disk.pending_truncations)
+            {
+                // `SingleNodeChecker` checks committed entries itself.
+                if self.single_node.is_none() && !self.may_lose(partition, index) {
+                    self.commits.check_truncation(id, partition, index, generation)?;
                 }
-                commits.check_truncation(id, truncated.partition, truncated.index, truncated.generation)?;
             }
+            let Checkers { catalog, disks, commits, single_node, world, .. } = self;
+            let Some(disk) = disks.get_mut(&(id, shard)) else { continue };
             for partition in
                 std::mem::take(&mut disk.dropped_partitions).into_iter().filter(|_| single_node.is_none())
             {
@@ -434,6 +448,13 @@ impl Checkers {
     fn check_replicas(&mut self, node: &Node, hosted: &[u64]) -> CheckResult {
         let id = node.id;
         let Some(process) = &node.process else { return Ok(()) };
+        for &partition in hosted {
+            if let Some(leader) =
+                process.replica(PartitionId(partition)).filter(|replica| replica.is_leader())
+            {
+                self.follow_recovery(id, partition, leader)?;
+            }
+        }
         let Checkers {
             catalog,
             disks,
@@ -453,7 +474,10 @@ impl Checkers {
                 continue;
             };
             if let Some(replica) = process.replica(PartitionId(partition)) {
-                elections.observe(id, run_id, partition, replica, disk, commits)?;
+                let lost_entry = commits.lost_entry_of(replica).filter(|_| !replica.is_leader());
+                commits.in_history_of(partition, lost_entry, |commits| {
+                    elections.observe(id, run_id, partition, replica, disk, commits)
+                })?;
                 if replica.is_leader() {
                     history.record_leader(id, partition, replica.generation().0);
                 }
@@ -463,7 +487,9 @@ impl Checkers {
                 if let Some(single_node) = single_node {
                     single_node.observe(world, (id, run_id), partition, replica, disk)?;
                 } else {
-                    retention.observe(world, id, partition, replica, commits)?;
+                    commits.in_history_of(partition, lost_entry, |commits| {
+                        retention.observe(world, id, partition, replica, commits)
+                    })?;
                     let log = disk.log(partition);
                     catalog.observe(id, partition, replica, log, commits)?;
                     denials.observe(id, run_id, partition, replica, log, commits.contents())?;
@@ -637,7 +663,9 @@ impl Checkers {
                 continue;
             }
             if is_from_snapshot {
-                self.commits.check_restored(node.id, partition, previous_index, index, payload_crc)?;
+                self.commits.in_history_of(partition, Some((index, generation)), |commits| {
+                    commits.check_restored(node.id, partition, previous_index, index, payload_crc)
+                })?;
                 self.applied.insert(key, (run_id.0, index));
                 continue;
             }
@@ -645,7 +673,9 @@ impl Checkers {
                 format!("node {} partition {partition}: applied only part of entry {index}", node.id)
             })?;
             let records: Vec<_> = batch.iter().map(|step| (step.offset, step.payload_crc)).collect();
-            self.commits.check_applied(key, previous_index, (index, generation), &records)?;
+            self.commits.in_history_of(partition, Some((index, generation)), |commits| {
+                commits.check_applied(key, previous_index, (index, generation), &records)
+            })?;
             self.applied.insert(key, (run_id.0, index));
         }
         Ok(())

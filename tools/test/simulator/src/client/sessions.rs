@@ -55,6 +55,17 @@ impl Session {
         self.awaiting_retry.clear();
         self.acked.clear();
     }
+
+    /// Continues at a sequence number whose entry a recovery has lost. If its append was acknowledged, no retry would
+    /// fill the gap, so the later appends are abandoned.
+    pub(super) fn continue_after_loss(&mut self, sequence: u64) {
+        if !self.unacked.contains_key(&sequence) {
+            self.next_sequence = sequence;
+            self.unacked.clear();
+            self.awaiting_retry.clear();
+            self.acked.retain(|acked, _| *acked < sequence);
+        }
+    }
 }
 
 impl Client {

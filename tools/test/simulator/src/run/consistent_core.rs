@@ -7,7 +7,7 @@ use crate::testbed::Testbed;
 use crate::time::SECOND;
 use std::collections::BTreeMap;
 use tidelog_metadata::{ClusterSettings, Command, MoveRequest};
-use tidelog_types::NodeId;
+use tidelog_types::{NodeId, PartitionId};
 
 /// The time limit for partitions to settle.
 const SETTLE_MAX_NS: u64 = 120 * SECOND;
@@ -59,7 +59,9 @@ fn wait_for_moves(run: &mut Run) -> CheckResult {
 /// Checks that the core serves the simulated applications: leases that are not renewed end (invariant 32), every
 /// task has a holder (33), and a watch delivers the acknowledged changes (35).
 pub(super) fn check_core_liveness(run: &mut Run) -> CheckResult {
-    if run.testbed.profile.core_apps.count == 0 || !run.testbed.lost_entries.is_empty() {
+    let Testbed { profile, checkers, lost_entries, .. } = &run.testbed;
+    let is_core_corrupt = lost_entries.iter().any(|(_, partition, _)| *partition == PartitionId::CORE.get());
+    if profile.core_apps.count == 0 || is_core_corrupt || !checkers.checks_core_apps() {
         return Ok(());
     }
     let started_at = run.testbed.now();
@@ -167,7 +169,6 @@ mod tests {
     use super::*;
     use crate::profile::PORT;
     use crate::run::fault_free::{stop_all, wait_for_convergence, wait_for_progress};
-    use tidelog_types::PartitionId;
 
     /// Admits a node as an operator would, and waits until it is a member of the core.
     fn admit_to_core(run: &mut Run, id: u64) {

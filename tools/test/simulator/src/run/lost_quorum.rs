@@ -120,6 +120,9 @@ fn advance_recovery(testbed: &mut Testbed, in_progress: &mut Option<Recovery>) -
     let Some(stuck_partition) = plan.partitions.iter().find(|partition| !serves(partition)) else {
         return Ok(());
     };
+    for partition in plan.partitions.iter().filter(|partition| !serves(partition)) {
+        testbed.allow_loss_in_recovery(partition.partition);
+    }
     let consent = Consent { lost, plan: Some(plan.id.clone()) };
     *in_progress = Some(plan.accept(&consent).map_err(|error| error.to_string())?);
     Err(format!("{stuck_partition:?}"))

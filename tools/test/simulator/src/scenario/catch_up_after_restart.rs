@@ -123,7 +123,6 @@ fn gap_of_one_replica_does_not_spread() {
                 s.make_leader(behind, id);
             }
             super::members::restart_wiped(s, node);
-            recovery::allow_data_loss(s); // resets the checks of single nodes
             s.admit(node, true).unwrap();
             s.wait_until(WAIT_TIMEOUT, "the new replica votes", || {
                 s.replica(node, id).is_some_and(|replica| {

@@ -208,9 +208,7 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
                 corrupt_all_copies(s, id, corrupt_append.position.index, RecordPart::Header);
                 power_cycle_all(s);
                 s.run_for(secs(10)); // The replicas first request the entry from each other.
-                recovery::allow_data_loss(s);
                 recovery::apply(s, []).unwrap();
-                // The history checker does not model recoveries, so these requests bypass it.
                 let is_readable = |from: Offset| {
                     let read =
                         ClientRequest::read(id, from.., ConsistencyLevel::Local).at(Target::Node(NodeId(1)));
@@ -235,6 +233,13 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
                     assert_eq!(send(), Err(Error::Rejected(RequestError::SessionExpired)));
                 }
                 s.wait(s.client().partition(id).delete_cursor("tidelog-recovery")).unwrap();
+                s.testbed
+                    .borrow_mut()
+                    .checkers
+                    .commits_mut()
+                    .ledger(id.0)
+                    .forced_trims
+                    .insert(first_later_append.offsets.end.0);
                 s.wait(s.client().partition(id).trim(first_later_append.offsets.end)).unwrap();
                 wait_until_removed(s, id, &first_later_append);
                 power_cycle_all(s);
@@ -257,9 +262,15 @@ fn skip_survives_trim_and_immediate_crash() {
         append_more_and_corrupt(s, id, corrupt_append.position.index, RecordPart::Header);
         corrupt_all_copies(s, other, other_corrupt_append.position.index, RecordPart::Payload);
         power_cycle_all(s);
-        recovery::allow_data_loss(s);
         recovery::apply(s, []).unwrap();
         s.wait(s.client().partition(id).delete_cursor("tidelog-recovery")).unwrap();
+        s.testbed
+            .borrow_mut()
+            .checkers
+            .commits_mut()
+            .ledger(id.0)
+            .forced_trims
+            .insert(corrupt_append.offsets.end.0);
         s.wait(s.client().partition(id).trim(corrupt_append.offsets.end)).unwrap();
         wait_until_removed(s, id, &corrupt_append);
         power_cycle_all(s);
@@ -281,7 +292,6 @@ fn records_survive_the_loss_of_the_cursor_that_protected_them() {
             append_more_and_corrupt(s, id, index, RecordPart::Header);
             power_cycle_all(s);
             s.run_for(secs(10));
-            recovery::allow_data_loss(s);
             recovery::apply(s, []).unwrap();
             let start = || s.replica(s.leader(id), id).expect("the leader has a replica").state().start();
             s.run_for(secs(10));

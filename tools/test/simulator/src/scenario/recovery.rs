@@ -59,7 +59,11 @@ fn first_partition_plan(s: &Scenario) -> PartitionPlan {
 /// Accepts the current plan, and declares the nodes in `lost` as lost.
 fn accept(s: &Scenario, lost: impl Into<Nodes>) -> Result<Recovery, RecoveryError> {
     let plan = plan(s);
-    plan.accept(&Consent { lost: lost.into(), plan: Some(plan.id.clone()) })
+    let recovery = plan.accept(&Consent { lost: lost.into(), plan: Some(plan.id.clone()) })?;
+    for partition in plan.partitions.iter().filter(|partition| partition.outcome != RecoveryOutlook::Works) {
+        s.testbed.borrow_mut().allow_loss_in_recovery(partition.partition);
+    }
+    Ok(recovery)
 }
 
 /// Does what `tidelog recover apply` does.
@@ -92,24 +96,15 @@ pub(super) fn apply_until_blocked(s: &Scenario, reason: &str) {
     }
 }
 
-/// Tells the checkers that acknowledged records are about to be lost on purpose. From now on, they check each node only
-/// in isolation.
-pub(super) fn allow_data_loss(s: &Scenario) {
-    // No node has the id 0, so this switches the checkers' mode without exempting any node.
-    s.testbed.borrow_mut().checkers.mark_hostile(0);
-}
-
 /// Appends a record to the first partition, and returns the index of its entry.
 fn append_index(s: &Scenario) -> Index {
     append_record(s).index
 }
 
-/// Appends a record to the first partition. After [`allow_data_loss`], the append bypasses the checkers.
+/// Appends a record to the first partition.
 fn append_record(s: &Scenario) -> tidelog::Appended {
     s.leader(P0);
-    let client = s.client_of(&running_nodes(s));
-    let is_checked = s.testbed.borrow().checkers.checks_client_responses();
-    if is_checked { s.wait(client.append(P0)) } else { s.wait(client.partition(P0).append("a")) }.unwrap()
+    s.wait(s.client_of(&running_nodes(s)).append(P0)).unwrap()
 }
 
 /// Waits until the high-water mark of each of `nodes` has reached `index`.
@@ -165,7 +160,6 @@ fn commit_record_on_three_nodes(s: &Scenario) -> Index {
 /// Kills node 1 after the first record. All later records will be lost by [`recover_from_node_1`].
 fn make_node_1_lag(s: &Scenario) {
     commit_record_on_three_nodes(s);
-    allow_data_loss(s);
     s.kill(1);
 }
 
@@ -208,6 +202,8 @@ fn tear_write(s: &Scenario, leader: u64) -> u64 {
     s.kill(client.id());
     s.crash(leader);
     corrupt_data_record(s, leader, batch().expect("the leader has written the record"));
+    // The only voter of a partition has committed the record, and all its copies are now corrupt.
+    s.testbed.borrow_mut().checkers.allow_loss(P0.0, index - 1);
     index
 }
 
@@ -276,7 +272,6 @@ fn single_voter_truncates_torn_write_automatically() {
             if learners.is_empty() {
                 s.kill(2);
             }
-            allow_data_loss(s);
             let generation_before = s.generation(P0);
             let torn_index = tear_write(s, 1);
             s.start_all();
@@ -320,7 +315,6 @@ fn clear_alarm(s: &Scenario, partition: PartitionId, seen: RecoveryEpoch) -> Res
 fn truncation_raises_alarm_despite_crash_before_first_entry() {
     scenario_with(single_node, |s| {
         s.leader(P0);
-        allow_data_loss(s);
         let torn_index = tear_write(s, 1);
         s.start(1);
         s.wait_until(WAIT_TIMEOUT, "the new recovery epoch is durable", || {
@@ -351,7 +345,6 @@ fn alarm_survives_trim_and_restarts_until_its_newest_epoch_is_cleared() {
         append_record(s);
         s.wait_for_convergence();
         assert_eq!((possible_loss(s, P0), possible_loss(s, CORE)), (None, None));
-        allow_data_loss(s);
         s.kill(3);
         begin_recovery_epoch();
         let seen = possible_loss(s, P0).unwrap().recovery_epoch;
@@ -365,6 +358,7 @@ fn alarm_survives_trim_and_restarts_until_its_newest_epoch_is_cleared() {
         // Node 3 learns of both recovery epochs only from a snapshot point.
         let partition = s.client_of(&[1, 2]).partition(P0);
         let last = (0..20).map(|_| s.wait(partition.append(vec![7; 5000])).unwrap()).last().unwrap();
+        s.testbed.borrow_mut().checkers.commits_mut().ledger(P0.0).forced_trims.insert(last.offsets.end.0);
         s.wait(partition.trim(last.offsets.end)).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the first entries of both epochs are removed", || {
             [1, 2].iter().all(|node| replica_status(s, *node, P0).unwrap().low_water.0 > last.index.0 - 20)
@@ -478,7 +472,6 @@ fn recovery_keeps_everything_up_to_the_highest_high_water_mark() {
         lost.into_iter().for_each(|node| s.kill(node));
         s.start(stale);
 
-        allow_data_loss(s);
         let partition_plan = first_partition_plan(s);
         let log_end = |node| s.replica(node, P0).unwrap().log().last();
         assert!(log_end(stale) > log_end(informed), "the stale log would win an election");
@@ -660,7 +653,6 @@ fn recovery_epoch_exceeds_directory_move_that_survivor_missed() {
         s.stop(1);
         s.world.restore_image_as_copy(1, &s.world.disk_image(1));
         adopt(s, 1, false);
-        allow_data_loss(s);
         s.start(1);
         // The new recovery epoch deposes the old leader, and leaves the outcome of its commands unknown.
         s.wait_until(WAIT_TIMEOUT, "the new recovery epoch reaches node 2", || {
@@ -824,7 +816,6 @@ fn recovered_partition_does_not_apply_disabled_retention() {
         s.testbed.borrow().cluster.nodes[&survivor].drop_messages_of(Some(id));
         s.wait(cluster.alter_log("kept", LogChange::new().retention_age(None))).unwrap();
         s.run_for(secs(1));
-        allow_data_loss(s);
         let lost_nodes = s.others(survivor);
         lost_nodes.iter().for_each(|node| s.kill(*node));
         s.testbed.borrow().cluster.nodes[&survivor].drop_messages_of(None);
@@ -849,7 +840,6 @@ fn recovery_suspends_retention_until_operator_resumes_it() {
         s.run_for(secs(1));
         s.kill(3);
         s.wait(cluster().alter_log("kept", LogChange::new().retention_age(None))).unwrap();
-        allow_data_loss(s);
         [1, 2].into_iter().for_each(|node| s.kill(node));
         s.start(3);
         s.run_for(secs(10));
@@ -872,7 +862,6 @@ fn retention_is_suspended_only_after_adopting_older_copy() {
     scenario(|s| {
         let options = LogOptions::until_trimmed().retention_age(secs(8));
         let id = s.wait(s.client().handle.cluster().create_log("aged", options)).unwrap().partition(0).id();
-        allow_data_loss(s);
         for (is_older, suspended) in [(false, Suspended::Nothing), (true, Suspended::Retention)] {
             s.wait(s.client().partition(id).append("a")).unwrap();
             (1..=3).for_each(|node| s.stop(node));
@@ -899,7 +888,6 @@ fn orphan_partitions_become_normal_log_once_named() {
         let log = s.wait(client.handle.cluster().create_log("orders", options)).unwrap();
         let id = log.partition(1).id();
         s.wait(client.append(id)).unwrap();
-        allow_data_loss(s);
         // The core is recovered on the node that missed the log's creation. Then another node returns with its
         // replicas.
         [1, 2].into_iter().for_each(|node| s.kill(node));
@@ -927,6 +915,7 @@ fn orphan_partitions_become_normal_log_once_named() {
         s.wait_until(WAIT_TIMEOUT, "a new replica has the record", || {
             replica_status(s, 3, id).is_some_and(|status| status.end.0 == 1)
         });
+        s.testbed.borrow_mut().checkers.catalog.record_deletion_by_name("orders");
         s.wait(cluster.delete_log("orders")).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the replicas are removed", || {
             running_nodes(s).iter().all(|node| replica_status(s, *node, id).is_none())
