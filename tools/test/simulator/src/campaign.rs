@@ -52,7 +52,7 @@ mod tests {
     use tidelog_types::Branch;
 
     fn options(seed: u64) -> SimOptions {
-        SimOptions { seed, seconds: 8, ..SimOptions::default() }
+        SimOptions { seed, ..SimOptions::default() }
     }
 
     /// Runs the first seeds, which must all pass.
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn seeds_satisfy_every_invariant() {
-        assert!(campaign(4).commits > 1_000);
+        assert!(campaign(8).commits > 1_000);
     }
 
     #[test]
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn campaign_fails_if_fault_kind_never_fires() {
-        let report = run_seed(&SimOptions { seed: 1, seconds: 1, ..SimOptions::default() });
+        let report = run_seed(&SimOptions { seed: 1, seconds: Some(1), ..SimOptions::default() });
         assert_ne!(report.outcome, Outcome::Failed, "{:?}", report.failure);
         let unfired_fault = "a fault that nothing draws";
         let mut summary = Summary::default();
@@ -113,7 +113,7 @@ mod tests {
     /// Regression: the seed counter wrapped around, and the campaign continued with seed 0.
     #[test]
     fn campaign_ends_at_largest_seed() {
-        let options = SimOptions { seconds: 1, ..SimOptions::default() };
+        let options = SimOptions { seconds: Some(1), ..SimOptions::default() };
         let summary = run_campaign(&options, u64::MAX..=u64::MAX, 1, |report| report.seed == u64::MAX);
         assert_eq!(summary.seeds, 1);
     }

@@ -38,12 +38,9 @@ struct Args {
     /// Start no further seed after this many minutes. Without --seeds, the seeds begin at 0
     #[arg(long, value_name = "M", conflicts_with = "seed", value_parser = clap::value_parser!(u64).range(1..))]
     minutes: Option<u64>,
-    /// Simulated time under faults for each seed, in seconds
-    #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    seconds: u64,
-    /// Corrupt stored bytes in every seed, not only in some. One intact copy of each entry always remains
-    #[arg(long)]
-    corruption: bool,
+    /// Simulated time under faults for each seed, in seconds. Default: each seed draws its own
+    #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    seconds: Option<u64>,
     /// Include this workload, fault or trial in every seed whose cluster allows it. May be repeated
     #[arg(long, value_name = "SWITCH")]
     with: Vec<String>,
@@ -139,7 +136,6 @@ fn run(args: Args) -> std::io::Result<bool> {
     let options = SimOptions {
         overrides: forced_on.chain(forced_off).collect(),
         seconds: args.seconds,
-        corruption: args.corruption,
         trace_lines,
         ..SimOptions::default()
     };
@@ -254,9 +250,9 @@ mod tests {
         // The test runs itself again as a child process, and compares the trace hash that the child prints.
         const IS_CHILD: &str = "TIDELOG_TEST_CHILD";
         if std::env::var_os(IS_CHILD).is_some() {
-            return assert!(run(Args::parse_from(["", "--seed=2", "--seconds=8"])).unwrap());
+            return assert!(run(Args::parse_from(["", "--seed=2"])).unwrap());
         }
-        let options = SimOptions { seed: 2, seconds: 8, ..SimOptions::default() };
+        let options = SimOptions { seed: 2, ..SimOptions::default() };
         let report = crate::run::run_seed(&options);
         assert_eq!(report, crate::run::run_seed(&options));
         let child = std::process::Command::new(std::env::current_exe().unwrap())

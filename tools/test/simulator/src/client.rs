@@ -23,6 +23,8 @@ use tidelog_types::{Monotonic, NodeId, PartitionId, SessionId};
 
 /// The number of a session's acknowledged appends that are retained so that they can be sent again as duplicates.
 const ACKED_APPENDS_RETAINED: usize = 64;
+/// The mean time between two requests of a burst.
+const BURST_INTERVAL_NS: u64 = 300_000;
 
 // The indexes into the array that counts rejected appends by cause.
 const SESSION_EXPIRED: usize = 0;
@@ -86,6 +88,8 @@ pub(crate) struct Client {
     random: Random,
     /// The mean time between two requests, in nanoseconds.
     interval_ns: u64,
+    /// The mean number of requests that the client sends in quick succession.
+    burst_len: u64,
     in_flight_max: usize,
     only_appends: bool,
     /// The minimum payload length in bytes.
@@ -120,6 +124,7 @@ impl Client {
             id,
             net: BareClient::new(Box::new(world.boot(id)), options),
             interval_ns: 0,
+            burst_len: 1,
             in_flight_max: 0,
             only_appends: false,
             payload_min: 0,
@@ -153,6 +158,14 @@ impl Client {
         let interval_ns = random.between((4_000_000, 20_000_000));
         let timeout = Duration::from_millis(random.between((500, 5_000)));
         Client { in_flight_max, interval_ns, timeout, ..Client::new(id, world, known_addresses, random) }
+    }
+
+    /// Divides the rate of requests by `factor`. Some clients then send bursts, so that their requests still overlap.
+    pub(crate) fn slow_down(&mut self, factor: u64) {
+        self.interval_ns *= factor;
+        if factor > 1 && self.random.coin() {
+            self.burst_len = factor;
+        }
     }
 
     /// Creates a client that only appends, to all partitions round-robin.
@@ -250,7 +263,9 @@ impl Client {
         let now = self.net.io.clock().now;
         let due = now >= self.next_request_at;
         if due {
-            let pause = Duration::from_nanos(self.random.between((0, 2 * self.interval_ns)));
+            let is_in_burst = self.burst_len > 1 && self.random.below(self.burst_len) != 0;
+            let mean_ns = if is_in_burst { BURST_INTERVAL_NS } else { self.burst_len * self.interval_ns };
+            let pause = Duration::from_nanos(self.random.between((0, 2 * mean_ns)));
             self.next_request_at = self.next_request_at.max(now).after(pause);
         }
         due

@@ -65,41 +65,27 @@ fn test_rounds() -> u64 {
 }
 
 /// The options of a run.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct SimOptions {
     /// The seed that determines the whole run.
     seed: u64,
-    /// The simulated seconds during which faults are injected. The fault-free phase and the final checks come
-    /// afterwards.
-    seconds: u64,
-    /// Forces disk corruption. Otherwise the seed decides, as for other faults.
-    corruption: bool,
+    /// The simulated seconds during which faults are injected, if the seed is not to decide. The fault-free phase and
+    /// the final checks come afterwards.
+    seconds: Option<u64>,
     /// The number of trace lines to report with a failure.
     trace_lines: usize,
     /// The switches that are forced on or off.
     overrides: switches::Overrides,
 }
 
-impl Default for SimOptions {
-    fn default() -> SimOptions {
-        SimOptions {
-            seed: 0,
-            seconds: 60,
-            corruption: false,
-            trace_lines: 0,
-            overrides: switches::Overrides::new(),
-        }
-    }
-}
-
 impl SimOptions {
     /// Returns the command that reproduces this run.
     fn replay_command(&self) -> String {
-        let corruption = if self.corruption { " --corruption" } else { "" };
+        let seconds = self.seconds.map(|seconds| format!(" --seconds {seconds}")).unwrap_or_default();
         let flag = |(name, is_on): (&String, &bool)| {
             format!(" --{} {name}", if *is_on { "with" } else { "without" })
         };
         let overrides: String = self.overrides.iter().map(flag).collect();
-        format!("tidelog-simulator --seed {} --seconds {}{corruption}{overrides}", self.seed, self.seconds)
+        format!("tidelog-simulator --seed {}{seconds}{overrides}", self.seed)
     }
 }

@@ -4,6 +4,9 @@
 //! A *scenario* is a test that takes a cluster through a fixed sequence of events. `default` is the name of the log
 //! that the cluster creates when it bootstraps.
 
+mod features;
+
+use crate::schedule::Pace;
 use crate::state_machine::StateMachineProfile;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -68,6 +71,17 @@ struct Retention {
     bytes: Option<u64>,
 }
 
+/// The size of the largest WAL batch, which also determines the size of a segment.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum BatchSize {
+    /// For entries of up to 48 KiB. A workload must not write larger ones, because a follower would wait for ever for
+    /// a batch with room for them.
+    Small,
+    Medium,
+    /// Large enough for every legal entry, as in a production configuration.
+    Large,
+}
+
 /// The values of the settings that affect the timing of writes. `Profile::options` shows which setting each field
 /// controls, and `docs/reference/configuration.md` explains the settings.
 #[derive(Clone, Copy, Debug)]
@@ -115,10 +129,7 @@ pub(crate) struct Profile {
     pub(crate) payload_min: usize,
     batches_in_flight: usize,
     tuning: Tuning,
-    /// Whether payloads, batches and segments are large enough for entries of 1 MiB.
-    large_batches: bool,
-    /// Whether batches and segments have half their usual size.
-    half_size_batches: bool,
+    batch_size: BatchSize,
     cache_bytes: usize,
     checkpoint_every: u64,
     /// The number of empty segments that a WAL prepares in advance.
@@ -127,9 +138,15 @@ pub(crate) struct Profile {
     pub(crate) uncommitted_entries: u64,
     /// The number of clients that generate random load.
     pub(crate) clients: u64,
-    /// The applications that use the consistent core's tasks, leased keys and watches. Set by the seed's `Focus`.
+    /// The factor by which those clients wait longer between two requests than under heavy load.
+    pub(crate) request_interval_factor: u64,
+    /// Whether an application follows the log `default` with tails.
+    pub(crate) tails: bool,
+    /// How long faults last.
+    pub(crate) pace: Pace,
+    /// The applications that use the consistent core's tasks, leased keys and watches.
     pub(crate) core_apps: CoreAppProfile,
-    /// The number of applications that create, write and delete logs. Set by the seed's `Focus`.
+    /// The number of applications that create, write and delete logs.
     pub(crate) owners: u64,
     scrub_rate: u64,
     catch_up_rate: u64,
@@ -137,6 +154,8 @@ pub(crate) struct Profile {
     retention: Retention,
     /// The limits, in bytes and in time, up to which a log is retained for a lagging replica. `None` means no limit.
     follower_lag_limit: Option<(u64, Duration)>,
+    /// The bytes that a state machine applies between two snapshots.
+    snapshot_bytes: u64,
     /// The time after which a state machine takes a snapshot, however little it has applied.
     pub(crate) snapshot_interval: Option<Duration>,
     /// How long the logs of removed replicas are retained.
@@ -159,6 +178,8 @@ pub(crate) struct Profile {
     pub(crate) membership_changes: bool,
     /// A node that joins after the faults. It is not in `nodes` until then.
     pub(crate) joined_node: Option<u64>,
+    /// Whether two of the three nodes lose their disks at the end of the run.
+    pub(crate) loses_majority: bool,
     /// Nodes that join later in a scenario. No other node's configuration lists them.
     pub(crate) later_nodes: Vec<u64>,
     /// Whether the nodes of a scenario know each other by host names.
@@ -207,33 +228,35 @@ pub(crate) fn with_core(partitions: &[u64]) -> impl Iterator<Item = u64> {
 }
 
 impl Profile {
-    /// Draws a random profile.
+    /// Draws a cluster without optional features. A seed adds them with [`Profile::add_features`].
     pub(crate) fn draw(random: &mut Random) -> Profile {
         let node_count = Profile::draw_nodes(random);
         let nodes: Vec<u64> = (1..=node_count).collect();
         // Sometimes use fewer replicas per partition than there are nodes.
         let replication = if node_count > 3 && random.coin() { 3 } else { nodes.len() };
-        let large_batches = random.below(8) == 0;
         let election_timeout_ms = random.between((150, 500));
-        let mut profile = Profile {
+        Profile {
             partitions: random.between((1, 4)),
             replication,
             election_timeout: Duration::from_millis(election_timeout_ms),
             heartbeat: Duration::from_millis(election_timeout_ms / random.between((5, 10))),
             election_extra_percent: Profile::draw_election_extra_percent(random, nodes.len()),
-            state_machines: random.below(4) != 0,
+            state_machines: false,
             state_machine_profile: StateMachineProfile::default(),
-            payload_max: if large_batches { 1 << 20 } else { 80 << 10 },
+            payload_max: 80 << 10,
             payload_min: 0,
             batches_in_flight: if random.below(4) == 0 { 2 } else { 1 },
             tuning: Tuning::DEFAULT,
-            large_batches,
-            half_size_batches: false,
-            cache_bytes: usize::try_from(random.between((64 << 10, 2 << 20))).unwrap_or(1 << 20),
+            batch_size: BatchSize::Medium,
+            // A small cache forces disk reads. Otherwise injected corruption would go unnoticed.
+            cache_bytes: 64 << 10,
             spare_segments: usize::try_from(random.between((1, 2))).unwrap_or(1),
             in_flight_bytes: random.between((32 << 10, 256 << 10)),
             uncommitted_entries: random.between((64, 1024)),
             clients: random.between((2, 4)),
+            request_interval_factor: 1,
+            tails: true,
+            pace: Pace::Long,
             core_apps: CoreAppProfile::default(),
             owners: 0,
             scrub_rate: random.between((16 << 20, 128 << 20)),
@@ -241,14 +264,15 @@ impl Profile {
             catch_up_rate: if random.coin() { random.between((4 << 20, 32 << 20)) } else { 0 },
             checkpoint_every: CHECKPOINT_EVERY,
             scrub_every: Duration::from_millis(random.between((1_000, 8_000))),
-            retention: Profile::draw_retention(random),
+            retention: Retention { age: None, bytes: None },
             // Long enough for crashes, checkpoints and segment rewrites to encounter the log of a removed replica.
             removed_age: Duration::from_secs(2),
-            fences_retained: 0,
+            fences_retained: [0, 1, 1024][random.below(3) as usize],
             campaigns_max: 512,
             failing_cores: Vec::new(),
             core_fault: panic_on_poison,
-            follower_lag_limit: Profile::draw_follower_lag_limit(random, replication),
+            follower_lag_limit: None,
+            snapshot_bytes: 96 << 10,
             snapshot_interval: Some(Duration::from_secs(3)),
             // In every third run, idle sessions expire within the run. In half of these they expire within a failover,
             // between two attempts of an append.
@@ -264,11 +288,12 @@ impl Profile {
             },
             wal_budget_bytes: u64::MAX,
             adds_nodes_despite_snapshots: !random.coin(),
-            embedded: random.below(3) == 0,
+            embedded: false,
             disk_bytes: None,
             shards: Vec::new(),
             membership_changes: false,
             joined_node: None,
+            loses_majority: false,
             later_nodes: Vec::new(),
             host_names: false,
             hosts: 0,
@@ -278,116 +303,9 @@ impl Profile {
             lease_drift_ppm: None,
             extreme_drift_ppm: None,
             default_settings: false,
-            has_hostile_member: replication >= 3 && random.below(5) == 0,
+            has_hostile_member: false,
             nodes,
-        };
-        profile.draw_dependent_features(random);
-        profile
-    }
-
-    /// Draws the features that are only possible together with some of the other choices.
-    fn draw_dependent_features(&mut self, random: &mut Random) {
-        let node_count = self.nodes.len() as u64;
-        // With a lag limit, a replica may be missing entries that the others have removed. That replica and a hostile
-        // member would together be a majority of three, so the two features are never combined.
-        self.has_hostile_member &= self.follower_lag_limit.is_none();
-        if self.retention.bytes.is_some() && random.coin() {
-            self.disk_bytes = Some(self.needed_bytes() + random.between((0, 8)) * self.segment_bytes());
         }
-        self.membership_changes = !self.has_hostile_member && self.replication >= 2 && random.coin();
-        self.leader_transfers = random.coin();
-        self.joined_node = (self.can_add_nodes() && random.coin()).then_some(node_count + 1);
-        // Use a separate random stream, so that the other draws do not depend on these.
-        let mut random = Random::new(random.clone().bits() ^ 0x5AAD);
-        if !self.has_hostile_member && random.below(4) == 0 {
-            self.shards = (0..=node_count).map(|_| [1, 2, 3, 4][random.below(4) as usize]).collect();
-            let shards_max = self.shards.iter().copied().max().unwrap_or(1);
-            self.disk_bytes = self.disk_bytes.map(|bytes| bytes * u64::from(shards_max));
-        }
-        self.lease_drift_ppm = random.coin().then_some(DRIFT_PPM);
-        // Leader leases depend on bounded clock drift, so they rule out extreme drift. The consistent core's leases
-        // also use clocks, but their holders are protected by fencing tokens.
-        let has_extreme_drift = self.lease_drift_ppm.is_none() && random.below(4) == 0;
-        self.extreme_drift_ppm = has_extreme_drift.then(|| random.between((10_000, 100_000)));
-        self.fences_retained = [0, 1, 1024][random.below(3) as usize];
-        // A state machine depends on its snapshots only if its log is compacted, so make sure that it is.
-        if self.state_machines && !self.can_add_nodes() && !self.has_retention() {
-            self.retention.bytes = Some(96 << 10);
-        }
-    }
-
-    /// Draws non-default write tuning for one cluster in four.
-    pub(crate) fn draw_tuning(&mut self, random: &mut Random) {
-        if random.below(4) == 0 {
-            // Most batches have 8 to 16 KiB, so a threshold of 12 KiB yields a mix of zero-filled and merely allocated
-            // segments.
-            let allocate_from = if random.coin() { 0 } else { 12 << 10 };
-            let batch_delay = Duration::from_micros([0, 100, 2_000, 10_000][random.below(4) as usize]);
-            let batch_bytes_target = [4 << 10, 64 << 10, 4 << 20][random.below(3) as usize];
-            let starts_small = random.coin();
-            // One number chooses both delays, because drawing another would change every recorded seed.
-            let (write_interval_ms, padding_delay_us) =
-                [(0, 0), (0, 100), (1, 2_000), (5, 0)][random.below(4) as usize];
-            self.tuning = Tuning {
-                allocate_from,
-                batch_delay,
-                batch_bytes_target,
-                starts_small,
-                write_interval: Duration::from_millis(write_interval_ms),
-                padding_delay: Duration::from_micros(padding_delay_us),
-                leader_first: random.coin(),
-            };
-        }
-    }
-
-    /// Draws the WAL budget. Most clusters get a few segments at most, so that segment rewrites run all the time.
-    pub(crate) fn draw_wal_budget(&mut self, random: &mut Random) {
-        // The size of a small disk was already drawn as a number of segments, so its segment size must not change.
-        self.half_size_batches = !self.large_batches && self.disk_bytes.is_none() && random.below(4) != 0;
-        let segments = [0, 0, 0, 1, 1, 2, 4, u64::MAX][random.below(8) as usize];
-        self.wal_budget_bytes = segments.saturating_mul(self.segment_bytes());
-    }
-
-    /// Draws the kinds of state machines. In some clusters one node loses its state, or the last node runs no state
-    /// machines.
-    pub(crate) fn draw_state_machine_profile(&mut self, random: &mut Random) {
-        // Such a node needs a peer that has the state, and disk space for that peer's snapshot.
-        let has_peers = self.replication >= 3
-            && !self.has_hostile_member
-            && !self.can_lose_majority()
-            && self.disk_bytes.is_none();
-        self.state_machine_profile = StateMachineProfile {
-            on_disk: [0, 2, 4, 4][random.below(4) as usize],
-            on_shard: [0, 0, 2, 4][random.below(4) as usize],
-            delay_max: Duration::from_micros([0, 200, 2_000, 20_000][random.below(4) as usize]),
-            retries: random.coin(),
-            state_loss_node: random.pick(&self.nodes).copied().filter(|_| has_peers && random.coin()),
-            log_only_from: None,
-        };
-        if self.state_machines
-            && has_peers
-            && self.state_machine_profile.state_loss_node.is_none()
-            && random.below(3) != 0
-        {
-            self.state_machine_profile.log_only_from = self.nodes.last().copied();
-        }
-    }
-
-    /// In some clusters, makes the consistent core of one node panic occasionally.
-    pub(crate) fn draw_failing_core(&mut self, random: &mut Random) {
-        // The node needs a peer that has applied the entry, and that has room for a snapshot.
-        let has_peers = self.replication >= 3 && !self.has_hostile_member && !self.can_lose_majority();
-        if has_peers && self.disk_bytes.is_none() && random.below(4) == 0 {
-            self.failing_cores.extend(random.pick(&self.nodes));
-            self.core_fault = panic_occasionally;
-        }
-    }
-
-    /// Adds two log owners, and space for their logs on small disks.
-    pub(crate) fn add_log_owners(&mut self) {
-        self.owners = 2;
-        let extra_bytes = 6 * self.segment_bytes();
-        self.disk_bytes = self.disk_bytes.map(|bytes| bytes + extra_bytes);
     }
 
     /// Whether the log `default` removes old records.
@@ -440,11 +358,6 @@ impl Profile {
         self.can_add_nodes() && self.nodes.len() == 3
     }
 
-    /// Whether retention by size removes entries within seconds.
-    pub(crate) fn has_small_retention(&self) -> bool {
-        self.retention.bytes.is_some_and(|bytes| bytes <= 256 << 10)
-    }
-
     /// Returns the maximum number of bytes that a replica retains, by its retention policy or for lagging replicas, or
     /// `None` if there is no limit.
     pub(crate) fn retained_bytes_max(&self) -> Option<u64> {
@@ -470,24 +383,7 @@ impl Profile {
             nodes: vec![1, 2, 3],
             replication: 3,
             partitions: 1,
-            state_machines: false,
-            large_batches: false,
-            payload_max: 80 << 10,
-            // A small cache forces disk reads. Otherwise injected corruption would go unnoticed.
-            cache_bytes: 64 << 10,
             batches_in_flight: 1,
-            retention: Retention { age: None, bytes: None },
-            follower_lag_limit: None,
-            snapshot_interval: Some(Duration::from_secs(3)),
-            disk_bytes: None,
-            shards: Vec::new(),
-            has_hostile_member: false,
-            leader_transfers: false,
-            lease_drift_ppm: None,
-            extreme_drift_ppm: None,
-            membership_changes: false,
-            joined_node: None,
-            embedded: false,
             ..Profile::draw(random)
         }
     }
@@ -524,7 +420,7 @@ impl Profile {
     #[cfg(test)]
     pub(crate) fn use_default_settings(&mut self) {
         let Config { wal, replication, .. } = default_config();
-        (self.default_settings, self.large_batches) = (true, true);
+        (self.default_settings, self.batch_size) = (true, BatchSize::Large);
         (self.heartbeat, self.election_timeout) = (replication.heartbeat, replication.election_timeout);
         (self.cache_bytes, self.uncommitted_entries) = (wal.cache, replication.uncommitted_entries);
     }
@@ -602,24 +498,6 @@ impl Profile {
         (0..nodes).map(|_| draw(random)).collect()
     }
 
-    /// Draws a limit on follower lag for every third cluster that can tolerate the loss of a replica.
-    fn draw_follower_lag_limit(random: &mut Random, replication: usize) -> Option<(u64, Duration)> {
-        let limit =
-            (random.between((16 << 10, 256 << 10)), Duration::from_millis(random.between((100, 1_500))));
-        (replication >= 3 && random.below(3) == 0).then_some(limit)
-    }
-
-    /// Draws a retention policy. Every third seed removes entries by age or size, regardless of snapshots.
-    fn draw_retention(random: &mut Random) -> Retention {
-        let bytes = random.between((64 << 10, 2 << 20));
-        let age = random.between((2_000, 30_000));
-        match random.below(6) {
-            0 => Retention { age: None, bytes: Some(bytes) },
-            1 => Retention { age: Some(Duration::from_millis(age)), bytes: None },
-            _ => Retention { age: None, bytes: None },
-        }
-    }
-
     /// Returns all nodes of the run, including those that join later.
     pub(crate) fn all_nodes(&self) -> impl Iterator<Item = u64> {
         let joining_nodes = self.later_nodes.iter().copied().filter(|node| !self.nodes.contains(node));
@@ -634,21 +512,26 @@ impl Profile {
     /// Uses batches that are large enough for every legal entry, as a production configuration does.
     #[cfg(test)]
     pub(crate) fn use_large_batches(&mut self) {
-        self.large_batches = true;
+        self.batch_size = BatchSize::Large;
     }
 
     /// Returns the size of the largest WAL batch.
     const fn batch_bytes_max(&self) -> usize {
-        match (self.large_batches, self.half_size_batches) {
-            (true, _) => 4 << 20,
-            (false, false) => 512 << 10,
-            (false, true) => 256 << 10,
+        match self.batch_size {
+            BatchSize::Small => 128 << 10,
+            BatchSize::Medium => 512 << 10,
+            BatchSize::Large => 4 << 20,
         }
     }
 
     /// Returns the size of a WAL segment.
     pub(crate) const fn segment_bytes(&self) -> u64 {
-        8192 + if self.large_batches { 12 << 20 } else { 5 * (self.batch_bytes_max() as u64) / 2 }
+        let batch_bytes = self.batch_bytes_max() as u64;
+        8192 + match self.batch_size {
+            BatchSize::Small => 2 * batch_bytes,
+            BatchSize::Medium => 5 * batch_bytes / 2,
+            BatchSize::Large => 3 * batch_bytes,
+        }
     }
 
     /// Returns the maximum bytes of records received from peers that may wait for room in the WAL.
@@ -656,7 +539,7 @@ impl Profile {
         if self.default_settings {
             return default_config().limits.peer_bytes;
         }
-        if self.large_batches { 4 << 20 } else { 512 << 10 }
+        if self.batch_size == BatchSize::Large { 4 << 20 } else { 512 << 10 }
     }
 
     /// Returns the buffer memory that a node's limits add up to. See `docs/reference/limits.md`, "Queues".
@@ -679,7 +562,7 @@ impl Profile {
         if self.default_settings {
             return Limits::default().peer_bytes_max;
         }
-        if self.large_batches { 4 << 20 } else { 1 << 20 }
+        if self.batch_size == BatchSize::Large { 4 << 20 } else { 1 << 20 }
     }
 
     /// Returns a node's network limits.
@@ -706,7 +589,7 @@ impl Profile {
     fn retention_options(&self) -> RetentionOptions {
         let (follower_bytes, follower_age) = self.follower_lag_limit.unwrap_or((u64::MAX, Duration::MAX));
         RetentionOptions {
-            snapshot_every: if self.state_machines { 96 << 10 } else { u64::MAX },
+            snapshot_every: if self.state_machines { self.snapshot_bytes } else { u64::MAX },
             snapshot_interval: self.snapshot_interval.filter(|_| self.state_machines),
             follower_bytes,
             follower_age,

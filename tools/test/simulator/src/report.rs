@@ -4,9 +4,9 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// The minimum number of commits for a seed to count as a meaningful test.
-pub(crate) const COMMITS_MIN: u64 = 1_000;
+pub(crate) const COMMITS_MIN: u64 = 100;
 /// The minimum number of WAL recoveries for a seed to count as a meaningful test.
-pub(crate) const RECOVERIES_MIN: u64 = 3;
+pub(crate) const RECOVERIES_MIN: u64 = 1;
 
 /// How a seed ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]

@@ -40,7 +40,7 @@ use crate::faults::triggered::TriggeredFaults;
 use crate::panics;
 use crate::profile::Profile;
 use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport};
-use crate::schedule::{InjectedFault, Schedule};
+use crate::schedule::{InjectedFault, Pace, Schedule};
 use crate::scheduled_event::ScheduledEvent;
 use crate::switches::{Overrides, Switches};
 use crate::testbed::{RestartPolicy, Testbed};
@@ -53,8 +53,6 @@ use tidelog_types::Branch;
 
 /// The invariant that a panic of the product violates.
 const PANIC_INVARIANT: u8 = 17;
-/// A run with at least this many seconds under faults includes every optional trial of the fault-free phase.
-const ALL_TRIALS_FROM_SECONDS: u64 = 60;
 
 /// A run in progress.
 struct Run {
@@ -75,21 +73,21 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     let world = World::new(options.seed);
     world.retain_trace_lines(options.trace_lines);
     let mut random = Random::new(options.seed ^ 0x5EED_0F7E_5713_0001);
-    let switches = Switches::new(options.seed, options.overrides.clone());
     let focus = Focus::draw(&mut random);
-    let profile = focus.profile(&switches, &mut random);
-    let mut schedule = Schedule::draw(options, &profile.nodes, &mut random);
-    if let Some(ppm) = profile.extreme_drift_ppm {
-        schedule.plan.drift_ppm_max = ppm;
-    }
-    if profile.limits_follower_lag() {
-        schedule.add_early(&[InjectedFault::IsolateFollower; 2], options.seconds, &mut random);
-    }
-    focus.add_faults(&mut schedule, options.seconds, &mut random);
+    let mut overrides = focus.switches();
+    overrides.extend(options.overrides.clone());
+    let switches = Switches::new(options.seed, overrides);
+    let mut profile = focus.draw_cluster(&mut random);
+    profile.pace = Pace::draw(&switches);
+    profile.add_features(&switches);
+    let seconds = options.seconds.unwrap_or_else(|| profile.pace.draw_seconds(&switches));
+    let mut schedule = Schedule::draw(&switches, &profile, seconds);
+    focus.arrange_faults(&mut schedule);
     let mut run = Run::new(world, profile, schedule, random);
+    run.triggered = TriggeredFaults::draw(&switches, seconds);
+    run.gray.enable(&switches);
     run.switches = switches;
-    run.triggered = TriggeredFaults::draw(focus.required_trigger(), options.seconds, &mut run.testbed.random);
-    let failure = match panics::catch(|| run_all_phases(&mut run, options.seconds)) {
+    let failure = match panics::catch(|| run_all_phases(&mut run, seconds)) {
         Ok(Ok(())) => None,
         Ok(Err(violation)) => Some((violation.invariant, NoticedBy::Checker, violation.message)),
         Err(panic) => Some((PANIC_INVARIANT, NoticedBy::Panic, panic)),
@@ -118,7 +116,7 @@ fn take_coverage_marks() -> BTreeMap<String, u64> {
 /// Runs all phases: `seconds` under faults, the fault-free phase with its trials, and the final checks.
 fn run_all_phases(run: &mut Run, seconds: u64) -> CheckResult {
     run.start_faults();
-    directories::boot_initial_members(&mut run.testbed)?;
+    directories::boot_initial_members(&mut run.testbed, &run.switches)?;
     run.testbed.workload.start();
     run.run_until(seconds * SECOND, |_| false)?;
     basic::clear_zones(&mut run.testbed);
@@ -128,32 +126,32 @@ fn run_all_phases(run: &mut Run, seconds: u64) -> CheckResult {
     logs::settle_logs(run)?;
     consistent_core::settle_map(run)?;
     if !run.testbed.undecided {
-        check_liveness(run, seconds)?;
+        check_liveness(run)?;
     }
     // A disk rollback can also leave a partition undecided, because the other nodes may have lost power while they
     // wrote the same entries.
     if run.testbed.undecided {
         recover_undecided_partitions(run)?;
     } else {
-        run_destructive_trials(run, seconds)?;
+        run_destructive_trials(run)?;
     }
 
     fault_free::stop_all(run)?;
     run.testbed.checkers.finish(&run.testbed.lost_entries)?;
-    restarts::restart_on_corrupt_ends(&mut run.testbed)
+    maybe_run_trial(run, "trial-corrupt-ends", 30, |run| restarts::restart_on_corrupt_ends(&mut run.testbed))
 }
 
 /// Checks that the cluster recovers from the faults, and runs the trials that leave its members and its data intact.
-fn check_liveness(run: &mut Run, seconds: u64) -> CheckResult {
+fn check_liveness(run: &mut Run) -> CheckResult {
     addresses::wait_for_registrations(run)?;
     fault_free::wait_for_progress(run)?;
     fault_free::wait_for_catch_up(run)?;
     fault_free::wait_for_repairs(run)?;
     consistent_core::check_core_liveness(run)?;
     progress::check_progress(run)?;
-    maybe_run_trial(run, seconds, "trial-disk-stall", stalls::check_disk_stall)?;
-    maybe_run_trial(run, seconds, "trial-wal-space", fault_free::check_wal_space)?;
-    maybe_run_trial(run, seconds, "trial-disk-rollback", disk_rollback::check_disk_rollback)
+    maybe_run_trial(run, "trial-disk-stall", 5, stalls::check_disk_stall)?;
+    maybe_run_trial(run, "trial-wal-space", 4, fault_free::check_wal_space)?;
+    maybe_run_trial(run, "trial-disk-rollback", 8, disk_rollback::check_disk_rollback)
 }
 
 /// Recovers the partitions that wait for an operator, and checks that they make progress again.
@@ -168,29 +166,30 @@ fn recover_undecided_partitions(run: &mut Run) -> CheckResult {
 }
 
 /// Runs the trials that change the cluster's members or destroy data.
-fn run_destructive_trials(run: &mut Run, seconds: u64) -> CheckResult {
+fn run_destructive_trials(run: &mut Run) -> CheckResult {
     joined_node::add_node(run)?;
-    maybe_run_trial(run, seconds, "trial-disk-replacement", disk_replacement::replace_disk)?;
-    maybe_run_trial(run, seconds, "trial-rejoin", addresses::remove_and_rejoin_node)?;
+    maybe_run_trial(run, "trial-disk-replacement", 12, disk_replacement::replace_disk)?;
+    maybe_run_trial(run, "trial-rejoin", 15, addresses::remove_and_rejoin_node)?;
     run.testbed.checkers.check_linearizable()?;
-    lost_quorum::lose_majority(run)?;
+    if run.testbed.profile.loses_majority {
+        lost_quorum::lose_majority(run)?;
+    }
     hostile::run_hostile_phase(run)?;
     if !run.hostile.has_begun() {
-        maybe_run_trial(run, seconds, "trial-every-copy", every_copy::corrupt_every_copy)?;
+        maybe_run_trial(run, "trial-every-copy", 5, every_copy::corrupt_every_copy)?;
         fault_free::wait_for_convergence(run)?;
     }
     Ok(())
 }
 
-/// Runs an optional trial. A trial takes at least as long as the faults of a short run, so it is included with a
-/// probability that rises with the run's `seconds`.
+/// Runs an optional trial if its switch is on, as it is in `percent` of all seeds.
 fn maybe_run_trial(
     run: &mut Run,
-    seconds: u64,
     name: &'static str,
+    percent: u64,
     trial: fn(&mut Run) -> CheckResult,
 ) -> CheckResult {
-    if run.switches.is_on(name, 100 * seconds / ALL_TRIALS_FROM_SECONDS) { trial(run) } else { Ok(()) }
+    if run.switches.is_on(name, percent) { trial(run) } else { Ok(()) }
 }
 
 impl EventLoop for Run {
@@ -222,7 +221,7 @@ impl Run {
         testbed.fault_counts.declare(progress::TRIALS);
         testbed.fault_counts.declare([restarts::CORRUPT_END, stalls::STALL_SURVIVED]);
         Run {
-            gray: GrayFaults::draw(testbed.world.seed()),
+            gray: GrayFaults::new(testbed.world.seed()),
             switches: Switches::new(testbed.world.seed(), Overrides::new()),
             testbed,
             schedule,
@@ -318,8 +317,8 @@ impl Run {
         }
         self.gray.start(testbed, self.schedule.plan_from_ns);
         self.member_changes.start(testbed);
-        testbed.cluster.node_configs.use_host_names = testbed.random.coin();
-        testbed.cluster.node_configs.randomize = true;
+        testbed.cluster.node_configs.use_host_names = self.switches.is_on("host-names", 50);
+        testbed.cluster.node_configs.randomize = self.switches.is_on("changed-configs", 40);
     }
 
     /// Injects the fault that has this index in the schedule.

@@ -1,14 +1,56 @@
-//! The fault schedule of a run. The simulated world has its own fault plan, which enables a random subset of its faults
-//! for each seed (swarm testing). The *driver*, which is the main loop of the run, injects further faults that require
-//! knowledge of the cluster, such as which node leads. These make sure that every seed goes through a few recoveries.
+//! The fault schedule of a run. The simulated world injects faults by its own plan. The *driver*, which is the main
+//! loop of the run, injects further faults that require knowledge of the cluster, such as which node leads. Each kind
+//! of fault has a [switch](crate::switches), and draws its times from the stream of that switch.
 
+mod world_plan;
+
+use crate::corruption;
+use crate::profile::Profile;
+use crate::switches::Switches;
 use crate::time::{SECOND, nanos};
-use crate::{SimOptions, corruption};
 use std::time::Duration;
 use tidelog_sim::{CrashPoint, FaultPlan, Random, Rate};
 
 /// The range of the duration of a disk stall that the driver injects.
 pub(crate) const STALL_NS: (u64, u64) = (2 * SECOND, 6 * SECOND);
+/// The time of the earliest faults, by which a cluster has usually bootstrapped and elected its leaders.
+pub(crate) const FAULTS_FROM_NS: u64 = SECOND;
+
+/// How long a run and its faults last.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Pace {
+    /// A few seconds with many brief faults. Such runs find the most per CPU second.
+    Short,
+    /// Up to a minute, so that the cluster ages and faults outlast its timeouts.
+    Long,
+}
+
+impl Pace {
+    pub(crate) fn draw(switches: &Switches) -> Pace {
+        if switches.is_on("long", 2) { Pace::Long } else { Pace::Short }
+    }
+
+    /// Draws the simulated seconds under faults.
+    pub(crate) fn draw_seconds(self, switches: &Switches) -> u64 {
+        switches.random("long").between(match self {
+            Pace::Short => (6, 7),
+            Pace::Long => (30, 60),
+        })
+    }
+
+    /// Adapts a duration that suits a long run to this pace.
+    pub(crate) const fn shorten(self, duration_ns: u64) -> u64 {
+        match self {
+            Pace::Short => duration_ns / 3,
+            Pace::Long => duration_ns,
+        }
+    }
+
+    /// Draws a duration from a range that suits a long run, and adapts it to this pace.
+    pub(crate) fn draw_ns(self, range_ns: (u64, u64), random: &mut Random) -> u64 {
+        self.shorten(random.between(range_ns))
+    }
+}
 
 /// A fault that the driver injects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -73,12 +115,32 @@ pub(crate) enum InjectedFault {
     RollBackDisk,
 }
 
-/// The faults that are injected at specific points of a run instead of by the schedule.
-const UNSCHEDULED_FAULTS: [InjectedFault; 4] = [
-    InjectedFault::CrashInRecovery,
-    InjectedFault::CrashInBootstrap,
-    InjectedFault::WipeInitialMember,
-    InjectedFault::RollBackDisk,
+/// The faults that the schedule injects, each with its switch and the percentage of seeds that have it. The others are
+/// injected at specific points of a run.
+const SCHEDULED_FAULTS: &[(InjectedFault, &str, u64)] = &[
+    (InjectedFault::Crash, "crash", 85),
+    (InjectedFault::Kill, "kill", 35),
+    (InjectedFault::CrashAll, "crash-all", 15),
+    (InjectedFault::KillAll, "kill-all", 10),
+    (InjectedFault::CrashLeader, "crash-leader", 30),
+    (InjectedFault::PauseLeader, "pause-leader", 40),
+    (InjectedFault::IsolateLeader, "isolate-leader", 30),
+    (InjectedFault::IsolateFollower, "isolate-follower", 15),
+    (InjectedFault::StallAndDepose, "stall-and-depose", 20),
+    (InjectedFault::HangDisk, "hang-disk", 8),
+    (InjectedFault::HangLeaderDisk, "hang-leader-disk", 8),
+    (InjectedFault::SlowDisk, "slow-disk", 8),
+    (InjectedFault::Stop, "stop", 20),
+    (InjectedFault::CrashAtOperation, "crash-at-operation", 35),
+    (InjectedFault::Corruption, "corruption", 30),
+    (InjectedFault::LoneTail, "lone-tail", 10),
+    (InjectedFault::RestartWhileFull, "restart-while-full", 12),
+    (InjectedFault::CopyDirectory, "copy-directory", 6),
+    (InjectedFault::DuplicateDirectory, "duplicate-directory", 6),
+    (InjectedFault::WipeDirectory, "wipe-directory", 12),
+    (InjectedFault::LoseSegment, "lose-segment", 12),
+    (InjectedFault::TruncateSegment, "truncate-segment", 12),
+    (InjectedFault::LoseFile, "lose-file", 15),
 ];
 
 const FAULT_NAMES: [(InjectedFault, &str); 27] = [
@@ -121,27 +183,6 @@ impl InjectedFault {
     pub(crate) fn names() -> impl Iterator<Item = &'static str> {
         FAULT_NAMES.iter().map(|(_, name)| *name).chain(corruption::names())
     }
-
-    /// Whether this can be one of the first three faults of a schedule. Otherwise a crash or a kill replaces it there.
-    fn may_come_first(self) -> bool {
-        !matches!(
-            self,
-            InjectedFault::PauseLeader
-                | InjectedFault::IsolateLeader
-                | InjectedFault::IsolateFollower
-                | InjectedFault::StallAndDepose
-                | InjectedFault::HangDisk
-                | InjectedFault::HangLeaderDisk
-                | InjectedFault::SlowDisk
-                | InjectedFault::Corruption
-                | InjectedFault::LoneTail
-                | InjectedFault::CopyDirectory
-                | InjectedFault::DuplicateDirectory
-                | InjectedFault::WipeDirectory
-                | InjectedFault::LoseSegment
-                | InjectedFault::TruncateSegment
-        )
-    }
 }
 
 /// The faults of one run: the world's plan, and the faults that the driver injects at fixed times.
@@ -156,118 +197,57 @@ pub(crate) struct Schedule {
     pub(crate) downtime_ns: (u64, u64),
     /// Whether some boots lose power during WAL recovery.
     pub(crate) crashes_in_recovery: bool,
+    pace: Pace,
 }
 
 impl Schedule {
-    /// Draws a random schedule.
-    pub(crate) fn draw(options: &SimOptions, nodes: &[u64], random: &mut Random) -> Schedule {
-        let SimOptions { seed, seconds, corruption, .. } = *options;
+    /// Draws the faults whose switches are on, for a run with `seconds` of faults.
+    pub(crate) fn draw(switches: &Switches, profile: &Profile, seconds: u64) -> Schedule {
+        let pace = profile.pace;
+        let end_ns = (seconds * SECOND).max(2 * FAULTS_FROM_NS);
+        // Each kind strikes once or twice in each period of this length.
+        let periods = (end_ns / pace.shorten(20 * SECOND)).max(1);
         let mut faults = Vec::new();
-        // The first three faults end processes. Two more are added, so that other kinds also occur in short runs.
-        let fault_count = random.between((3, 3 + seconds / 10)) + 2;
-        // Use a random subset of the kinds, because the absence of some faults lets others reach deeper states.
-        let mut kinds: Vec<InjectedFault> =
-            FAULT_NAMES.iter().map(|(fault, _)| *fault).filter(|_| random.coin()).collect();
-        let crashes_in_recovery = kinds.contains(&InjectedFault::CrashInRecovery);
-        kinds.retain(|fault| !UNSCHEDULED_FAULTS.contains(fault));
-        if corruption && !kinds.contains(&InjectedFault::Corruption) {
-            kinds.push(InjectedFault::Corruption);
+        for &(fault, name, percent) in SCHEDULED_FAULTS {
+            if !switches.is_on(name, percent) {
+                continue;
+            }
+            let mut random = switches.random(name);
+            let (count_max, times_ns) = match fault {
+                InjectedFault::Corruption => (5, (FAULTS_FROM_NS, end_ns)),
+                // Old files exist only late in a run.
+                InjectedFault::LoseFile => (1, (end_ns / 2, end_ns)),
+                // The follower must be back in time to catch up under faults.
+                InjectedFault::IsolateFollower => (2, (FAULTS_FROM_NS, 2 * end_ns / 3)),
+                _ => (2, (FAULTS_FROM_NS, end_ns)),
+            };
+            for _ in 0..random.between((periods, count_max * periods)) {
+                faults.push((random.between(times_ns), fault));
+            }
         }
-        for fault_number in 0..fault_count {
-            let at_ns = draw_time_ns(seconds, random);
-            // The first three faults end processes, whichever kinds are enabled.
-            let drawn =
-                random.pick(&kinds).copied().filter(|fault| fault_number >= 3 || fault.may_come_first());
-            let fault = drawn.unwrap_or_else(|| {
-                *random.pick(&[InjectedFault::Crash, InjectedFault::Kill]).unwrap_or(&InjectedFault::Crash)
-            });
-            faults.push((at_ns, fault));
-        }
-        faults.extend(Schedule::draw_extra_faults(&kinds, nodes.len(), seconds, random));
         faults.sort_unstable();
+        let mut plan = world_plan::draw(switches, &profile.nodes, pace);
+        plan.drift_ppm_max = profile.extreme_drift_ppm.unwrap_or(plan.drift_ppm_max);
+        let mut random = switches.random("schedule");
         Schedule {
-            plan: FaultPlan::from_seed(seed, nodes),
-            plan_from_ns: if random.coin() { 0 } else { 2 * SECOND },
+            plan,
+            plan_from_ns: if random.coin() { 0 } else { FAULTS_FROM_NS },
             faults,
-            downtime_ns: (10_000_000, random.between((100_000_000, 3 * SECOND))),
-            crashes_in_recovery,
+            downtime_ns: (10_000_000, pace.draw_ns((100_000_000, 3 * SECOND), &mut random)),
+            crashes_in_recovery: switches.is_on("crash-in-recovery", 40),
+            pace,
         }
     }
 
-    /// Draws further faults of the kinds that a run would otherwise get too seldom.
-    fn draw_extra_faults(
-        kinds: &[InjectedFault],
-        node_count: usize,
-        seconds: u64,
-        random: &mut Random,
-    ) -> Vec<(u64, InjectedFault)> {
-        let mut faults = Vec::new();
-        if kinds.contains(&InjectedFault::Corruption) {
-            for _ in 0..random.between((1, 4)) {
-                faults.push((draw_time_ns(seconds, random), InjectedFault::Corruption));
-            }
-        }
-        if kinds.contains(&InjectedFault::LoneTail) {
-            // Add a few more, because each succeeds only if no other fault interferes.
-            for _ in 0..random.between((1, 3)) {
-                faults.push((draw_time_ns(seconds, random), InjectedFault::LoneTail));
-            }
-        }
-        // Every run pauses a leader. Otherwise leader leases and the quorum rounds that confirm reads would hardly be
-        // tested.
-        faults.push((draw_time_ns(seconds, random), InjectedFault::PauseLeader));
-        for fault in [
-            InjectedFault::CopyDirectory,
-            InjectedFault::DuplicateDirectory,
-            InjectedFault::WipeDirectory,
-            InjectedFault::LoseSegment,
-            InjectedFault::TruncateSegment,
-        ] {
-            if kinds.contains(&fault) {
-                faults.push((draw_time_ns(seconds, random), fault));
-            }
-        }
-        if kinds.contains(&InjectedFault::LoseFile) {
-            // Inject it late in the run, when old files exist.
-            let end = (seconds * SECOND).max(3 * SECOND);
-            faults.push((random.between((2 * end / 3, end)), InjectedFault::LoseFile));
-        }
-        if kinds.contains(&InjectedFault::RestartWhileFull) {
-            for _ in 0..random.between((1, 3)) {
-                let at_ns = draw_time_ns(seconds, random);
-                faults.push((at_ns, InjectedFault::RestartWhileFull));
-            }
-        }
-        if node_count >= 5 {
-            // Only with five nodes can a leader and one follower be partitioned away while the rest still form a
-            // quorum.
-            faults.push((draw_time_ns(seconds, random), InjectedFault::StallAndDepose));
-        }
-        faults
-    }
-
-    /// Adds faults to the first half of a run, so that their consequences overlap with later faults.
-    pub(crate) fn add_early(&mut self, faults: &[InjectedFault], seconds: u64, random: &mut Random) {
-        for fault in faults {
-            let at_ns = random.between((2 * SECOND, (seconds * SECOND / 2).max(3 * SECOND)));
-            self.faults.push((at_ns, *fault));
-        }
-        self.faults.sort_unstable();
-    }
-
-    /// Begins the run with the loss of a log tail. That fault takes seconds and any other fault would disrupt it, so
-    /// the others are delayed.
+    /// Begins the run with the loss of a log tail, if the schedule has such a fault. That fault takes seconds and any
+    /// other fault would disrupt it, so the others are delayed.
     pub(crate) fn begin_with_lone_tail(&mut self) {
-        const TAIL_AT_NS: u64 = 3 * SECOND / 2;
-        const OTHERS_FROM_NS: u64 = 6 * SECOND;
-        self.faults.iter_mut().for_each(|(at_ns, _)| *at_ns = (*at_ns).max(OTHERS_FROM_NS + *at_ns / 3));
-        self.faults.insert(0, (TAIL_AT_NS, InjectedFault::LoneTail));
-        self.plan_from_ns = OTHERS_FROM_NS;
-    }
-
-    /// Draws how long a follower is partitioned, in nanoseconds.
-    pub(crate) fn draw_isolation_ns(random: &mut Random) -> u64 {
-        random.between((2 * SECOND, 8 * SECOND))
+        const OTHERS_FROM_NS: u64 = 5 * SECOND;
+        if self.faults.iter().any(|(_, fault)| *fault == InjectedFault::LoneTail) {
+            self.faults.iter_mut().for_each(|(at_ns, _)| *at_ns = (*at_ns).max(OTHERS_FROM_NS + *at_ns / 3));
+            self.faults.insert(0, (FAULTS_FROM_NS, InjectedFault::LoneTail));
+            self.plan_from_ns = OTHERS_FROM_NS;
+        }
     }
 
     /// A schedule without faults.
@@ -279,6 +259,7 @@ impl Schedule {
             faults: Vec::new(),
             downtime_ns: (SECOND, SECOND),
             crashes_in_recovery: false,
+            pace: Pace::Long,
         }
     }
 
@@ -294,13 +275,13 @@ impl Schedule {
     pub(crate) fn stall_max_ns(&self) -> u64 {
         let planned_ns = if self.plan.disk.stall == Rate::NEVER { 0 } else { self.plan.disk.stall_ns.1 };
         let injects_stall = self.faults.iter().any(|(_, fault)| *fault == InjectedFault::StallAndDepose);
-        planned_ns.max(if injects_stall { STALL_NS.1 } else { 0 })
+        planned_ns.max(if injects_stall { self.pace.shorten(STALL_NS.1) } else { 0 })
     }
 
     /// Draws how long a disk hangs or is slow: usually seconds, and occasionally minutes.
-    pub(crate) fn draw_hang(random: &mut Random) -> Duration {
+    pub(crate) fn draw_hang(pace: Pace, random: &mut Random) -> Duration {
         let max_ns = if random.below(8) == 0 { 120 * SECOND } else { 20 * SECOND };
-        Duration::from_nanos(random.between((5 * SECOND, max_ns)))
+        Duration::from_nanos(pace.draw_ns((5 * SECOND, max_ns), random))
     }
 
     /// Draws a slowdown factor with which a write takes about one stall timeout.
@@ -310,14 +291,12 @@ impl Schedule {
 
     /// Draws how long a leader is unreachable. Sometimes this is long enough for clients to switch to a new leader and
     /// commit there.
-    pub(crate) fn draw_pause(random: &mut Random, election_timeout: Duration) -> Duration {
-        let timeout_ns = nanos(election_timeout);
-        let max_timeouts = if random.coin() { 6 } else { 24 };
+    pub(crate) fn draw_pause(random: &mut Random, profile: &Profile) -> Duration {
+        let timeout_ns = nanos(profile.election_timeout);
+        let max_timeouts = match profile.pace {
+            Pace::Long if random.coin() => 24,
+            _ => 6,
+        };
         Duration::from_nanos(random.between((timeout_ns, max_timeouts * timeout_ns)))
     }
-}
-
-/// Draws the time of a fault in a run that has `seconds` of faults.
-fn draw_time_ns(seconds: u64, random: &mut Random) -> u64 {
-    random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)))
 }

@@ -53,6 +53,7 @@ impl Workload {
         let mut clients = BTreeMap::new();
         for id in FIRST_CLIENT_ID..FIRST_CLIENT_ID + profile.clients {
             let mut client = Client::draw(id, world, &addresses, random);
+            client.slow_down(profile.request_interval_factor);
             client.payload_min = profile.payload_min;
             (client.requests_transfers, client.uses_lease_reads) =
                 (profile.leader_transfers, profile.lease_drift_ppm.is_some());

@@ -55,9 +55,11 @@ pub(crate) fn inject(testbed: &mut Testbed, fault: InjectedFault, targets: &Targ
         InjectedFault::IsolateLeader => isolate_leader(testbed, leader),
         InjectedFault::IsolateFollower => isolate_follower(testbed, targets),
         InjectedFault::StallAndDepose => stall_and_depose(testbed, targets),
-        InjectedFault::HangDisk => testbed.world.hang_disk(node, Schedule::draw_hang(&mut testbed.random)),
+        InjectedFault::HangDisk => {
+            testbed.world.hang_disk(node, Schedule::draw_hang(testbed.profile.pace, &mut testbed.random))
+        }
         InjectedFault::HangLeaderDisk => {
-            testbed.world.hang_disk(leader, Schedule::draw_hang(&mut testbed.random))
+            testbed.world.hang_disk(leader, Schedule::draw_hang(testbed.profile.pace, &mut testbed.random))
         }
         InjectedFault::SlowDisk => slow_down_disk(testbed, node),
         InjectedFault::RestartWhileFull => restart_while_full(testbed, targets),
@@ -72,13 +74,13 @@ fn crash_at_operation(testbed: &mut Testbed, node: u64) {
 }
 
 fn pause_leader(testbed: &mut Testbed, leader: u64) {
-    let pause = Schedule::draw_pause(&mut testbed.random, testbed.profile.election_timeout);
+    let pause = Schedule::draw_pause(&mut testbed.random, &testbed.profile);
     testbed.world.pause(leader, pause);
     target_stale_leader(testbed, leader, pause);
 }
 
 fn isolate_leader(testbed: &mut Testbed, leader: u64) {
-    let pause = Schedule::draw_pause(&mut testbed.random, testbed.profile.election_timeout);
+    let pause = Schedule::draw_pause(&mut testbed.random, &testbed.profile);
     testbed.isolate_for(leader, nanos(pause));
     target_stale_leader(testbed, leader, pause);
 }
@@ -91,7 +93,7 @@ fn target_stale_leader(testbed: &mut Testbed, leader: u64, pause: Duration) {
 
 fn isolate_follower(testbed: &mut Testbed, targets: &Targets) {
     let Some(follower) = targets.draw_follower(testbed) else { return };
-    let duration_ns = Schedule::draw_isolation_ns(&mut testbed.random);
+    let duration_ns = testbed.profile.pace.draw_ns((2 * SECOND, 8 * SECOND), &mut testbed.random);
     testbed.isolate_for(follower, duration_ns);
 }
 
@@ -99,7 +101,7 @@ fn isolate_follower(testbed: &mut Testbed, targets: &Targets) {
 fn stall_and_depose(testbed: &mut Testbed, targets: &Targets) {
     let leader = targets.leader;
     let Some(follower) = targets.draw_follower(testbed) else { return };
-    let stall_ns = testbed.random.between(STALL_NS);
+    let stall_ns = testbed.profile.pace.draw_ns(STALL_NS, &mut testbed.random);
     testbed.world.fail_next(follower, DiskFault::Stall(stall_ns));
     if testbed.profile.nodes.len() < 5 {
         // With fewer than five nodes, the rest would not form a quorum. The leader crashes instead, and returns without
@@ -112,27 +114,28 @@ fn stall_and_depose(testbed: &mut Testbed, targets: &Targets) {
         for other in testbed.other_nodes(leader).filter(|other| *other != follower) {
             testbed.world.partition(isolated, other);
         }
-        let duration = Schedule::draw_pause(&mut testbed.random, testbed.profile.election_timeout);
+        let duration = Schedule::draw_pause(&mut testbed.random, &testbed.profile);
         testbed.schedule_after(nanos(duration), ScheduledEvent::HealNetwork(isolated));
     }
 }
 
 fn slow_down_disk(testbed: &mut Testbed, node: u64) {
     testbed.world.slow_disk(node, Schedule::draw_slowdown(&mut testbed.random));
-    let duration = Schedule::draw_hang(&mut testbed.random);
+    let duration = Schedule::draw_hang(testbed.profile.pace, &mut testbed.random);
     testbed.schedule_after(nanos(duration), ScheduledEvent::RestoreDiskSpeed(node));
 }
 
 /// Fills the disk of one node or of all, and ends their processes. A disk first gets a little space back, and then all.
 fn restart_while_full(testbed: &mut Testbed, targets: &Targets) {
+    let pace = testbed.profile.pace;
     let victims = if testbed.random.below(4) == 0 { &targets.running[..] } else { &[targets.node] };
     for &id in victims {
         testbed.world.set_capacity(id, Some(testbed.world.disk_used(id)));
         let power_lost = testbed.random.coin();
         testbed.terminate(id, power_lost);
-        let some_space_at = testbed.now() + testbed.random.between((SECOND, 5 * SECOND));
+        let some_space_at = testbed.now() + pace.draw_ns((SECOND, 5 * SECOND), &mut testbed.random);
         testbed.schedule_at(some_space_at, ScheduledEvent::SomeSpace(id));
-        let all_space_at = some_space_at + testbed.random.between((SECOND / 4, 4 * SECOND));
+        let all_space_at = some_space_at + pace.draw_ns((SECOND / 4, 4 * SECOND), &mut testbed.random);
         testbed.schedule_at(all_space_at, ScheduledEvent::RestoreSpace(id));
     }
 }

@@ -9,6 +9,7 @@ use crate::checkers::{CheckResult, ensure};
 use crate::node::ProcessExit;
 use crate::schedule::InjectedFault;
 use crate::scheduled_event::ScheduledEvent;
+use crate::switches::Switches;
 use crate::testbed::{Impostor, Testbed};
 use crate::time::SECOND;
 use tidelog_sim::CrashPoint;
@@ -22,16 +23,17 @@ const WIPED_NS: (u64, u64) = (SECOND / 10, 3 * SECOND);
 const BOOTSTRAP_OPERATIONS: u64 = 40;
 
 /// Boots all nodes for the first time. Some crash during the bootstrap, and one may be wiped.
-pub(crate) fn boot_initial_members(testbed: &mut Testbed) -> CheckResult {
+pub(crate) fn boot_initial_members(testbed: &mut Testbed, switches: &Switches) -> CheckResult {
+    let has_crashes = switches.is_on("crash-in-bootstrap", 30);
     for id in testbed.profile.nodes.clone() {
         testbed.world.set_capacity(id, testbed.profile.disk_bytes);
-        if testbed.random.below(4) == 0 {
+        if has_crashes && testbed.random.coin() {
             crash_in_bootstrap(testbed, id)?;
         } else {
             testbed.boot(id)?;
         }
     }
-    if testbed.random.below(3) == 0 {
+    if switches.is_on("wipe-initial-member", 20) {
         let wipe_at = testbed.random.between((1, SECOND / 50));
         let victim = testbed.random.pick(&testbed.profile.nodes).copied().unwrap_or(1);
         testbed.schedule_at(wipe_at, ScheduledEvent::Wipe(victim));
@@ -118,7 +120,7 @@ pub(crate) fn wipe(testbed: &mut Testbed, id: u64) -> CheckResult {
     testbed.terminate(id, true);
     testbed.checkers.read_disk(id)?;
     testbed.wipe_temporarily(id);
-    let delay_ns = testbed.random.between(WIPED_NS);
+    let delay_ns = testbed.profile.pace.draw_ns(WIPED_NS, &mut testbed.random);
     testbed.schedule_after(delay_ns, ScheduledEvent::Wipe(id));
     Ok(())
 }

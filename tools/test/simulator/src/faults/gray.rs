@@ -5,6 +5,7 @@
 //! These faults have a random stream of their own, so a seed that enables none of them runs as if they did not exist.
 
 use crate::scheduled_event::ScheduledEvent;
+use crate::switches::Switches;
 use crate::testbed::Testbed;
 use crate::time::{MILLISECOND, SECOND};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tidelog_sim::{Bandwidth, LinkShape, Random, Rate};
 const INTERVAL_NS: (u64, u64) = (SECOND / 2, 5 * SECOND);
 /// The extra times that a slow flush takes. The last is longer than every election timeout.
 const FLUSH_DELAYS_MS: [u64; 6] = [5, 20, 60, 200, 400, 1_100];
-/// The bandwidths of links and cards. The clients write about 10 Mbit/s, so the lowest is overloaded.
+/// The bandwidths of links and cards. Heavy load is about 10 Mbit/s, which overloads the lowest.
 const BANDWIDTHS_MBIT: [u64; 4] = [8, 25, 100, 1_000];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,6 +32,14 @@ enum GrayFault {
 impl GrayFault {
     const ALL: [GrayFault; 3] =
         [GrayFault::ShapeNetwork, GrayFault::SlowFlushes, GrayFault::HangLeaderDiskBriefly];
+
+    const fn switch(self) -> &'static str {
+        match self {
+            GrayFault::ShapeNetwork => "shape-network",
+            GrayFault::SlowFlushes => "slow-flushes",
+            GrayFault::HangLeaderDiskBriefly => "hang-leader-disk-briefly",
+        }
+    }
 
     /// Returns the name of this fault in reports.
     const fn name(self) -> &'static str {
@@ -52,11 +61,15 @@ pub(crate) struct GrayFaults {
 }
 
 impl GrayFaults {
-    /// Enables each kind of fault for one seed in three.
-    pub(crate) fn draw(seed: u64) -> GrayFaults {
-        let mut random = Random::new(seed ^ 0x62A7_FA17);
-        let enabled = GrayFault::ALL.into_iter().filter(|_| random.below(3) == 0).collect();
-        GrayFaults { random, enabled, flush_delay_max_ns: 0 }
+    /// Creates the state of a run in which no gray failure is enabled yet.
+    pub(crate) fn new(seed: u64) -> GrayFaults {
+        GrayFaults { random: Random::new(seed ^ 0x62A7_FA17), enabled: Vec::new(), flush_delay_max_ns: 0 }
+    }
+
+    /// Enables the kinds of faults whose switches are on.
+    pub(crate) fn enable(&mut self, switches: &Switches) {
+        self.enabled =
+            GrayFault::ALL.into_iter().filter(|fault| switches.is_on(fault.switch(), 20)).collect();
     }
 
     /// Returns the names of these faults in reports.
@@ -96,7 +109,8 @@ impl GrayFaults {
             GrayFault::SlowFlushes => self.slow_down_flushes(testbed),
             GrayFault::HangLeaderDiskBriefly => self.hang_leader_disk_briefly(testbed),
         }
-        testbed.schedule_after(self.random.between(INTERVAL_NS), ScheduledEvent::GrayFault);
+        let interval_ns = testbed.profile.pace.draw_ns(INTERVAL_NS, &mut self.random);
+        testbed.schedule_after(interval_ns, ScheduledEvent::GrayFault);
     }
 
     fn shape_network(&mut self, testbed: &Testbed) {
@@ -157,7 +171,7 @@ mod tests {
     #[test]
     fn gray_faults_recur_until_the_fault_free_phase() {
         let mut testbed = Testbed::started(1);
-        let mut gray = GrayFaults { enabled: vec![GrayFault::ShapeNetwork], ..GrayFaults::draw(1) };
+        let mut gray = GrayFaults { enabled: vec![GrayFault::ShapeNetwork], ..GrayFaults::new(1) };
         gray.start(&testbed, testbed.now());
         let mut inject_for = |testbed: &mut Testbed, duration_ns| {
             testbed.run_for(duration_ns, |testbed, _| gray.inject_next(testbed));

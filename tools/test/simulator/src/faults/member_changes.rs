@@ -4,6 +4,7 @@
 //! configuration that the leader had a moment ago as its expected configuration. Some requests arrive late, and some
 //! deliberately expect the wrong one. The operator does not look at the responses.
 
+use crate::schedule::FAULTS_FROM_NS;
 use crate::scheduled_event::ScheduledEvent;
 use crate::testbed::Testbed;
 use crate::time::SECOND;
@@ -24,13 +25,13 @@ impl MemberChanges {
     /// Schedules the first change, if the profile has membership changes.
     pub(crate) fn start(&self, testbed: &Testbed) {
         if testbed.profile.membership_changes {
-            testbed.schedule_at(2 * SECOND, ScheduledEvent::ChangeMembers);
+            testbed.schedule_at(FAULTS_FROM_NS, ScheduledEvent::ChangeMembers);
         }
     }
 
     /// Handles [`ScheduledEvent::ChangeMembers`]: requests the next change, and schedules the one after it.
     pub(crate) fn request_next(&mut self, testbed: &mut Testbed) {
-        let mut pause_ns = testbed.random.between(PAUSE_NS);
+        let mut pause_ns = testbed.profile.pace.draw_ns(PAUSE_NS, &mut testbed.random);
         if let Some(change) = self.repeated.take() {
             change.request(testbed);
         } else if let Some(change) = Change::draw(testbed) {

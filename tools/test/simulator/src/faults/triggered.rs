@@ -5,8 +5,9 @@
 //! a fault into a node that the state depends on.
 
 use crate::checkers::is_created;
-use crate::schedule::Schedule;
+use crate::schedule::{FAULTS_FROM_NS, Schedule};
 use crate::scheduled_event::ScheduledEvent;
+use crate::switches::Switches;
 use crate::testbed::Testbed;
 use crate::time::{SECOND, nanos};
 use tidelog_consensus::Replica;
@@ -20,7 +21,7 @@ const CRASH_WITHIN_NS: u64 = 3_000_000;
 
 /// A protocol state that triggers a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum FaultTrigger {
+enum FaultTrigger {
     /// A follower has a joint configuration. The fault hits its leader.
     JointConfiguration,
     /// A leader has an uncommitted configuration. The fault hits that leader.
@@ -60,6 +61,18 @@ impl FaultTrigger {
             FaultTrigger::Creation => "triggered by: the creation of a partition",
             FaultTrigger::UncommittedControlEntry => "triggered by: an uncommitted change of a log's state",
             FaultTrigger::Deletion => "triggered by: the deletion of a partition",
+        }
+    }
+
+    const fn switch(self) -> &'static str {
+        match self {
+            FaultTrigger::JointConfiguration => "trigger-joint-configuration",
+            FaultTrigger::UncommittedConfiguration => "trigger-uncommitted-configuration",
+            FaultTrigger::Transfer => "trigger-transfer",
+            FaultTrigger::NewLeader => "trigger-new-leader",
+            FaultTrigger::Creation => "trigger-creation",
+            FaultTrigger::UncommittedControlEntry => "trigger-control-entry",
+            FaultTrigger::Deletion => "trigger-deletion",
         }
     }
 
@@ -112,18 +125,14 @@ pub(crate) struct TriggeredFaults {
 }
 
 impl TriggeredFaults {
-    /// Enables a random subset of the triggers, which always includes `required`. The number of faults for each trigger
-    /// grows with `seconds`, the length of the run.
-    pub(crate) fn draw(required: Option<FaultTrigger>, seconds: u64, random: &mut Random) -> TriggeredFaults {
-        let mut triggers = Vec::new();
-        for trigger in FaultTrigger::ALL {
-            if required == Some(trigger) {
-                triggers.push((trigger, 2 + seconds / 5));
-            } else if random.below(3) == 0 {
-                triggers.push((trigger, 1 + seconds / 20));
-            }
-        }
-        TriggeredFaults { triggers, cooldown_until: 2 * SECOND, ..TriggeredFaults::default() }
+    /// Enables the triggers whose switches are on. The number of faults for each trigger grows with `seconds`, the
+    /// length of the run.
+    pub(crate) fn draw(switches: &Switches, seconds: u64) -> TriggeredFaults {
+        let enabled = FaultTrigger::ALL.into_iter().filter(|trigger| switches.is_on(trigger.switch(), 30));
+        let draw_count =
+            |trigger: FaultTrigger| switches.random(trigger.switch()).between((1, 2 + seconds / 5));
+        let triggers = enabled.map(|trigger| (trigger, draw_count(trigger))).collect();
+        TriggeredFaults { triggers, cooldown_until: FAULTS_FROM_NS, ..TriggeredFaults::default() }
     }
 
     /// Returns the number of injected faults, by the name of the state.
@@ -136,7 +145,7 @@ impl TriggeredFaults {
         if testbed.is_fault_free() || testbed.now() < self.cooldown_until {
             return;
         }
-        let Testbed { cluster, world, random, .. } = testbed;
+        let Testbed { cluster, world, profile, random, .. } = testbed;
         for (trigger, faults_left) in self.triggers.iter_mut().filter(|(_, faults_left)| *faults_left > 0) {
             let Some(process) = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()) else { return };
             let victim =
@@ -145,7 +154,7 @@ impl TriggeredFaults {
             if let Some(victim) = victim {
                 *faults_left -= 1;
                 self.injected[*trigger as usize] += 1;
-                self.cooldown_until = world.now() + random.between(COOLDOWN_NS);
+                self.cooldown_until = world.now() + profile.pace.draw_ns(COOLDOWN_NS, random);
                 return inject_fault(testbed, victim);
             }
         }
@@ -155,7 +164,7 @@ impl TriggeredFaults {
 /// Crashes, pauses or isolates the node.
 fn inject_fault(testbed: &mut Testbed, victim: u64) {
     let election_timeout = testbed.profile.election_timeout;
-    let duration = Schedule::draw_pause(&mut testbed.random, election_timeout).min(election_timeout * 8);
+    let duration = Schedule::draw_pause(&mut testbed.random, &testbed.profile).min(election_timeout * 8);
     match testbed.random.below(3) {
         0 => {
             let delay_ns = testbed.random.below(CRASH_WITHIN_NS);

@@ -89,7 +89,7 @@ pub(super) async fn write(owner: &OwnerState) {
     };
     let timeout = Duration::from_millis(owner.between((500, 5_000)));
     let options =
-        options.timeout(timeout).entries_in_flight(owner.between((1, 4)) as usize).entry_bytes(64 << 10);
+        options.timeout(timeout).entries_in_flight(owner.between((1, 4)) as usize).entry_bytes(32 << 10);
     let writer = match open_writer(owner, &partition, options).await {
         Ok(writer) => writer,
         Err(error) => return owner.check_error(id, error).await,

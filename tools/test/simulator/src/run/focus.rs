@@ -1,19 +1,16 @@
-//! The focus of a seed: a feature that its cluster is guaranteed to exercise.
+//! The focus of a seed: a situation that it is set up to exercise.
 //!
-//! Some branches of the protocol need five or six specific choices in the profile at once, so independent random
-//! choices seldom reach them. A seed therefore first picks a focus, and then generates profiles until one is compatible
-//! with it. All other choices stay random, so the feature still interacts with the other features and with all faults.
-//!
-//! *Core apps* are the simulated applications that use the leases and the key space of the consistent core, and *log
-//! owners* are those that create, write, trim and delete logs.
+//! Some branches of the protocol need five or six specific choices at once, so independent random choices seldom reach
+//! them. A seed therefore first picks a focus, which restricts the size of the cluster and sets a few
+//! [switches](crate::switches). All other choices stay random, so the situation still meets the other features and all
+//! faults. The command line overrides the switches of a focus like any others.
 
-use crate::faults::triggered::FaultTrigger;
-use crate::profile::{CoreAppProfile, Profile};
-use crate::schedule::{InjectedFault, Schedule};
-use crate::switches::Switches;
+use crate::profile::Profile;
+use crate::schedule::Schedule;
+use crate::switches::Overrides;
 use tidelog_sim::Random;
 
-/// The feature that a seed is guaranteed to exercise.
+/// The situation that a seed is set up to exercise.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Focus {
     /// Any cluster.
@@ -24,14 +21,14 @@ pub(super) enum Focus {
     LostMajority,
     /// Leaderships are transferred while nodes fail.
     Transfers,
-    /// Followers lag so far that they must catch up from a snapshot point: the last entry before the leader's retained
-    /// log, together with the state at that entry.
+    /// Followers lag so far that they must catch up from a snapshot point or a snapshot.
     LaggingFollowers,
     /// Disks are corrupted.
     Corruption,
     /// A disk loses the tail of a log that few other nodes have.
     LoneTail,
-    /// Core apps change keys so often that the key space drops old changes from the history that it keeps for watchers.
+    /// Applications change keys so often that the key space drops old changes from the history that it keeps for
+    /// watchers.
     KeyFlood,
     /// Logs are created, written and deleted, and nodes fail in each step.
     Logs,
@@ -39,81 +36,57 @@ pub(super) enum Focus {
 
 impl Focus {
     pub(super) fn draw(random: &mut Random) -> Focus {
-        match random.below(20) {
-            0..=3 => Focus::Members,
-            4 | 5 => Focus::LostMajority,
-            6 => Focus::Transfers,
-            7 | 8 => Focus::LaggingFollowers,
-            9 | 10 => Focus::Corruption,
-            11..=13 => Focus::LoneTail,
-            14 => Focus::KeyFlood,
-            15 | 16 => Focus::Logs,
+        match random.below(100) {
+            0..12 => Focus::Members,
+            12..17 => Focus::LostMajority,
+            17..22 => Focus::Transfers,
+            22..32 => Focus::LaggingFollowers,
+            32..42 => Focus::Corruption,
+            42..52 => Focus::LoneTail,
+            52 => Focus::KeyFlood,
+            53..59 => Focus::Logs,
             _ => Focus::None,
         }
     }
 
-    /// Generates a random profile that is compatible with the focus.
-    pub(super) fn profile(self, switches: &Switches, random: &mut Random) -> Profile {
-        let mut profiles = std::iter::repeat_with(|| Profile::draw(random));
-        let mut profile =
-            profiles.find(|profile| self.is_compatible(profile)).expect("the iterator is infinite");
-        let needs_core_apps = matches!(self, Focus::LostMajority | Focus::KeyFlood);
-        if profile.replication > 1 && (needs_core_apps || random.coin()) {
-            let count = random.between((2, 3));
-            let tasks = random.between((1, 8)) as u32;
-            profile.core_apps = CoreAppProfile { count, tasks, flood: self == Focus::KeyFlood };
-        }
-        profile.draw_failing_core(&mut switches.random("failing-core"));
-        profile.draw_state_machine_profile(&mut switches.random("state-machines"));
-        profile.draw_tuning(&mut switches.random("tuning"));
-        profile.draw_wal_budget(&mut switches.random("wal-budget"));
-        profile.certificates = switches.is_on("certificates", 33);
-        if self == Focus::Logs || random.coin() {
-            profile.add_log_owners();
-        }
-        profile
+    /// Returns the switches that this focus turns on or off.
+    pub(super) fn switches(self) -> Overrides {
+        let (on, off): (&[&str], &[&str]) = match self {
+            Focus::None => (&[], &[]),
+            Focus::Members => (&["member-changes", "trigger-joint-configuration"], &["hostile-member"]),
+            Focus::LostMajority => (
+                &["trial-lost-majority", "core-apps"],
+                &["retention-by-size", "retention-by-age", "lag-limit", "hostile-member", "trial-join"],
+            ),
+            Focus::Transfers => (&["transfers", "trigger-transfer"], &[]),
+            Focus::LaggingFollowers => (&["lag-limit", "retention-by-size", "isolate-follower"], &[]),
+            Focus::Corruption => (&["corruption"], &[]),
+            Focus::LoneTail => (&["lone-tail"], &["shards", "member-changes", "transfers"]),
+            Focus::KeyFlood => (&["core-apps", "key-flood"], &["state-machines", "small-disks"]),
+            Focus::Logs => (&["log-owners", "trigger-deletion"], &[]),
+        };
+        let on = on.iter().map(|name| ((*name).to_owned(), true));
+        on.chain(off.iter().map(|name| ((*name).to_owned(), false))).collect()
     }
 
-    fn is_compatible(self, profile: &Profile) -> bool {
-        match self {
+    /// Draws a cluster whose size suits the focus.
+    pub(super) fn draw_cluster(self, random: &mut Random) -> Profile {
+        let is_suitable = |profile: &Profile| match self {
             Focus::None | Focus::Logs => true,
-            Focus::Members => profile.membership_changes && profile.nodes.len() >= 4,
-            Focus::LostMajority => profile.can_lose_majority() && profile.joined_node.is_none(),
-            Focus::Corruption => profile.replication >= 3,
-            Focus::LoneTail => {
-                let one_shard = profile.nodes.iter().all(|node| profile.shards_of(*node) == 1);
+            Focus::Members => profile.nodes.len() >= 4,
+            Focus::LostMajority => profile.nodes.len() == 3,
+            Focus::KeyFlood => profile.replication > 1,
+            Focus::Transfers | Focus::LaggingFollowers | Focus::Corruption | Focus::LoneTail => {
                 profile.replication >= 3
-                    && one_shard
-                    && !profile.membership_changes
-                    && !profile.leader_transfers
             }
-            Focus::Transfers => profile.leader_transfers && profile.replication >= 3,
-            Focus::LaggingFollowers => {
-                profile.limits_follower_lag() && profile.has_small_retention() && !profile.state_machines
-            }
-            // Without state machines the core takes no snapshots, each of which would copy the entire history.
-            Focus::KeyFlood => {
-                profile.replication > 1 && !profile.state_machines && profile.disk_bytes.is_none()
-            }
-        }
+        };
+        std::iter::repeat_with(|| Profile::draw(random)).find(is_suitable).expect("the iterator is infinite")
     }
 
-    /// Adds the faults that this focus requires to the schedule.
-    pub(super) fn add_faults(self, schedule: &mut Schedule, seconds: u64, random: &mut Random) {
-        match self {
-            Focus::Corruption => schedule.add_early(&[InjectedFault::Corruption; 3], seconds, random),
-            Focus::LoneTail => schedule.begin_with_lone_tail(),
-            _ => {}
-        }
-    }
-
-    /// Returns the fault trigger that this focus requires.
-    pub(super) const fn required_trigger(self) -> Option<FaultTrigger> {
-        match self {
-            Focus::Members => Some(FaultTrigger::JointConfiguration),
-            Focus::Transfers => Some(FaultTrigger::Transfer),
-            Focus::Logs => Some(FaultTrigger::Deletion),
-            _ => None,
+    /// Arranges the faults as this focus requires.
+    pub(super) fn arrange_faults(self, schedule: &mut Schedule) {
+        if self == Focus::LoneTail {
+            schedule.begin_with_lone_tail();
         }
     }
 }

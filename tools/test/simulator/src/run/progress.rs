@@ -41,10 +41,10 @@ pub(super) fn check_progress(run: &mut Run) -> CheckResult {
     if !run.testbed.profile.is_free_of_lasting_faults() || !run.testbed.lost_entries.is_empty() {
         return Ok(());
     }
-    if run.testbed.profile.hides_slow_disk() {
+    if run.testbed.profile.hides_slow_disk() && run.switches.is_on("trial-slow-disk", 15) {
         run_at_rest(run, check_latency_beside_slow_disk)?;
     }
-    if run.testbed.profile.replication > 1 && run.gray.random().coin() {
+    if run.testbed.profile.replication > 1 && run.switches.is_on("trial-busy-network", 5) {
         run_at_rest(run, check_no_election_on_busy_network)?;
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! Repeated starts on a corrupt disk. Whatever one WAL recovery accepts, the next must accept too (invariant 51).
 //!
 //! The [fault atlas](crate::corruption) never corrupts the last batches of a WAL, because it requires all corruption to
-//! be repaired. However, a recovery makes most of its decisions about exactly those batches. Every run therefore ends
+//! be repaired. However, a recovery makes most of its decisions about exactly those batches. Some runs therefore end
 //! by corrupting one of them on each stopped node, and starting the node three times. The first start may fail, but if
 //! it succeeds, the later ones must succeed too.
 

@@ -9,7 +9,7 @@
 use super::Run;
 use super::fault_free::wait_for_progress;
 use crate::checkers::{CheckResult, ensure};
-use crate::schedule::Schedule;
+use crate::schedule::{Pace, Schedule};
 use crate::testbed::Testbed;
 use crate::time::{SECOND, nanos};
 use std::time::Duration;
@@ -68,7 +68,7 @@ pub(super) fn check_disk_stall(run: &mut Run) -> CheckResult {
         run.testbed.workload.stop_appenders();
         return Ok(());
     }
-    let duration = Schedule::draw_hang(&mut run.testbed.random);
+    let duration = Schedule::draw_hang(Pace::Long, &mut run.testbed.random);
     let is_slow = run.testbed.random.below(4) == 0;
     if is_slow {
         run.testbed.world.slow_disk(node, Schedule::draw_slowdown(&mut run.testbed.random));
