@@ -314,7 +314,7 @@ impl FaultAtlas {
         Some(targets.iter().map(|(shard, ..)| shard.0).collect())
     }
 
-    /// Records a batch that a scripted test corrupted directly.
+    /// Records a batch that a scenario corrupted directly.
     #[cfg(test)]
     pub(crate) fn record_corrupt_batch(&mut self, shard: NodeShard, batch: u64) {
         self.corrupt_batches.entry(shard).or_default().insert(batch);
@@ -594,7 +594,7 @@ impl FaultAtlas {
 
 /// Returns the file and the offset of one byte in `part` of an entry in the batch at LSN `batch`, or `None` if the
 /// entry has no such part.
-fn locate_entry_byte(
+pub(crate) fn locate_entry_byte(
     world: &World,
     shard: NodeShard,
     batch: u64,

@@ -140,7 +140,7 @@ impl EmbeddedApp {
         AppCounters { tail_records: self.tails.records, ..self.counters }
     }
 
-    /// Returns the handle of a partition, for a scripted test that acts in place of the application.
+    /// Returns the handle of a partition, for a scenario that acts in place of the application.
     #[cfg(test)]
     pub(crate) fn partition(&self, id: PartitionId) -> tidelog::LocalReplica {
         self.handles.replica(id)

@@ -17,6 +17,10 @@ use tidelog_consensus::Replica;
 use tidelog_testing::internal::{Host, SimProcess, SimShard};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
+/// For each tick in which a node has sent any, the recipients and the bodies of its recorded messages.
+#[cfg(test)]
+type RecordedMessages = Vec<Vec<(NodeId, tidelog::internal::transport::PeerBody)>>;
+
 /// One machine of the cluster.
 pub(crate) struct Node {
     pub(crate) id: u64,
@@ -29,6 +33,9 @@ pub(crate) struct Node {
     last_run_ids: BTreeMap<u32, (u64, u64)>,
     /// The messages sent to peers since the last call of `take_sent`.
     sent: SentMessages,
+    /// The messages that `take_sent` has returned since `record_messages`, except those of Raft.
+    #[cfg(test)]
+    recorded: Option<std::cell::RefCell<RecordedMessages>>,
     /// The number of responses from earlier generations that were redelivered to this node after it became leader
     /// again.
     late_responses: Rc<Cell<u64>>,
@@ -48,6 +55,8 @@ impl Node {
             shards: profile.shards_of(id),
             last_run_ids: BTreeMap::new(),
             sent: SentMessages::default(),
+            #[cfg(test)]
+            recorded: None,
             late_responses: Rc::default(),
             dropped_partition: Rc::default(),
             journal: Journal::new(profile.state_machine_profile, id, seed),
@@ -82,14 +91,26 @@ impl Node {
         self.late_responses.get()
     }
 
-    /// The messages that [`Self::take_sent`] will return.
+    /// Records the messages that the node sends from now on, except those of Raft.
     #[cfg(test)]
-    pub(crate) fn sent(&self) -> Vec<(NodeId, PeerMessage)> {
-        self.sent.borrow().clone()
+    pub(crate) fn record_messages(&mut self) {
+        self.recorded = Some(Default::default());
+    }
+
+    #[cfg(test)]
+    pub(crate) fn recorded_messages(&self) -> RecordedMessages {
+        self.recorded.as_ref().expect("the node records its messages").borrow().clone()
     }
 
     /// Takes the messages that the node sent to peers since the last call.
     pub(crate) fn take_sent(&self) -> Vec<(NodeId, PeerMessage)> {
+        #[cfg(test)]
+        if let Some(recorded) = &self.recorded {
+            let mut bodies =
+                Vec::from_iter(self.sent.borrow().iter().map(|(to, sent)| (*to, sent.message.clone())));
+            bodies.retain(|(_, body)| !matches!(body, tidelog::internal::transport::PeerBody::Raft(_)));
+            recorded.borrow_mut().extend((!bodies.is_empty()).then_some(bodies));
+        }
         std::mem::take(&mut self.sent.borrow_mut())
     }
 

@@ -425,6 +425,12 @@ impl Profile {
         (self.cache_bytes, self.uncommitted_entries) = (wal.cache, replication.uncommitted_entries);
     }
 
+    /// Adds clients with a random load to a scenario, and makes the cache so small that their reads reach the disks.
+    #[cfg(test)]
+    pub(crate) fn add_random_load(&mut self) {
+        (self.clients, self.cache_bytes) = (3, 64 << 10);
+    }
+
     /// Gives every node `shards` shards, with one partition in each.
     #[cfg(test)]
     pub(crate) fn use_shards(&mut self, shards: u32) {

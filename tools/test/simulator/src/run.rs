@@ -21,10 +21,6 @@ mod lost_quorum;
 mod members;
 mod progress;
 mod restarts;
-#[cfg(test)]
-mod scripted;
-#[cfg(test)]
-mod shards;
 mod stalls;
 
 use crate::SimOptions;

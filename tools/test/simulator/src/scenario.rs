@@ -8,21 +8,26 @@
 //! `TIDELOG_TEST_ROUNDS=50` tries 50 seeds. A violated invariant, or a wait that exceeds its timeout, causes a panic.
 //! `tools/test/simulator/README.md` has an example.
 
-mod catch_up_after_restart;
 mod client;
 mod probe;
+mod random_load;
 
 mod addresses;
 mod alarms;
+mod catch_up;
+mod catch_up_after_restart;
 mod core_failures;
 mod corruption;
 mod disk_space;
+mod failed_writes;
 mod failure_detection;
+mod feature_levels;
 mod gray_disks;
 mod gray_network;
 mod idle_leaders;
 mod keys;
 mod lagging_followers;
+mod leader_leases;
 mod leases;
 mod logs;
 mod members;
@@ -31,13 +36,16 @@ mod producers;
 mod reads;
 mod recovery;
 mod removed_replicas;
+mod repairs;
 mod rereplication;
 mod scrubbed_files;
+mod shard_heartbeats;
 mod slow_voters;
 mod snapshot_fairness;
 mod state_copies;
 mod time;
 mod transfer;
+mod undetected_rollback;
 mod until_snapshotted;
 
 use crate::checkers::{CheckResult, MapChecker, Violation};
@@ -84,21 +92,30 @@ fn scenario(test: impl Fn(&Scenario)) {
     scenario_with(|_| {}, test);
 }
 
-/// Like `scenario`, with a profile modified by `adjust`. Setting `Profile::clients` adds the random load of the
-/// randomised runs.
+/// Like `scenario`, with a profile modified by `adjust`.
 fn scenario_with(adjust: impl Fn(&mut Profile), test: impl Fn(&Scenario)) {
     scenario_in(WorldConfig::default, adjust, test);
 }
 
 /// Like `scenario_with`, in a world with other latencies.
 fn scenario_in(world: impl Fn() -> WorldConfig, adjust: impl Fn(&mut Profile), test: impl Fn(&Scenario)) {
+    for_each_seed(world, adjust, |scenario| {
+        test(scenario);
+        scenario.finish();
+    });
+}
+
+/// Like `scenario_with`, without the final checks, for a test that violates an invariant or destroys a node on purpose.
+fn unfinished_scenario(adjust: impl Fn(&mut Profile), test: impl Fn(&Scenario)) {
+    for_each_seed(WorldConfig::default, adjust, test);
+}
+
+fn for_each_seed(world: impl Fn() -> WorldConfig, adjust: impl Fn(&mut Profile), test: impl Fn(&Scenario)) {
     for seed in 1..=test_rounds() {
         let mut profile = Profile::fixed();
         profile.certificates = seed % 2 == 0;
         adjust(&mut profile);
-        let scenario = Scenario::new(seed, world(), profile);
-        test(&scenario);
-        scenario.finish();
+        test(&Scenario::new(seed, world(), profile));
     }
 }
 
@@ -215,6 +232,13 @@ impl Scenario {
     #[track_caller]
     fn assert_throughout(&self, time: Duration, description: &str, mut condition: impl FnMut() -> bool) {
         assert!(!self.advance(time, || !condition()), "not throughout {time:?}: {description}");
+    }
+
+    /// Runs for `time` regardless of violations, and returns the numbers of the violated invariants.
+    fn violations_during(&self, time: Duration) -> BTreeSet<u8> {
+        let end = self.now() + time;
+        let next_violation = || self.try_advance(end - self.now(), || false).err();
+        std::iter::from_fn(next_violation).map(|violation| violation.invariant).collect()
     }
 
     /// Runs until a future of a client is ready, and returns its result.
@@ -411,6 +435,12 @@ impl Scenario {
         self.others(node).into_iter().for_each(|other| self.world.partition(node, other));
     }
 
+    /// Like `isolate`, and the data in transit is lost. Otherwise it may still arrive when the links heal.
+    fn disconnect(&self, node: u64) {
+        self.isolate(node);
+        self.others(node).into_iter().for_each(|other| self.world.break_connections(node, other));
+    }
+
     /// Heals all network partitions.
     fn heal(&self) {
         self.isolated.take();
@@ -545,6 +575,17 @@ impl Scenario {
         self.nodes().into_iter().filter(|other| *other != node).collect()
     }
 
+    /// Returns the two other nodes of a cluster of three.
+    #[track_caller]
+    fn followers_of(&self, leader: u64) -> [u64; 2] {
+        self.others(leader).try_into().expect("the cluster has three nodes")
+    }
+
+    /// Makes every node record the messages that it sends from now on. See `Node::recorded_messages`.
+    fn record_messages(&self) {
+        self.testbed.borrow_mut().cluster.nodes.values_mut().for_each(|node| node.record_messages());
+    }
+
     fn address(&self, node: u64) -> SocketAddr {
         self.world.address(node, PORT)
     }
@@ -623,6 +664,12 @@ impl Scenario {
     /// Returns the replica on a running node. It borrows the testbed, so drop it before simulated time passes.
     fn replica(&self, node: u64, partition: PartitionId) -> Option<Ref<'_, tidelog_consensus::Replica>> {
         Ref::filter_map(self.testbed.borrow(), |testbed| testbed.cluster.replica(node, partition)).ok()
+    }
+
+    /// Waits until a node that has just started has opened its WAL.
+    #[track_caller]
+    fn wait_for_replica(&self, node: u64, partition: PartitionId) {
+        self.wait_until(secs(10), "the node opens its WAL", || self.has_replica(node, partition));
     }
 
     fn has_replica(&self, node: u64, partition: PartitionId) -> bool {

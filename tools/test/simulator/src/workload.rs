@@ -226,12 +226,6 @@ impl Workload {
         });
     }
 
-    /// Makes a client request a higher feature level from a node.
-    #[cfg(test)]
-    pub(crate) fn raise_feature_level(&mut self, node: u64) {
-        self.send_as_operator(|client| client.raise_feature_level(node));
-    }
-
     /// Makes a client send a command to the consistent core.
     pub(crate) fn send_core_command(&mut self, command: &tidelog_metadata::Command) {
         self.send_as_operator(|client| client.send_core_command(command));

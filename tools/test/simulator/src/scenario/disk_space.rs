@@ -113,3 +113,65 @@ fn undeletable_file_raises_alarm_until_fixed() {
         assert!(s.world.files(1).iter().all(|(path, _)| *path != file));
     });
 }
+
+/// No replica is lagging, so no entries have to be retained for followers. A disk of the size that the configuration
+/// requires is therefore sufficient indefinitely.
+#[test]
+fn small_disk_suffices_when_no_follower_lags() {
+    random_load::scenario_under_load(Profile::use_small_disks, |s| {
+        let disk_bytes = s.testbed.borrow().profile.disk_bytes.unwrap();
+        s.nodes().into_iter().for_each(|node| s.world.set_capacity(node, Some(disk_bytes)));
+        for _ in 0..6 {
+            let written = [1, 2, 3].map(|node| (node, s.world.disk_written(node)));
+            s.wait_until(secs(120), "every node writes as much as its disk holds", || {
+                written.iter().all(|(node, before)| s.world.disk_written(*node) > before + disk_bytes)
+            });
+            s.wait_for_random_load();
+        }
+        s.wait_for_catch_up();
+    });
+}
+
+/// A follower's disk fills up while it is lagging, and only then is retention configured. The entry that advances the
+/// log start comes after more entries than one message can carry.
+#[test]
+fn lagging_replica_with_full_disk_receives_log_start() {
+    let configure = |profile: &mut Profile| (profile.payload_min, profile.wal_budget_bytes) = (16 << 10, 0);
+    random_load::scenario_under_load(configure, |s| {
+        let leader = s.leader(P0);
+        let [full_node, _] = s.followers_of(leader);
+        let watermarks = |node| s.replica(node, P0).unwrap().watermarks();
+        s.wait_until(secs(120), "the follower's log grows to 8 MiB", || {
+            s.replica(full_node, P0).unwrap().log().bytes_from(Index(1)) > 8 << 20
+        });
+        s.world.set_capacity(full_node, Some(s.world.disk_used(full_node)));
+        let is_full_and_lagging = || {
+            watermarks(leader).high_water.0 > watermarks(full_node).last.0 + 30
+                && s.status(full_node).disk_shortfall.contains("full")
+        };
+        // While the load is paused, the lag does not change. At first, a segment rewrite may still find padding to free.
+        let stays_full = (0..8).any(|_| {
+            s.set_random_load_paused(false);
+            s.wait_until(secs(120), "the follower's disk fills up", is_full_and_lagging);
+            s.set_random_load_paused(true);
+            s.run_for(secs(5));
+            is_full_and_lagging()
+        });
+        assert!(stays_full, "the follower stays full and lagging");
+
+        let change = tidelog_net::client::logs::LogChange::new().retention_bytes(Some(64 << 10));
+        let operator = s.client();
+        operator.spawn(operator.handle.cluster().alter_log("default", change));
+        s.wait_until(secs(5), "the leader has the new settings", || {
+            s.replica(leader, P0).unwrap().state().settings().retention_bytes.is_some()
+        });
+        s.kill(operator.id());
+        s.nodes().into_iter().for_each(|node| s.crash(node));
+        s.start_all();
+        [leader, full_node].into_iter().for_each(|node| s.wait_for_replica(node, P0));
+        s.wait_until(WAIT_TIMEOUT, "the follower catches up", || {
+            watermarks(full_node).low_water > Index(1)
+                && watermarks(full_node).last == watermarks(leader).last
+        });
+    });
+}

@@ -30,3 +30,19 @@ fn dropped_writers_and_closed_sessions_free_their_slots() {
         s.wait(log.acquire_writer()).unwrap();
     });
 }
+
+/// No client entry has a timestamp as late as the reported expiry, so the leader must append an entry that does.
+/// Otherwise the next leader, whose clock may be behind, could accept the rejected append.
+#[test]
+fn idle_session_expiry_is_backed_by_an_entry() {
+    random_load::scenario_under_load(
+        |profile| profile.session_expiry = ms(400),
+        |s| {
+            s.wait_until(WAIT_TIMEOUT, "sessions are used after idle periods, and have expired", || {
+                let workload = &s.testbed.borrow().workload;
+                let [expired_sessions, ..] = workload.rejections();
+                workload.first_uses_after_idle() >= 5 && expired_sessions >= 5
+            });
+        },
+    );
+}

@@ -22,12 +22,6 @@ impl RestartPolicy {
         RestartPolicy { downtime_ns, crashes_in_recovery, planned_restarts: BTreeMap::new() }
     }
 
-    /// Makes every later downtime last exactly this long.
-    #[cfg(test)]
-    pub(crate) fn set_downtime(&mut self, downtime_ns: u64) {
-        self.downtime_ns = (downtime_ns, downtime_ns);
-    }
-
     /// Returns the longest random downtime.
     pub(crate) fn downtime_max_ns(&self) -> u64 {
         self.downtime_ns.1
