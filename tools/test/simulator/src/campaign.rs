@@ -1,58 +1,76 @@
-//! Campaigns: runs of many seeds on a few threads. Each seed has its own simulated world.
+//! Campaigns: runs of many seeds, a few at a time. Each seed has its own simulated world.
+
+pub(crate) mod build;
+pub(crate) mod history;
+pub(crate) mod isolation;
+pub(crate) mod journal;
+pub(crate) mod shrink;
 
 use crate::SimOptions;
-use crate::report::{SeedReport, Summary};
-use crate::run::run_seed;
-use std::ops::RangeInclusive;
-use std::sync::{Mutex, mpsc};
+use crate::report::SeedReport;
+use std::io;
+use std::sync::Mutex;
 
-/// Runs `seeds` with the other settings of `options` on `threads` threads. `on_report` is called with each report and
-/// returns whether to continue.
-pub(crate) fn run_campaign(
+/// Calls `run` for each of the `seeds`, with the other settings of `options`, on `threads` threads.
+///
+/// `on_report` gets each report, and returns whether further seeds may start. The seeds that have already started are
+/// reported in any case. An error of either function also lets no further seed start, and is returned.
+pub(crate) fn run_seeds(
     options: &SimOptions,
-    seeds: RangeInclusive<u64>,
+    seeds: impl Iterator<Item = u64> + Send,
     threads: usize,
-    mut on_report: impl FnMut(&SeedReport) -> bool,
-) -> Summary {
+    run: impl Fn(&SimOptions) -> io::Result<SeedReport> + Sync,
+    on_report: impl FnMut(&SeedReport) -> io::Result<bool> + Send,
+) -> io::Result<()> {
     // The remaining seeds, or `None` once the campaign is stopped.
     let remaining_seeds = Mutex::new(Some(seeds));
     let remaining_seeds = || remaining_seeds.lock().expect("no thread panics while it takes a seed");
     let next_seed = || remaining_seeds().as_mut()?.next();
-    let (report_sender, report_receiver) = mpsc::channel();
-    let mut summary = Summary::default();
-    std::thread::scope(|scope| {
-        for _ in 0..threads.max(1) {
-            let report_sender = report_sender.clone();
-            scope.spawn(move || {
-                while let Some(seed) = next_seed() {
-                    if report_sender.send(run_seed(&SimOptions { seed, ..options.clone() })).is_err() {
-                        break;
-                    }
-                }
-            });
-        }
-        drop(report_sender);
-        let mut stopped = false;
-        for report in report_receiver {
-            summary.add(&report);
-            if !stopped && !on_report(&report) {
-                stopped = true;
+    let on_report = Mutex::new(on_report);
+    let work = || {
+        while let Some(seed) = next_seed() {
+            let report = run(&SimOptions { seed, ..options.clone() });
+            let may_continue =
+                report.and_then(|report| on_report.lock().expect("no report causes a panic")(&report));
+            if !matches!(may_continue, Ok(true)) {
                 *remaining_seeds() = None;
+                return may_continue.map(drop);
             }
         }
-    });
-    summary.finish();
-    summary
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let workers = Vec::from_iter((0..threads.max(1)).map(|_| scope.spawn(work)));
+        workers.into_iter().try_for_each(|worker| worker.join().expect("no worker panics"))
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::Outcome;
+    use crate::report::{Outcome, Summary};
+    use crate::run::run_seed;
     use tidelog_types::Branch;
 
     fn options(seed: u64) -> SimOptions {
         SimOptions { seed, ..SimOptions::default() }
+    }
+
+    /// Runs seeds in this process, because the test binary cannot be started as a simulator.
+    fn run_campaign(
+        options: &SimOptions,
+        seeds: std::ops::RangeInclusive<u64>,
+        threads: usize,
+        mut on_report: impl FnMut(&SeedReport) -> bool + Send,
+    ) -> Summary {
+        let mut summary = Summary::default();
+        let on_report = |report: &SeedReport| {
+            summary.add(report);
+            Ok(on_report(report))
+        };
+        run_seeds(options, seeds, threads, |options| Ok(run_seed(options)), on_report).unwrap();
+        summary.finish();
+        summary
     }
 
     /// Runs the first seeds, which must all pass.
@@ -108,6 +126,32 @@ mod tests {
         let often = summary.marks["often"];
         assert_eq!((often.seeds, often.times), (summary.seeds, 2 * summary.seeds));
         assert_eq!(summary.marks_never_reached, ["never"]);
+    }
+
+    #[test]
+    fn large_campaign_fails_if_mark_is_never_reached_unless_it_forces_a_switch() {
+        let passed = |seeds, has_overrides| {
+            let mut summary = Summary { has_overrides, ..Summary::default() };
+            let switches = Vec::from_iter(crate::switches::NAMES.iter().map(|name| (*name).to_owned()));
+            for seed in 0..seeds {
+                let marks = [("never".into(), 0)].into();
+                summary.add(&SeedReport { marks, switches: switches.clone(), ..SeedReport::passed(seed) });
+            }
+            summary.finish();
+            summary.passed()
+        };
+        let large = Summary::MARKS_EXPECTED_FROM;
+        assert_eq!(
+            [passed(large - 1, false), passed(large, false), passed(large, true)],
+            [true, false, true]
+        );
+    }
+
+    #[test]
+    fn campaign_fails_if_switch_is_not_listed() {
+        let mut summary = Summary::default();
+        summary.add(&SeedReport { switches: vec!["unlisted".into()], ..SeedReport::passed(0) });
+        assert!(!summary.passed());
     }
 
     /// Regression: the seed counter wrapped around, and the campaign continued with seed 0.

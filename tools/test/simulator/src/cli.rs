@@ -1,33 +1,51 @@
 //! The simulator's command line and its output.
 
-use crate::SimOptions;
-use crate::campaign::run_campaign;
-use crate::report::{NoticedBy, Outcome, SeedReport, Summary};
-use clap::Parser;
+mod text;
+
+use crate::campaign::build::Build;
+use crate::campaign::isolation::{run_in_child, run_with_watchdog};
+use crate::campaign::journal::{Journal, Part};
+use crate::campaign::run_seeds;
+use crate::campaign::shrink::{FailingRun, Shrinker};
+use crate::report::{SeedReport, Summary};
+use crate::{SimOptions, switches};
+use clap::builder::PossibleValuesParser;
+use clap::{CommandFactory, Parser};
 use serde::Serialize;
-use std::io::Write;
+use std::io;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-const EXAMPLES: &str = "Examples:
+fn after_help() -> String {
+    format!(
+        "Examples:
   tidelog-simulator --seed 7
+  tidelog-simulator --seed 7 --shrink
   tidelog-simulator --seeds 0..200 --output json
-  tidelog-simulator --minutes 30
+  tidelog-simulator --seeds 0..10000 --minutes 30 --journal campaign.jsonl
+  tidelog-simulator --journal campaign.jsonl
 
-The same seed gives the same run with the same version of the program. The report of a failure names the invariant that was \
-violated, and the command that repeats the run. The summary lists the rare branches of the protocol (coverage marks) that the \
-seeds reached, and those that they never reached.\n\n\
-Exit code 1 if a seed fails, if none of 10 or more seeds counts, or if 200 seeds or more are run and a kind of fault never occurred. A seed is undecided if torn \
-writes on several nodes leave open whether a record was committed, so that its partition waits. Exit code 1 also if several \
-seeds, and more than 2 %, are undecided.";
+The same seed gives the same run with the same build. The report of a failure names the invariant that was violated, and \
+the command that repeats the run. The summary lists the rare branches of the product (coverage marks) that the seeds \
+reached, and those that they never reached.
+
+The exit code is 1 if a seed fails, or if none of 10 or more seeds counts. A seed is undecided if torn writes on several \
+nodes leave open whether a record was committed, so that its partition waits. The exit code is also 1 if several seeds, \
+and more than 2 %, are undecided. Unless it forces a switch, a campaign of {} or more seeds also fails if a kind of fault \
+never occurred, and a campaign of {} or more seeds if a coverage mark was never reached or a switch was never on.",
+        Summary::FAULTS_EXPECTED_FROM,
+        Summary::MARKS_EXPECTED_FROM
+    )
+}
 
 /// The number of trace lines that are printed when a single seed fails.
 const TRACE_LINES: usize = 40;
 
 /// Tests simulated Tidelog clusters under injected faults. Each run can be reproduced from its seed.
 #[derive(Debug, Parser)]
-#[command(version, after_help = EXAMPLES)]
+#[command(version, after_help = after_help())]
 struct Args {
     /// Run this seed
     #[arg(long, value_name = "N")]
@@ -42,11 +60,22 @@ struct Args {
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: Option<u64>,
     /// Include this workload, fault or trial in every seed whose cluster allows it. May be repeated
-    #[arg(long, value_name = "SWITCH")]
+    #[arg(long, value_name = "SWITCH", value_parser = PossibleValuesParser::new(switches::NAMES))]
     with: Vec<String>,
     /// Leave out this workload, fault or trial. May be repeated
-    #[arg(long, value_name = "SWITCH")]
+    #[arg(long, value_name = "SWITCH", value_parser = PossibleValuesParser::new(switches::NAMES), hide_possible_values = true)]
     without: Vec<String>,
+    /// Record the campaign in this file, and continue it if the file exists: its seeds are skipped, except that a new
+    /// build repeats those that failed. Without --seeds and --minutes, only print its summary
+    #[arg(long, value_name = "FILE", conflicts_with = "seed")]
+    journal: Option<PathBuf>,
+    /// If the seed fails, look for a shorter run with fewer switches that violates the same invariant. If a change
+    /// makes the failure vanish, try up to N further seeds with that change. Default: 8
+    #[arg(long, value_name = "N", requires = "seed", conflicts_with_all = ["seeds", "minutes", "journal", "log"], num_args = 0..=1, default_missing_value = "8")]
+    shrink: Option<u64>,
+    /// Fail a seed that needs more than this many seconds of CPU time, because it is probably in an endless loop
+    #[arg(long, value_name = "S", default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..))]
+    cpu_limit: u64,
     /// Number of seeds that run in parallel. Default: the number of CPU cores
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: Option<u16>,
@@ -61,12 +90,59 @@ struct Args {
     output: Output,
 }
 
+impl Args {
+    /// Returns the options of the run. A campaign replaces their seed.
+    fn options(&self) -> SimOptions {
+        let forced_on = self.with.iter().map(|name| (name.clone(), true));
+        let forced_off = self.without.iter().map(|name| (name.clone(), false));
+        SimOptions {
+            seed: self.seed.unwrap_or(0),
+            seconds: self.seconds,
+            trace_lines: self.trace_lines.unwrap_or(if self.seed.is_some() { TRACE_LINES } else { 0 }),
+            overrides: forced_on.chain(forced_off).collect(),
+        }
+    }
+
+    fn threads(&self) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        self.threads.map_or(cores, usize::from)
+    }
+
+    fn cpu_limit(&self) -> Duration {
+        Duration::from_secs(self.cpu_limit)
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 enum Output {
     /// Human-readable lines.
     Text,
     /// One JSON object per line, for scripts.
     Json,
+}
+
+impl Output {
+    fn print_report(self, report: &SeedReport) -> io::Result<()> {
+        match self {
+            Output::Text => text::print_report(report),
+            Output::Json => text::print(serde_json::to_string(report)?),
+        }
+    }
+
+    /// Prints the summary, and returns whether the campaign has passed.
+    fn conclude(self, mut summary: Summary) -> io::Result<bool> {
+        summary.finish();
+        match self {
+            Output::Text => text::print_summary(&summary)?,
+            Output::Json => text::print(serde_json::to_string(&EndEvent {
+                event: "end",
+                cpu_seconds_mean: summary.cpu_seconds_mean(),
+                problems: summary.problems(),
+                summary: &summary,
+            })?)?,
+        }
+        Ok(summary.passed())
+    }
 }
 
 /// Parses a range of seeds: `A..B` (without B), `A..=B`, or `N` for the first N.
@@ -91,7 +167,8 @@ fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
 #[derive(Serialize)]
 struct EndEvent<'a> {
     event: &'static str,
-    took_s: f64,
+    cpu_seconds_mean: f64,
+    problems: Vec<String>,
     #[serde(flatten)]
     summary: &'a Summary,
 }
@@ -101,144 +178,115 @@ pub(crate) fn main() -> ExitCode {
         eprintln!("error: this build cannot inject all faults: build it with `--features testing`");
         return ExitCode::FAILURE;
     }
-    match run(Args::parse()) {
+    let args = Args::parse();
+    if let Some(name) = args.with.iter().find(|name| args.without.contains(name)) {
+        let message = format!("the switch `{name}` is given to both --with and --without");
+        Args::command().error(clap::error::ErrorKind::ArgumentConflict, message).exit();
+    }
+    match run(args) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("error: cannot write to stdout: {error}");
+            eprintln!("error: {error}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Runs the campaign (all requested seeds), prints its reports, and returns whether it has passed.
-fn run(args: Args) -> std::io::Result<bool> {
-    #[expect(clippy::disallowed_methods, reason = "real time only ends the campaign, and no seed sees it")]
-    let start = Instant::now();
+/// Does what the arguments request, and returns whether the seeds have passed.
+fn run(args: Args) -> io::Result<bool> {
+    if args.seeds.is_some() || args.minutes.is_some() {
+        run_campaign(&args)
+    } else if let Some(path) = &args.journal {
+        args.output.conclude(Journal::read(path).map_err(|error| journal_error(path, &error))?)
+    } else if let Some(nearby_seeds) = args.shrink {
+        shrink(&args, nearby_seeds)
+    } else {
+        run_one_seed(&args)
+    }
+}
+
+/// Runs a seed in this process, where a debugger or a profiler sees it.
+fn run_one_seed(args: &Args) -> io::Result<bool> {
     if args.log {
         tracing_subscriber::fmt()
             .without_time()
             .with_target(false)
             .with_ansi(false)
-            .with_writer(std::io::stderr)
+            .with_writer(io::stderr)
             .init();
     }
+    let report = run_with_watchdog(&args.options(), args.cpu_limit());
+    args.output.print_report(&report)?;
+    if args.output == Output::Text {
+        text::print(format!(
+            "  {} ms of CPU time, switches on: {}",
+            report.cpu_ms,
+            report.switches.join(" ")
+        ))?;
+    }
+    Ok(report.failure.is_none())
+}
+
+fn run_campaign(args: &Args) -> io::Result<bool> {
+    #[expect(clippy::disallowed_methods, reason = "real time only ends the campaign, and no seed sees it")]
+    let start = Instant::now();
     let time_limit = args.minutes.map(|minutes| Duration::from_secs(minutes.saturating_mul(60)));
-    let seeds = match (args.seed, args.seeds) {
-        (Some(seed), _) => seed..=seed,
-        (None, Some(range)) => range.start..=range.end - 1,
-        (None, None) if time_limit.is_some() => 0..=u64::MAX - 1,
-        (None, None) => 0..=0,
+    let options = args.options();
+    let part = Part {
+        build: Build::current()?,
+        // The first three words are the program and its seed.
+        options: options.replay_command().splitn(4, ' ').nth(3).unwrap_or_default().to_owned(),
+        has_overrides: !options.overrides.is_empty(),
     };
-    let trace_lines = args.trace_lines.unwrap_or(if args.seed.is_some() { TRACE_LINES } else { 0 });
-    let forced_on = args.with.into_iter().map(|name| (name, true));
-    let forced_off = args.without.into_iter().map(|name| (name, false));
-    let options = SimOptions {
-        overrides: forced_on.chain(forced_off).collect(),
-        seconds: args.seconds,
-        trace_lines,
-        ..SimOptions::default()
-    };
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let threads = args.threads.map_or(cores, usize::from);
-    let mut write_error = None;
-    let json = args.output == Output::Json;
-    let summary = run_campaign(&options, seeds, threads, |report| {
-        let printed = if json { print_json(report) } else { print_report(report) };
-        write_error = printed.err();
-        write_error.is_none() && time_limit.is_none_or(|time_limit| start.elapsed() < time_limit)
-    });
-    if let Some(error) = write_error {
-        return Err(error);
-    }
-    let elapsed = start.elapsed();
-    if json {
-        print_json(&EndEvent { event: "end", took_s: elapsed.as_secs_f64(), summary: &summary })?;
-    } else {
-        print_summary(&summary, elapsed)?;
-    }
-    Ok(summary.passed())
-}
-
-fn print(line: String) -> std::io::Result<()> {
-    writeln!(std::io::stdout(), "{line}")
-}
-
-fn print_json(object: &impl Serialize) -> std::io::Result<()> {
-    print(serde_json::to_string(object)?)
-}
-
-fn print_report(report: &SeedReport) -> std::io::Result<()> {
-    let outcome = match report.outcome {
-        Outcome::Ok => "ok",
-        Outcome::Thin => "ok, but too little happened to count",
-        Outcome::Undecided => {
-            "ok, but undecided: a partition needed a recovery, because no node could tell whether an entry was committed"
+    let (mut journal, mut summary) = match &args.journal {
+        Some(path) => {
+            let (journal, summary) =
+                Journal::open(path, &part).map_err(|error| journal_error(path, &error))?;
+            (Some(journal), summary)
         }
-        Outcome::Failed => "FAILED",
+        None => (None, Summary::default()),
     };
-    print(format!(
-        "seed {}: {outcome}  {} nodes, {} partitions, {} commits, {} elections, {} crashes, {} recoveries, {} events, trace {}",
-        report.seed,
-        report.nodes,
-        report.partitions,
-        report.commits,
-        report.elections,
-        report.crashes,
-        report.recoveries,
-        report.events,
-        report.trace_hash
-    ))?;
-    let Some(failure) = &report.failure else { return Ok(()) };
-    let detector = match failure.noticed_by {
-        NoticedBy::Checker => "a checker",
-        NoticedBy::Panic => "an assertion of the product",
-    };
-    print(format!(
-        "  invariant {} broken at event {}, {} ms, noticed by {detector}: {}",
-        failure.invariant, failure.event, failure.at_ms, failure.message
-    ))?;
-    failure.state.iter().chain(&failure.trace).try_for_each(|line| print(format!("  {line}")))?;
-    print(format!("  replay: {}", failure.replay))
+    summary.begin_part(&part);
+    let seeds = summary.history.clone().remaining(args.seeds.clone().unwrap_or(0..u64::MAX));
+    let run = |options: &SimOptions| run_in_child(options, args.cpu_limit());
+    run_seeds(&options, seeds, args.threads(), run, |report| {
+        if let Some((journal, path)) = journal.as_mut().zip(args.journal.as_ref()) {
+            journal.add(report).map_err(|error| journal_error(path, &error))?;
+        }
+        summary.add(report);
+        args.output.print_report(report)?;
+        Ok(time_limit.is_none_or(|time_limit| start.elapsed() < time_limit))
+    })?;
+    args.output.conclude(summary)
 }
 
-fn print_summary(summary: &Summary, elapsed: Duration) -> std::io::Result<()> {
-    let hours = summary.simulated_ms as f64 / 3_600_000.0;
-    print(format!(
-        "{} seeds in {:.0} s: {} ok, {} too thin to count {:?}, {} that wait undecided {:?}, {} failed {:?}; {hours:.2} simulated hours, {} events, {} commits, {} elections, {} crashes, {} recoveries",
-        summary.seeds,
-        elapsed.as_secs_f64(),
-        summary.ok,
-        summary.thin.len(),
-        summary.thin,
-        summary.undecided.len(),
-        summary.undecided,
-        summary.failed.len(),
-        summary.failed,
-        summary.events,
-        summary.commits,
-        summary.elections,
-        summary.crashes,
-        summary.recoveries
-    ))?;
-    let faults: Vec<String> = summary.faults.iter().map(|(name, count)| format!("{name} {count}")).collect();
-    print(format!("faults fired: {}", faults.join(", ")))?;
-    print("coverage marks reached (seeds, times):".to_owned())?;
-    for (name, reached) in summary.marks.iter().filter(|(_, reached)| reached.times > 0) {
-        print(format!("  {:>5} {:>8}  {name}", reached.seeds, reached.times))?;
+fn journal_error(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::other(format!("cannot use the journal {}: {error}", path.display()))
+}
+
+/// Runs a seed, and prints the report of the smallest run that fails like it. Each step is printed to stderr.
+fn shrink(args: &Args, nearby_seeds: u64) -> io::Result<bool> {
+    let run = |options: &SimOptions| run_in_child(options, args.cpu_limit());
+    let options = args.options();
+    let mut report = run(&options)?;
+    if report.failure.is_some() {
+        let print_step = |FailingRun { report, .. }: &FailingRun| {
+            eprintln!(
+                "seed {} fails with {} s and [{}]",
+                report.seed,
+                report.seconds,
+                report.switches.join(" ")
+            );
+        };
+        let original = FailingRun { options, report };
+        print_step(&original);
+        report = Shrinker { run: &run, threads: args.threads(), nearby_seeds }
+            .shrink(original, print_step)?
+            .report;
     }
-    print(format!("coverage marks never reached: {}", summary.marks_never_reached.len()))?;
-    summary.marks_never_reached.iter().try_for_each(|name| print(format!("  {name}")))?;
-    if summary.has_too_many_undecided() {
-        print("FAILED: too many seeds are undecided".to_owned())?;
-    }
-    if summary.has_no_meaningful_seed() {
-        print("FAILED: no seed counts. Give more --seconds".to_owned())?;
-    }
-    if !summary.faults_never_fired.is_empty() {
-        print(format!("FAILED: these faults never fired: {}", summary.faults_never_fired.join(", ")))?;
-    }
-    Ok(())
+    args.output.print_report(&report)?;
+    Ok(report.failure.is_none())
 }
 
 #[cfg(test)]
@@ -265,6 +313,14 @@ mod tests {
             child.status.success() && child_stdout.contains(&format!("trace {}", report.trace_hash)),
             "{child_stdout}"
         );
+    }
+
+    #[test]
+    fn unknown_switch_is_a_usage_error() {
+        for flag in ["--with", "--without"] {
+            assert!(Args::try_parse_from(["", flag, switches::NAMES[0]]).is_ok());
+            assert!(Args::try_parse_from(["", flag, "no-such-switch"]).is_err());
+        }
     }
 
     #[test]

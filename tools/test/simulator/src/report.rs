@@ -1,6 +1,9 @@
 //! The results of runs and of campaigns (runs of many seeds), for people and for scripts.
 
-use serde::Serialize;
+use crate::campaign::history::History;
+use crate::campaign::journal::Part;
+use crate::switches;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The minimum number of commits for a seed to count as a meaningful test.
@@ -9,7 +12,7 @@ pub(crate) const COMMITS_MIN: u64 = 100;
 pub(crate) const RECOVERIES_MIN: u64 = 1;
 
 /// How a seed ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Outcome {
     /// No invariant was violated, and the run had enough commits and recoveries to be meaningful.
@@ -20,21 +23,24 @@ pub(crate) enum Outcome {
     /// entry was committed, so progress could not be required.
     Undecided,
     /// An invariant was violated.
+    #[default]
     Failed,
 }
 
 /// The component that noticed a failure.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum NoticedBy {
     /// One of the simulator's checkers.
     Checker,
     /// A failed assertion or another panic in the product.
     Panic,
+    /// The campaign, because the seed's process aborted or exceeded its time limit.
+    Campaign,
 }
 
 /// The description of a failure.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Failure {
     /// The invariant's number in `docs/internals/invariants.md`. A panic counts as invariant 17.
     pub(crate) invariant: u8,
@@ -51,12 +57,29 @@ pub(crate) struct Failure {
     /// The state of every node and replica at that moment.
     pub(crate) state: Vec<String>,
     /// The last lines of the trace, if they were requested.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) trace: Vec<String>,
 }
 
+impl Failure {
+    /// Describes a failure of which neither the moment nor the cluster's state is known.
+    pub(crate) fn new(invariant: u8, noticed_by: NoticedBy, message: String, replay: String) -> Failure {
+        Failure {
+            invariant,
+            noticed_by,
+            event: 0,
+            at_ms: 0,
+            message,
+            replay,
+            state: Vec::new(),
+            trace: Vec::new(),
+        }
+    }
+}
+
 /// The report of one seed's run.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)] // A journal may have reports from a build with fewer fields.
 pub(crate) struct SeedReport {
     /// The seed.
     pub(crate) seed: u64,
@@ -68,6 +91,10 @@ pub(crate) struct SeedReport {
     pub(crate) events: u64,
     /// The simulated duration of the run.
     pub(crate) simulated_ms: u64,
+    /// The simulated seconds under faults.
+    pub(crate) seconds: u64,
+    /// The CPU time of the run, if it had a process of its own. Only this field differs between two runs of a seed.
+    pub(crate) cpu_ms: u64,
     /// The number of nodes.
     pub(crate) nodes: u64,
     /// The number of partitions.
@@ -91,12 +118,24 @@ pub(crate) struct SeedReport {
     /// How often each fault fired.
     pub(crate) faults: BTreeMap<String, u64>,
     /// The [switches](crate::switches) that were on.
-    pub(crate) switches: Vec<&'static str>,
+    pub(crate) switches: Vec<String>,
     /// How often each coverage mark (an instrumented rare branch) was reached. See [`tidelog_types::Branch`].
     pub(crate) marks: BTreeMap<String, u64>,
     /// The failure, if the seed failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) failure: Option<Failure>,
+}
+
+#[cfg(test)]
+impl SeedReport {
+    pub(crate) fn passed(seed: u64) -> SeedReport {
+        SeedReport { seed, outcome: Outcome::Ok, ..SeedReport::default() }
+    }
+
+    pub(crate) fn failed(seed: u64, invariant: u8) -> SeedReport {
+        let failure = Some(Failure::new(invariant, NoticedBy::Checker, String::new(), String::new()));
+        SeedReport { seed, failure, ..SeedReport::default() }
+    }
 }
 
 /// How often a campaign has reached a coverage mark.
@@ -111,7 +150,7 @@ pub(crate) struct CoverageCount {
 /// The summary of a campaign: the runs of many seeds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub(crate) struct Summary {
-    /// Seeds run.
+    /// Seeds run. A failed seed that a later build repeats counts once.
     pub(crate) seeds: u64,
     /// The number of seeds that passed with enough commits and recoveries to count.
     pub(crate) ok: u64,
@@ -119,7 +158,7 @@ pub(crate) struct Summary {
     pub(crate) thin: Vec<u64>,
     /// Seeds that ended with a legitimately blocked partition.
     pub(crate) undecided: Vec<u64>,
-    /// Seeds that failed.
+    /// Seeds whose last run failed.
     pub(crate) failed: Vec<u64>,
     /// See `SeedReport::commits`. This and the following counters are sums over all seeds.
     pub(crate) commits: u64,
@@ -133,6 +172,12 @@ pub(crate) struct Summary {
     pub(crate) events: u64,
     /// See [`SeedReport::simulated_ms`].
     pub(crate) simulated_ms: u64,
+    /// See [`SeedReport::cpu_ms`].
+    pub(crate) cpu_ms: u64,
+    /// For each switch, the number of seeds in which it was on.
+    pub(crate) switches: BTreeMap<String, u64>,
+    /// Whether the campaign forces a switch. It may then exclude some faults and marks, so it need not reach them all.
+    pub(crate) has_overrides: bool,
     /// How often each fault fired.
     pub(crate) faults: BTreeMap<String, u64>,
     /// Faults that never fired in a campaign of at least [`Summary::FAULTS_EXPECTED_FROM`] seeds. Any such fault fails
@@ -140,13 +185,18 @@ pub(crate) struct Summary {
     pub(crate) faults_never_fired: Vec<String>,
     /// How often each coverage mark was reached.
     pub(crate) marks: BTreeMap<String, CoverageCount>,
-    /// Coverage marks that no seed reached. These branches went untested, but that does not fail the campaign.
+    /// Coverage marks that no seed reached. Any of them fails a campaign of at least
+    /// [`Summary::MARKS_EXPECTED_FROM`] seeds.
     pub(crate) marks_never_reached: Vec<String>,
+    #[serde(flatten)]
+    pub(crate) history: History,
 }
 
 impl Summary {
     /// In a campaign of at least this many seeds, each fault must have fired.
     pub(crate) const FAULTS_EXPECTED_FROM: u64 = 200;
+    /// In a campaign of at least this many seeds, each coverage mark must have been reached, and each switch been on.
+    pub(crate) const MARKS_EXPECTED_FROM: u64 = 3_000;
     /// At most one in this many seeds may end undecided. With more, a campaign would prove too little.
     pub(crate) const UNDECIDED_ONE_IN: u64 = 50;
     /// Faults that need not fire in a campaign.
@@ -158,9 +208,22 @@ impl Summary {
     pub(crate) const OPTIONAL_FAULTS: &'static [&'static str] =
         &["misdirected write", "retention: a snapshot point repairs a log"];
 
-    /// Adds one seed's report.
+    /// Begins a part of the campaign, to which the following reports belong.
+    pub(crate) fn begin_part(&mut self, part: &Part) {
+        self.has_overrides = part.has_overrides;
+        if self.history.use_build(&part.build) {
+            // The new build may have renamed or removed some. Its own reports name those that it still expects.
+            self.faults.retain(|_, count| *count > 0);
+            self.marks.retain(|_, coverage| coverage.times > 0);
+            self.switches.retain(|name, _| switches::NAMES.contains(&name.as_str()));
+        }
+    }
+
+    /// Adds one seed's report. If it repeats a failed seed, it replaces the outcome of that seed.
     pub(crate) fn add(&mut self, report: &SeedReport) {
-        self.seeds += 1;
+        self.history.add(report);
+        let earlier_failures = self.failed.extract_if(.., |seed| *seed == report.seed).count();
+        self.seeds += u64::from(earlier_failures == 0);
         match report.outcome {
             Outcome::Ok => self.ok += 1,
             Outcome::Thin => self.thin.push(report.seed),
@@ -173,6 +236,10 @@ impl Summary {
         self.recoveries += report.recoveries;
         self.events += report.events;
         self.simulated_ms += report.simulated_ms;
+        self.cpu_ms += report.cpu_ms;
+        for name in &report.switches {
+            *self.switches.entry(name.clone()).or_insert(0) += 1;
+        }
         for (fault, count) in &report.faults {
             *self.faults.entry(fault.clone()).or_insert(0) += count;
         }
@@ -190,7 +257,10 @@ impl Summary {
         self.failed.sort_unstable();
         let unreached_marks = self.marks.iter().filter(|(_, coverage)| coverage.times == 0);
         self.marks_never_reached = unreached_marks.map(|(name, _)| name.clone()).collect();
-        if self.seeds >= Summary::FAULTS_EXPECTED_FROM {
+        for name in switches::NAMES {
+            self.switches.entry((*name).to_owned()).or_insert(0);
+        }
+        if self.seeds >= Summary::FAULTS_EXPECTED_FROM && !self.has_overrides {
             let unfired_faults = self
                 .faults
                 .iter()
@@ -210,11 +280,34 @@ impl Summary {
         self.seeds >= 10 && self.ok == 0
     }
 
+    /// Returns the mean CPU time of a seed, in seconds.
+    pub(crate) fn cpu_seconds_mean(&self) -> f64 {
+        self.cpu_ms as f64 / 1e3 / self.seeds.max(1) as f64
+    }
+
+    /// Returns the reasons for which the campaign has failed.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let is_large = self.seeds >= Summary::MARKS_EXPECTED_FROM && !self.has_overrides;
+        let unlisted =
+            Vec::from_iter(self.switches.keys().filter(|name| !switches::NAMES.contains(&name.as_str())));
+        let unused =
+            Vec::from_iter(self.switches.iter().filter(|(_, seeds)| **seeds == 0).map(|(name, _)| name));
+        let unreached = &self.marks_never_reached;
+        let unfired = &self.faults_never_fired;
+        let problems = [
+            (!self.failed.is_empty(), format!("these seeds fail: {:?}", self.failed)),
+            (self.has_too_many_undecided(), "too many seeds are undecided".to_owned()),
+            (self.has_no_meaningful_seed(), "no seed counts. Give more --seconds".to_owned()),
+            (!unfired.is_empty(), format!("these faults never fired: {unfired:?}")),
+            (is_large && !unreached.is_empty(), format!("these marks were never reached: {unreached:?}")),
+            (is_large && !unused.is_empty(), format!("these switches were never on: {unused:?}")),
+            (!unlisted.is_empty(), format!("add these switches to `switches::NAMES`: {unlisted:?}")),
+        ];
+        problems.into_iter().filter_map(|(applies, problem)| applies.then_some(problem)).collect()
+    }
+
     /// Whether the campaign passed.
     pub(crate) fn passed(&self) -> bool {
-        self.failed.is_empty()
-            && self.faults_never_fired.is_empty()
-            && !self.has_too_many_undecided()
-            && !self.has_no_meaningful_seed()
+        self.problems().is_empty()
     }
 }

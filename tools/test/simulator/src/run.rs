@@ -48,7 +48,7 @@ use tidelog_testing::internal::{EventLoop, HostSet};
 use tidelog_types::Branch;
 
 /// The invariant that a panic of the product violates.
-const PANIC_INVARIANT: u8 = 17;
+pub(crate) const PANIC_INVARIANT: u8 = 17;
 
 /// A run in progress.
 struct Run {
@@ -98,7 +98,7 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
         state: panics::catch(|| run.testbed.cluster.describe()).unwrap_or_default(),
         trace: run.testbed.world.trace_lines(),
     });
-    let report = run.report(options, failure);
+    let report = run.report(options.seed, seconds, failure);
     // After a panic, the product may panic again while it is dropped.
     drop(panics::catch(move || drop(run)));
     report
@@ -338,7 +338,7 @@ impl Run {
         Ok(())
     }
 
-    fn report(&self, options: &SimOptions, failure: Option<Failure>) -> SeedReport {
+    fn report(&self, seed: u64, seconds: u64, failure: Option<Failure>) -> SeedReport {
         let testbed = &self.testbed;
         let commits = testbed.checkers.commits();
         let recoveries = testbed.checkers.recoveries();
@@ -350,7 +350,9 @@ impl Run {
         };
         let outcomes = testbed.checkers.history.outcomes;
         SeedReport {
-            seed: options.seed,
+            seed,
+            seconds,
+            cpu_ms: 0,
             outcome,
             trace_hash: format!("{:016x}", testbed.world.trace_hash()),
             events: testbed.world.event_count(),
@@ -366,7 +368,7 @@ impl Run {
             rejected: outcomes.rejected,
             reads: outcomes.reads,
             faults: self.event_counts().into_iter().map(|(name, count)| (name.to_owned(), count)).collect(),
-            switches: self.switches.turned_on(),
+            switches: self.switches.turned_on().into_iter().map(String::from).collect(),
             marks: take_coverage_marks(),
             failure,
         }
