@@ -160,6 +160,9 @@ impl CoreApp {
             self.next_round_at = now.after(Duration::from_nanos(self.random.between(PAUSE_NS)));
             (0..self.in_flight.len()).for_each(|component| self.send_request(component, checkers));
         }
+        if may_send && self.owner.is_flooding() {
+            self.send_request(OWNER, checkers);
+        }
         if may_send && self.watcher.is_lagging() {
             self.send_request(WATCHER, checkers);
         }

@@ -137,7 +137,7 @@ impl LogOwner {
         for id in (FIRST_OWNER_ID..=FIRST_OWNER_ID + profile.owners).filter(|_| profile.clients > 0) {
             let mut owner = LogOwner::new(id, world, profile, delete_one_in, Random::new(random.bits()));
             if id == FIRST_OWNER_ID {
-                for _ in (0..profile.clients).filter(|_| profile.tails) {
+                for _ in 0..profile.clients.min(profile.tails) {
                     owner.tasks.push(Box::pin(reader::follow_default(owner.state.clone())));
                 }
             } else {

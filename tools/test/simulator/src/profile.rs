@@ -47,9 +47,9 @@ fn panic_on_poison(command: &[u8]) {
     assert!(!command.windows(6).any(|word| word == b"poison"), "{INJECTED_PANIC}");
 }
 
-/// Panics on one in 64 commands. Short, constant commands are exempt, because otherwise the node would never catch up.
+/// Panics on one in 16 commands. Short, constant commands are exempt, because otherwise the node would never catch up.
 fn panic_occasionally(command: &[u8]) {
-    assert!(command.len() < 8 || !crc32c::crc32c(command).is_multiple_of(64), "{INJECTED_PANIC}");
+    assert!(command.len() < 8 || !crc32c::crc32c(command).is_multiple_of(16), "{INJECTED_PANIC}");
 }
 
 /// Returns the default settings of a node that has peers.
@@ -140,8 +140,8 @@ pub(crate) struct Profile {
     pub(crate) clients: u64,
     /// The factor by which those clients wait longer between two requests than under heavy load.
     pub(crate) request_interval_factor: u64,
-    /// Whether an application follows the log `default` with tails.
-    pub(crate) tails: bool,
+    /// The maximum number of tails that follow the log `default`. There is at most one for each client.
+    pub(crate) tails: u64,
     /// How long faults last.
     pub(crate) pace: Pace,
     /// The applications that use the consistent core's tasks, leased keys and watches.
@@ -255,7 +255,7 @@ impl Profile {
             uncommitted_entries: random.between((64, 1024)),
             clients: random.between((2, 4)),
             request_interval_factor: 1,
-            tails: true,
+            tails: u64::MAX,
             pace: Pace::Long,
             core_apps: CoreAppProfile::default(),
             owners: 0,

@@ -146,7 +146,7 @@ fn check_liveness(run: &mut Run) -> CheckResult {
     consistent_core::check_core_liveness(run)?;
     progress::check_progress(run)?;
     maybe_run_trial(run, "trial-disk-stall", 5, stalls::check_disk_stall)?;
-    maybe_run_trial(run, "trial-wal-space", 4, fault_free::check_wal_space)?;
+    maybe_run_trial(run, "trial-wal-space", 3, fault_free::check_wal_space)?;
     maybe_run_trial(run, "trial-disk-rollback", 8, disk_rollback::check_disk_rollback)
 }
 
@@ -267,6 +267,19 @@ impl Run {
     /// Runs the simulation for `duration_ns`.
     fn run_for(&mut self, duration_ns: u64) -> CheckResult {
         self.run_within(duration_ns, |_| false).map(drop)
+    }
+
+    /// Like [`Run::run_for`], but in a short run the clients soon pause, because their load would cost the most.
+    fn run_for_mostly_idle(&mut self, duration_ns: u64) -> CheckResult {
+        const LOADED_NS: u64 = SECOND / 2;
+        if self.testbed.profile.pace == Pace::Long || duration_ns <= LOADED_NS {
+            return self.run_for(duration_ns);
+        }
+        self.run_for(LOADED_NS)?;
+        self.testbed.workload.set_paused(true);
+        self.run_for(duration_ns - LOADED_NS)?;
+        self.testbed.workload.set_paused(false);
+        Ok(())
     }
 
     /// Gives an event to the fault that it belongs to, or else to the testbed.

@@ -21,7 +21,7 @@ pub(crate) const FAULTS_FROM_NS: u64 = SECOND;
 pub(crate) enum Pace {
     /// A few seconds with many brief faults. Such runs find the most per CPU second.
     Short,
-    /// Up to a minute, so that the cluster ages and faults outlast its timeouts.
+    /// Tens of seconds, so that the cluster ages and faults outlast its timeouts.
     Long,
 }
 
@@ -34,7 +34,7 @@ impl Pace {
     pub(crate) fn draw_seconds(self, switches: &Switches) -> u64 {
         switches.random("long").between(match self {
             Pace::Short => (6, 7),
-            Pace::Long => (30, 60),
+            Pace::Long => (20, 45),
         })
     }
 

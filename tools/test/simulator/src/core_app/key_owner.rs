@@ -32,6 +32,11 @@ impl KeyOwner {
         KeyOwner { flood: apps.flood, large_bytes_remaining, leases: [0; 2] }
     }
 
+    /// Whether the next request should follow at once, so that a flood fits into a short run.
+    pub(super) const fn is_flooding(&self) -> bool {
+        self.flood && self.large_bytes_remaining > 0 && self.leases[0] != 0
+    }
+
     pub(super) fn next_request(
         &mut self,
         lease: Option<u64>,

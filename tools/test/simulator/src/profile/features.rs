@@ -18,7 +18,7 @@ impl Profile {
         if self.state_machines {
             self.choose_state_machines(switches);
         }
-        if self.has_spare_state_copy() && switches.is_on("failing-core", 10) {
+        if self.has_spare_state_copy() && switches.is_on("failing-core", 12) {
             self.failing_cores.extend(switches.random("failing-core").pick(&self.nodes));
             self.core_fault = panic_occasionally;
         }
@@ -31,7 +31,7 @@ impl Profile {
     /// Chooses the load, and limits that are so small that a few seconds of that load reach each of them repeatedly.
     fn choose_sizes(&mut self, switches: &Switches) {
         let random = &mut switches.random("sizes");
-        self.request_interval_factor = if switches.is_on("heavy-load", 3) { 1 } else { 4 };
+        self.request_interval_factor = if switches.is_on("heavy-load", 2) { 1 } else { 6 };
         (self.batch_size, self.payload_max) = if switches.is_on("large-batches", 1) {
             (BatchSize::Large, 1 << 20)
         } else if switches.is_on("medium-batches", 8) {
@@ -47,6 +47,13 @@ impl Profile {
         self.snapshot_bytes = (12 << 10) << random.below(3);
         self.snapshot_interval = Some(Duration::from_millis(random.between((500, 3_000))));
         self.removed_age = Duration::from_millis(random.between((500, 2_000)));
+        // Each heartbeat, and each partition in a tick, costs CPU time without doing anything new.
+        if !switches.is_on("frequent-heartbeats", 20) {
+            self.heartbeat = self.election_timeout / 5;
+        }
+        if !switches.is_on("many-partitions", 35) {
+            self.partitions = self.partitions.min(2);
+        }
         if self.batch_size == BatchSize::Large {
             self.cache_bytes = self.cache_bytes.max(64 << 10);
             self.checkpoint_every = 256 << 10;
@@ -82,9 +89,9 @@ impl Profile {
 
     fn choose_workloads(&mut self, switches: &Switches) {
         self.state_machines = switches.is_on("state-machines", 35);
-        self.embedded = switches.is_on("embedded-apps", 12);
-        self.tails = switches.is_on("tails", 25);
-        if self.replication > 1 && switches.is_on("core-apps", 15) {
+        self.embedded = switches.is_on("embedded-apps", 10);
+        self.tails = if switches.is_on("tails", 20) { switches.random("tails").between((1, 2)) } else { 0 };
+        if self.replication > 1 && switches.is_on("core-apps", 10) {
             let random = &mut switches.random("core-apps");
             // Without state machines the core takes no snapshots, each of which would copy the entire history.
             let can_flood = !self.state_machines && self.disk_bytes.is_none();
@@ -94,7 +101,7 @@ impl Profile {
                 flood: can_flood && switches.is_on("key-flood", 0),
             };
         }
-        if switches.is_on("log-owners", 10) {
+        if switches.is_on("log-owners", 8) {
             self.owners = 2;
             let extra_bytes = 6 * self.segment_bytes();
             self.disk_bytes = self.disk_bytes.map(|bytes| bytes + extra_bytes);
@@ -108,7 +115,7 @@ impl Profile {
         self.has_hostile_member = self.replication >= 3
             && !self.limits_follower_lag()
             && self.shards.is_empty()
-            && switches.is_on("hostile-member", 12);
+            && switches.is_on("hostile-member", 10);
         self.membership_changes =
             !self.has_hostile_member && self.replication >= 2 && switches.is_on("member-changes", 25);
         self.leader_transfers = switches.is_on("transfers", 30);

@@ -58,7 +58,7 @@ pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
     }
     // Wait for operations that were stalled when the faults ended.
     let stall_max_ns = run.schedule.stall_max_ns() + run.gray.flush_delay_max_ns();
-    run.run_for(stall_max_ns)?;
+    run.run_for_mostly_idle(stall_max_ns)?;
     let timeout_ns = nanos(run.testbed.cluster.leaderless_timeout());
     let deadline = run.testbed.now() + timeout_ns;
     let has_leaders = run.run_until(deadline, |testbed| testbed.check_leaders().is_ok())?;

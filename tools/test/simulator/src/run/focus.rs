@@ -62,7 +62,10 @@ impl Focus {
             Focus::LaggingFollowers => (&["lag-limit", "retention-by-size", "isolate-follower"], &[]),
             Focus::Corruption => (&["corruption"], &[]),
             Focus::LoneTail => (&["lone-tail"], &["shards", "member-changes", "transfers"]),
-            Focus::KeyFlood => (&["core-apps", "key-flood"], &["state-machines", "small-disks"]),
+            Focus::KeyFlood => (
+                &["core-apps", "key-flood", "medium-batches"],
+                &["state-machines", "small-disks", "certificates"],
+            ),
             Focus::Logs => (&["log-owners", "trigger-deletion"], &[]),
         };
         let on = on.iter().map(|name| ((*name).to_owned(), true));
@@ -75,7 +78,7 @@ impl Focus {
             Focus::None | Focus::Logs => true,
             Focus::Members => profile.nodes.len() >= 4,
             Focus::LostMajority => profile.nodes.len() == 3,
-            Focus::KeyFlood => profile.replication > 1,
+            Focus::KeyFlood => matches!(profile.nodes.len(), 2 | 3),
             Focus::Transfers | Focus::LaggingFollowers | Focus::Corruption | Focus::LoneTail => {
                 profile.replication >= 3
             }

@@ -17,12 +17,15 @@ use super::Run;
 use super::fault_free::PROGRESS_ACKS;
 use crate::checkers::{CheckResult, ensure};
 use crate::faults::hostile_takeover::DOWNTIME_NS;
+use crate::schedule::Pace;
 use crate::testbed::Testbed;
 use crate::time::{SECOND, nanos};
 use tidelog_types::PartitionId;
 
 /// The range of the time for which the hostile member is active.
 const ACTIVE_NS: (u64, u64) = (2 * SECOND, 10 * SECOND);
+/// In a short run the member stops after this many events, because a second of its floods can cost many CPU seconds.
+const ACTIVE_EVENTS_MAX: u64 = 200_000;
 /// The maximum number of restarts of honest nodes during this phase.
 const RESTARTS_MAX: u64 = 3;
 
@@ -44,14 +47,17 @@ pub(super) fn run_hostile_phase(run: &mut Run) -> CheckResult {
 
 /// Lets the hostile member act for a while, and restarts some honest nodes meanwhile.
 fn run_hostile_member(run: &mut Run) -> CheckResult {
-    let end_at = run.testbed.now() + run.testbed.random.between(ACTIVE_NS);
+    let end_at = run.testbed.now() + run.testbed.profile.pace.draw_ns(ACTIVE_NS, &mut run.testbed.random);
+    let last_event = run.testbed.world.event_count() + ACTIVE_EVENTS_MAX;
+    let has_limit = run.testbed.profile.pace == Pace::Short;
+    let is_exhausted = |testbed: &Testbed| has_limit && testbed.world.event_count() > last_event;
     for _ in 0..run.testbed.random.below(RESTARTS_MAX + 1) {
         let remaining_ns = end_at.saturating_sub(run.testbed.now());
         let delay_ns = run.testbed.random.between((0, remaining_ns / 2));
-        run.run_for(delay_ns)?;
+        run.run_within(delay_ns, is_exhausted)?;
         run.hostile.restart_honest_node(&mut run.testbed);
     }
-    run.run_until(end_at, |_| false)?;
+    run.run_until(end_at, is_exhausted)?;
     Ok(())
 }
 

@@ -68,7 +68,11 @@ pub(super) fn check_disk_stall(run: &mut Run) -> CheckResult {
         run.testbed.workload.stop_appenders();
         return Ok(());
     }
-    let duration = Schedule::draw_hang(Pace::Long, &mut run.testbed.random);
+    let duration = match run.testbed.profile.pace {
+        // A shorter hang could not violate the bound.
+        Pace::Short => ack_gap_max(&run.testbed),
+        Pace::Long => Schedule::draw_hang(Pace::Long, &mut run.testbed.random),
+    };
     let is_slow = run.testbed.random.below(4) == 0;
     if is_slow {
         run.testbed.world.slow_disk(node, Schedule::draw_slowdown(&mut run.testbed.random));
@@ -82,8 +86,7 @@ pub(super) fn check_disk_stall(run: &mut Run) -> CheckResult {
     // A factor of 1 restores the normal speed.
     run.testbed.world.slow_disk(node, 1);
     // Let the node catch up before anything else is checked.
-    run.run_for(2 * nanos(ack_gap_max(&run.testbed)) + SECOND)?;
-    Ok(())
+    run.run_for_mostly_idle(2 * nanos(ack_gap_max(&run.testbed)) + SECOND)
 }
 
 /// The longest permitted time between two acknowledgements of a partition.
