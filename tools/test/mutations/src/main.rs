@@ -31,8 +31,8 @@ Runs the seeded bugs whose names contain one of the NAMEs, or all of them.
 A NAME may also be the directory of a crate, such as engine/wal.
 The exit code is 1 if a bug is not caught, and 2 if the tool cannot do its work.
 
-  --seconds N   simulated seconds of each seed (default 15)
-  --seeds N     most seeds that are tried on one bug (default 200)
+  --seconds N   simulated seconds of each seed (default: each seed draws its own)
+  --seeds N     most seeds that are tried on one bug (default: as many as its time allows)
   --first N     the first seed (default 1)
   --seeds-only  runs no named test. Gives each bug one minute of CPU time in the protocol
                 fuzzer and the simulator's seeds, and prints the share caught in each crate
@@ -55,7 +55,7 @@ impl Options {
     fn parse(mut args: impl Iterator<Item = String>) -> Result<Options> {
         let mut options = Options {
             names: Vec::new(),
-            seed_search: SeedSearch { first: 1, seeds: 200, seconds: 15 },
+            seed_search: SeedSearch { first: 1, seeds: u64::MAX, seconds: None },
             seeds_only: false,
             results_file: None,
             jobs: std::thread::available_parallelism()?.get() as u64,
@@ -67,7 +67,7 @@ impl Options {
                 number.filter(|number| *number > 0).ok_or(format!("{arg} needs a number above 0"))
             };
             match arg.as_str() {
-                "--seconds" => options.seed_search.seconds = number()?,
+                "--seconds" => options.seed_search.seconds = Some(number()?),
                 "--seeds" => options.seed_search.seeds = number()?,
                 "--first" => options.seed_search.first = number()?,
                 "--seeds-only" => options.seeds_only = true,

@@ -34,8 +34,8 @@ const FUZZER_BATCH: u64 = 1_000;
 pub(crate) struct SeedSearch {
     pub(crate) first: u64,
     pub(crate) seeds: u64,
-    /// The simulated seconds of each seed.
-    pub(crate) seconds: u64,
+    /// The simulated seconds of each seed, unless the seed draws them.
+    pub(crate) seconds: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -209,7 +209,8 @@ impl Trials<'_> {
         while seeds_tried < search.seeds && cpu_time < cpu_limit {
             let seed = search.first + seeds_tried;
             let mut command = Command::new(&self.simulator);
-            command.args([format!("--seed={seed}"), format!("--seconds={}", search.seconds)]);
+            command.arg(format!("--seed={seed}"));
+            command.args(search.seconds.map(|seconds| format!("--seconds={seconds}")));
             command.args(["--trace-lines=0", "--output=json"]);
             let Some(outcome) = self.run(&mut command, bug, true, cpu_limit - cpu_time)? else {
                 return Ok(TrialOutcome::NotRun);

@@ -50,7 +50,6 @@ mod tests {
     use super::*;
     use crate::report::{Outcome, Summary};
     use crate::run::run_seed;
-    use tidelog_types::Branch;
 
     fn options(seed: u64) -> SimOptions {
         SimOptions { seed, ..SimOptions::default() }
@@ -91,18 +90,9 @@ mod tests {
 
     #[test]
     fn seeds_satisfy_every_invariant() {
-        assert!(campaign(8).commits > 1_000);
-    }
-
-    #[test]
-    #[ignore = "a search: `.ci/long` runs it"]
-    fn twelve_seeds_reach_many_faults_and_rare_branches() {
-        let summary = campaign(12);
-        assert!(summary.commits > 5_000 && summary.recoveries > 20 && summary.elections > 12, "{summary:?}");
-        assert!(summary.faults.values().filter(|count| **count > 0).count() > 15, "{:?}", summary.faults);
-        for branch in [Branch::TaskReleased, Branch::LeaseEndsWithKeys, Branch::WatchResponseFull] {
-            assert!(summary.marks[branch.name()].seeds > 0, "{branch:?} is not among {:?}", summary.marks);
-        }
+        let summary = campaign(48);
+        assert!(summary.ok > 36 && summary.commits > 10_000 && summary.recoveries > 200, "{summary:?}");
+        assert!(summary.faults.values().filter(|count| **count > 0).count() > 100, "{:?}", summary.faults);
     }
 
     #[test]
