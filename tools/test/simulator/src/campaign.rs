@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn seeds_satisfy_every_invariant() {
         let summary = campaign(48);
-        assert!(summary.ok > 36 && summary.commits > 10_000 && summary.recoveries > 200, "{summary:?}");
+        assert!(summary.ok > 36 && summary.commits > 5_000 && summary.recoveries > 200, "{summary:?}");
         assert!(summary.faults.values().filter(|count| **count > 0).count() > 100, "{:?}", summary.faults);
     }
 

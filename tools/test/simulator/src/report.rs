@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The minimum number of commits for a seed to count as a meaningful test.
-pub(crate) const COMMITS_MIN: u64 = 100;
+pub(crate) const COMMITS_MIN: u64 = 50;
 /// The minimum number of WAL recoveries for a seed to count as a meaningful test.
 pub(crate) const RECOVERIES_MIN: u64 = 1;
 

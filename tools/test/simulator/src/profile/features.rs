@@ -139,7 +139,7 @@ impl Profile {
     }
 
     /// Chooses the kinds of state machines. In some clusters one node loses its state, or the last node runs none.
-    fn choose_state_machines(&mut self, switches: &Switches) {
+    pub(crate) fn choose_state_machines(&mut self, switches: &Switches) {
         let random = &mut switches.random("state-machines");
         let loses_state = self.has_spare_state_copy() && switches.is_on("state-loss", 40);
         let has_log_only_node =

@@ -127,6 +127,7 @@ fn check_acks_continue(run: &mut Run, duration: Duration, node: u64, is_slow: bo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::switches::{Overrides, Switches};
 
     /// The leader's appends wait for its own disk, which is not slow enough to count as stalled.
     #[test]
@@ -134,7 +135,7 @@ mod tests {
         let failure = |seed| {
             let mut run = Run::warmed_up(seed, |profile| {
                 profile.state_machines = true;
-                profile.draw_state_machine_profile(&mut tidelog_sim::Random::new(seed));
+                profile.choose_state_machines(&Switches::new(seed, Overrides::new()));
             });
             let node = run.testbed.checkers.leader(0).unwrap();
             let factor = Schedule::draw_slowdown(&mut run.testbed.random);
