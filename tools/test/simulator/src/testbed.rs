@@ -73,6 +73,8 @@ pub(crate) struct Testbed {
     fault_free: bool,
     /// Whether a node whose process exits is started again.
     restarts_after_exit: bool,
+    /// Whether the nodes are stopping for good. A restart that an earlier crash has scheduled must not start them.
+    is_shutting_down: bool,
 }
 
 impl Testbed {
@@ -106,6 +108,7 @@ impl Testbed {
             flush_delays: BTreeMap::new(),
             fault_free: false,
             restarts_after_exit: true,
+            is_shutting_down: false,
         }
     }
 
@@ -128,6 +131,7 @@ impl Testbed {
     /// Asks all nodes to stop cleanly and for good. They must have done so within [`STOP_MAX`].
     pub(crate) fn begin_shutdown(&mut self) {
         self.disable_restarts_after_exit();
+        self.is_shutting_down = true;
         for id in self.cluster.running_nodes() {
             self.cluster.stop(id);
         }
@@ -180,6 +184,7 @@ impl Testbed {
     /// Handles the scheduled events that any fault may use, and ignores those that belong to one fault.
     pub(crate) fn on_scheduled_event(&mut self, event: ScheduledEvent) -> CheckResult {
         match event {
+            ScheduledEvent::Boot(_) if self.is_shutting_down => {}
             ScheduledEvent::Boot(id) if !self.diskless.contains(&id) => self.boot(id)?,
             ScheduledEvent::HealNetwork(id) => {
                 self.other_nodes(id).for_each(|other| self.world.heal(id, other))
@@ -570,6 +575,15 @@ mod tests {
         testbed.crash_and_wipe(1).unwrap();
         testbed.run_for(2 * SECOND, |_, _| {});
         assert!(!testbed.world.is_up(1));
+    }
+
+    #[test]
+    fn scheduled_restart_lapses_at_shutdown() {
+        let mut testbed = Testbed::started(2);
+        testbed.schedule_after(3 * SECOND, ScheduledEvent::Boot(1));
+        testbed.begin_shutdown();
+        testbed.run_for(4 * SECOND, |_, _| {});
+        assert!(testbed.cluster.running_nodes().is_empty());
     }
 
     #[test]
