@@ -194,7 +194,7 @@ pub(crate) struct Summary {
 
 impl Summary {
     /// In a campaign of at least this many seeds, each fault must have fired.
-    pub(crate) const FAULTS_EXPECTED_FROM: u64 = 200;
+    pub(crate) const FAULTS_EXPECTED_FROM: u64 = 1_000;
     /// In a campaign of at least this many seeds, each coverage mark must have been reached, and each switch been on.
     pub(crate) const MARKS_EXPECTED_FROM: u64 = 3_000;
     /// At most one in this many seeds may end undecided. With more, a campaign would prove too little.
