@@ -10,6 +10,7 @@ pub(crate) mod directories;
 pub(crate) mod gray;
 pub(crate) mod hostile_takeover;
 pub(crate) mod lone_tail;
+pub(crate) mod marked;
 pub(crate) mod member_changes;
 pub(crate) mod segment_loss;
 pub(crate) mod triggered;

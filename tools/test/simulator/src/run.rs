@@ -30,6 +30,7 @@ use crate::faults::directories;
 use crate::faults::gray::GrayFaults;
 use crate::faults::hostile_takeover::HostileTakeover;
 use crate::faults::lone_tail::LoneTail;
+use crate::faults::marked::MarkedFaults;
 use crate::faults::member_changes::MemberChanges;
 use crate::faults::segment_loss::{self, SegmentLoss};
 use crate::faults::triggered::TriggeredFaults;
@@ -56,6 +57,7 @@ struct Run {
     switches: Switches,
     schedule: Schedule,
     triggered: TriggeredFaults,
+    marked: MarkedFaults,
     gray: GrayFaults,
     lone_tail: LoneTail,
     member_changes: MemberChanges,
@@ -82,6 +84,7 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     let mut run = Run::new(world, profile, schedule, random);
     run.triggered = TriggeredFaults::draw(&switches, seconds);
     run.gray.enable(&switches);
+    run.marked = MarkedFaults::draw(&switches);
     run.switches = switches;
     let failure = match panics::catch(|| run_all_phases(&mut run, seconds)) {
         Ok(Ok(())) => None,
@@ -200,7 +203,9 @@ impl EventLoop for Run {
     }
 
     fn on_event(&mut self, event: SimEvent) -> CheckResult {
-        self.handle_event(event)
+        self.handle_event(event)?;
+        self.marked.after_event(&mut self.testbed, event);
+        Ok(())
     }
 
     fn on_time(&mut self) {
@@ -214,6 +219,7 @@ impl Run {
         let mut testbed = Testbed::new(world, profile, restart_policy, random);
         testbed.fault_counts.declare(InjectedFault::names());
         testbed.fault_counts.declare(GrayFaults::names());
+        testbed.fault_counts.declare(MarkedFaults::names());
         testbed.fault_counts.declare(progress::TRIALS);
         testbed.fault_counts.declare([restarts::CORRUPT_END, stalls::STALL_SURVIVED]);
         Run {
@@ -222,6 +228,7 @@ impl Run {
             testbed,
             schedule,
             triggered: TriggeredFaults::default(),
+            marked: MarkedFaults::default(),
             lone_tail: LoneTail::default(),
             member_changes: MemberChanges::default(),
             segment_loss: SegmentLoss::default(),

@@ -48,6 +48,7 @@ pub(crate) const NAMES: &[&str] = &[
     "lose-file",
     "lose-segment",
     "many-partitions",
+    "marked-faults",
     "medium-batches",
     "member-changes",
     "pause-leader",
