@@ -185,7 +185,11 @@ impl Commits {
         let entries = &self.logs.get(&partition)?.entries;
         let at = entries.partition_point(|entry| entry.end <= offset);
         let entry = entries.get(at)?;
-        Some((at as u64 + 1, entry, entry.user_records.get(usize::try_from(offset - entry.offset).ok()?)?))
+        Some((
+            at as u64 + 1,
+            entry,
+            entry.user_records.get(usize::try_from(offset.checked_sub(entry.offset)?).ok()?)?,
+        ))
     }
 
     /// Returns the index of the last committed entry that has no record at or after `offset`.
@@ -265,7 +269,9 @@ impl Commits {
         // A snapshot point does not carry the end offset of the entry that it replaces. The replica learns it from the
         // next entry.
         let is_end_unknown = replica.watermarks().low_water.0 > high_water && replica.end_offset().0 < end;
-        ensure(40, is_end_unknown || replica.end_offset().0 == end, || {
+        // A recovery that skips the last entry leaves room for as many records as that entry may have had.
+        let is_upper_bound = log.ledger.skipped.contains(&high_water) && replica.end_offset().0 > end;
+        ensure(40, is_end_unknown || is_upper_bound || replica.end_offset().0 == end, || {
             format!(
                 "{}: its records up to entry {high_water} end at {}, the committed ones at {end}",
                 context(),

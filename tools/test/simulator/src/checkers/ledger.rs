@@ -194,7 +194,9 @@ impl Ledger {
         let context = || format!("partition {partition}: entry {index} of kind {}", entry.kind);
         let end = preceding.last().map_or(0, |last| last.end);
         let only_data_has_offsets = (entry.end > entry.offset) == (entry.kind == kind::DATA);
-        ensure(40, entry.offset == end && only_data_has_offsets, || {
+        // If the last entry was skipped, the recovery has left room for as many records as it may have had.
+        let is_contiguous = entry.offset == end || entry.offset > end && self.skipped.contains(&(index - 1));
+        ensure(40, is_contiguous && only_data_has_offsets, || {
             format!(
                 "{} has the offsets {}..{}, and the log ended at {end}",
                 context(),
