@@ -4,6 +4,7 @@
 
 use crate::checkers::{CheckResult, Checkers};
 use crate::embedded_app::{AppCounters, EmbeddedApp};
+use crate::kafka::{Gateways, is_kafka_log};
 use crate::node::{Node, Process, ProcessExit};
 use crate::node_configs::NodeConfigs;
 use crate::open_prediction::OpenPrediction;
@@ -52,6 +53,8 @@ pub(crate) struct Cluster {
     pub(crate) apps: BTreeMap<u64, EmbeddedApp>,
     /// The accumulated counters of the applications that have ended.
     past_app_counters: AppCounters,
+    /// The Kafka gateways of the running processes, if the run has the Kafka workload.
+    pub(crate) gateways: Option<Gateways>,
 }
 
 impl Cluster {
@@ -74,6 +77,7 @@ impl Cluster {
             node_configs,
             apps: BTreeMap::new(),
             past_app_counters: AppCounters::default(),
+            gateways: None,
         }
     }
 
@@ -98,7 +102,10 @@ impl Cluster {
         let journal = node.journal.clone();
         let new_factory = || -> tidelog::embedded::MachineFactory {
             let journal = journal.clone();
-            Box::new(move |partition| has_state_machines.then(|| journal.new_state_machine(partition.id)))
+            Box::new(move |partition| {
+                let has_state_machine = has_state_machines && !is_kafka_log(partition.log.as_str());
+                has_state_machine.then(|| journal.new_state_machine(partition.id))
+            })
         };
         // The inspection tools predict whether the WAL will open. Get their prediction first, because opening the WAL
         // also writes to the disk.
@@ -127,7 +134,8 @@ impl Cluster {
             identity.map_or(0, |identity| identity.wal_epoch.into()),
             dry_run,
         );
-        let mut channels = command_channels(node.shards, self.profile.embedded, &options, &io).into_iter();
+        let has_handles = self.profile.embedded || self.gateways.is_some();
+        let mut channels = command_channels(node.shards, has_handles, &options, &io).into_iter();
         let (sender, commands) = channels
             .next()
             .map_or((None, InboxReceiver::detached()), |(sender, commands)| (Some(sender), commands));
@@ -165,7 +173,11 @@ impl Cluster {
                 .expect("shards other than 0 open nothing at this point");
             other_senders.push(sender);
         }
-        let app = sender.filter(|_| self.profile.embedded).map(|sender| {
+        let handles = sender.map(|sender| sender.handles_with(other_senders));
+        if let Some((gateways, handles)) = self.gateways.as_mut().zip(handles.as_ref()) {
+            gateways.start(&options, handles, &shared_io);
+        }
+        let app = handles.filter(|_| self.profile.embedded).map(|handles| {
             let random = Random::new(self.world.trace_hash() ^ id ^ (boots << 32));
             EmbeddedApp::new(
                 id,
@@ -173,7 +185,7 @@ impl Cluster {
                 partitions,
                 self.profile.state_machine_profile.state_loss_node == Some(id)
                     || self.profile.state_machine_profile.is_log_only(id),
-                sender.handles_with(other_senders).seeded(id << 32 | boots),
+                handles.seeded(id << 32 | boots),
                 random,
             )
         });
@@ -228,6 +240,14 @@ impl Cluster {
         app.tick(process, may_send, may_set_cursors && self.profile.disk_bytes.is_none(), checkers)
     }
 
+    /// Runs the Kafka gateway of node `id`, if it has one. Called after the node's own tick.
+    pub(crate) fn tick_gateway(&mut self, id: u64) {
+        let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
+        if let Some((gateways, process)) = self.gateways.as_mut().zip(process) {
+            gateways.tick(id, process);
+        }
+    }
+
     /// Returns the summed counters of all embedding applications, past and present.
     pub(crate) fn app_counters(&self) -> AppCounters {
         let mut total = self.past_app_counters;
@@ -245,6 +265,7 @@ impl Cluster {
     /// Removes a process that exited or crashed, and saves the counters of its application.
     pub(crate) fn reap_process(&mut self, id: u64) {
         self.nodes.drop_process(id);
+        self.gateways.iter_mut().for_each(|gateways| gateways.stop(id));
         if let Some(app) = self.apps.remove(&id) {
             self.past_app_counters += app.counters();
         }

@@ -171,11 +171,13 @@ pub(crate) struct Process {
     /// The number of consecutive ticks after which the node requested another tick immediately. Used to detect busy
     /// loops.
     pub(crate) immediate_ticks: u32,
+    /// The deadline that the last tick returned.
+    pub(crate) next_tick: Monotonic,
 }
 
 impl Process {
     pub(crate) fn new(inner: SimProcess) -> Process {
-        Process { inner, immediate_ticks: 0 }
+        Process { inner, immediate_ticks: 0, next_tick: Monotonic(0) }
     }
 
     /// Runs one tick of each shard. Returns the deadline of the next tick, or the exit if this tick ended the process.
@@ -183,6 +185,7 @@ impl Process {
         match self.inner.tick() {
             Ok(Some(deadline)) => {
                 self.immediate_ticks = if deadline <= self.now() { self.immediate_ticks + 1 } else { 0 };
+                self.next_tick = deadline;
                 Ok(deadline)
             }
             Ok(None) => Err(ProcessExit::Stopped),

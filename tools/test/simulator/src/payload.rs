@@ -62,7 +62,8 @@ impl AppendId {
         self.record(0, 1, len)
     }
 
-    fn record(&self, part: u16, parts: u16, len: usize) -> Bytes {
+    /// Builds one record of the append, with the same rule for its length.
+    pub(crate) fn record(&self, part: u16, parts: u16, len: usize) -> Bytes {
         let mut out = Vec::with_capacity(len.max(LABEL_BYTES));
         let first_word = MAGIC << 32 | u64::from(parts) << 16 | u64::from(part);
         for word in [first_word, self.client, self.number, self.random] {

@@ -16,6 +16,7 @@ mod fault_free;
 mod focus;
 mod hostile;
 mod joined_node;
+mod kafka;
 mod logs;
 mod lost_quorum;
 mod members;
@@ -34,6 +35,7 @@ use crate::faults::marked::MarkedFaults;
 use crate::faults::member_changes::MemberChanges;
 use crate::faults::segment_loss::{self, SegmentLoss};
 use crate::faults::triggered::TriggeredFaults;
+use crate::kafka::KafkaClients;
 use crate::panics;
 use crate::profile::Profile;
 use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport};
@@ -85,6 +87,7 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     run.triggered = TriggeredFaults::draw(&switches, seconds);
     run.gray.enable(&switches);
     run.marked = MarkedFaults::draw(&switches);
+    KafkaClients::add_to(&mut run.testbed, &switches);
     run.switches = switches;
     let failure = match panics::catch(|| run_all_phases(&mut run, seconds)) {
         Ok(Ok(())) => None,
@@ -145,6 +148,7 @@ fn check_liveness(run: &mut Run) -> CheckResult {
     addresses::wait_for_registrations(run)?;
     fault_free::wait_for_progress(run)?;
     fault_free::wait_for_catch_up(run)?;
+    kafka::check_progress(run)?;
     fault_free::wait_for_repairs(run)?;
     consistent_core::check_core_liveness(run)?;
     progress::check_progress(run)?;
@@ -158,6 +162,7 @@ fn recover_undecided_partitions(run: &mut Run) -> CheckResult {
     run.testbed.checkers.check_linearizable()?;
     lost_quorum::recover_quorum(run)?;
     fault_free::wait_for_progress(run)?;
+    kafka::check_progress(run)?;
     let testbed = &mut run.testbed;
     testbed.lost_entries = testbed.atlas.unrepaired_entries(&testbed.checkers);
     testbed.lost_entries.extend(testbed.cluster.corrupt_entries());
@@ -173,6 +178,7 @@ fn run_destructive_trials(run: &mut Run) -> CheckResult {
     if run.testbed.profile.loses_majority {
         lost_quorum::lose_majority(run)?;
     }
+    kafka::read_everything(run)?;
     hostile::run_hostile_phase(run)?;
     if !run.hostile.has_begun() {
         maybe_run_trial(run, "trial-every-copy", 5, every_copy::corrupt_every_copy)?;

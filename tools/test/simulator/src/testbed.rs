@@ -21,6 +21,7 @@ pub(crate) use restart_policy::RestartPolicy;
 use crate::checkers::{CheckResult, Checkers, MapChecker, ensure, violated};
 use crate::cluster::{Cluster, DISK_ERROR_FAULTS};
 use crate::corruption::FaultAtlas;
+use crate::kafka::{KAFKA_HOST, KafkaClients};
 use crate::measuring_writer::{MEASURING_WRITER_ID, MeasuringWriter};
 use crate::node::ProcessExit;
 use crate::profile::Profile;
@@ -49,6 +50,7 @@ pub(crate) struct Testbed {
     pub(crate) workload: Workload,
     /// The client that measures latencies, while a trial needs it.
     pub(crate) measuring_writer: Option<MeasuringWriter>,
+    pub(crate) kafka: Option<KafkaClients>,
     pub(crate) checkers: Checkers,
     /// Tracks all injected corruption, so that no more is injected than the cluster can repair.
     pub(crate) atlas: FaultAtlas,
@@ -92,6 +94,7 @@ impl Testbed {
             checkers: Checkers::new(&world, &profile),
             workload: Workload::new(&world, &profile, &mut random),
             measuring_writer: None,
+            kafka: None,
             world,
             profile,
             random,
@@ -168,6 +171,7 @@ impl Testbed {
             SimEvent::Tick(MEASURING_WRITER_ID) => {
                 self.measuring_writer.as_mut().map_or(Ok(()), |writer| writer.tick(&mut self.checkers))
             }
+            SimEvent::Tick(KAFKA_HOST) => KafkaClients::tick(self),
             SimEvent::Tick(id) => self.tick_node(id, inspect_node),
             SimEvent::Down(id) => {
                 if !self.world.is_up(id) {
@@ -219,6 +223,9 @@ impl Testbed {
         let app_result = self.cluster.tick_app(id, may_send, !self.fault_free, &mut self.checkers);
         if self.checkers.checks_client_responses() {
             app_result?;
+        }
+        if exit.is_none() {
+            self.cluster.tick_gateway(id);
         }
         exit.map_or(Ok(()), |exit| self.on_process_exit(id, exit))
     }

@@ -8,6 +8,7 @@
 //! The numeric offsets below are those of the field tables in `docs/internals/formats/batch.md`, `segment.md`,
 //! `record.md` and `summary.md`.
 
+use crate::kafka_batch;
 use crate::members::Members;
 use crate::payload::Label;
 use std::ops::Range;
@@ -336,7 +337,7 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Result<(Record, usize), String> {
         .and_then(ResourceId::new)
         .map(|resource| Fence { resource, token: u64_at(header, 96) });
     let default_prev_generation = if kind < kind::FIRST_CONTROL { u64_at(header, 32) } else { 0 };
-    // Byte 15 is the payload's format: 0 for a single user record, and 1 for length-prefixed records.
+    // Byte 15 is the payload's format: 0 for a single user record, 1 for length-prefixed records, and 2 for Kafka's.
     let user_records = match (kind, header[15]) {
         (kind::DATA, 0) => Arc::from([UserRecord {
             label: Label::decode(payload),
@@ -344,6 +345,7 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Result<(Record, usize), String> {
             crc: payload_crc,
         }]),
         (kind::DATA, 1) => split_framed(payload).unwrap_or_default().into(),
+        (kind::DATA, 2) => split_kafka_batch(payload).collect(),
         _ => Arc::default(),
     };
     let len = (header_len + payload_len).next_multiple_of(RECORD_HEADER_BYTES);
@@ -384,6 +386,15 @@ fn split_framed(mut payload: &[u8]) -> Option<Vec<UserRecord>> {
         payload = rest;
     }
     Some(user_records)
+}
+
+/// Splits a Kafka batch. The length and the checksum of each record are those of its value.
+fn split_kafka_batch(payload: &[u8]) -> impl Iterator<Item = UserRecord> {
+    let records = kafka_batch::decode(0, payload).into_iter().flat_map(|batch| batch.records);
+    records.map(|(_, record)| UserRecord {
+        label: Some(record.label),
+        ..UserRecord::of(&record.value.unwrap_or_default())
+    })
 }
 
 /// Decodes all records, which must lie back to back in `bytes`.

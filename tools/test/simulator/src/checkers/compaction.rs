@@ -25,7 +25,7 @@ pub(crate) struct Set {
     pub(super) first: u64,
     pub(crate) last: u64,
     /// The first offset that it does not cover.
-    pub(super) end: u64,
+    pub(crate) end: u64,
     pub(super) bytes: u64,
 }
 

@@ -7,6 +7,7 @@
 use super::compaction::Set;
 use super::content::{CommittedEntry, EntryContent};
 use super::violation::{CheckResult, ensure};
+use crate::kafka_batch::PRODUCER_IDS;
 use crate::payload::{AppendId, FIRST_WRITER_ID, Label};
 use crate::wal_reader::{UserRecord, kind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,12 +101,13 @@ pub(crate) struct Ledger {
     pub(super) skipped: BTreeSet<u64>,
 }
 
-/// Returns the appends that have records in an entry, in order. A `Writer` packs several appends into one entry.
+/// Returns the appends that have records in an entry, in order. A `Writer` packs several appends into one entry. The
+/// batches of Kafka producers are left out, because they may be stored twice, and have a checker of their own.
 pub(crate) fn appends(records: &[UserRecord]) -> impl Iterator<Item = AppendId> {
     records
         .iter()
         .filter_map(|record| record.label)
-        .filter(|label| label.part == 0)
+        .filter(|label| label.part == 0 && !PRODUCER_IDS.contains(&label.append_id.client))
         .map(|label| label.append_id)
 }
 

@@ -20,6 +20,8 @@ mod election;
 mod exemptions;
 mod history;
 mod holders;
+mod kafka_groups;
+mod kafka_topics;
 mod leader_leases;
 mod lease_expiry;
 mod leased_keys;
@@ -40,6 +42,8 @@ mod watches;
 
 use history::HistoryChecker;
 pub(crate) use history::{AwaitedAppend, AwaitedRead};
+pub(crate) use kafka_groups::{GroupChecker, OffsetCommit};
+pub(crate) use kafka_topics::{BatchOrder, LogView, TopicChecker};
 use leader_leases::LeaderLeaseChecker;
 use lease_expiry::LeaseExpiryChecker;
 pub(crate) use leased_keys::LEASED_KEY_PREFIX;

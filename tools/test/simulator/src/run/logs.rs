@@ -4,6 +4,7 @@
 use super::Run;
 use super::consistent_core::settle_map;
 use crate::checkers::{CheckResult, ensure, is_created, violated};
+use crate::kafka::is_kafka_log;
 use crate::testbed::Testbed;
 use crate::time::SECOND;
 use tidelog_metadata::{Command, LogSpec, LogState};
@@ -62,8 +63,8 @@ fn poll_until(
     Ok(())
 }
 
-/// Checks that every partition has committed the settings of its log. Because later trials take nodes down, each log is
-/// also either deleted or given as many replicas as the log `default`.
+/// Checks that every partition has committed the settings of its log. Because later trials take nodes down, each log of
+/// the owners is also either deleted or given as many replicas as the log `default`.
 fn check_catalog_settled(testbed: &mut Testbed) -> Result<(), String> {
     let map = testbed.leader_map().ok_or("the core has no leader")?;
     let replicas = testbed.profile.replication as u32;
@@ -71,7 +72,7 @@ fn check_catalog_settled(testbed: &mut Testbed) -> Result<(), String> {
         if log.state != LogState::Live {
             return Err(format!("{log:?} does not settle"));
         }
-        if log.replicas != replicas {
+        if log.replicas != replicas && !is_kafka_log(&log.name) {
             let spec = LogSpec {
                 partitions: log.partitions.len(),
                 replicas: Some(replicas),
