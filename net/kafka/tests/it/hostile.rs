@@ -1,8 +1,8 @@
 //! Tests that send malformed Kafka requests to a single broker. `TIDELOG_TEST_ROUNDS` multiplies the number of
 //! requests.
 
-use crate::faults::{Random, rounds};
 use crate::harness::*;
+use crate::random::{Random, rounds};
 use futures_util::StreamExt;
 
 /// Sends raw bytes to broker 1 on a new connection, and returns all responses until the connection closes.

@@ -1,7 +1,7 @@
 //! Tests of ListOffsets, and above all of lookups by time.
 
-use crate::faults::Random;
 use crate::harness::*;
+use crate::random::Random;
 use bytes::{Buf, Bytes};
 use futures_util::StreamExt;
 use std::task::Poll;
