@@ -18,6 +18,9 @@ pub(crate) struct Bug {
     pub(crate) edits: Vec<Edit>,
     /// The name of a test, or `"seeds"` for the simulator's seed search.
     caught_by: String,
+    /// The simulator's switches that each seed must have, because the bug is in code that does not run without them.
+    #[serde(default)]
+    pub(crate) switches: Vec<String>,
 }
 
 /// A snippet of production code (`text`), and its replacement (`faulty`). `before` and `after` are the code around the

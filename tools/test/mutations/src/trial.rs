@@ -212,6 +212,7 @@ impl Trials<'_> {
             command.arg(format!("--seed={seed}"));
             command.args(search.seconds.map(|seconds| format!("--seconds={seconds}")));
             command.args(["--trace-lines=0", "--output=json"]);
+            command.args(bug.switches.iter().map(|switch| format!("--with={switch}")));
             let Some(outcome) = self.run(&mut command, bug, true, cpu_limit - cpu_time)? else {
                 return Ok(TrialOutcome::NotRun);
             };
