@@ -168,9 +168,10 @@ fn lagging_replica_with_full_disk_receives_log_start() {
         s.kill(operator.id());
         s.nodes().into_iter().for_each(|node| s.crash(node));
         s.start_all();
-        [leader, full_node].into_iter().for_each(|node| s.wait_for_replica(node, P0));
+        // A node with a full disk may open its WAL late.
         s.wait_until(WAIT_TIMEOUT, "the follower catches up", || {
-            watermarks(full_node).low_water > Index(1)
+            [leader, full_node].iter().all(|node| s.has_replica(*node, P0))
+                && watermarks(full_node).low_water > Index(1)
                 && watermarks(full_node).last == watermarks(leader).last
         });
     });
