@@ -5,7 +5,7 @@ use crate::route::{AddressId, RouteKey};
 use core::time::Duration;
 use tidelog_connection::SlabKey;
 use tidelog_protocol::frame::is_waitable_read;
-use tidelog_protocol::{BusyReason, Operation, Read, Reply, Request, RequestError, Write};
+use tidelog_protocol::{Admin, BusyReason, Operation, Read, Reply, Request, RequestError, Write};
 use tidelog_types::{Monotonic, PartitionId, Sequence, SessionId};
 
 /// A request that has no result yet.
@@ -108,6 +108,7 @@ impl PendingRequest {
         }
     }
 
+    /// Whether the request appends an entry to a log, so that an attempt without a response has an unknown outcome.
     pub(super) fn is_write(&self) -> bool {
         match &self.request {
             Request::Write(Write::Operate { operation, .. }) => !matches!(operation, Operation::Describe),
@@ -116,7 +117,8 @@ impl PendingRequest {
                 | Write::OpenSession { .. }
                 | Write::Command { .. }
                 | Write::Import { .. },
-            ) => true,
+            )
+            | Request::Admin(Admin::Reconfigure { .. } | Admin::Recover { .. }) => true,
             _ => false,
         }
     }
@@ -147,7 +149,9 @@ impl PendingRequest {
                 "It is safe to open the session again with the same key"
             }
             Request::Write(Write::Operate { .. } | Write::Import { .. }) => "It is safe to retry",
-            Request::Write(Write::Command { .. }) => "Check whether the change took effect before you retry",
+            Request::Write(Write::Command { .. }) | Request::Admin(_) => {
+                "Check whether the change took effect before you retry"
+            }
             Request::Write(Write::Append { session: Some(_), .. }) => {
                 "It is safe to resend the record with the same session and sequence number"
             }

@@ -184,6 +184,15 @@ fn repeated_write_other_than_an_append_is_never_rejected() {
     }
 }
 
+/// Regression: the retry was reported as "membership was not changed", although the first attempt had changed it.
+#[test]
+fn repeated_membership_change_is_never_rejected() {
+    let change = ClientRequest::change_members(PARTITION, Index(1), vec![NodeId(1)], Vec::new());
+    let error = RequestError::MembersUnchanged { current: Index(9), retryable: false, reason: text() };
+    assert_eq!(disposition(&first(change.clone()), &error, FACTS), Disposition::Reject);
+    assert_eq!(disposition(&repeated(change), &error, FACTS), Disposition::Unknown);
+}
+
 #[test]
 fn command_and_append_without_retries_end_with_an_unknown_outcome() {
     let command = first(ClientRequest::new(Request::Write(Write::Command { command: "command".into() })));
