@@ -4,7 +4,7 @@
 use super::{ClusterNodes, ReplicaView, ReplicaViews};
 use crate::request::{InvalidReason, RequestError, UnavailableReason};
 use std::collections::BTreeSet;
-use tidelog_types::NodeId;
+use tidelog_types::{NodeId, PartitionId};
 
 /// The state of a request to raise the feature level, passed from the shard to the node and back.
 #[derive(Debug, Default)]
@@ -19,8 +19,8 @@ impl FeatureUpgrade {
     /// Requests a raise from the level in use to the level that this binary supports.
     ///
     /// # Errors
-    /// If a member of a partition on this shard is disconnected or supports only a lower level, or if the previous
-    /// raise could not be persisted.
+    /// If a member of a partition on this shard is disconnected or supports only a lower level, if the node cannot tell
+    /// who the members of the cluster are, or if the previous raise could not be persisted.
     pub(crate) fn request(
         &mut self,
         (current_level, new_level): (u32, u32),
@@ -31,6 +31,15 @@ impl FeatureUpgrade {
         if let Some(reason) = self.failure.take() {
             let reason = format!("node {local_node} cannot write its `identity` file: {reason}");
             return Err(RequestError::unavailable(UnavailableReason::Other, reason));
+        }
+        // Only the consistent core has every node as a member.
+        let knows_members = replicas.is_some_and(|replicas| replicas.find(PartitionId::CORE).is_some());
+        if new_level > current_level && !knows_members {
+            let reason = format!(
+                "node {local_node} cannot check the versions of the other nodes, because its replica of the \
+                 consistent core is not running yet"
+            );
+            return Err(RequestError::unavailable(UnavailableReason::Recovering, reason));
         }
         let replicas = replicas.into_iter().flat_map(|replicas| replicas.all());
         let members: BTreeSet<NodeId> = replicas
@@ -68,13 +77,14 @@ impl FeatureUpgrade {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::fixtures::{Cluster, FakeReplica, replicas};
+    use crate::control::fixtures::{Cluster, FakeReplica};
+    use std::collections::BTreeMap;
     use tidelog_types::Incarnation;
 
     #[test]
     fn upgrade_needs_every_member_and_reports_failed_write_once() {
         let mut cluster = Cluster::new(2, &[&[1, 2]]);
-        let replicas = replicas([FakeReplica::leader(&[1, 2])]);
+        let replicas = BTreeMap::from([(PartitionId::CORE, FakeReplica::leader(&[1, 2]))]);
         let mut upgrade = FeatureUpgrade::default();
         assert!(
             upgrade.request((1, 2), Some(&replicas), cluster.nodes()).is_err(),
@@ -86,5 +96,18 @@ mod tests {
         let mut request =
             || (upgrade.request((1, 2), Some(&replicas), cluster.nodes()).is_ok(), upgrade.take_accepted());
         assert_eq!([request(), request()], [(false, None), (true, Some(2))]);
+    }
+
+    /// Regression: a node whose WAL was not open, or that had just joined, found no member to check. It raised its level,
+    /// and then rejected all nodes of the older version.
+    #[test]
+    fn node_without_a_replica_of_the_core_does_not_raise_its_level() {
+        let cluster = Cluster::new(2, &[&[1, 2]]);
+        let no_replicas = BTreeMap::<PartitionId, FakeReplica>::new();
+        for replicas in [None, Some(&no_replicas)] {
+            let mut upgrade = FeatureUpgrade::default();
+            assert!(upgrade.request((1, 2), replicas, cluster.nodes()).is_err());
+            assert_eq!(upgrade.take_accepted(), None);
+        }
     }
 }

@@ -533,7 +533,7 @@ mod tests {
     use crate::model::transport::NoTransport;
 
     #[test]
-    fn feature_level_raise_is_queued_and_drain_reaches_balancer() {
+    fn feature_level_raise_needs_replicas_and_drain_reaches_balancer() {
         let options = Options::from(&Config::single("/data"));
         let node = NodeView::default();
         let mut control = ControlPlane::new(&options);
@@ -545,11 +545,9 @@ mod tests {
             stop: &StopState::NotRequested,
             clock: Clock::default(),
         };
-        assert_eq!(
-            (host.raise_feature_level(None), host.set_drained(None, true)),
-            (Ok(node.feature_level), 0)
-        );
-        assert_eq!(control.feature_upgrade.take_accepted(), Some(options.feature_level));
+        assert!(host.raise_feature_level(None).is_err());
+        assert_eq!(host.set_drained(None, true), 0);
+        assert_eq!(control.feature_upgrade.take_accepted(), None);
         assert!(control.balancer.is_drained());
     }
 }
