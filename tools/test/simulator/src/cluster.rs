@@ -346,6 +346,7 @@ impl Cluster {
     }
 
     /// Returns a node's status, or `None` while it is down.
+    #[cfg(test)]
     pub(crate) fn status(&self, id: u64) -> Option<tidelog::internal::request::NodeStatus> {
         Some(self.nodes.get(&id)?.process.as_ref()?.node_status())
     }

@@ -25,6 +25,7 @@
 //! the log.
 
 mod files;
+mod lost_disks;
 
 use crate::checkers::{BatchLocation, Checkers, DiskChecker, EntryKey, StoredEntry};
 use crate::wal_reader::{self, NodeShard, segment_file};
@@ -126,6 +127,8 @@ pub(crate) struct FaultAtlas {
     /// The segments with a corrupt header copy that is not known to be repaired, by shard and base LSN.
     corrupt_headers: BTreeSet<(NodeShard, u64)>,
     files: CorruptFiles,
+    /// The nodes that have to stand in for lost disks.
+    spared_nodes: BTreeSet<u64>,
     /// The corrupt last batch of each WAL that has not been reopened since, as (LSN, number of times that the WAL was
     /// opened).
     corrupt_tails: BTreeMap<NodeShard, (u64, u64)>,
@@ -501,6 +504,9 @@ impl FaultAtlas {
         is_affected: impl Fn(EntryKey, &StoredEntry) -> bool,
         allow_sole_copy: bool,
     ) -> bool {
+        if self.spared_nodes.contains(&shard.0) {
+            return false;
+        }
         let live = checkers.disk(shard).into_iter().flat_map(DiskChecker::live_entries);
         live.filter(|(key, entry)| is_affected(*key, entry)).all(|(key @ (partition, index, _), entry)| {
             let others = checkers.disks().filter(|(other, _)| other.0 != shard.0);

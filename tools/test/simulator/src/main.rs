@@ -35,6 +35,7 @@ mod members;
 mod node;
 mod node_configs;
 mod open_prediction;
+mod operator;
 mod panics;
 mod payload;
 mod profile;

@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tidelog::internal::Shard;
-use tidelog::internal::request::{NodeStatus, PartitionStatus};
+use tidelog::internal::request::PartitionStatus;
 use tidelog::internal::transport::{PeerMessage, Transport, owner};
 use tidelog_consensus::Replica;
 use tidelog_testing::internal::{Host, SimProcess, SimShard};
@@ -267,7 +267,8 @@ impl Process {
     }
 
     /// Returns the status of the node, merged over all shards.
-    pub(crate) fn node_status(&self) -> NodeStatus {
+    #[cfg(test)]
+    pub(crate) fn node_status(&self) -> tidelog::internal::request::NodeStatus {
         let mut merged = self.node().status();
         for shard_status in self.inner.shards[1..].iter().map(|sim_shard| sim_shard.node.status()) {
             merged.partitions.extend(shard_status.partitions);

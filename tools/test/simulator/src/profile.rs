@@ -171,15 +171,10 @@ pub(crate) struct Profile {
     /// The WAL's budget in bytes for unsorted segments, in which the entries of all partitions are interleaved. Above
     /// it, the WAL starts a segment rewrite, which copies their live entries into segments sorted by partition.
     pub(crate) wal_budget_bytes: u64,
-    /// Whether a cluster with state machines and membership changes accepts new nodes, although snapshots compact its
-    /// logs.
-    pub(crate) adds_nodes_despite_snapshots: bool,
     /// Whether the membership of partitions changes during the run.
     pub(crate) membership_changes: bool,
-    /// A node that joins after the faults. It is not in `nodes` until then.
+    /// A node that the operator adds. It is not in `nodes` until then.
     pub(crate) joined_node: Option<u64>,
-    /// Whether two of the three nodes lose their disks at the end of the run.
-    pub(crate) loses_majority: bool,
     /// Nodes that join later in a scenario. No other node's configuration lists them.
     pub(crate) later_nodes: Vec<u64>,
     /// Whether the nodes of a scenario know each other by host names.
@@ -287,13 +282,11 @@ impl Profile {
                 _ => 256,
             },
             wal_budget_bytes: u64::MAX,
-            adds_nodes_despite_snapshots: !random.coin(),
             embedded: false,
             disk_bytes: None,
             shards: Vec::new(),
             membership_changes: false,
             joined_node: None,
-            loses_majority: false,
             later_nodes: Vec::new(),
             host_names: false,
             hosts: 0,
@@ -344,18 +337,9 @@ impl Profile {
         self.follower_lag_limit.is_some()
     }
 
-    /// Whether a node can be added or lost at any time. This requires that neither retention nor snapshots remove
-    /// entries from a log.
+    /// Whether nodes can be added, and can lose their disks.
     pub(crate) fn can_add_nodes(&self) -> bool {
-        let retains_everything = !self.has_retention() && !self.limits_follower_lag();
-        let compacts_logs =
-            self.state_machines && !(self.membership_changes && self.adds_nodes_despite_snapshots);
-        retains_everything && !compacts_logs && !self.has_hostile_member && self.replication >= 3
-    }
-
-    /// Whether a partition can continue with one of its three nodes, and later add the other two again.
-    pub(crate) fn can_lose_majority(&self) -> bool {
-        self.can_add_nodes() && self.nodes.len() == 3
+        self.replication >= 3 && !self.has_hostile_member
     }
 
     /// Returns the maximum number of bytes that a replica retains, by its retention policy or for lagging replicas, or
@@ -410,7 +394,6 @@ impl Profile {
             core_fault: panic_on_poison,
             shared_sessions: false,
             sessions_per_connection: 256,
-            adds_nodes_despite_snapshots: true,
             ..Profile::basic(&mut Random::new(0))
         }
     }
@@ -506,8 +489,8 @@ impl Profile {
 
     /// Returns all nodes of the run, including those that join later.
     pub(crate) fn all_nodes(&self) -> impl Iterator<Item = u64> {
-        let joining_nodes = self.later_nodes.iter().copied().filter(|node| !self.nodes.contains(node));
-        self.nodes.iter().copied().chain(self.joined_node).chain(joining_nodes)
+        let joining_nodes = self.joined_node.iter().chain(&self.later_nodes);
+        self.nodes.iter().chain(joining_nodes.filter(|node| !self.nodes.contains(node))).copied()
     }
 
     /// Returns the listen address of each node of the cluster.

@@ -8,18 +8,16 @@
 //! The first argument of `ensure` and `violated` is the number of an invariant in `docs/internals/invariants.md`.
 
 mod addresses;
+mod bare_majority;
 mod consistent_core;
-mod disk_replacement;
-mod disk_rollback;
 mod every_copy;
 mod fault_free;
 mod focus;
 mod hostile;
-mod joined_node;
 mod kafka;
 mod logs;
-mod lost_quorum;
 mod members;
+mod operator;
 mod progress;
 mod restarts;
 mod stalls;
@@ -36,6 +34,7 @@ use crate::faults::member_changes::MemberChanges;
 use crate::faults::segment_loss::{self, SegmentLoss};
 use crate::faults::triggered::TriggeredFaults;
 use crate::kafka::KafkaClients;
+use crate::operator::{OPERATOR_ID, Operator, QuorumRecovery, Records};
 use crate::panics;
 use crate::profile::Profile;
 use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport};
@@ -65,6 +64,7 @@ struct Run {
     member_changes: MemberChanges,
     segment_loss: SegmentLoss,
     hostile: HostileTakeover,
+    operator: Operator,
 }
 
 /// Runs one seed to completion and returns its report.
@@ -80,7 +80,9 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     let mut profile = focus.draw_cluster(&mut random);
     profile.pace = Pace::draw(&switches);
     profile.add_features(&switches);
-    let seconds = options.seconds.unwrap_or_else(|| profile.pace.draw_seconds(&switches));
+    let seconds = options.seconds.unwrap_or_else(|| {
+        profile.pace.draw_seconds(&switches) + Operator::extra_seconds(&profile, &switches)
+    });
     let mut schedule = Schedule::draw(&switches, &profile, seconds);
     focus.arrange_faults(&mut schedule);
     let mut run = Run::new(world, profile, schedule, random);
@@ -123,18 +125,15 @@ fn run_all_phases(run: &mut Run, seconds: u64) -> CheckResult {
     run.run_until(seconds * SECOND, |_| false)?;
     basic::clear_zones(&mut run.testbed);
 
+    bare_majority::check_bare_majority(run)?;
     fault_free::begin_fault_free_phase(run)?;
     members::settle_members(run)?;
     logs::settle_logs(run)?;
     consistent_core::settle_map(run)?;
-    if !run.testbed.undecided {
-        check_liveness(run)?;
-    }
-    // A disk rollback can also leave a partition undecided, because the other nodes may have lost power while they
-    // wrote the same entries.
     if run.testbed.undecided {
         recover_undecided_partitions(run)?;
     } else {
+        check_liveness(run)?;
         run_destructive_trials(run)?;
     }
 
@@ -153,14 +152,16 @@ fn check_liveness(run: &mut Run) -> CheckResult {
     consistent_core::check_core_liveness(run)?;
     progress::check_progress(run)?;
     maybe_run_trial(run, "trial-disk-stall", 5, stalls::check_disk_stall)?;
-    maybe_run_trial(run, "trial-wal-space", 3, fault_free::check_wal_space)?;
-    maybe_run_trial(run, "trial-disk-rollback", 8, disk_rollback::check_disk_rollback)
+    maybe_run_trial(run, "trial-wal-space", 3, fault_free::check_wal_space)
 }
 
 /// Recovers the partitions that wait for an operator, and checks that they make progress again.
 fn recover_undecided_partitions(run: &mut Run) -> CheckResult {
     run.testbed.checkers.check_linearizable()?;
-    lost_quorum::recover_quorum(run)?;
+    run.operator.begin(&run.testbed, async |console| {
+        QuorumRecovery::new([].into(), Records::Survive).run(console).await
+    });
+    operator::wait_for_operator(run)?;
     fault_free::wait_for_progress(run)?;
     kafka::check_progress(run)?;
     let testbed = &mut run.testbed;
@@ -171,13 +172,8 @@ fn recover_undecided_partitions(run: &mut Run) -> CheckResult {
 
 /// Runs the trials that change the cluster's members or destroy data.
 fn run_destructive_trials(run: &mut Run) -> CheckResult {
-    joined_node::add_node(run)?;
-    maybe_run_trial(run, "trial-disk-replacement", 12, disk_replacement::replace_disk)?;
     maybe_run_trial(run, "trial-rejoin", 15, addresses::remove_and_rejoin_node)?;
     run.testbed.checkers.check_linearizable()?;
-    if run.testbed.profile.loses_majority {
-        lost_quorum::lose_majority(run)?;
-    }
     kafka::read_everything(run)?;
     hostile::run_hostile_phase(run)?;
     if !run.hostile.has_begun() {
@@ -226,11 +222,13 @@ impl Run {
         testbed.fault_counts.declare(InjectedFault::names());
         testbed.fault_counts.declare(GrayFaults::names());
         testbed.fault_counts.declare(MarkedFaults::names());
+        testbed.fault_counts.declare(Operator::names().chain([bare_majority::SERVED]));
         testbed.fault_counts.declare(progress::TRIALS);
         testbed.fault_counts.declare([restarts::CORRUPT_END, stalls::STALL_SURVIVED]);
         Run {
             gray: GrayFaults::new(testbed.world.seed()),
             switches: Switches::new(testbed.world.seed(), Overrides::new()),
+            operator: Operator::new(&testbed),
             testbed,
             schedule,
             triggered: TriggeredFaults::default(),
@@ -298,6 +296,7 @@ impl Run {
     /// Gives an event to the fault that it belongs to, or else to the testbed.
     fn handle_event(&mut self, event: SimEvent) -> CheckResult {
         match event {
+            SimEvent::Tick(OPERATOR_ID) => self.operator.tick(&mut self.testbed),
             SimEvent::Tick(id) if self.hostile.controls(id) => {
                 self.hostile.tick(&self.testbed);
                 Ok(())
@@ -339,6 +338,7 @@ impl Run {
         }
         self.gray.start(testbed, self.schedule.plan_from_ns);
         self.member_changes.start(testbed);
+        self.operator.start(testbed, &self.switches);
         testbed.cluster.node_configs.use_host_names = self.switches.is_on("host-names", 50);
         testbed.cluster.node_configs.randomize = self.switches.is_on("changed-configs", 40);
     }
@@ -354,6 +354,7 @@ impl Run {
             }
             InjectedFault::CopyDirectory => directories::copy(testbed, targets.node)?,
             InjectedFault::DuplicateDirectory => directories::duplicate(testbed, targets.node)?,
+            InjectedFault::WipeDirectory if self.operator.is_admitting(targets.node) => {}
             InjectedFault::WipeDirectory => directories::wipe(testbed, targets.node)?,
             InjectedFault::LoseSegment | InjectedFault::TruncateSegment => {
                 self.segment_loss.inject(testbed, fault, targets.node)?

@@ -111,7 +111,7 @@ pub(crate) enum InjectedFault {
     CrashInBootstrap,
     /// An initial member's disk is emptied before the bootstrap. Injected after the first boots.
     WipeInitialMember,
-    /// A disk is rolled back to an earlier state. Injected after the other faults have ended.
+    /// A disk is rolled back to an earlier state. Injected by the [operator](crate::operator).
     RollBackDisk,
 }
 

@@ -12,7 +12,7 @@ const ARGUMENT_BITS: u32 = 20;
 pub(crate) enum ScheduledEvent {
     /// The fault with this index in the run's schedule is due.
     Fault { index: usize },
-    /// The node starts, unless it is running or has no disk.
+    /// The node starts, unless it is running or is kept down.
     Boot(u64),
     /// The node reaches all other nodes again.
     HealNetwork(u64),

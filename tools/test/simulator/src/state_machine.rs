@@ -152,7 +152,6 @@ impl Journal {
     }
 
     /// Removes the states on disk.
-    #[cfg(test)]
     pub(crate) fn wipe(&self) {
         self.lock().disk.clear();
     }

@@ -35,7 +35,7 @@ use impostors::Impostors;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_metadata::PartitionMap;
-use tidelog_sim::{CrashPoint, DiskImage, Random, SimEvent, World};
+use tidelog_sim::{CrashPoint, Random, SimEvent, World};
 use tidelog_types::{NodeId, PartitionId};
 
 /// The time limit for a clean stop. Operations in flight drain for a bounded time.
@@ -67,8 +67,8 @@ pub(crate) struct Testbed {
     crashes: u64,
     /// The nodes that have been ticked since [`Testbed::forget_ticks`].
     ticked_nodes: BTreeSet<u64>,
-    /// The nodes that have lost their disk. The restart that an earlier crash has scheduled must not start them.
-    diskless: BTreeSet<u64>,
+    /// The nodes that stay down until they are booted. The restart that a crash has scheduled must not start them.
+    kept_down: BTreeSet<u64>,
     /// The extra time that a flush takes on each slow disk. It outlasts the node's process.
     flush_delays: BTreeMap<u64, Duration>,
     /// Whether the fault-free phase has begun, in which no operation fails any more.
@@ -107,7 +107,7 @@ impl Testbed {
             bootstrap_checker: BootstrapChecker::default(),
             crashes: 0,
             ticked_nodes: BTreeSet::new(),
-            diskless: BTreeSet::new(),
+            kept_down: BTreeSet::new(),
             flush_delays: BTreeMap::new(),
             fault_free: false,
             restarts_after_exit: true,
@@ -189,7 +189,7 @@ impl Testbed {
     pub(crate) fn on_scheduled_event(&mut self, event: ScheduledEvent) -> CheckResult {
         match event {
             ScheduledEvent::Boot(_) if self.is_shutting_down => {}
-            ScheduledEvent::Boot(id) if !self.diskless.contains(&id) => self.boot(id)?,
+            ScheduledEvent::Boot(id) if !self.kept_down.contains(&id) => self.boot(id)?,
             ScheduledEvent::HealNetwork(id) => {
                 self.other_nodes(id).for_each(|other| self.world.heal(id, other))
             }
@@ -260,7 +260,7 @@ impl Testbed {
         if self.world.is_up(id) {
             return Ok(());
         }
-        self.diskless.remove(&id);
+        self.kept_down.remove(&id);
         // Data that became durable during a crash belongs to the previous process.
         self.checkers.read_disk(id)?;
         let exit = if self.fault_free { self.start_process(id, None) } else { self.start_under_faults(id) };
@@ -328,6 +328,12 @@ impl Testbed {
         self.checkers.read_disk(id)
     }
 
+    /// Cuts a node's power, and keeps it down until it is booted.
+    pub(crate) fn keep_down(&mut self, id: u64) -> CheckResult {
+        self.kept_down.insert(id);
+        self.power_off(id)
+    }
+
     /// Handles a process that crashed or was killed, and schedules its restart.
     fn on_process_lost(&mut self, id: u64) {
         self.crashes += 1;
@@ -380,13 +386,13 @@ impl Testbed {
 
     /// Crashes the node and wipes its disk for good. At its next start, it requests to join the cluster.
     pub(crate) fn crash_and_wipe(&mut self, id: u64) -> CheckResult {
-        self.power_off(id)?;
+        self.keep_down(id)?;
         self.world.wipe(id);
         drop(self.world.take_durable(id));
         self.checkers.reset_disk(id);
+        self.atlas.forget_disk(&self.checkers, id);
         self.lost_entries.retain(|(node, _, _)| *node != id);
         self.cluster.joined.insert(id);
-        self.diskless.insert(id);
         Ok(())
     }
 
@@ -398,7 +404,12 @@ impl Testbed {
     }
 
     /// Cuts a node's power if it is running, and starts it on an earlier state of its disk.
-    pub(crate) fn start_on_older_disk(&mut self, id: u64, older_image: &DiskImage) -> CheckResult {
+    #[cfg(test)]
+    pub(crate) fn start_on_older_disk(
+        &mut self,
+        id: u64,
+        older_image: &tidelog_sim::DiskImage,
+    ) -> CheckResult {
         if self.world.is_up(id) {
             self.power_off(id)?;
         }

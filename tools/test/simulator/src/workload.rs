@@ -8,7 +8,6 @@ use crate::idle_periods::IdlePeriods;
 use crate::log_owner::{LogOwner, OwnerEvent};
 use crate::profile::{FIRST_CLIENT_ID, PORT, Profile};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog_sim::{Random, World};
 
@@ -236,14 +235,10 @@ impl Workload {
         self.send_as_operator(|client| client.trim(partition, before));
     }
 
-    /// Makes a client request one step of the recovery of a partition that has lost its majority.
-    pub(crate) fn recover(&mut self, step: tidelog_net::ClientRequest) {
-        self.send_as_operator(|client| client.submit_recovery_step(step));
-    }
-
     /// Makes a client request that the consistent core admit a node. With `replace`, the node replaces a lost data
     /// directory.
-    pub(crate) fn admit(&mut self, node: u64, address: SocketAddr, replace: bool) {
+    #[cfg(test)]
+    pub(crate) fn admit(&mut self, node: u64, address: std::net::SocketAddr, replace: bool) {
         self.send_as_operator(|client| client.admit(node, address, replace));
     }
 

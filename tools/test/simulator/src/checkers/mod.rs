@@ -18,6 +18,7 @@ mod disk;
 mod durable_log;
 mod election;
 mod exemptions;
+mod feature_levels;
 mod history;
 mod holders;
 mod kafka_groups;
@@ -79,6 +80,7 @@ use disk::PendingTruncation;
 pub(crate) use durable_log::{DurableLog, StoredEntry};
 use election::ElectionChecker;
 use exemptions::Exemptions;
+use feature_levels::FeatureLevelChecker;
 use holders::HolderChecker;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
@@ -130,6 +132,7 @@ pub(crate) struct Checkers {
     pub(crate) leased_keys: LeasedKeyChecker,
     pub(crate) watches: WatchChecker,
     denials: DenialChecker,
+    feature_levels: FeatureLevelChecker,
     copies: state_copies::StateCopyChecker,
     /// Checks each honest node in isolation. Set once a hostile (Byzantine) member is active.
     single_node: Option<SingleNodeChecker>,
@@ -190,6 +193,7 @@ impl Checkers {
             leased_keys: LeasedKeyChecker::default(),
             watches: WatchChecker::default(),
             denials: DenialChecker::default(),
+            feature_levels: FeatureLevelChecker::new(&profile.nodes),
             copies: state_copies::StateCopyChecker::default(),
             single_node: None,
             applied: BTreeMap::new(),
@@ -253,7 +257,7 @@ impl Checkers {
 
     /// Marks a node as hostile. From now on, each of the other nodes is checked in isolation.
     pub(crate) fn mark_hostile(&mut self, hostile: u64) {
-        self.disks.retain(|(node, _), _| *node != hostile);
+        self.ignore_disk(hostile);
         self.single_node = Some(SingleNodeChecker::default());
         self.elections = ElectionChecker::single_node();
     }
@@ -395,6 +399,7 @@ impl Checkers {
         if !self.disks.contains_key(&(id, 0)) {
             return Ok(());
         }
+        self.feature_levels.observe(node)?;
         self.check_removals(node)?;
         self.check_replicas(node, &hosted)?;
         self.check_sent_messages(node)?;
@@ -544,10 +549,17 @@ impl Checkers {
         Ok(())
     }
 
+    /// Stops following a node's disk until [`Checkers::reset_disk`] is called.
+    pub(crate) fn ignore_disk(&mut self, id: u64) {
+        self.disks.retain(|(node, _), _| *node != id);
+    }
+
     /// Resets the model of a node whose disk was replaced by an empty one.
     pub(crate) fn reset_disk(&mut self, id: u64) {
         let shard_count = self.shards.get(&id).copied().unwrap_or(1);
         self.catalog.record_wipe(id);
+        self.feature_levels.record_wipe(id);
+        self.applied.retain(|(node, _), _| *node != id);
         self.disks.extend((0..shard_count).map(|shard| ((id, shard), DiskChecker::new(id))));
     }
 

@@ -1,7 +1,6 @@
-//! The requests that a simulated operator sends: membership changes, recovery from a lost quorum, and feature levels.
+//! The administrative requests that a client sends among its appends: membership changes, trims and feature levels.
 
 use super::{Client, SentRequest};
-use std::net::SocketAddr;
 use tidelog::internal::request::{Operation, Request};
 use tidelog_metadata::Command;
 use tidelog_net::ClientRequest;
@@ -57,13 +56,9 @@ impl Client {
         self.submit(ClientRequest::new(request), SentRequest::Trim);
     }
 
-    /// Submits one step of a recovery from a lost quorum.
-    pub(crate) fn submit_recovery_step(&mut self, step: ClientRequest) {
-        self.submit(step, SentRequest::MembershipChange);
-    }
-
     /// Requests that the core admit a node. With `replace`, the node replaces a lost data directory.
-    pub(crate) fn admit(&mut self, node: u64, address: SocketAddr, replace: bool) {
+    #[cfg(test)]
+    pub(crate) fn admit(&mut self, node: u64, address: std::net::SocketAddr, replace: bool) {
         self.submit(ClientRequest::admit(NodeId(node), address, replace), SentRequest::MembershipChange);
     }
 

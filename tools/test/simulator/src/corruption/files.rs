@@ -122,6 +122,11 @@ impl CorruptFiles {
         Some(SUMMARY_FAULT_NAMES[corruption as usize])
     }
 
+    /// Forgets the summaries of a node's disk.
+    pub(super) fn forget_summaries(&mut self, node: u64) {
+        self.summaries.retain(|(shard, _)| shard.0 != node);
+    }
+
     /// Forgets the sorted segments that the WAL has released.
     pub(super) fn forget_released(&mut self, checkers: &Checkers) {
         self.sorted.retain(|(shard, number)| {

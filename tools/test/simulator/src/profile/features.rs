@@ -119,12 +119,11 @@ impl Profile {
         self.membership_changes =
             !self.has_hostile_member && self.replication >= 2 && switches.is_on("member-changes", 25);
         self.leader_transfers = switches.is_on("transfers", 30);
-        if self.can_add_nodes() && switches.is_on("trial-join", 12) {
+        if self.can_add_nodes() && switches.is_on("join", 15) {
             self.joined_node = Some(self.nodes.len() as u64 + 1);
         }
-        self.loses_majority = self.can_lose_majority() && switches.is_on("trial-lost-majority", 5);
-        // A state machine depends on its snapshots only if its log is compacted, so make sure that it is.
-        if self.state_machines && !self.can_add_nodes() && !self.has_retention() {
+        // A state machine depends on its snapshots only if its log is compacted, so make sure that it usually is.
+        if self.state_machines && !self.has_retention() && switches.is_on("retention-for-snapshots", 75) {
             self.retention.bytes = Some(self.snapshot_bytes);
         }
     }
@@ -156,7 +155,7 @@ impl Profile {
 
     /// Whether a node that lacks a state always has a peer with that state, and disk space for the peer's snapshot.
     fn has_spare_state_copy(&self) -> bool {
-        self.replication >= 3 && !self.has_hostile_member && !self.loses_majority && self.disk_bytes.is_none()
+        self.replication >= 3 && !self.has_hostile_member && self.disk_bytes.is_none()
     }
 }
 

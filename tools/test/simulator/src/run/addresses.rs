@@ -1,15 +1,19 @@
 //! Checks that changed addresses and zones become known, and that a node ID can leave the cluster and join it again.
 
 use super::Run;
-use super::disk_replacement::{CatchUpDeadline, admit_replacement};
+use super::consistent_core::settle_map;
 use super::fault_free::wait_for_progress;
+use super::operator::wait_for_operator;
 use crate::checkers::{CheckResult, ensure};
+use crate::operator::Admission;
 use crate::time::SECOND;
 use tidelog_metadata::Command;
 use tidelog_types::NodeId;
 
 /// The time limit, after the faults end, for all nodes to learn each other's registrations.
 const PROPAGATION_MAX_NS: u64 = 30 * SECOND;
+/// The time limit for a node to leave the cluster.
+const LEAVE_MAX_NS: u64 = 120 * SECOND;
 /// The interval between two checks.
 const POLL_INTERVAL_NS: u64 = SECOND / 8;
 
@@ -41,9 +45,9 @@ pub(super) fn remove_and_rejoin_node(run: &mut Run) -> CheckResult {
             &log_only_nodes
         };
     let Some(&id) = testbed.random.pick(candidates).filter(|_| can_remove_node) else { return Ok(()) };
-    let mut catch_up = CatchUpDeadline::new(testbed);
+    let deadline = testbed.now() + LEAVE_MAX_NS;
     while !run.testbed.leader_map().is_some_and(|map| map.has_left(NodeId(id))) {
-        ensure(39, catch_up.has_time_left(&mut run.testbed, &nodes), || {
+        ensure(39, run.testbed.now() < deadline, || {
             format!("node {id} does not leave: {}", run.testbed.cluster.describe().join("; "))
         })?;
         if run.testbed.leader_map().is_some_and(|map| !map.is_leaving(NodeId(id))) {
@@ -55,17 +59,22 @@ pub(super) fn remove_and_rejoin_node(run: &mut Run) -> CheckResult {
     if run.testbed.cluster.node_configs.use_host_names {
         run.testbed.cluster.node_configs.rename(&run.testbed.world, id);
     }
-    run.testbed.boot(id)?;
-    admit_replacement(run, id)?;
+    admit(run, id)?;
     run.testbed.fault_counts.record("members: a node id joined again");
     wait_for_registrations(run)?;
     wait_for_progress(run)
 }
 
+/// Has the operator start and admit a node with an empty disk, and waits until it has its share of the partitions.
+fn admit(run: &mut Run, id: u64) -> CheckResult {
+    run.operator.begin(&run.testbed, async move |console| Admission::new([id].into()).run(console).await);
+    wait_for_operator(run)?;
+    settle_map(run)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::joined_node::add_node;
 
     /// Regression (seed 7610033): the trial removed a node whose state machine copy no other node could take over.
     #[test]
@@ -73,9 +82,11 @@ mod tests {
         let mut run = Run::warmed_up(1, |profile| {
             (profile.state_machines, profile.joined_node, profile.state_machine_profile.log_only_from) =
                 (true, Some(4), Some(4));
-            (profile.membership_changes, profile.adds_nodes_despite_snapshots) = (true, true);
+            profile.membership_changes = true;
         });
-        add_node(&mut run).unwrap();
+        run.testbed.cluster.joined.insert(4);
+        run.testbed.profile.nodes.push(4);
+        admit(&mut run, 4).unwrap();
         remove_and_rejoin_node(&mut run).unwrap();
         assert_eq!(run.testbed.fault_counts.get("members: a node id joined again"), 1);
     }

@@ -88,7 +88,7 @@ pub(super) fn check_core_liveness(run: &mut Run) -> CheckResult {
 }
 
 /// Checks that all partitions have settled, and reverts any remaining operator commands.
-pub(super) fn check_settled(testbed: &mut Testbed) -> Result<(), String> {
+fn check_settled(testbed: &mut Testbed) -> Result<(), String> {
     let map = testbed.leader_map().ok_or("the core has no leader")?;
     let unavailable_nodes: Vec<NodeId> =
         map.nodes().iter().map(|(node, _)| node).filter(|node| !map.accepts_replicas(*node)).collect();

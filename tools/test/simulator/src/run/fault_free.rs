@@ -6,12 +6,13 @@
 //! simulated time.
 
 use super::Run;
+use super::operator::wait_for_operator;
 use crate::checkers::{CheckResult, Load, Violation, ensure, violated};
 use crate::testbed::{STOP_MAX, Testbed};
 use crate::time::{SECOND, nanos};
 
 /// The time limit for a node that is still opening its WAL when the faults end.
-const WAL_OPEN_MAX_NS: u64 = 600 * SECOND;
+pub(super) const WAL_OPEN_MAX_NS: u64 = 600 * SECOND;
 /// The clients pause after this time until such a node is back. Otherwise it would be minutes behind, which the time
 /// limits of the later checks do not allow for (seed 1040594).
 const WAL_OPEN_UNDER_LOAD_NS: u64 = 10 * SECOND;
@@ -32,8 +33,8 @@ pub(super) const PROGRESS_ACKS: u64 = 3;
 /// The interval between two checks for remaining corruption or of disk usage.
 const POLL_INTERVAL_NS: u64 = SECOND / 4;
 
-/// Ends all faults, starts every node, and checks that every partition soon has a leader (invariant 18).
-pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
+/// Ends all faults, but starts no node that is down.
+pub(super) fn end_faults(run: &mut Run) {
     run.testbed.set_fault_free();
     run.testbed.workload.disable_idle_periods();
     run.testbed.workload.set_owners_may_operate(false);
@@ -42,6 +43,12 @@ pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
     for id in run.testbed.profile.nodes.clone() {
         run.testbed.restore_disk_and_reboot(id);
     }
+}
+
+/// Ends all faults, starts every node, lets the operator finish, and checks that every partition soon has a leader
+/// (invariant 18).
+pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
+    end_faults(run);
     for id in run.testbed.profile.nodes.clone() {
         run.testbed.boot(id)?;
     }
@@ -59,6 +66,7 @@ pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
     // Wait for operations that were stalled when the faults ended.
     let stall_max_ns = run.schedule.stall_max_ns() + run.gray.flush_delay_max_ns();
     run.run_for_mostly_idle(stall_max_ns)?;
+    wait_for_operator(run)?;
     let timeout_ns = nanos(run.testbed.cluster.leaderless_timeout());
     let deadline = run.testbed.now() + timeout_ns;
     let has_leaders = run.run_until(deadline, |testbed| testbed.check_leaders().is_ok())?;

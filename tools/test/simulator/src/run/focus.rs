@@ -17,7 +17,7 @@ pub(super) enum Focus {
     None,
     /// Voters are replaced while leaders fail.
     Members,
-    /// Two of three nodes lose their disks at the end of the run.
+    /// At least half of the nodes lose their disks, while applications use the consistent core.
     LostMajority,
     /// Leaderships are transferred while nodes fail.
     Transfers,
@@ -54,10 +54,7 @@ impl Focus {
         let (on, off): (&[&str], &[&str]) = match self {
             Focus::None => (&[], &[]),
             Focus::Members => (&["member-changes", "trigger-joint-configuration"], &["hostile-member"]),
-            Focus::LostMajority => (
-                &["trial-lost-majority", "core-apps"],
-                &["retention-by-size", "retention-by-age", "lag-limit", "hostile-member", "trial-join"],
-            ),
+            Focus::LostMajority => (&["lost-majority", "core-apps"], &["hostile-member"]),
             Focus::Transfers => (&["transfers", "trigger-transfer"], &[]),
             Focus::LaggingFollowers => (&["lag-limit", "retention-by-size", "isolate-follower"], &[]),
             Focus::Corruption => (&["corruption"], &[]),
@@ -77,7 +74,7 @@ impl Focus {
         let is_suitable = |profile: &Profile| match self {
             Focus::None | Focus::Logs => true,
             Focus::Members => profile.nodes.len() >= 4,
-            Focus::LostMajority => profile.nodes.len() == 3,
+            Focus::LostMajority => profile.replication >= 3,
             Focus::KeyFlood => matches!(profile.nodes.len(), 2 | 3),
             Focus::Transfers | Focus::LaggingFollowers | Focus::Corruption | Focus::LoneTail => {
                 profile.replication >= 3

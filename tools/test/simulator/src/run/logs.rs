@@ -2,7 +2,6 @@
 //! completes, and nothing remains of a deleted log (invariants 45, 46).
 
 use super::Run;
-use super::consistent_core::settle_map;
 use crate::checkers::{CheckResult, ensure, is_created, violated};
 use crate::kafka::is_kafka_log;
 use crate::testbed::Testbed;
@@ -27,18 +26,6 @@ pub(super) fn settle_logs(run: &mut Run) -> CheckResult {
     })?;
     run.testbed.workload.verify_logs();
     wait_for_owners(run, "acquiring the writer of every partition")
-}
-
-/// Lets the owners run for another second after nodes have lost their disks, and checks their logs again.
-pub(super) fn exercise_logs_after_disk_loss(run: &mut Run) -> CheckResult {
-    if run.testbed.profile.owners == 0 {
-        return Ok(());
-    }
-    run.testbed.workload.set_owners_may_operate(true);
-    run.run_for(SECOND)?;
-    run.testbed.fault_counts.record("logs: used after disks were lost");
-    settle_logs(run)?;
-    settle_map(run)
 }
 
 fn wait_for_owners(run: &mut Run, work: &str) -> CheckResult {
