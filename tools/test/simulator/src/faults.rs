@@ -13,4 +13,5 @@ pub(crate) mod lone_tail;
 pub(crate) mod marked;
 pub(crate) mod member_changes;
 pub(crate) mod segment_loss;
+pub(crate) mod snapshot_corruption;
 pub(crate) mod triggered;

@@ -32,6 +32,7 @@ use crate::faults::lone_tail::LoneTail;
 use crate::faults::marked::MarkedFaults;
 use crate::faults::member_changes::MemberChanges;
 use crate::faults::segment_loss::{self, SegmentLoss};
+use crate::faults::snapshot_corruption;
 use crate::faults::triggered::TriggeredFaults;
 use crate::kafka::KafkaClients;
 use crate::operator::{OPERATOR_ID, Operator, QuorumRecovery, Records};
@@ -359,6 +360,7 @@ impl Run {
             InjectedFault::LoseSegment | InjectedFault::TruncateSegment => {
                 self.segment_loss.inject(testbed, fault, targets.node)?
             }
+            InjectedFault::CorruptSnapshot => snapshot_corruption::inject(testbed),
             InjectedFault::LoseFile => segment_loss::lose_file(testbed, targets.node)?,
             _ => basic::inject(testbed, fault, &targets),
         }

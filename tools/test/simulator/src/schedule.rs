@@ -107,6 +107,8 @@ pub(crate) enum InjectedFault {
     TruncateSegment,
     /// An old segment, a sorted segment or a segment summary is lost permanently.
     LoseFile,
+    /// A bit of a snapshot file is flipped. See [`crate::faults::snapshot_corruption`].
+    CorruptSnapshot,
     /// Power loss of an initial member during the bootstrap. Injected at the first boots.
     CrashInBootstrap,
     /// An initial member's disk is emptied before the bootstrap. Injected after the first boots.
@@ -141,9 +143,10 @@ const SCHEDULED_FAULTS: &[(InjectedFault, &str, u64)] = &[
     (InjectedFault::LoseSegment, "lose-segment", 12),
     (InjectedFault::TruncateSegment, "truncate-segment", 12),
     (InjectedFault::LoseFile, "lose-file", 15),
+    (InjectedFault::CorruptSnapshot, "corrupt-snapshot", 60),
 ];
 
-const FAULT_NAMES: [(InjectedFault, &str); 27] = [
+const FAULT_NAMES: [(InjectedFault, &str); 28] = [
     (InjectedFault::Crash, "process: one node loses power"),
     (InjectedFault::Kill, "process: one node is killed"),
     (InjectedFault::CrashAll, "process: all nodes lose power"),
@@ -168,6 +171,7 @@ const FAULT_NAMES: [(InjectedFault, &str); 27] = [
     (InjectedFault::LoseSegment, "directory: segment lost"),
     (InjectedFault::TruncateSegment, "directory: segment truncated"),
     (InjectedFault::LoseFile, "directory: old file lost permanently"),
+    (InjectedFault::CorruptSnapshot, "corruption: snapshot"),
     (InjectedFault::CrashInBootstrap, "process: crash during the bootstrap"),
     (InjectedFault::WipeInitialMember, "directory: initial member wiped"),
     (InjectedFault::RollBackDisk, "directory: rolled back"),

@@ -16,6 +16,7 @@ pub(crate) const NAMES: &[&str] = &[
     "changed-configs",
     "copy-directory",
     "core-apps",
+    "corrupt-snapshot",
     "corruption",
     "crash",
     "crash-all",
