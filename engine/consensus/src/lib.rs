@@ -36,7 +36,7 @@
 //!    (`partition/log/sessions/`), and `partition/rules.rs` checks it against the partition's state there
 //!    (`partition/log/state.rs`). The proposal is either rejected or assigned the next index and the next offsets.
 //! 2. `raft/proposals.rs` timestamps the entry (`raft/replicated_time.rs`). The shard writes the entry, and asks
-//!    which appends it may send to each peer (`raft/leading/sending.rs`, `raft/progress.rs`).
+//!    which appends it may send to each peer ([`Replica::take_append`], `raft/leading/sending.rs`, `raft/progress.rs`).
 //! 3. The local disk's ticket (`raft/durability/`) and the peers' replies (`raft/leading/replies.rs`) arrive.
 //!    `raft/membership/configuration.rs` computes the highest index that a majority has.
 //! 4. `raft/leader.rs` raises the high-water mark, and the shard responds to the client.
@@ -66,6 +66,8 @@
 //!    offers it a snapshot point (`raft/log/snapshot_point.rs`), which `raft/durability/marks.rs` builds.
 //! 2. The peer restarts its log after the snapshot point (`raft/catch_up.rs`). It replies once that is durable, and
 //!    appends resume.
+//! 3. If the peer's state machine has missed entries, `state_transfer.rs` decides which snapshot it needs. The shard
+//!    fetches that snapshot from any peer (`engine/node/src/snapshot/fetch.rs`), and the log stays as it is.
 //!
 //! **A candidate with corrupt entries**
 //! 1. An elected candidate has corrupt entries, so its shard requests them from the other voters

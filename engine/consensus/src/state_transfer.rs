@@ -82,6 +82,7 @@ impl StateTransfer<'_> {
 
     /// Whether a fetched snapshot must wait because the entries that it covers are still being replicated to this log.
     pub fn awaits_entries(replica: &Replica, covered: Position) -> bool {
+        // Every partition except the consistent core has settings, and only those partitions retain their entries.
         replica.expects_settings()
             && covered.index > replica.watermarks().high_water
             && !replica.durability().accepts_snapshot(covered)

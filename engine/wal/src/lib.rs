@@ -13,7 +13,7 @@
 //! # Guarantees
 //!
 //! - A ticket is reported durable only when its batch and all earlier batches are on stable storage.
-//! - A payload is copied once, and the same record bytes are written to disk and sent to peers.
+//! - A payload is copied at most once, and the same record bytes are written to disk and sent to peers.
 //! - After recovery, the WAL has the state as of some batch, which includes everything that was reported durable.
 //! - A corrupt batch that is known to have been durable is never mistaken for a torn tail.
 //! - After a clean close, the loss of the last batches is never mistaken for the end of the WAL.

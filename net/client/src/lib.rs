@@ -22,13 +22,6 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # Terms
-//! The glossary (`docs/reference/glossary.md`) defines the terms of the cluster. These belong to the client:
-//!
-//! - The *hello* is the first frame of each side on a connection. A node's hello names its cluster and lists the nodes.
-//! - A *lane* is the number that selects one of the client's connections to an address.
-//! - A *route* holds the known leader and the waiting requests of one destination, such as a partition.
-//!
 //! # Guarantees
 //! These implement requirement R4 in `docs/internals/requirements.md`.
 //!
@@ -49,8 +42,9 @@
 //! `docs/reference/glossary.md` defines the terms that all crates share. This crate owns the following ones.
 //!
 //! - *Seed*: a configured address, through which the other nodes of the cluster are found.
+//! - *Hello*: the first frame of each side on a connection. A node's hello names its cluster and lists the nodes.
 //! - *Lane*: the number by which a request selects one of the client's connections to an address.
-//! - *Route*: the queue of requests for one destination, such as a partition's leader.
+//! - *Route*: the known leader and the waiting requests of one destination, such as a partition.
 //! - *Long poll*: a read that waits at a node until there is new data, as when tailing a log or watching keys.
 
 pub mod admin;

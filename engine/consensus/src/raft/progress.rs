@@ -242,8 +242,8 @@ impl Progress {
             && self.lost_entry.is_none()
     }
 
-    /// Records that a snapshot point was sent, or that none is available now. The peer is probed if it does not
-    /// respond.
+    /// Records that a snapshot point was sent, or that the peer was notified that it needs a snapshot. The peer is
+    /// probed if it does not respond.
     pub(super) fn on_snapshot_point_sent(&mut self, now: Monotonic) {
         (self.mode, self.last_progress_at) =
             (ProgressMode::NeedsSnapshotPoint { since: now, notified: true }, now);

@@ -7,7 +7,8 @@
 //! | [`ClientTransport`] | the handlers of requests |
 //! | [`MembershipTransport`] | the shard, when the identity of this node or the members of the cluster change |
 //!
-//! The network crate implements these traits. A single node without a network uses [`NoTransport`].
+//! `NetTransport` (`net/server/src/transport.rs`) implements these traits. A single node without a network uses
+//! [`NoTransport`].
 
 use crate::config::Config;
 use crate::model::address_book::{AddressBook, DirectoryRegistration, Registration};

@@ -83,6 +83,7 @@ impl PartitionReplica {
                         self.handle(cx, Input::Committed(from, applied));
                     }
                 }
+                // `Snapshots::handle_incoming` takes the message during the housekeeping.
                 cx.outbox.push_snapshot_message(ReceivedSnapshotMessage {
                     partition: self.id,
                     from,

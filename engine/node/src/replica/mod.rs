@@ -469,7 +469,7 @@ impl PartitionReplica {
             );
         }
         if !retains_entries && !has_snapshot {
-            self.machine_driver().on_entries_lost(covered_index);
+            self.machine_driver().on_entries_skipped(covered_index);
         }
     }
 

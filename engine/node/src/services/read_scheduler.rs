@@ -7,7 +7,7 @@
 //!
 //! Reads for a lagging peer are rate-limited, and are ordered by their position in the WAL, so that partitions whose
 //! entries share a block read it together. [`Sweeps`] keeps that order. A read is exempt from the rate limit if the
-//! partition's entries are still waiting for a majority.
+//! partition's high-water mark has stopped moving although entries wait for a majority.
 
 use super::PendingRead;
 use super::sweeps::{SweepPermit, Sweeps};

@@ -4,9 +4,9 @@
 //! written, but the peer may have sent it already (see [`super::window`]). The file has the suffix `.recv` and the
 //! peer's node ID, and only parts with valid checksums are appended to it. The transfer can therefore resume after a
 //! broken channel, an unresponsive peer, or a restart of either node. The complete file is fsynced, read back, verified
-//! in full, and renamed. The snapshot takes effect once the log starts after it
-//! ([`PartitionReplica::install_snapshot`]), which is a single durable step. Until then, WAL recovery removes the
-//! renamed file.
+//! in full, and renamed. The snapshot takes effect once its snapshot mark is durable
+//! ([`PartitionReplica::install_snapshot`]), and until then WAL recovery removes the renamed file. Only the consistent
+//! core also restarts its log after the snapshot.
 //!
 //! - **Every request has a timeout.** If a peer does not respond, the request is retried, and eventually sent to
 //!   another peer.

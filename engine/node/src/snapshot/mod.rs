@@ -1,4 +1,4 @@
-//! Snapshots: files that replace the beginning of a partition's log.
+//! Snapshots: files that hold the state of a partition's state machine as of some entry.
 //!
 //! - `source`: the contents of a new snapshot, which an apply thread encodes.
 //! - `job`: the steps of writing one snapshot.

@@ -113,8 +113,9 @@ impl MachineDriver<'_> {
     }
 
     /// Handles a snapshot point that replaces the entries up to `covered_index` without a snapshot. A state machine
-    /// that has not applied these entries then needs the snapshot of a peer.
-    pub(crate) fn on_entries_lost(&mut self, covered_index: Index) {
+    /// that has not applied these entries then needs the snapshot of a peer. `Replicas::poll_touched` notices that,
+    /// and the housekeeping starts the fetch (`snapshot/fetch.rs`).
+    pub(crate) fn on_entries_skipped(&mut self, covered_index: Index) {
         self.applier.skip_to(covered_index);
         self.replica.environment_mut().missing_state = self.applier.needs_peer_snapshot(self.replica);
     }

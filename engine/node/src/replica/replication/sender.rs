@@ -1,6 +1,7 @@
 //! [`EntrySender`]: sends a leader's entries and snapshot points to its followers.
 //!
-//! - **Entries** are sent from the tail cache, or from disk for lagging peers.
+//! - **Entries** are sent from the tail cache, or from disk for lagging peers. A completed read of the disk touches
+//!   the replica (`Replicas::on_read_completed`), whose next poll sends the entries.
 //! - **Snapshot points** are sent to a follower whose next entries this log has removed. A snapshot point is one
 //!   record, so it is verified like an entry, and it counts as bulk data in flight.
 

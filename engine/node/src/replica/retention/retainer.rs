@@ -6,8 +6,8 @@
 //!
 //! Removable entries are still retained for a while: for the state machine, for reads in progress, and for lagging
 //! replicas. Entries are retained for a replica only up to a limit in bytes and time, so a replica that never returns
-//! cannot fill the disk; it then needs a snapshot. Readers see a new log start immediately, even if entries below it
-//! are still retained.
+//! cannot fill the disk; it then needs a snapshot point, and a snapshot too if it has a state machine. Readers see a
+//! new log start immediately, even if entries below it are still retained.
 //!
 //! When disk space is short, the WAL lowers that limit to a share of the free space, so that the entries are removed
 //! before the disk is full. A follower does not know how far behind a peer is, so it then gives up its entire

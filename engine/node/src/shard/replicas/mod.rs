@@ -363,9 +363,9 @@ impl Replicas {
         changed_partitions.into_iter().for_each(|id| _ = self.running.touch(id));
     }
 
-    /// Polls each touched replica, which sends its entries, publishes its watermarks and schedules its next timer.
-    /// Returns whether an idle period has ended, after which idle queues release their memory. `leader_first` is the
-    /// setting `replication.leader_first`.
+    /// Polls each touched replica, which sends its entries, publishes its watermarks and schedules its next timer, and
+    /// notes which replicas must take or fetch a snapshot. Returns whether an idle period has ended, after which idle
+    /// queues release their memory. `leader_first` is the setting `replication.leader_first`.
     #[inline]
     pub(super) fn poll_touched(
         &mut self,
