@@ -118,8 +118,8 @@ id!(
 );
 
 impl PartitionId {
-    /// The partition of the consistent core, the cluster's metadata store. It has this id in every cluster: on disk, on
-    /// the wire and in status reports. It accepts commands, and rejects appends and sessions.
+    /// The partition of the consistent core. It has this id in every cluster: on disk, on the wire and in status
+    /// reports. It accepts commands, and rejects appends and sessions.
     pub const CORE: PartitionId = PartitionId(u64::MAX);
 }
 

@@ -39,6 +39,8 @@ fn after_help() -> String {
          `tidelog COMMAND -h` shows the common flags and examples, and --help all flags.\n\
          To set up a real cluster, begin with `tidelog config --help`.\n\
          Kafka-style aliases: topic (log), produce (append) and consume (tail).\n\
+         The consistent core is the Raft group that stores the cluster's metadata.\n\
+         A partition's generation is Raft's term.\n\
          Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.\n\
          Errors and logs go to stderr. Set TIDELOG_LOG=info to see more.",
     );

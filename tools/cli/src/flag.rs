@@ -100,7 +100,7 @@ pub(crate) fn partition(text: &str) -> Result<u64, String> {
         _ => text.parse().map_err(|_| {
             format!(
                 "{text:?} is not a partition: expected a number, or `core` for the \
-            consistent core (the cluster's metadata)"
+            consistent core"
             )
         }),
     }

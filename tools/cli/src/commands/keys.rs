@@ -26,8 +26,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog kv list jobs/ --cluster 127.0.0.1:7101 --output json
 
 The metadata store is a small key-value store, similar to etcd, for data that all your applications must agree on, \
-such as settings, owners and addresses. It is kept by the consistent core, the Raft group that stores the cluster's \
-metadata. Every change gets a version from one increasing sequence, like a revision in etcd.
+such as settings, owners and addresses. It is kept by the consistent core. Every change gets a version from one \
+increasing sequence, like a revision in etcd.
 
 A value can have up to 24 KiB, and the whole store up to 64 MiB. Append larger data to a log.";
 const GET_EXAMPLES: &str = "Examples:

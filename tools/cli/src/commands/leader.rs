@@ -31,7 +31,7 @@ A transfer that is not possible yet is retried until --timeout, for example whil
 after an election. Interrupting the command does not cancel a transfer in progress, and it is safe to run the \
 command again. It exits with 1 if any transfer fails, and prints the reason.
 
-The output shows the new leader and its generation (Raft's term).";
+The output shows the new leader and its generation.";
 
 /// The maximum number of concurrent leadership transfers.
 const CONCURRENT_TRANSFERS_MAX: usize = 64;

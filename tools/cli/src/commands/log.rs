@@ -69,8 +69,8 @@ const SEAL_EXAMPLES: &str = "Examples:
 Sealing cannot be undone. A sealed log rejects all appends, but it can still be read, trimmed and deleted. If the \
 log requires fencing tokens, or a client has acquired the partition's exclusive writer, pass --fence or --force.
 
-The command first prevents new partitions from being added, which requires a quorum of the consistent core (the Raft \
-group that stores the cluster's metadata). It then seals each partition separately. If a partition does not respond, \
+The command first prevents new partitions from being added, which requires a quorum of the consistent core. It then \
+seals each partition separately. If a partition does not respond, \
 the others are still sealed and the command exits with 1; run it again to finish.";
 const DELETE_EXAMPLES: &str = "Examples:
   tidelog log create region-7 --cluster 127.0.0.1:7101

@@ -91,8 +91,8 @@ const DRAIN_EXAMPLES: &str = "Examples:
   tidelog node drain 2 --keep-replicas --cluster 127.0.0.1:7101
 
 The node transfers the leadership of every partition that another voter can lead. Its replicas then move to other \
-nodes, if there are enough, and so does its vote in the consistent core (the Raft group that stores the cluster's \
-metadata). The node stays a member of the cluster, and `tidelog node undrain` ends the drain. The last undrained node \
+nodes, if there are enough, and so does its vote in the consistent core. The node stays a member of the cluster, and \
+`tidelog node undrain` ends the drain. The last undrained node \
 cannot be drained.
 
 For a short maintenance, use --keep-replicas: the node then only stops leading, until it is undrained or restarted.

@@ -12,8 +12,8 @@ use tidelog_types::{Index, PartitionId};
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog recover skip-entry 812 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-Use this command only if `tidelog status` reports an entry that the consistent core (the Raft group that stores the \
-cluster's metadata) cannot apply. The core then discards that entry and the commands that followed it, whose clients \
+Use this command only if `tidelog status` reports an entry that the consistent core cannot apply. The core then \
+discards that entry and the commands that followed it, whose clients \
 were told that the outcome is unknown.
 
 First start every node that can run. The command fails if any node has applied the entry, because the other nodes \

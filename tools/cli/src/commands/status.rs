@@ -23,8 +23,9 @@ pub(crate) const EXAMPLES: &str = "Examples:
 One address is enough, because the other nodes are discovered through it. A WAIT line reports something that is \
 blocked, and suggests a command.
 
-With --partitions, `offsets` is the range of record offsets, and `generation` is Raft's term. The other positions are \
-indexes of Raft entries, each of which can hold many records: `readable` is the first entry that can be read, entries \
+With --partitions, `offsets` is the range of record offsets, and `generation` rises with each election. The other \
+positions are indexes of Raft entries, each of which can hold many records: `readable` is the first entry that can \
+be read, entries \
 before `low-water` may be deleted (`held by` says what keeps the rest), `snapshot` and `applied` show the state \
 machine's progress, `durable` is the last fsynced entry, `high-water` the last committed one, and `last` the last one \
 in the log. `lag` is the number of committed entries by which the replica trails the most advanced one.

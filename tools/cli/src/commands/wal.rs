@@ -43,7 +43,7 @@ pub(crate) enum Command {
   tidelog wal dump data/n1 --kind hard_state --kind truncate --output json
 
 The node may be running. Records are shown as they were written, including entries that a later `truncate` record \
-removed. A `hard_state` record stores a replica's generation (Raft's term) and vote.
+removed. A `hard_state` record stores a replica's generation and vote.
 
 With a filter, only the segments and batches that contain a matching record are shown. --from and --to select the \
 entries in a range of Raft indexes, and the control records that affect that range. Partitions are identified by \
@@ -68,7 +68,7 @@ needed.
 The node may be running, but the batch that it is writing then looks like a torn tail.
 
 With --compare, the logs may differ only in uncommitted entries, which the next leader removes. The command also exits \
-with code 1 if committed entries differ, or if two entries have the same index and generation (Raft's term) but \
+with code 1 if committed entries differ, or if two entries have the same index and generation but \
 different contents.")]
     Verify(VerifyArgs),
     /// List or repair corruption that needs no other replica

@@ -20,8 +20,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog health --can-stop 2 --wait 5min --cluster 127.0.0.1:7101
 
 The exit code is 0 if every partition is available with all its replicas, and nothing is slow or stuck. Otherwise it \
-is 1, and the output lists the problems. The check includes the consistent core, the Raft group that stores the \
-cluster's metadata. For details on each node, run `tidelog status`.
+is 1, and the output lists the problems. The check includes the consistent core. For details on each node, run \
+`tidelog status`.
 
 In a rolling restart, use --can-stop before you stop each node. The exit code is then 0 if every partition keeps a \
 working quorum without that node, or without all nodes of that host.";

@@ -44,7 +44,7 @@ const LIST_EXAMPLES: &str = "Examples:
   tidelog partition list --cluster 127.0.0.1:7101
   tidelog partition list default --moving --cluster 127.0.0.1:7101 --output json
 
-The placement comes from the consistent core, the Raft group that stores the cluster's metadata. The core moves \
+The placement comes from the consistent core. The core moves \
 replicas automatically when nodes join, leave or are drained. Voters elect the leader and form the quorum; \
 learners receive the log but do not vote. `tidelog status --partitions` shows the members as each replica sees them, \
 also for the core.";
@@ -85,7 +85,7 @@ const RECONFIGURE_EXAMPLES: &str = "Examples:
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --cluster 127.0.0.1:7101
 
 Normally, use `tidelog partition move`. This command is for emergencies: it ignores zones, and works without the \
-consistent core (the Raft group that stores the cluster's metadata).
+consistent core.
 
 First read the partition's configuration id with `tidelog partition list --output json`, and pass it as --expect. If \
 that id is out of date, the command fails and prints the current members with their id. New voters \

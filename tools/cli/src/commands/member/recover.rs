@@ -50,8 +50,8 @@ First start every node that can still run, and pass the addresses of all nodes i
 nothing. One plan covers all affected partitions, and lists the entries that each would discard. Its last line is the \
 `tidelog recover apply` command that executes it.
 
-The plan also lists orphans: partitions that belong to no log, because a recovery of the consistent core (the Raft \
-group that stores the cluster's metadata) lost the record of their creation. They keep their records, and \
+The plan also lists orphans: partitions that belong to no log, because a recovery of the consistent core lost the \
+record of their creation. They keep their records, and \
 `tidelog recover name` makes them a log again.
 
 Exits with code 1 if a partition is unavailable, has diverged (split brain), or has an unfinished recovery.";
@@ -73,13 +73,13 @@ plan differs from --plan, and it waits until every surviving replica has had no 
 If the command is interrupted, run it again. If the missing nodes have come back in the meantime, that releases the \
 replicas that were prepared for the recovery; omit --lost if all nodes are reachable.
 
-If both a partition and the consistent core (the cluster's metadata store) are recovered, that log's retention is \
+If both a partition and the consistent core are recovered, that log's retention is \
 suspended, because a change to its retention settings may have been lost. Check `tidelog log list`, and then run \
 `tidelog log alter NAME --resume-retention`.";
 const NAME_EXAMPLES: &str = "Example:
   tidelog recover name OLD --as NEW --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 
-A recovery of the consistent core (the Raft group that stores the cluster's metadata) can lose the record of a log's \
+A recovery of the consistent core can lose the record of a log's \
 creation. The log's partitions then become orphans, which `tidelog recover plan` lists with their old log name.
 
 This command makes them a log again, with their records, settings and partition numbers. Orphans that had been added \

@@ -56,7 +56,7 @@ enum Kind {
     ClearAlarm,
     /// Range of corrupt entries that a disaster recovery has skipped
     Skip,
-    /// Raft hard state: the replica's current generation (Raft's term) and its vote
+    /// Raft hard state: the replica's current generation and its vote
     HardState,
     /// Truncation of the entries after an index, because they conflict with the leader's log
     Truncate,
