@@ -34,7 +34,9 @@ pub(crate) const CORE_SUBJECT: &str = "the consistent core";
 
 /// Returns a random number from the client's backend, so that simulated runs stay deterministic.
 pub(crate) fn random(client: &Client) -> u64 {
-    client.cluster().backend().clock().unique_id() as u64
+    // A simulated clock's ids have the same lower half in every process, and the same upper half within a process.
+    let id = client.cluster().backend().clock().unique_id();
+    (id >> 64) as u64 ^ id as u64
 }
 
 /// Sleeps on the client's clock, which may be simulated.
