@@ -55,8 +55,7 @@ pub(super) fn corrupt_every_copy(run: &mut Run) -> CheckResult {
         }
         wait_for_progress(run)?;
     }
-    // An entry without records at the old end of the log is only removed together with the next record.
-    trim(run, partition, end_offset + 1)?;
+    trim(run, partition, end_offset)?;
     wait_for_repairs(run)
 }
 
@@ -94,8 +93,6 @@ mod tests {
         let mut run = Run::warmed_up(1, |profile| profile.payload_max = 256);
         corrupt_every_copy(&mut run).unwrap();
         assert_eq!(run.testbed.fault_counts.get(FAULT_NAME), 1);
-        // Replicas remove the trimmed entries some time after the trim is committed.
-        run.run_for(2 * SECOND).unwrap();
         assert_eq!(run.testbed.cluster.corrupt_entries(), []);
     }
 }
