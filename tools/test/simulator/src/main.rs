@@ -13,6 +13,7 @@
 //!
 //! `tools/test/simulator/README.md` describes the faults and the checkers.
 
+mod backups;
 mod campaign;
 mod certificate;
 mod checkers;

@@ -504,6 +504,15 @@ impl Profile {
         self.batch_size = BatchSize::Large;
     }
 
+    /// Enlarges the WAL's batches until a request of `bytes` fits into one. A larger request would wait for ever.
+    pub(crate) fn fit_requests_of(&mut self, bytes: usize) {
+        for size in [BatchSize::Medium, BatchSize::Large] {
+            if bytes > self.batch_bytes_max() / 2 {
+                self.batch_size = self.batch_size.max(size);
+            }
+        }
+    }
+
     /// Returns the size of the largest WAL batch.
     const fn batch_bytes_max(&self) -> usize {
         match self.batch_size {

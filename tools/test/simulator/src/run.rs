@@ -8,6 +8,7 @@
 //! The first argument of `ensure` and `violated` is the number of an invariant in `docs/internals/invariants.md`.
 
 mod addresses;
+mod backups;
 mod bare_majority;
 mod consistent_core;
 mod every_copy;
@@ -23,6 +24,7 @@ mod restarts;
 mod stalls;
 
 use crate::SimOptions;
+use crate::backups::Backups;
 use crate::checkers::{CheckResult, Violation};
 use crate::faults::basic::{self, Targets};
 use crate::faults::directories;
@@ -66,6 +68,7 @@ struct Run {
     segment_loss: SegmentLoss,
     hostile: HostileTakeover,
     operator: Operator,
+    backups: Option<Backups>,
 }
 
 /// Runs one seed to completion and returns its report.
@@ -123,18 +126,22 @@ fn run_all_phases(run: &mut Run, seconds: u64) -> CheckResult {
     run.start_faults();
     directories::boot_initial_members(&mut run.testbed, &run.switches)?;
     run.testbed.workload.start();
+    run.backups = Backups::draw(&run.switches, &mut run.testbed);
     run.run_until(seconds * SECOND, |_| false)?;
     basic::clear_zones(&mut run.testbed);
 
     bare_majority::check_bare_majority(run)?;
     fault_free::begin_fault_free_phase(run)?;
+    backups::settle_backups(run)?;
     members::settle_members(run)?;
     logs::settle_logs(run)?;
     consistent_core::settle_map(run)?;
     if run.testbed.undecided {
+        backups::check_restores(run)?;
         recover_undecided_partitions(run)?;
     } else {
         check_liveness(run)?;
+        backups::check_restores(run)?;
         run_destructive_trials(run)?;
     }
 
@@ -150,6 +157,7 @@ fn check_liveness(run: &mut Run) -> CheckResult {
     fault_free::wait_for_catch_up(run)?;
     kafka::check_progress(run)?;
     fault_free::wait_for_repairs(run)?;
+    backups::take_last_backup(run)?;
     consistent_core::check_core_liveness(run)?;
     progress::check_progress(run)?;
     maybe_run_trial(run, "trial-disk-stall", 5, stalls::check_disk_stall)?;
@@ -238,6 +246,7 @@ impl Run {
             member_changes: MemberChanges::default(),
             segment_loss: SegmentLoss::default(),
             hostile: HostileTakeover::default(),
+            backups: None,
         }
     }
 
@@ -301,6 +310,9 @@ impl Run {
             SimEvent::Tick(id) if self.hostile.controls(id) => {
                 self.hostile.tick(&self.testbed);
                 Ok(())
+            }
+            SimEvent::Tick(id) if let Some(backups) = self.backups.as_mut().filter(|it| it.controls(id)) => {
+                backups.tick(id, &mut self.testbed)
             }
             SimEvent::Alarm(tag) if let Some(event) = ScheduledEvent::from_tag(tag) => {
                 self.on_scheduled_event(event)

@@ -95,9 +95,11 @@ struct JournalState {
     steps: Vec<StateMachineStep>,
     /// The on-disk state of each partition, as (current state, state at the last flush).
     disk: BTreeMap<PartitionId, (StateMachineState, StateMachineState)>,
+    /// The current state of each state machine of the running process.
+    current: BTreeMap<PartitionId, StateMachineState>,
     /// The partitions whose snapshots fail.
     failing_snapshots: Vec<PartitionId>,
-    /// The size of every snapshot, if a test needs a larger one than usual.
+    /// The size of every snapshot, if a run needs another than the usual one.
     snapshot_bytes: Option<usize>,
     /// Whether state machines fail with `StopPartition` instead of opening or applying.
     stops_partition: bool,
@@ -134,6 +136,7 @@ impl Journal {
             random,
             steps,
             disk,
+            current: BTreeMap::new(),
             failing_snapshots,
             snapshot_bytes: None,
             stops_partition: false,
@@ -149,6 +152,12 @@ impl Journal {
     /// Returns how often each state machine fault has occurred, by its name in reports.
     pub(crate) fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.lock().counts.clone()
+    }
+
+    /// Returns the end offset of the records in a partition's current state, and their hash.
+    pub(crate) fn state_of(&self, partition: PartitionId) -> (u64, u32) {
+        let state = self.lock().current.get(&partition).copied().unwrap_or_default();
+        (state.at.map_or(0, |at| at.end.0), state.hash)
     }
 
     /// Removes the states on disk.
@@ -173,7 +182,6 @@ impl Journal {
     }
 
     /// Pads all further snapshots to this size.
-    #[cfg(test)]
     pub(crate) fn set_snapshot_bytes(&self, bytes: usize) {
         self.lock().snapshot_bytes = Some(bytes);
     }
@@ -188,6 +196,7 @@ impl Journal {
     pub(crate) fn restart(&self) {
         let mut journal = self.lock();
         journal.steps.clear();
+        journal.current.clear();
         for (partition, (current, flushed)) in std::mem::take(&mut journal.disk) {
             if !(journal.loses_state && journal.draw_fault("state machines: state lost", 3)) {
                 let current = if journal.draw_fault("state machines: state reverts to its last flush", 2) {
@@ -253,6 +262,7 @@ impl RecordingStateMachine {
 
     fn set_state(&mut self, state: StateMachineState) {
         self.state = state;
+        self.journal.lock().current.insert(self.partition, state);
         if self.on_disk {
             self.journal.lock().disk.entry(self.partition).or_default().0 = state;
         }
@@ -280,6 +290,7 @@ impl StateMachine for RecordingStateMachine {
         self.maybe_request_retry(8)?;
         self.state =
             self.journal.lock().disk.get(&self.partition).map(|(current, _)| *current).unwrap_or_default();
+        self.journal.lock().current.insert(self.partition, self.state);
         self.is_from_log = false;
         self.report_state(StateMachineStepKind::Opened);
         Ok(if self.on_disk { self.state.at.map_or(Stored::Empty, Stored::At) } else { Stored::InMemory })

@@ -11,6 +11,7 @@ use tidelog_sim::Random;
 /// The names of all switches, in alphabetical order. The command line accepts only these, and a campaign fails if one
 /// of its seeds turns on another switch.
 pub(crate) const NAMES: &[&str] = &[
+    "backups",
     "bare-majority",
     "certificates",
     "changed-configs",

@@ -8,7 +8,7 @@ mod abandoned;
 
 use super::compaction::{Set, covered_offsets, is_superseded};
 use super::content::{CommittedEntry, Contents, EntryContent};
-use super::ledger::{Ledger, LedgerState, appends};
+use super::ledger::{INITIAL_STATE, Ledger, LedgerState, appends};
 use super::violation::{CheckResult, ensure, violated};
 use crate::members::{Member, Members};
 use crate::payload::AppendId;
@@ -254,6 +254,11 @@ impl Commits {
     /// The newest committed state of a partition, if it has any entry.
     pub(crate) fn state(&self, partition: u64) -> Option<&LedgerState> {
         self.logs.get(&partition).map(|log| log.ledger.latest_state())
+    }
+
+    /// Returns the states of a partition after the entries from `first` to `last`. There is at least one.
+    pub(super) fn states_between(&self, partition: u64, (first, last): (u64, u64)) -> Vec<&LedgerState> {
+        self.logs.get(&partition).map_or(vec![&INITIAL_STATE], |log| log.ledger.states_between(first, last))
     }
 
     /// Checks the end offset and the partition state that a replica has derived from its committed entries (invariants

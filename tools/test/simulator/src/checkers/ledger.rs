@@ -36,19 +36,19 @@ pub(crate) struct LedgerState {
     /// (bit 0: fence required).
     pub(crate) settings: Option<(u64, [u64; 5])>,
     /// The cursors that were set and not deleted.
-    cursors: BTreeMap<CursorKey, LedgerCursor>,
+    pub(super) cursors: BTreeMap<CursorKey, LedgerCursor>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct LedgerCursor {
-    offset: u64,
+pub(super) struct LedgerCursor {
+    pub(super) offset: u64,
     /// The replicated time at which it expires.
-    expires_at: u64,
+    pub(super) expires_at: u64,
     /// The fencing token that the cursor was set with, or 0 for none.
     token: u64,
 }
 
-static INITIAL_STATE: LedgerState = LedgerState {
+pub(super) static INITIAL_STATE: LedgerState = LedgerState {
     start: 0,
     set: None,
     writer: None,
@@ -163,6 +163,12 @@ impl Ledger {
         [earlier.last().map_or(&INITIAL_STATE, |(_, state)| state)]
             .into_iter()
             .chain(later.iter().map(|(_, state)| state))
+    }
+
+    /// Returns the states after the entries from `first` to `last`, each once.
+    pub(super) fn states_between(&self, first: u64, last: u64) -> Vec<&LedgerState> {
+        let changes = self.states.iter().filter(|(index, _)| first < *index && *index <= last).count();
+        self.states_since(first).take(1 + changes).collect()
     }
 
     /// Checks that a replica has the state that the entries up to its high-water mark define, or a later state, which a

@@ -46,6 +46,11 @@ impl MapChecker {
         self.versions.clear();
     }
 
+    /// Returns the maps that were seen with a version from `first` to `last`, oldest first.
+    pub(super) fn between(&self, first: u64, last: u64) -> impl DoubleEndedIterator<Item = &PartitionMap> {
+        self.versions.range(first..=last).map(|(_, (map, _))| map)
+    }
+
     /// Returns a node's copy of the partition map.
     pub(crate) fn map_of(node: &Node) -> Option<&PartitionMap> {
         node.process.as_ref()?.shards().find_map(Shard::partition_map)

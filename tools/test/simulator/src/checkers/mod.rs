@@ -7,6 +7,7 @@
 //!
 //! A *hostile* member is a Byzantine one, which sends false messages.
 
+pub(crate) mod backups;
 mod batch_location;
 mod catalog;
 mod catch_up;
@@ -258,6 +259,11 @@ impl Checkers {
     /// Marks a node as hostile. From now on, each of the other nodes is checked in isolation.
     pub(crate) fn mark_hostile(&mut self, hostile: u64) {
         self.ignore_disk(hostile);
+        self.check_nodes_in_isolation();
+    }
+
+    /// From now on, checks only the invariants that one node can keep by itself.
+    pub(crate) fn check_nodes_in_isolation(&mut self) {
         self.single_node = Some(SingleNodeChecker::default());
         self.elections = ElectionChecker::single_node();
     }

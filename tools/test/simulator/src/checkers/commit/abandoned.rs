@@ -86,6 +86,18 @@ impl Commits {
         self.abandoned(partition).len()
     }
 
+    /// Like [`Commits::losses`], for all partitions together.
+    pub(in crate::checkers) fn total_losses(&self) -> usize {
+        self.abandoned.values().map(Vec::len).sum()
+    }
+
+    /// Returns the highest timestamp in any current or abandoned history.
+    pub(in crate::checkers) fn newest_timestamp(&self) -> u64 {
+        let abandoned = self.abandoned.values().flatten().map(|abandoned| &abandoned.log);
+        let last_entries = self.logs.values().chain(abandoned).filter_map(|log| log.entries.last());
+        last_entries.map(|entry| entry.timestamp).max().unwrap_or(0)
+    }
+
     /// Returns the number of the abandoned history that has an entry, unless the current history has it too.
     fn history_of(&self, partition: u64, (index, generation): (u64, u64)) -> Option<usize> {
         let number = self.abandoned(partition).iter().rposition(|log| log.has_lost(index, generation))?;
