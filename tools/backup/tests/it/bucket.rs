@@ -79,7 +79,7 @@ impl FaultyBucket {
         self.state.lock().unwrap()
     }
 
-    pub(crate) fn random_below(&self, limit: u64) -> u64 {
+    fn random_below(&self, limit: u64) -> u64 {
         self.state().rng.next_u64() % limit
     }
 

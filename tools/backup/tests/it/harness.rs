@@ -131,13 +131,6 @@ impl Destination {
         }
     }
 
-    /// Returns an independent copy of the destination.
-    pub(crate) fn copy(&self) -> Destination {
-        let copy = Destination::new();
-        self.files().into_iter().for_each(|(path, content)| copy.set_file(&path, Some(content)));
-        copy
-    }
-
     /// Returns a backup call that has not begun. It makes progress only while the test polls it.
     pub(crate) fn backup_future(
         &self,

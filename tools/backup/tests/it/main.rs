@@ -7,7 +7,6 @@ mod files;
 mod harness;
 mod holds;
 mod logs;
-mod model;
 mod point_in_time;
 mod pruning;
 mod states;
