@@ -326,6 +326,11 @@ impl KafkaClients {
     pub(crate) fn compacted_partitions(&self) -> Vec<u64> {
         self.host.topics.borrow().compacted_partitions()
     }
+
+    /// See [`TopicChecker::may_skip`].
+    pub(crate) fn may_skip(&self, partition: u64, offsets: Range<u64>) -> Option<bool> {
+        self.host.topics.borrow().may_skip(partition, offsets)
+    }
 }
 
 /// Creates the topics, and introduces their partitions to the checker.

@@ -92,10 +92,15 @@ impl Backups {
                 only_log: options.log.as_ref().map(|(name, _)| name.clone()),
             };
             let (logs, keys) = target.read_back(&outcome)?;
-            self.checker.check_restored(&point, &logs, &keys, &source.checkers).map_err(|violation| {
-                let message = format!("backup {} as {point:?}: {}", outcome.backup, violation.message);
-                Violation { message, ..violation }
-            })?;
+            let may_skip = |partition, from, to| {
+                source.kafka.as_ref().and_then(|kafka| kafka.may_skip(partition, from..to))
+            };
+            self.checker.check_restored(&point, &logs, &keys, &source.checkers, &may_skip).map_err(
+                |violation| {
+                    let message = format!("backup {} as {point:?}: {}", outcome.backup, violation.message);
+                    Violation { message, ..violation }
+                },
+            )?;
         }
         Ok(())
     }

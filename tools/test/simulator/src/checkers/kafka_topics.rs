@@ -117,6 +117,13 @@ impl TopicChecker {
         self.logs.values().filter(|log| log.tombstone_retention_ms.is_some()).map(|log| log.id).collect()
     }
 
+    /// Whether compaction was allowed to drop all these records, or `None` if the partition belongs to no topic.
+    pub(crate) fn may_skip(&self, id: u64, mut offsets: Range<u64>) -> Option<bool> {
+        let log = self.logs.values().find(|log| log.id == id)?;
+        let is_committed = offsets.end <= log.records.len() as u64;
+        Some(is_committed && offsets.all(|offset| log.check_skipped(offset, &String::new).is_ok()))
+    }
+
     /// Starts over with the partitions in which a recovery has lost committed entries. Returns whether there are any
     /// since the last call. All clients must then restart, because Kafka's protocol cannot tell them of the loss.
     pub(crate) fn rewind_after_losses(&mut self, commits: &Commits) -> bool {

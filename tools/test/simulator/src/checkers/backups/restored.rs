@@ -11,6 +11,10 @@ use tidelog_metadata::{KeyView, LogInfo, LogState};
 use tidelog_protocol::{Bounds, Description};
 use tidelog_types::{LogSettings, PartitionId, Suspended};
 
+/// Whether compaction was allowed to drop a partition's records from one offset up to another, by their keys.
+/// The result is `None` if the partition belongs to no Kafka topic.
+type MaySkip<'a> = &'a dyn Fn(u64, u64, u64) -> Option<bool>;
+
 /// What a restore was asked to bring back.
 #[derive(Debug)]
 pub(crate) struct RestorePoint {
@@ -47,6 +51,7 @@ impl BackupChecker {
         logs: &[RestoredLog],
         keys: &[KeyView],
         source: &Checkers,
+        may_skip: MaySkip<'_>,
     ) -> CheckResult {
         let attempt = &self.attempts[point.attempt];
         let base = &self.attempts[point.base_attempt];
@@ -54,7 +59,8 @@ impl BackupChecker {
         if base.began.losses < source.commits.total_losses() {
             return Ok(());
         }
-        let comparison = Comparison { attempt, base, until_ms: point.until_ms, commits: &source.commits };
+        let comparison =
+            Comparison { attempt, base, until_ms: point.until_ms, commits: &source.commits, may_skip };
         let maps = Vec::from_iter(source.maps.between(attempt.began.map_version, attempt.ended.map_version));
         // The versions of each log that the backup may have seen.
         let mut originals = BTreeMap::<_, Vec<&LogInfo>>::new();
@@ -123,6 +129,7 @@ struct Comparison<'a> {
     base: &'a Attempt,
     until_ms: Option<u64>,
     commits: &'a Commits,
+    may_skip: MaySkip<'a>,
 }
 
 impl Comparison<'_> {
@@ -179,7 +186,9 @@ impl Comparison<'_> {
     fn check_records(&self, restored: &RestoredPartition, partition: u64) -> CheckResult {
         let Bounds { start, end, .. } = restored.description.bounds;
         let check_skip = |from: u64, to: u64| {
-            let is_superseded = restored.is_compacted && self.commits.may_skip(partition, from, to);
+            let is_superseded = restored.is_compacted
+                && (self.may_skip)(partition, from, to)
+                    .unwrap_or_else(|| self.commits.may_skip(partition, from, to));
             ensure(RESTORES_RECORDS, from == to || is_superseded, || {
                 format!("partition {partition}: the records {from}..{to} are missing")
             })
@@ -192,8 +201,10 @@ impl Comparison<'_> {
             check_skip(next_offset, offset)?;
             next_offset = offset + 1;
             let original = self.commits.record(partition, offset);
-            let actual = (UserRecord::of(&record.payload), record.timestamp.0);
-            let expected = original.map(|(_, entry, user_record)| (*user_record, entry.timestamp));
+            // The label of a Kafka record is in a header, which a native read does not return.
+            let digest = |record: &UserRecord| (record.len, record.crc);
+            let actual = (digest(&UserRecord::of(&record.payload)), record.timestamp.0);
+            let expected = original.map(|(_, entry, user_record)| (digest(user_record), entry.timestamp));
             ensure(RESTORES_RECORDS, expected == Some(actual), || {
                 format!(
                     "partition {partition}: offset {offset} has {actual:?}, but {expected:?} was committed"
