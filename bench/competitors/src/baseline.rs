@@ -39,7 +39,7 @@ fn capacity(args: &Args) -> Result<usize> {
 /// Benchmarks a single node. With several threads, one thread fills its batch while the others wait for the disk.
 pub fn embedded(args: &Args) -> Result<()> {
     let dir: PathBuf = args.get("dir")?;
-    let capacity: _ = capacity(args)?;
+    let capacity = capacity(args)?;
     load::run_threads(args, |thread, writers| {
         let mut ring = RingFile::create(&dir.join(thread.to_string()), capacity)?;
         let mut batch = Batch::new(capacity)?;

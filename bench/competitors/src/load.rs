@@ -124,7 +124,7 @@ where
     W: FnMut(&mut Payloads) -> Result<()> + Send,
 {
     let writers: usize = args.get("writers")?;
-    let payloads: _ = Payloads::new(args.get("payload")?)?;
+    let payloads = Payloads::new(args.get("payload")?)?;
     let threads = writers.min(args.get("threads")?);
     // Adding `thread` before the division spreads the remainder over the threads.
     let writers_per_thread = (0..threads).map(|thread| (thread, (writers + thread) / threads));
@@ -156,13 +156,13 @@ where
 /// carries one record, and an empty frame acknowledges it.
 pub fn run_clients(args: &Args) -> Result<()> {
     let writers: usize = args.get("writers")?;
-    let mut payloads: _ = Payloads::new(args.get("payload")?)?;
+    let mut payloads = Payloads::new(args.get("payload")?)?;
     let mut network = ConnectionSet::new(&vec![args.get("leader")?; writers])?;
     let meter = Meter::start(args)?;
     let mut samples = meter.samples();
     let mut sent_at = vec![Instant::now(); writers];
     let mut idle_writers: Vec<usize> = (0..writers).collect();
-    let mut is_running: _ = true;
+    let mut is_running = true;
     while is_running {
         for writer in idle_writers.drain(..) {
             sent_at[writer] = Instant::now();

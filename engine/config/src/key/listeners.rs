@@ -35,7 +35,7 @@ fn parse_listener(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>) -> Op
     let mut name = None;
     let mut problems = Vec::new();
     for (key_name, value) in item.get_ref().as_table().into_iter().flatten() {
-        let span: _ = key_name.span();
+        let span = key_name.span();
         let key_name: &str = key_name.get_ref().as_ref();
         if key_name == "name" {
             name = value.get_ref().as_str().filter(|name| is_name(name));

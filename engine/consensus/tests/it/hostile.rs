@@ -195,7 +195,7 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
         let index = entry.position.index;
         let timestamp = entry.timestamp.0;
         // The generated timestamp serves as a random choice between keeping and replacing the voters.
-        let voters = if timestamp % 2 == 0 {
+        let voters = if timestamp.is_multiple_of(2) {
             vec![NodeId(1), NodeId(2), NodeId(3)]
         } else {
             vec![NodeId(2), NodeId(4)]

@@ -67,7 +67,7 @@ impl AwaitedAppend {
         // Each choice uses different bits of the random number in the append's ID.
         let random = self.append_id.random;
         let acked_index = self.acked_index;
-        let stale_by = u64::from(random / 32 % 8 == 0);
+        let stale_by = u64::from((random / 32).is_multiple_of(8));
         let fence = Fence {
             resource: ResourceId::numbered(1 + random / 8 % 3),
             token: (2 + acked_index / 64).saturating_sub(stale_by),
@@ -77,7 +77,7 @@ impl AwaitedAppend {
             history.latest_acked(self.partition).map(|(_, generation)| RecoveryEpoch(generation >> 16));
         let end = OffsetAndEpoch {
             offset: Offset(history.acked_end(self.partition)),
-            recovery_epoch: recovery_epoch.filter(|_| random / 256 % 2 == 0),
+            recovery_epoch: recovery_epoch.filter(|_| (random / 256).is_multiple_of(2)),
         };
         self.expected = (random % 8 < 2).then_some(end);
         self.fence = (1..4).contains(&(random % 8)).then_some(fence);

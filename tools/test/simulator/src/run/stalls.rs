@@ -64,7 +64,7 @@ pub(super) fn check_disk_stall(run: &mut Run) -> CheckResult {
     testbed.workload.add_appender(node, testbed.profile.stall_timeout() * 2, &mut testbed.random);
     wait_for_progress(run)?;
     // A replica that still needs a snapshot cannot help to form a majority (a gap of 10 s with seed 386).
-    if !run.run_within(CATCH_UP_MAX_NS, |testbed| no_follower_needs_snapshot(testbed))? {
+    if !run.run_within(CATCH_UP_MAX_NS, no_follower_needs_snapshot)? {
         run.testbed.workload.stop_appenders();
         return Ok(());
     }

@@ -260,7 +260,7 @@ mod tests {
             )
         };
         let all_files: Vec<_> = (0..).zip(files).map(file).collect();
-        let mut totals: _ = Totals::default();
+        let mut totals = Totals::default();
         all_files.iter().for_each(|(_, file)| totals.replace(Totals::default(), file.totals()));
         let includes_dense =
             conditions.pressure.rewrites_dense_files(totals.live_bytes, totals.garbage_bytes);
