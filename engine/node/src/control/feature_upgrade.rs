@@ -4,7 +4,7 @@
 use super::{ClusterNodes, ReplicaView, ReplicaViews};
 use crate::request::{InvalidReason, RequestError, UnavailableReason};
 use std::collections::BTreeSet;
-use tidelog_types::{NodeId, PartitionId};
+use tidelog_types::{NodeId, PartitionId, ShardId};
 
 /// The state of a request to raise the feature level, passed from the shard to the node and back.
 #[derive(Debug, Default)]
@@ -23,6 +23,7 @@ impl FeatureUpgrade {
     /// who the members of the cluster are, or if the previous raise could not be persisted.
     pub(crate) fn request(
         &mut self,
+        shard: ShardId,
         (current_level, new_level): (u32, u32),
         replicas: Option<&impl ReplicaViews>,
         nodes: ClusterNodes<'_>,
@@ -32,9 +33,9 @@ impl FeatureUpgrade {
             let reason = format!("node {local_node} cannot write its `identity` file: {reason}");
             return Err(RequestError::unavailable(UnavailableReason::Other, reason));
         }
-        // Only the consistent core has every node as a member.
+        // Only the consistent core has every node as a member. It runs on shard 0, which decides for the node.
         let knows_members = replicas.is_some_and(|replicas| replicas.find(PartitionId::CORE).is_some());
-        if new_level > current_level && !knows_members {
+        if shard == ShardId(0) && new_level > current_level && !knows_members {
             let reason = format!(
                 "node {local_node} cannot check the versions of the other nodes, because its replica of the \
                  consistent core is not running yet"
@@ -87,14 +88,18 @@ mod tests {
         let replicas = BTreeMap::from([(PartitionId::CORE, FakeReplica::leader(&[1, 2]))]);
         let mut upgrade = FeatureUpgrade::default();
         assert!(
-            upgrade.request((1, 2), Some(&replicas), cluster.nodes()).is_err(),
+            upgrade.request(ShardId(0), (1, 2), Some(&replicas), cluster.nodes()).is_err(),
             "node 2 supports level 1"
         );
         cluster.peers.on_connected(NodeId(2), Incarnation(2), 2);
         upgrade.record_failure("no space".into());
         // The first request reports the failed write, and the second is accepted.
-        let mut request =
-            || (upgrade.request((1, 2), Some(&replicas), cluster.nodes()).is_ok(), upgrade.take_accepted());
+        let mut request = || {
+            (
+                upgrade.request(ShardId(0), (1, 2), Some(&replicas), cluster.nodes()).is_ok(),
+                upgrade.take_accepted(),
+            )
+        };
         assert_eq!([request(), request()], [(false, None), (true, Some(2))]);
     }
 
@@ -106,7 +111,7 @@ mod tests {
         let no_replicas = BTreeMap::<PartitionId, FakeReplica>::new();
         for replicas in [None, Some(&no_replicas)] {
             let mut upgrade = FeatureUpgrade::default();
-            assert!(upgrade.request((1, 2), replicas, cluster.nodes()).is_err());
+            assert!(upgrade.request(ShardId(0), (1, 2), replicas, cluster.nodes()).is_err());
             assert_eq!(upgrade.take_accepted(), None);
         }
     }

@@ -413,6 +413,7 @@ impl ControlHost<'_> {
             &self.control.directories,
         );
         self.control.feature_upgrade.request(
+            self.options.shard,
             (self.node.feature_level, self.options.feature_level),
             replicas,
             nodes,

@@ -47,3 +47,21 @@ fn feature_level_rises_only_after_all_nodes_are_upgraded() {
         s.wait_for_convergence();
     });
 }
+
+/// Regression test: every shard required a replica of the consistent core, which only shard 0 has.
+#[test]
+fn node_with_several_shards_raises_its_feature_level() {
+    scenario_with(
+        |profile| profile.use_shards(2),
+        |s| {
+            for node in s.nodes() {
+                s.crash(node);
+                s.testbed.borrow_mut().cluster.upgraded.insert(node);
+                s.start(node);
+                s.run_for(secs(3));
+            }
+            s.wait(s.client().request(ClientRequest::raise_feature_level(NodeId(1)))).unwrap();
+            s.wait_until(WAIT_TIMEOUT, "the level is raised", || s.status(1).feature_level == SUPPORTED + 1);
+        },
+    );
+}
