@@ -1,6 +1,6 @@
 //! The backups of a run: the production code of `tidelog-backup`, as clients of the cluster under faults.
 //!
-//! Three machines take backups into one [bucket](bucket), and prune it. They run at the same time, and their processes
+//! Three machines take backups into one [bucket], and prune it. They run at the same time, and their processes
 //! are killed at random. A fourth machine is an application that stores checkpoints in metadata keys. After the faults,
 //! some of the backups are [restored](restore) into a new cluster. The [`BackupChecker`] judges the results.
 

@@ -117,7 +117,7 @@ pub(crate) struct SeedReport {
     pub(crate) reads: u64,
     /// How often each fault fired.
     pub(crate) faults: BTreeMap<String, u64>,
-    /// The [switches](crate::switches) that were on.
+    /// The [switches] that were on.
     pub(crate) switches: Vec<String>,
     /// How often each coverage mark (an instrumented rare branch) was reached. See [`tidelog_types::Branch`].
     pub(crate) marks: BTreeMap<String, u64>,
