@@ -12,7 +12,7 @@ use crate::route::RouteKey;
 use core::time::Duration;
 use tidelog_connection::SlabKey;
 use tidelog_protocol::{Read, Request};
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, PartitionId};
 
 /// The timeout of a request for routes.
 const ROUTES_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,6 +34,11 @@ impl Dispatcher {
     /// request.
     pub(super) fn refresh_routes_if_due(&mut self, connection: SlabKey, route: RouteKey, now: Monotonic) {
         if self.routes.poll_refresh(now) {
+            // A client that only sends requests to certain nodes needs their addresses, which any range includes.
+            let route = match route {
+                RouteKey::Node(_) => RouteKey::Leader(PartitionId(0)),
+                route => route,
+            };
             self.request_routes(connection, route, now);
         }
     }

@@ -82,6 +82,25 @@ fn clients_follow_node_to_lower_sorting_address() {
     });
 }
 
+/// Regression test: only the responses of leaders made a client refresh the addresses of the nodes.
+#[test]
+fn client_that_only_asks_for_statuses_learns_a_new_address() {
+    scenario_with(host_names, |s| {
+        let admin = tidelog_net::client::Admin::new(s.client_of(&[1]).handle);
+        let responding_nodes = || s.wait(admin.statuses([1, 2, 3])).unwrap().len();
+        assert_eq!(responding_nodes(), 3);
+        s.stop(3);
+        change_host_name(s, 3);
+        s.start(3);
+        wait_for_registrations(s);
+        let has_learned = (0..30).any(|_| {
+            s.run_for(secs(1));
+            responding_nodes() == 3
+        });
+        assert!(has_learned, "the client still uses the old address of node 3");
+    });
+}
+
 /// Regression test: recording the new addresses needed a leader, and electing a leader needed the new addresses.
 #[test]
 fn one_seed_suffices_after_all_nodes_and_addresses_change() {
