@@ -2,7 +2,6 @@
 //! `docs/operations/replace-node.md`.
 
 use super::{Console, QuorumRecovery, Records};
-use crate::profile::PORT;
 use std::time::Duration;
 use tidelog_net::client::Error;
 use tidelog_net::client::admin::Nodes;
@@ -79,10 +78,11 @@ impl Admission {
 
 /// Replaces a node, or adds it if the cluster does not list it. Returns the event that has occurred.
 async fn admit(console: &Console, node: u64) -> Result<&'static str, Error> {
-    let address = console.with_testbed(move |testbed| testbed.world.address(node, PORT)).await;
+    let address =
+        console.with_testbed(move |testbed| testbed.cluster.node_configs.address(&testbed.world, node)).await;
     let admin = console.admin().with_timeout(CALL_TIMEOUT);
-    match admin.replace(NodeId(node), address.into()).await {
-        Err(Error::Rejected(_)) => admin.add(NodeId(node), address.into()).await.map(|_| ADDED),
+    match admin.replace(NodeId(node), address.clone()).await {
+        Err(Error::Rejected(_)) => admin.add(NodeId(node), address).await.map(|_| ADDED),
         result => result.map(|_| REPLACED),
     }
 }
