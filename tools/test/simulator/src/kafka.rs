@@ -37,6 +37,8 @@ use tidelog_types::{LogName, PartitionId};
 /// The id of the clients' host in the simulated world.
 pub(crate) const KAFKA_HOST: u64 = 191;
 const PLAIN_TOPIC: &str = "events";
+/// The name under which a single log of this workload is restored.
+pub(crate) const RESTORED_TOPIC: &str = "restored-topic";
 const COMPACTED_TOPIC: &str = "table";
 /// The range of the pause before a retry.
 const BACKOFF_MS: (u64, u64) = (10, 100);
@@ -81,7 +83,7 @@ pub(crate) mod event {
 
 /// Whether a log belongs to this workload. It must have no state machine, or it would reject Kafka's records.
 pub(crate) fn is_kafka_log(name: &str) -> bool {
-    [PLAIN_TOPIC, COMPACTED_TOPIC, LogName::GROUPS].contains(&name)
+    [PLAIN_TOPIC, COMPACTED_TOPIC, RESTORED_TOPIC, LogName::GROUPS].contains(&name)
 }
 
 /// A topic that the clients create.

@@ -12,6 +12,7 @@ use super::{Backups, NoProgress, limit_snapshots};
 use crate::checkers::backups::restored::{RestorePoint, RestoredLog, RestoredPartition};
 use crate::checkers::backups::{CHECKPOINT_PREFIX, FINISHES, LISTED_IS_INTACT};
 use crate::checkers::{CheckResult, Violation, ensure, violated};
+use crate::kafka::{RESTORED_TOPIC, is_kafka_log};
 use crate::schedule::Schedule;
 use crate::state_machine::StateMachineProfile;
 use crate::testbed::{RestartPolicy, Testbed};
@@ -108,8 +109,11 @@ impl Backups {
     fn draw_options(&mut self, listing: &[ListedBackup], is_whole: bool) -> RestoreOptions {
         let random = &mut self.random;
         let summary = &listing[random.below(listing.len() as u64) as usize].summary;
-        let log =
-            random.pick(&summary.logs).filter(|_| !is_whole).map(|name| (name.clone(), COPY_NAME.into()));
+        let copy_name = |name: &str| if is_kafka_log(name) { RESTORED_TOPIC } else { COPY_NAME };
+        let log = random
+            .pick(&summary.logs)
+            .filter(|_| !is_whole)
+            .map(|name| (name.clone(), copy_name(name).into()));
         let mut options = RestoreOptions { backup: Some(summary.backup), log, ..RestoreOptions::default() };
         if summary.kind == BackupKind::Complete && random.below(3) == 0 {
             let earliest_ms = listing[0].summary.began_ms.min(summary.began_ms).saturating_sub(200);
@@ -293,8 +297,10 @@ impl Target {
             failures += 1;
             ensure(FINISHES, failures <= FAILURES_MAX, || format!("the logs cannot be read: {error:?}"))?;
         };
-        for partition in logs.iter_mut().flat_map(|log| &mut log.partitions) {
-            self.wait_for_states(partition)?;
+        for log in logs.iter_mut().filter(|log| !is_kafka_log(&log.info.name)) {
+            log.partitions.iter_mut().try_for_each(|partition| self.wait_for_states(partition))?;
+        }
+        for partition in logs.iter().flat_map(|log| &log.partitions) {
             self.events.extend((!partition.states.is_empty()).then_some(WITH_STATE));
             self.events.extend(partition.is_compacted.then_some(COMPACTED));
             self.events.extend((partition.description.bounds.start.0 > 0).then_some(TRIMMED));

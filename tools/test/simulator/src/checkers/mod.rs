@@ -529,7 +529,12 @@ impl Checkers {
         let id = node.id;
         let Checkers { disks, commits, elections, denials, single_node, .. } = self;
         for (to, message) in node.take_sent() {
-            let committed = commits.len(message.partition.0);
+            // In isolation there is no model of the committed log, so only the node can tell what is committed.
+            let replica = node.process.as_ref().and_then(|process| process.replica(message.partition));
+            let own_high_water = replica
+                .filter(|_| single_node.is_some())
+                .map_or(0, |replica| replica.watermarks().high_water.0);
+            let committed = commits.len(message.partition.0).max(own_high_water);
             let shard = owner(message.partition, node.shards).get();
             let Some(disk) = disks.get_mut(&(id, shard)) else { continue };
             elections.check_sent(id, to.0, &message, disk, committed)?;

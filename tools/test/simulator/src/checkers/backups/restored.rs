@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use tidelog::Record;
 use tidelog_metadata::{KeyView, LogInfo, LogState};
 use tidelog_protocol::{Bounds, Description};
-use tidelog_types::{LogSettings, PartitionId, Suspended};
+use tidelog_types::{LogName, LogSettings, PartitionId, Suspended};
 
 /// Whether compaction was allowed to drop a partition's records from one offset up to another, by their keys.
 /// The result is `None` if the partition belongs to no Kafka topic.
@@ -82,6 +82,11 @@ impl BackupChecker {
         for log in logs {
             // Several logs may have had this name while the backup ran.
             let name = name_of(log);
+            // Consumer groups come from the later backup, whatever the point in time.
+            let comparison = match name.as_str() {
+                LogName::GROUPS => Comparison { base: attempt, until_ms: None, ..comparison },
+                _ => comparison,
+            };
             let mut result = violated(RESTORES_RECORDS, format!("no log {name} existed during the backup"));
             for versions in originals.values().filter(|versions| versions[0].name == name) {
                 result = result.or_else(|_| comparison.check_log(log, versions));
@@ -124,6 +129,7 @@ impl BackupChecker {
 }
 
 /// The part of the original cluster's history that one restore must agree with.
+#[derive(Clone, Copy)]
 struct Comparison<'a> {
     attempt: &'a Attempt,
     base: &'a Attempt,
