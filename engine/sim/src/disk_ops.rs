@@ -7,6 +7,7 @@
 use crate::completion::{cancelled_completion, failed_completion};
 use crate::disk::DiskError;
 use crate::fault::{self, DiskFault};
+use crate::fault_record::DiskFailure;
 use crate::file::{ALL_SECTORS, FileAccess, SyncFailure, total_len};
 use crate::node::{DiskOp, DiskRequest, InFlight, Node, OpenFile};
 use crate::page::SECTOR_BYTES;
@@ -278,12 +279,20 @@ impl WorldState {
             let fault_hash = crc32c::crc32c(format!("{fault:?}").as_bytes());
             self.trace.note(at, node_id, "disk fault", &[number.unwrap_or(u64::MAX), u64::from(fault_hash)]);
         }
+        let bytes_to_read = request.bytes_to_read();
         let result = self.apply_disk_op(node_id, fault, &subject, request);
         let completion = match result {
             Ok(output) => Completion { tag, result: Ok(output) },
             Err(error) => failed_completion(tag, error.kind, operation, &subject, error.message),
         };
-        if let Some(process) = self.nodes.get_mut(&node_id).and_then(|node| node.process.as_mut()) {
+        let Some(node) = self.nodes.get_mut(&node_id) else { return };
+        if let (Some(record), Err(error)) = (&mut node.fault_record, &completion.result) {
+            record.add_failure(
+                DiskFailure { error: error.clone(), is_transient: fault.is_some() },
+                bytes_to_read,
+            );
+        }
+        if let Some(process) = &mut node.process {
             process.ready.push_back(completion);
         }
     }

@@ -26,6 +26,9 @@ impl WorldState {
         node.tick_pending = false;
         node.deadline = Some(now);
         node.paused_until = 0;
+        if let Some(record) = &mut node.fault_record {
+            record.failures.clear();
+        }
         node.process = Some(Process { id: node.boot_count, ..Process::default() });
         let boot_count = node.boot_count;
         self.trace.note(now, node_id, "boot", &[boot_count]);

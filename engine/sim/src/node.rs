@@ -7,13 +7,15 @@ use crate::clock::NodeClock;
 use crate::completion::cancelled_completion;
 use crate::disk::{Disk, Inode};
 use crate::fault::{DiskFault, DiskFaults};
+use crate::fault_record::{ENTIRE_FILE, FaultRecord, FaultyRange};
 use crate::file::PageRange;
 use crate::random::Random;
 use crate::socket::{Endpoint, Listener, Packet};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use tidelog_io::{AlignedBuf, Completion, ConnId, FileId, IoTag, ListenerId, OpenMode, QuietSends};
 
 /// The first of the ports that a node assigns to outgoing connections and to listeners that ask for port 0.
@@ -140,6 +142,15 @@ impl DiskRequest {
         )
     }
 
+    /// Returns the bytes of a file that its process cannot read if the operation fails.
+    pub(crate) fn bytes_to_read(&self) -> Option<Range<u64>> {
+        match self {
+            DiskRequest::Read { offset, .. } => Some(*offset..offset + self.bytes()),
+            DiskRequest::Open { mode, .. } if *mode != OpenMode::Create => Some(ENTIRE_FILE),
+            _ => None,
+        }
+    }
+
     /// Returns the number of bytes transferred.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
@@ -257,6 +268,8 @@ pub(crate) struct Node {
     pub(crate) durable_log: Option<Vec<(Inode, PageRange)>>,
     /// The completed writes, if `World::watch_writes` was called.
     pub(crate) write_log: Option<Vec<WriteShape>>,
+    /// The targets of the disk's faults, if `World::watch_faults` was called.
+    pub(crate) fault_record: Option<FaultRecord>,
 }
 
 impl Node {
@@ -286,6 +299,7 @@ impl Node {
             next_port: FIRST_EPHEMERAL_PORT,
             durable_log: None,
             write_log: None,
+            fault_record: None,
         }
     }
 
@@ -308,6 +322,13 @@ impl Node {
     pub(crate) fn record_durable(&mut self, inode: Inode, ranges: Vec<PageRange>) {
         if let Some(log) = &mut self.durable_log {
             log.extend(ranges.into_iter().map(|range| (inode, range)));
+        }
+    }
+
+    /// Records that bytes of a file were corrupted or removed.
+    pub(crate) fn record_faulty(&mut self, path: &Path, bytes: Range<u64>) {
+        if let Some(record) = &mut self.fault_record {
+            record.ranges.push(FaultyRange { path: path.display().to_string(), bytes });
         }
     }
 

@@ -4,6 +4,7 @@ use crate::config::WorldConfig;
 use crate::disk::Inode;
 use crate::event::{SimEvent, WorldEvent};
 use crate::fault::{self, DiskFault, DiskFaults, FaultPlan, NetFaults};
+use crate::fault_record::{DiskFailure, ENTIRE_FILE, FaultyRange};
 use crate::file::PageRange;
 use crate::network::ip;
 use crate::node::{CrashPoint, WriteShape};
@@ -12,6 +13,7 @@ use crate::state::{FrameLength, WorldState};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -471,6 +473,9 @@ impl World {
             let node = state.node_mut(id);
             assert!(node.process.is_none(), "node {id} is running, so its disk cannot be replaced");
             node.disk = replacement(&node.disk);
+            if let Some(record) = &mut node.fault_record {
+                record.ranges.clear();
+            }
         });
     }
 
@@ -501,35 +506,45 @@ impl World {
         })
     }
 
-    /// Applies `f` to a file and counts that as injected corruption. Returns false if the file does not exist.
-    fn tamper_with_file(&self, id: u64, path: &Path, f: impl FnOnce(&mut crate::file::File)) -> bool {
+    /// Applies `f` to a file, and records that it has corrupted `bytes`. Returns false if the file does not exist.
+    fn tamper_with_file(
+        &self,
+        id: u64,
+        path: &Path,
+        bytes: Range<u64>,
+        f: impl FnOnce(&mut crate::file::File),
+    ) -> bool {
         self.with_state(|state| {
             state.fault_counts.add(fault::CORRUPTION, 1);
             let node = state.node_mut(id);
             let Ok((inode, _)) = node.disk.open(path) else { return false };
+            node.record_faulty(path, bytes);
             node.disk.file_mut(inode).map(f).is_some()
         })
     }
 
     /// Overwrites bytes durably, without the process noticing. Returns false if the file does not exist.
     pub fn write_raw(&self, id: u64, path: impl AsRef<Path>, offset: u64, bytes: &[u8]) -> bool {
-        self.tamper_with_file(id, path.as_ref(), |file| file.write_raw(offset, bytes))
+        let range = offset..offset + bytes.len() as u64;
+        self.tamper_with_file(id, path.as_ref(), range, |file| file.write_raw(offset, bytes))
     }
 
     /// Durably flips one bit of the byte at `offset`. Returns false if the file does not exist.
     pub fn flip_bit(&self, id: u64, path: impl AsRef<Path>, offset: u64) -> bool {
-        self.tamper_with_file(id, path.as_ref(), |file| file.flip_bit(offset))
+        self.tamper_with_file(id, path.as_ref(), offset..offset + 1, |file| file.flip_bit(offset))
     }
 
     /// Makes reads of the pages that contain these bytes fail, until the pages are written again. Returns false if the
     /// file does not exist.
     pub fn make_unreadable(&self, id: u64, path: impl AsRef<Path>, offset: u64, len: u64) -> bool {
-        self.tamper_with_file(id, path.as_ref(), |file| file.make_unreadable(offset, len))
+        self.tamper_with_file(id, path.as_ref(), offset..offset.saturating_add(len), |file| {
+            file.make_unreadable(offset, len)
+        })
     }
 
     /// Sets the operations that are permitted on a file. Returns false if the file does not exist.
     pub fn set_access(&self, id: u64, path: impl AsRef<Path>, access: crate::FileAccess) -> bool {
-        self.tamper_with_file(id, path.as_ref(), |file| file.access = access)
+        self.tamper_with_file(id, path.as_ref(), ENTIRE_FILE, |file| file.access = access)
     }
 
     /// Durably removes a file. Returns false if the file does not exist. A process that has the file open can still use
@@ -539,6 +554,7 @@ impl World {
         self.with_state(|state| {
             state.fault_counts.add(fault::CORRUPTION, 1);
             let node = state.node_mut(id);
+            node.record_faulty(path, ENTIRE_FILE);
             let parent = path.parent().unwrap_or(path);
             node.disk.remove(path).and_then(|()| node.disk.sync_directory(parent, u64::MAX)).is_ok()
         })
@@ -546,7 +562,7 @@ impl World {
 
     /// Truncates a file durably. Returns false if the file does not exist.
     pub fn truncate(&self, id: u64, path: impl AsRef<Path>, bytes: u64) -> bool {
-        self.tamper_with_file(id, path.as_ref(), |file| file.truncate(bytes))
+        self.tamper_with_file(id, path.as_ref(), bytes..u64::MAX, |file| file.truncate(bytes))
     }
 
     /// Returns the contents of a file that would be certain to survive a power loss now, with [`crate::UNCERTAIN`] in
@@ -586,6 +602,29 @@ impl World {
                 Some(DurableRange { path, offset: pages.first * PAGE_BYTES as u64, len })
             };
             log.into_iter().filter_map(to_durable_range).collect()
+        })
+    }
+
+    /// Starts recording what the faults of the node's disk touch, for [`World::take_faulty_ranges`] and
+    /// [`World::disk_failures`].
+    pub fn watch_faults(&self, id: u64) {
+        self.with_state(|state| {
+            state.node_mut(id).fault_record.get_or_insert_default();
+        });
+    }
+
+    /// Returns the ranges of the current disk that were corrupted or could not be read since the last call.
+    pub fn take_faulty_ranges(&self, id: u64) -> Vec<FaultyRange> {
+        self.with_state(|state| {
+            let record = state.node_mut(id).fault_record.as_mut();
+            record.map(|record| std::mem::take(&mut record.ranges)).unwrap_or_default()
+        })
+    }
+
+    /// Returns the distinct errors that the disk has returned to the node's latest process, which may have ended.
+    pub fn disk_failures(&self, id: u64) -> Vec<DiskFailure> {
+        self.with_state(|state| {
+            state.node_mut(id).fault_record.as_ref().map(|record| record.failures.clone()).unwrap_or_default()
         })
     }
 

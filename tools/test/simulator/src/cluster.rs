@@ -20,24 +20,12 @@ use tidelog::internal::engine::{CommandSender, command_channel, connect_shards};
 use tidelog::internal::identity::Identity;
 use tidelog::internal::{InboxReceiver, Options};
 use tidelog_consensus::Replica;
-use tidelog_io::Io;
+use tidelog_io::{Io, IoErrorKind};
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_sim::{CrashPoint, Random, World};
 use tidelog_testing::internal::{Hosts, SimProcess, net_options};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Index, PartitionId, ShardId};
-
-/// The names of the disk faults after which a process is allowed to fail.
-pub(crate) const DISK_ERROR_FAULTS: [&str; 8] = [
-    "write error",
-    "short write",
-    "no space",
-    "sync error, data kept",
-    "sync error, data doomed",
-    "sync error, data dropped",
-    "read error",
-    "name error",
-];
 
 /// All nodes of a run, whether they are up or down.
 pub(crate) struct Cluster {
@@ -62,6 +50,7 @@ impl Cluster {
         let mut nodes = Hosts::new(world);
         for id in profile.all_nodes() {
             world.watch_durable(id);
+            world.watch_faults(id);
             nodes.insert(id, Node::new(id, profile, world.seed()));
         }
         let mut node_configs = NodeConfigs::default();
@@ -109,9 +98,6 @@ impl Cluster {
         };
         // The inspection tools predict whether the WAL will open. Get their prediction first, because opening the WAL
         // also writes to the disk.
-        // The prediction is only checked if no disk error occurs meanwhile, because intermittent faults can give two
-        // readers different results.
-        let errors_before = disk_error_count(&self.world);
         let dry_run = tidelog::internal::directory::DryRun::for_shard(&mut io, &options);
         if let Some((operation, moment)) = crash {
             self.world.crash_at(id, operation, moment);
@@ -148,8 +134,7 @@ impl Cluster {
             new_factory(),
         );
         let opened = opened.map(|()| sim_process.node());
-        let mismatch =
-            if disk_error_count(&self.world) == errors_before { prediction.mismatch(&opened) } else { None };
+        let mismatch = prediction.mismatch(&opened).filter(|_| !had_transient_failure(&self.world, id));
         if let Some(description) = mismatch.filter(|_| shared_io.is_alive()) {
             return Some(ProcessExit::Mispredicted(description));
         }
@@ -300,15 +285,6 @@ impl Cluster {
         counts.into_iter().map(|((id, partition), count)| (id, partition, count)).collect()
     }
 
-    /// Finds a partition whose replica on node `id` has entries that are certainly corrupt, as opposed to suspect.
-    /// Returns the partition and its first corrupt entry.
-    pub(crate) fn confirmed_corruption(&self, id: u64) -> Option<(u64, Index)> {
-        self.nodes.get(&id)?.process.as_ref()?.data_replicas().find_map(|(partition, replica)| {
-            let first = replica.log().corrupt_from(Index(1))?;
-            (replica.log().corrupt_entries() > replica.log().suspect_entries()).then_some((partition, first))
-        })
-    }
-
     /// Returns (node, partition, index) for every entry that a replica knows to be corrupt.
     pub(crate) fn corrupt_entries(&self) -> Vec<(u64, u64, u64)> {
         let mut entries = Vec::new();
@@ -428,14 +404,6 @@ impl Cluster {
         format!("{:?}, {watermarks:?}", shard.and_then(|shard| shard.wal()).map(|wal| wal.scrub_stats()))
     }
 
-    /// Returns the last corrupt range that the scrubber found on each node.
-    pub(crate) fn scrub_findings(&self) -> Vec<(u64, String)> {
-        let wals =
-            self.nodes.values().filter_map(|node| Some((node.id, node.process.as_ref()?.shard().wal()?)));
-        let findings = wals.map(|(id, wal)| (id, wal.scrub_stats().last_corruption.clone()));
-        findings.filter(|(_, location)| !location.is_empty()).collect()
-    }
-
     /// Describes every node and replica in one line each, for failure reports.
     pub(crate) fn describe(&self) -> Vec<String> {
         let mut lines = Vec::new();
@@ -531,11 +499,13 @@ fn command_channels(
     channels
 }
 
-/// Counts the disk errors so far that can make a start fail.
-fn disk_error_count(world: &World) -> u64 {
-    let counts = world.fault_counts();
+/// Whether a fault has struck a single operation of the node's process, so that two readers of its disk may disagree.
+fn had_transient_failure(world: &World, node: u64) -> bool {
     // A WAL that runs out of space while it opens waits for space instead of failing.
-    DISK_ERROR_FAULTS.iter().filter(|fault| **fault != "no space").filter_map(|fault| counts.get(fault)).sum()
+    world
+        .disk_failures(node)
+        .iter()
+        .any(|failure| failure.is_transient && failure.error.kind != IoErrorKind::NoSpace)
 }
 
 /// Labels a node's log messages with its id and the simulated time, until the returned span is dropped.

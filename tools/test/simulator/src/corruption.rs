@@ -132,8 +132,6 @@ pub(crate) struct FaultAtlas {
     /// The corrupt last batch of each WAL that has not been reopened since, as (LSN, number of times that the WAL was
     /// opened).
     corrupt_tails: BTreeMap<NodeShard, (u64, u64)>,
-    /// Whether any corruption was ever injected.
-    has_injected: bool,
 }
 
 impl FaultAtlas {
@@ -173,7 +171,6 @@ impl FaultAtlas {
             if self.may_corrupt(checkers, disk, shard, batch_index)
                 && self.corrupt_batch(world, disk, shard, kind, batch_index, random).is_some()
             {
-                self.has_injected = true;
                 let affects_records = !matches!(kind, CorruptionKind::SegmentHeader | CorruptionKind::Footer);
                 let affected = CONTENTS_NAMES
                     .iter()
@@ -220,7 +217,6 @@ impl FaultAtlas {
         }
         let batches = disk.batches().iter().map(|location| location.lsn).filter(|lsn| lsns.contains(lsn));
         self.corrupt_batches.entry(shard).or_default().extend(batches);
-        self.has_injected = true;
         Some(SEGMENT_MISSING)
     }
 
@@ -238,15 +234,13 @@ impl FaultAtlas {
             random.below(3) != 0
                 && self.is_repairable_from_peers(checkers, shard, |key, _| file.contains(key), false)
         });
-        let name = match file {
+        match file {
             Some(file) => self.files.corrupt_sorted(world, random, (shard, file), corruption),
             None => {
                 let corruption = if random.below(4) == 0 { FileCorruption::Denied } else { corruption };
                 self.files.corrupt_summary(world, random, shard, corruption)
             }
-        };
-        self.has_injected |= name.is_some();
-        name
+        }
     }
 
     /// Corrupts the last batch of a disk whose node is down, if the atlas permits. Returns whether it did.
@@ -281,7 +275,6 @@ impl FaultAtlas {
             return false;
         }
         self.corrupt_tails.insert(shard, (location.lsn, disk.completed_opens));
-        self.has_injected = true;
         true
     }
 
@@ -311,7 +304,7 @@ impl FaultAtlas {
             ));
         }
         for (shard, batch, (path, offset)) in &targets {
-            self.has_injected |= world.flip_bit(shard.0, path, *offset);
+            world.flip_bit(shard.0, path, *offset);
             self.corrupt_batches.entry(*shard).or_default().insert(*batch);
         }
         Some(targets.iter().map(|(shard, ..)| shard.0).collect())
@@ -321,12 +314,6 @@ impl FaultAtlas {
     #[cfg(test)]
     pub(crate) fn record_corrupt_batch(&mut self, shard: NodeShard, batch: u64) {
         self.corrupt_batches.entry(shard).or_default().insert(batch);
-        self.has_injected = true;
-    }
-
-    /// Whether no corruption was ever injected.
-    pub(crate) const fn is_untouched(&self) -> bool {
-        !self.has_injected
     }
 
     /// Returns the live entries whose copies on one disk are all corrupt, as (node, partition, index).

@@ -261,11 +261,6 @@ impl Process {
         loads.fold((0, 0), |total, shard| (total.0 + shard.0, total.1 + shard.1))
     }
 
-    /// Whether `message` quotes an error that the simulated device returned to one of this process's shards.
-    pub(crate) fn quotes_device_error(&self, message: &str) -> bool {
-        self.inner.shards.iter().any(|sim_shard| tap(sim_shard).quotes_device_error(message))
-    }
-
     /// Returns the status of the node, merged over all shards.
     #[cfg(test)]
     pub(crate) fn node_status(&self) -> tidelog::internal::request::NodeStatus {

@@ -37,7 +37,7 @@ use crate::faults::segment_loss::{self, SegmentLoss};
 use crate::faults::snapshot_corruption;
 use crate::faults::triggered::TriggeredFaults;
 use crate::kafka::KafkaClients;
-use crate::operator::{OPERATOR_ID, Operator, QuorumRecovery, Records};
+use crate::operator::{OPERATOR_ID, Operator};
 use crate::panics;
 use crate::profile::Profile;
 use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport};
@@ -69,6 +69,8 @@ struct Run {
     hostile: HostileTakeover,
     operator: Operator,
     backups: Option<Backups>,
+    /// Whether the operator had to recover an [undecided](crate::undecided) partition after the faults had ended.
+    was_undecided: bool,
 }
 
 /// Runs one seed to completion and returns its report.
@@ -136,14 +138,9 @@ fn run_all_phases(run: &mut Run, seconds: u64) -> CheckResult {
     members::settle_members(run)?;
     logs::settle_logs(run)?;
     consistent_core::settle_map(run)?;
-    if run.testbed.undecided {
-        backups::check_restores(run)?;
-        recover_undecided_partitions(run)?;
-    } else {
-        check_liveness(run)?;
-        backups::check_restores(run)?;
-        run_destructive_trials(run)?;
-    }
+    check_liveness(run)?;
+    backups::check_restores(run)?;
+    run_destructive_trials(run)?;
 
     fault_free::stop_all(run)?;
     run.testbed.checkers.finish(&run.testbed.lost_entries)?;
@@ -162,21 +159,6 @@ fn check_liveness(run: &mut Run) -> CheckResult {
     progress::check_progress(run)?;
     maybe_run_trial(run, "trial-disk-stall", 5, stalls::check_disk_stall)?;
     maybe_run_trial(run, "trial-wal-space", 3, fault_free::check_wal_space)
-}
-
-/// Recovers the partitions that wait for an operator, and checks that they make progress again.
-fn recover_undecided_partitions(run: &mut Run) -> CheckResult {
-    run.testbed.checkers.check_linearizable()?;
-    run.operator.begin(&run.testbed, async |console| {
-        QuorumRecovery::new([].into(), Records::Survive).run(console).await
-    });
-    operator::wait_for_operator(run)?;
-    fault_free::wait_for_progress(run)?;
-    kafka::check_progress(run)?;
-    let testbed = &mut run.testbed;
-    testbed.lost_entries = testbed.atlas.unrepaired_entries(&testbed.checkers);
-    testbed.lost_entries.extend(testbed.cluster.corrupt_entries());
-    Ok(())
 }
 
 /// Runs the trials that change the cluster's members or destroy data.
@@ -247,6 +229,7 @@ impl Run {
             segment_loss: SegmentLoss::default(),
             hostile: HostileTakeover::default(),
             backups: None,
+            was_undecided: false,
         }
     }
 
@@ -385,7 +368,7 @@ impl Run {
         let recoveries = testbed.checkers.recoveries();
         let outcome = match &failure {
             Some(_) => Outcome::Failed,
-            None if testbed.undecided => Outcome::Undecided,
+            None if self.was_undecided => Outcome::Undecided,
             None if commits < COMMITS_MIN || recoveries < RECOVERIES_MIN => Outcome::Thin,
             None => Outcome::Ok,
         };

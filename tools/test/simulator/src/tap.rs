@@ -32,8 +32,6 @@ pub(crate) struct TapIo {
     segment_files: BTreeSet<FileId>,
     /// The error of a failed write or fsync of a batch, or of a failed fsync of the WAL's directory, until it is taken.
     wal_failure: Option<String>,
-    /// The errors that the device returned for operations other than reads.
-    device_errors: BTreeSet<String>,
     /// The positions (from the file names) of segments and sorted segments that were renamed or removed, until
     /// `take_released` returns them.
     released: Vec<u64>,
@@ -48,7 +46,6 @@ struct InFlight {
     /// Whether the operation writes a WAL batch, or fsyncs a segment that contains batches.
     is_batch: bool,
     is_wal_dir_sync: bool,
-    is_read: bool,
 }
 
 impl TapIo {
@@ -59,7 +56,6 @@ impl TapIo {
             bytes_in_flight: 0,
             segment_files: BTreeSet::new(),
             wal_failure: None,
-            device_errors: BTreeSet::new(),
             released: Vec::new(),
             poll_buffer: Vec::new(),
         }
@@ -78,11 +74,6 @@ impl TapIo {
     /// Takes the first failed write or fsync of the WAL that the node has seen since the last call.
     pub(crate) fn take_failure(&mut self) -> Option<String> {
         self.wal_failure.take()
-    }
-
-    /// Whether `message` quotes an error that the device returned for an operation other than a read.
-    pub(crate) fn quotes_device_error(&self, message: &str) -> bool {
-        self.device_errors.iter().any(|error| message.contains(error))
     }
 
     /// Takes the positions of the files released since the last call.
@@ -117,11 +108,8 @@ impl TapIo {
             _ => (0, false),
         };
         self.bytes_in_flight += bytes;
-        let is_read = matches!(op, Op::Read { .. });
         let is_wal_dir_sync = is_wal && matches!(op, Op::SyncDir { .. });
-        if let Some(replaced_op) =
-            self.in_flight.insert(tag, InFlight { bytes, is_batch, is_wal_dir_sync, is_read })
-        {
+        if let Some(replaced_op) = self.in_flight.insert(tag, InFlight { bytes, is_batch, is_wal_dir_sync }) {
             self.bytes_in_flight -= replaced_op.bytes;
         }
     }
@@ -151,9 +139,6 @@ impl Io for TapIo {
                 let Err(error) = &completion.result else { continue };
                 if op.is_batch || op.is_wal_dir_sync && error.kind != IoErrorKind::NoSpace {
                     self.wal_failure.get_or_insert_with(|| error.to_string());
-                }
-                if !op.is_read && matches!(error.kind, IoErrorKind::Device | IoErrorKind::ShortWrite) {
-                    self.device_errors.insert(error.to_string());
                 }
             }
         }

@@ -19,7 +19,7 @@ pub(crate) use impostors::Impostor;
 pub(crate) use restart_policy::RestartPolicy;
 
 use crate::checkers::{CheckResult, Checkers, MapChecker, ensure, violated};
-use crate::cluster::{Cluster, DISK_ERROR_FAULTS};
+use crate::cluster::Cluster;
 use crate::corruption::FaultAtlas;
 use crate::kafka::{KAFKA_HOST, KafkaClients};
 use crate::measuring_writer::{MEASURING_WRITER_ID, MeasuringWriter};
@@ -59,9 +59,6 @@ pub(crate) struct Testbed {
     pub(crate) fault_counts: FaultCounts,
     /// The corrupt entries that no other replica retains any more, as (node, partition, index).
     pub(crate) lost_entries: Vec<(u64, u64, u64)>,
-    /// Whether a partition cannot elect a leader until an operator recovers it, because no replica can tell whether an
-    /// entry was committed. See [`crate::undecided`].
-    pub(crate) undecided: bool,
     bootstrap_checker: BootstrapChecker,
     /// The number of processes that crashed or were killed.
     crashes: u64,
@@ -103,7 +100,6 @@ impl Testbed {
             restart_policy,
             fault_counts: FaultCounts::default(),
             lost_entries: Vec::new(),
-            undecided: false,
             bootstrap_checker: BootstrapChecker::default(),
             crashes: 0,
             ticked_nodes: BTreeSet::new(),
@@ -242,15 +238,7 @@ impl Testbed {
             return Ok(());
         }
         self.bootstrap_checker.check(&self.world, node)?;
-        self.checkers.after_tick(node)?;
-        let Some((partition, first_index)) = self.cluster.confirmed_corruption(id) else {
-            return Ok(());
-        };
-        ensure(8, self.may_have_corruption(), || {
-            format!(
-                "node {id} partition {partition}: entry {first_index} is considered corrupt, although no corruption was injected and no read failed"
-            )
-        })
+        self.checkers.after_tick(node)
     }
 
     // Starting and stopping processes.
@@ -371,15 +359,9 @@ impl Testbed {
         Ok(())
     }
 
-    /// Whether an injected disk error explains why a node's process has failed.
+    /// Whether the `reason` for which a node's process has failed quotes an error that its disk has returned to it.
     fn explains_failure(&self, id: u64, reason: &str) -> bool {
-        let counts = self.world.fault_counts();
-        let disk_errors: u64 = DISK_ERROR_FAULTS.iter().filter_map(|name| counts.get(name)).sum();
-        // No operation fails in the fault-free phase. But a node may only learn of an earlier failure then, and it
-        // exits only after its other operations have completed.
-        let process = self.cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
-        let failed_earlier = process.is_some_and(|process| process.quotes_device_error(reason));
-        disk_errors > 0 && (!self.fault_free || failed_earlier)
+        self.world.disk_failures(id).iter().any(|failure| reason.contains(&failure.error.to_string()))
     }
 
     // Disks and the network.
@@ -493,12 +475,6 @@ impl Testbed {
 
     pub(crate) fn forget_ticks(&mut self) {
         self.ticked_nodes.clear();
-    }
-
-    /// Whether a node may have a reason to report corruption, because some was injected or a read has failed.
-    pub(crate) fn may_have_corruption(&self) -> bool {
-        !self.atlas.is_untouched()
-            || self.world.fault_counts().get("read error").is_some_and(|count| *count > 0)
     }
 
     /// Checks that every partition has a leader. The error says why not.

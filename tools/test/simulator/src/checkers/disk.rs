@@ -136,6 +136,21 @@ impl DiskChecker {
         self.batches.iter().any(|location| location.lsn == lsn)
     }
 
+    /// Returns the partition and the index of each entry that has a copy in a batch which overlaps `lsns`.
+    pub(crate) fn entries_in(&self, lsns: &std::ops::Range<u64>) -> impl Iterator<Item = (u64, u64)> {
+        let overlapping = self.batches.iter().filter(|batch| batch.lsn < lsns.end && lsns.start < batch.end);
+        let batches = BTreeSet::from_iter(overlapping.map(|batch| batch.lsn));
+        let records = self.written.iter().filter(move |written| batches.contains(&written.lsn));
+        let entries =
+            records.map(|written| &written.record).filter(|record| record.kind < kind::FIRST_CONTROL);
+        entries.map(|record| (record.partition, record.index))
+    }
+
+    /// Returns the end of the last durable batch in the segment that begins at `base_lsn`.
+    pub(crate) fn segment_end(&self, base_lsn: u64) -> u64 {
+        self.segment_ends.get(&base_lsn).map_or(base_lsn, |(_, end)| *end)
+    }
+
     /// Returns the live entries of all partitions.
     pub(crate) fn live_entries(&self) -> impl Iterator<Item = (EntryKey, &StoredEntry)> {
         self.logs().flat_map(|(partition, log)| {
@@ -203,7 +218,7 @@ impl DiskChecker {
         for (base_lsn, phase) in std::mem::take(&mut self.released_files) {
             let base_lsns: Vec<u64> =
                 files().iter().filter_map(|(path, _)| wal_reader::segment_base(path)).collect();
-            let written_end = self.segment_ends.get(&base_lsn).map_or(base_lsn, |(_, end)| *end);
+            let written_end = self.segment_end(base_lsn);
             let end = base_lsns.iter().copied().filter(|next| *next > base_lsn).fold(written_end, u64::min);
             match phase {
                 RemovalPhase::Running if base_lsn >= wal_reader::FIRST_SORTED_POSITION => {

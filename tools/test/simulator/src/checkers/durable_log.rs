@@ -31,6 +31,13 @@ pub(crate) struct StoredEntry {
     pub(crate) lost: bool,
 }
 
+impl StoredEntry {
+    /// Whether the entry's bytes were ever durable on this disk. Otherwise a crash has torn their write.
+    pub(crate) const fn was_durable(&self) -> bool {
+        self.hash != LOST_HASH
+    }
+}
+
 /// One partition's durable state on a disk. The model also remembers entries below the low-water mark.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DurableLog {

@@ -12,6 +12,7 @@ use crate::kafka::TopicPartition;
 use crate::time::SECOND;
 use crate::wal_reader::kind;
 use std::collections::BTreeMap;
+use tidelog_io::IoErrorKind;
 use tidelog_sim::World;
 
 /// A coordinator stops waiting for an append after five seconds by its own clock, which may be fast.
@@ -236,8 +237,12 @@ impl SentCommit {
     }
 }
 
-/// Whether a write has failed for lack of space so far, or a node may reject appends before that happens.
+/// Whether a write of a node's latest process has failed for lack of space, or a node may reject appends before that
+/// happens.
 fn may_lack_space(world: &World, nodes: &[u64]) -> bool {
     let is_low = |node: &u64| world.disk_space(*node).is_some_and(|space| space.free_bytes < LOW_SPACE_BYTES);
-    world.fault_counts().get("no space").is_some_and(|count| *count > 0) || nodes.iter().any(is_low)
+    let was_full = |node: &u64| {
+        world.disk_failures(*node).iter().any(|failure| failure.error.kind == IoErrorKind::NoSpace)
+    };
+    nodes.iter().any(|node| is_low(node) || was_full(node))
 }

@@ -1,7 +1,7 @@
 //! Checks that a recovery loses no more committed entries than `docs/reference/guarantees.md` allows under "Permanent
 //! loss of a quorum" (invariant 7), and takes the entries that it does lose out of every checker's model.
 
-use super::exemptions::recovery_epoch;
+use super::allowed_losses::recovery_epoch;
 use super::{CheckResult, Checkers, ensure};
 use tidelog_consensus::Replica;
 use tidelog_types::{Index, PartitionId};
@@ -9,7 +9,7 @@ use tidelog_types::{Index, PartitionId};
 impl Checkers {
     /// Allows the next recovery epoch of a partition to lose the committed entries after `kept_index`.
     pub(crate) fn allow_loss(&mut self, partition: u64, kept_index: u64) {
-        self.exemptions.allow_loss(partition, kept_index, self.last_committed_generation(partition));
+        self.allowed_losses.allow_loss(partition, kept_index, self.last_committed_generation(partition));
     }
 
     /// Allows the loss that a recovery of a partition from these replicas may cause. It must keep the entries up to the
@@ -31,7 +31,7 @@ impl Checkers {
         let kept_index = best.or(survivors.iter().map(high_water).min()).unwrap_or(0);
         self.allow_loss(partition, kept_index);
         let is_unknown = |index: &u64| survivors.iter().all(|replica| !replica.log().is_known(Index(*index)));
-        self.exemptions.allow_skips(partition, (1..=kept_index).filter(is_unknown).collect());
+        self.allowed_losses.allow_skips(partition, (1..=kept_index).filter(is_unknown).collect());
     }
 
     /// Whether the responses to the applications of the consistent core are checked. Their models of leases, tasks and
@@ -47,7 +47,7 @@ impl Checkers {
 
     /// Whether a committed entry may be lost now.
     pub(super) fn may_lose(&self, partition: u64, index: u64) -> bool {
-        let kept_index = self.exemptions.kept_index(partition, self.last_committed_generation(partition));
+        let kept_index = self.allowed_losses.kept_index(partition, self.last_committed_generation(partition));
         kept_index.is_some_and(|kept_index| kept_index < index)
     }
 
@@ -59,7 +59,7 @@ impl Checkers {
     /// partition's history.
     pub(super) fn follow_recovery(&mut self, node: u64, partition: u64, leader: &Replica) -> CheckResult {
         let committed_generation = self.last_committed_generation(partition);
-        let Some(required_index) = self.exemptions.kept_index(partition, committed_generation) else {
+        let Some(required_index) = self.allowed_losses.kept_index(partition, committed_generation) else {
             return Ok(());
         };
         if recovery_epoch(leader.generation().0) <= recovery_epoch(committed_generation) {
@@ -81,7 +81,7 @@ impl Checkers {
         if kept_index < committed_index {
             self.lose_entries_after(partition, kept_index)?;
         }
-        let skipped = self.exemptions.take_skippable(partition);
+        let skipped = self.allowed_losses.take_skippable(partition);
         if !skipped.is_empty() {
             self.commits.skip_effects(partition, &skipped)?;
         }

@@ -7,6 +7,7 @@
 //!
 //! A *hostile* member is a Byzantine one, which sends false messages.
 
+mod allowed_losses;
 pub(crate) mod backups;
 mod batch_location;
 mod catalog;
@@ -18,7 +19,7 @@ mod denials;
 mod disk;
 mod durable_log;
 mod election;
-mod exemptions;
+mod false_alarms;
 mod feature_levels;
 mod history;
 mod holders;
@@ -69,6 +70,7 @@ use crate::node::{Node, Process};
 use crate::profile::Profile;
 use crate::state_machine::{StateMachineStep, StateMachineStepKind};
 use crate::wal_reader::{self, Item, NodeShard, Segment};
+use allowed_losses::AllowedLosses;
 pub(crate) use batch_location::BatchLocation;
 use catalog::CatalogChecker;
 pub(crate) use catalog::is_created;
@@ -80,7 +82,7 @@ pub(crate) use disk::DiskChecker;
 use disk::PendingTruncation;
 pub(crate) use durable_log::{DurableLog, StoredEntry};
 use election::ElectionChecker;
-use exemptions::Exemptions;
+use false_alarms::FalseAlarmChecker;
 use feature_levels::FeatureLevelChecker;
 use holders::HolderChecker;
 use std::collections::{BTreeMap, BTreeSet};
@@ -116,8 +118,8 @@ pub(crate) struct Checkers {
     disks: BTreeMap<(u64, u32), DiskChecker>,
     /// The number of shards of each node.
     shards: BTreeMap<u64, u32>,
-    /// The record of which fault has touched what.
-    exemptions: Exemptions,
+    allowed_losses: AllowedLosses,
+    false_alarms: FalseAlarmChecker,
     elections: ElectionChecker,
     quiescence: QuiescenceChecker,
     leader_leases: LeaderLeaseChecker,
@@ -172,7 +174,8 @@ impl Checkers {
                 .map(|shard| (shard, DiskChecker::new(shard.0)))
                 .collect(),
             shards: profile.all_nodes().map(|node| (node, profile.shards_of(node))).collect(),
-            exemptions: Exemptions::default(),
+            allowed_losses: AllowedLosses::default(),
+            false_alarms: FalseAlarmChecker::default(),
             elections: ElectionChecker::default(),
             quiescence: QuiescenceChecker::new(
                 u64::try_from(profile.election_timeout_max().as_nanos()).unwrap_or(u64::MAX),
@@ -408,6 +411,7 @@ impl Checkers {
         self.feature_levels.observe(node)?;
         self.check_removals(node)?;
         self.check_replicas(node, &hosted)?;
+        self.check_alarms(node, &hosted)?;
         self.check_sent_messages(node)?;
         if self.single_node.is_none() && !has_lost_map {
             self.maps.observe(node)?;
@@ -524,6 +528,20 @@ impl Checkers {
         Ok(())
     }
 
+    /// Checks that a node reports corruption only where a fault has struck.
+    fn check_alarms(&self, node: &Node, hosted: &[u64]) -> CheckResult {
+        let Some(process) = &node.process else { return Ok(()) };
+        for &partition in hosted {
+            let replica =
+                process.replica(PartitionId(partition)).filter(|replica| replica.log().is_corrupt());
+            if let Some((replica, log)) = replica.zip(self.log(node.id, partition)) {
+                self.false_alarms.check_entries(node.id, replica, log)?;
+            }
+        }
+        let mut wals = process.shards().filter_map(Shard::wal);
+        wals.try_for_each(|wal| self.false_alarms.check_finding(node.id, &wal.scrub_stats().last_corruption))
+    }
+
     /// Checks the messages that a node has sent since its last check.
     fn check_sent_messages(&mut self, node: &mut Node) -> CheckResult {
         let id = node.id;
@@ -570,6 +588,7 @@ impl Checkers {
         let shard_count = self.shards.get(&id).copied().unwrap_or(1);
         self.catalog.record_wipe(id);
         self.feature_levels.record_wipe(id);
+        self.false_alarms.record_wipe(id);
         self.applied.retain(|(node, _), _| *node != id);
         self.disks.extend((0..shard_count).map(|shard| ((id, shard), DiskChecker::new(id))));
     }
@@ -633,6 +652,11 @@ impl Checkers {
         }
         for (_, disk) in self.disks.range_mut((id, 0)..=(id, u32::MAX)) {
             disk.sorted.read_renamed(&self.world, id);
+        }
+        for range in self.world.take_faulty_ranges(id) {
+            if let Some(disk) = self.disks.get(&(id, wal_reader::shard_of(&range.path))) {
+                self.false_alarms.record_fault(id, &range, disk);
+            }
         }
         Ok(())
     }

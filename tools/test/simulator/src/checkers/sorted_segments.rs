@@ -38,6 +38,11 @@ impl SortedSegment {
         self.entries.contains(&entry)
     }
 
+    /// Returns the partition and the index of each entry.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.entries.iter().map(|(partition, index, _)| (*partition, *index))
+    }
+
     /// Returns whether enough checkpoints have followed the file that recovery no longer needs its source files.
     pub(crate) const fn is_settled(&self) -> bool {
         self.checkpoints >= CHECKPOINTS_TO_SETTLE

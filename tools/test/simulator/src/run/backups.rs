@@ -19,7 +19,7 @@ pub(super) fn settle_backups(run: &mut Run) -> CheckResult {
     backups.end_faults();
     wait_until_idle(run, run.testbed.now() + GRACE_NS)?;
     with_backups(run, Backups::kill_commands)?;
-    if run.testbed.undecided { Ok(()) } else { delete_holds(run) }
+    delete_holds(run)
 }
 
 /// Restores some of the backups into a new cluster.

@@ -19,7 +19,7 @@ const POLL_INTERVAL_NS: u64 = SECOND / 2;
 /// Reverts all operator commands about nodes. Then checks that no partition moves any more, that each has the
 /// members that the map lists, and that the load is balanced (invariant 24).
 pub(super) fn settle_map(run: &mut Run) -> CheckResult {
-    if run.testbed.undecided || run.testbed.profile.replication < 2 {
+    if run.testbed.profile.replication < 2 {
         return Ok(());
     }
     run.testbed.workload.stop_core_commands();

@@ -8,6 +8,7 @@
 use super::Run;
 use super::operator::wait_for_operator;
 use crate::checkers::{CheckResult, Load, Violation, ensure, violated};
+use crate::operator::{QuorumRecovery, Records};
 use crate::testbed::{STOP_MAX, Testbed};
 use crate::time::{SECOND, nanos};
 
@@ -46,7 +47,7 @@ pub(super) fn end_faults(run: &mut Run) {
 }
 
 /// Ends all faults, starts every node, lets the operator finish, and checks that every partition soon has a leader
-/// (invariant 18).
+/// (invariant 18). The operator recovers a partition that is [undecided](crate::undecided).
 pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
     end_faults(run);
     for id in run.testbed.profile.nodes.clone() {
@@ -67,21 +68,23 @@ pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
     let stall_max_ns = run.schedule.stall_max_ns() + run.gray.flush_delay_max_ns();
     run.run_for_mostly_idle(stall_max_ns)?;
     wait_for_operator(run)?;
-    let timeout_ns = nanos(run.testbed.cluster.leaderless_timeout());
-    let deadline = run.testbed.now() + timeout_ns;
-    let has_leaders = run.run_until(deadline, |testbed| testbed.check_leaders().is_ok())?;
-    match run.testbed.check_leaders() {
-        Err(_)
-            if !has_leaders && run.testbed.cluster.is_unable_to_elect(run.testbed.checkers.partitions()) =>
-        {
-            run.testbed.undecided = true;
-            Ok(())
-        }
-        Err(reason) if !has_leaders => {
-            violated(18, format!("ten election timeouts after all faults ended: {reason}"))
-        }
-        _ => Ok(()),
+    let mut result = wait_for_leaders(run)?;
+    if result.is_err() && run.testbed.cluster.is_unable_to_elect(run.testbed.checkers.partitions()) {
+        run.was_undecided = true;
+        run.operator.begin(&run.testbed, async |console| {
+            QuorumRecovery::new([].into(), Records::Survive).run(console).await
+        });
+        wait_for_operator(run)?;
+        result = wait_for_leaders(run)?;
     }
+    result.or_else(|reason| violated(18, format!("ten election timeouts after all faults ended: {reason}")))
+}
+
+/// Waits up to ten election timeouts until every partition has a leader. The inner error says why one has none.
+fn wait_for_leaders(run: &mut Run) -> Result<Result<(), String>, Violation> {
+    let timeout_ns = nanos(run.testbed.cluster.leaderless_timeout());
+    run.run_within(timeout_ns, |testbed| testbed.check_leaders().is_ok())?;
+    Ok(run.testbed.check_leaders())
 }
 
 /// Checks that replicas catch up even if they are missing entries that their leaders no longer retain.
@@ -109,8 +112,7 @@ pub(super) fn wait_for_progress(run: &mut Run) -> CheckResult {
     })
 }
 
-/// Checks that all corruption is found and repaired, even if no client reads it, and that intact data is not
-/// reported as corrupt.
+/// Checks that all corruption is found and repaired, even if no client reads it.
 pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
     let deadline = run.testbed.now() + REPAIR_MAX_NS;
     loop {
@@ -131,7 +133,7 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
         let are_files_rewritten = checkpoints.is_empty() && headers.is_empty() && files.is_empty();
         if are_entries_repaired && are_files_rewritten {
             run.testbed.lost_entries = unrepairable_entries;
-            break;
+            return Ok(());
         }
         if run.testbed.now() >= deadline {
             let examples: Vec<_> = repairable_entries
@@ -150,13 +152,6 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
         }
         run.run_for(POLL_INTERVAL_NS)?;
     }
-    if !run.testbed.may_have_corruption() {
-        let findings = run.testbed.cluster.scrub_findings();
-        ensure(8, findings.is_empty(), || {
-            format!("corruption was reported although none was injected: {findings:?}")
-        })?;
-    }
-    Ok(())
 }
 
 /// Checks that each WAL shrinks to little more than the entries that its replicas retain (invariant 25). Under load

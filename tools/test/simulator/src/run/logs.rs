@@ -15,7 +15,7 @@ const POLL_INTERVAL_NS: u64 = SECOND / 8;
 
 /// Waits for the owners' last requests, and checks that the catalog settles and that every log serves requests.
 pub(super) fn settle_logs(run: &mut Run) -> CheckResult {
-    if run.testbed.profile.owners == 0 || run.testbed.undecided {
+    if run.testbed.profile.owners == 0 {
         return Ok(());
     }
     run.testbed.workload.set_owners_may_operate(false);

@@ -11,7 +11,7 @@ const SETTLE_NS: u64 = 10 * SECOND;
 
 /// Checks that membership changes in progress complete in the fault-free phase (invariant 15).
 pub(super) fn settle_members(run: &mut Run) -> CheckResult {
-    if !run.testbed.profile.membership_changes || run.testbed.undecided {
+    if !run.testbed.profile.membership_changes {
         return Ok(());
     }
     let is_change_pending = |testbed: &Testbed| {

@@ -1,7 +1,5 @@
-//! The record of which fault has touched what. Every exemption from a check that a fault justifies is looked up here.
-//!
-//! An exemption names the entries, files or process that the fault touched, and ends when the fault can no longer have
-//! an effect. The faults and the taps report to this record, and it does not know how they work.
+//! The committed entries that recoveries may lose. Each allowance names the entries of one partition, and ends when the
+//! next recovery epoch commits.
 
 use std::collections::BTreeMap;
 use tidelog_types::Generation;
@@ -17,9 +15,9 @@ struct AllowedLoss {
     skippable: Vec<u64>,
 }
 
-/// What the faults of a run have touched.
+/// The allowed losses of a run.
 #[derive(Debug, Default)]
-pub(crate) struct Exemptions {
+pub(crate) struct AllowedLosses {
     /// The allowed losses, by partition.
     losses: BTreeMap<u64, AllowedLoss>,
 }
@@ -28,7 +26,7 @@ pub(super) const fn recovery_epoch(generation: u64) -> u64 {
     generation / Generation::PER_RECOVERY_EPOCH
 }
 
-impl Exemptions {
+impl AllowedLosses {
     /// Allows the loss of a partition's entries after `kept_index`, until a later recovery epoch commits an entry.
     /// `committed_generation` is the generation of the last committed entry.
     pub(super) fn allow_loss(&mut self, partition: u64, kept_index: u64, committed_generation: u64) {
@@ -59,10 +57,10 @@ mod tests {
 
     #[test]
     fn loss_is_allowed_for_one_partition_until_the_next_recovery_epoch_commits() {
-        let mut exemptions = Exemptions::default();
-        exemptions.allow_loss(0, 7, 3);
-        exemptions.allow_loss(0, 9, 4);
-        assert_eq!([0, 1].map(|partition| exemptions.kept_index(partition, 4)), [Some(7), None]);
-        assert_eq!(exemptions.kept_index(0, Generation::PER_RECOVERY_EPOCH), None);
+        let mut losses = AllowedLosses::default();
+        losses.allow_loss(0, 7, 3);
+        losses.allow_loss(0, 9, 4);
+        assert_eq!([0, 1].map(|partition| losses.kept_index(partition, 4)), [Some(7), None]);
+        assert_eq!(losses.kept_index(0, Generation::PER_RECOVERY_EPOCH), None);
     }
 }
