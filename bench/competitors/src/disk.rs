@@ -16,7 +16,7 @@ pub enum Disk<Job> {
 }
 
 impl<Job: Send + 'static> Disk<Job> {
-    /// With a `waker`, a second thread writes all queued jobs with one fsync (group commit), and then calls the waker.
+    /// With a `waker`, a second thread writes all queued jobs with one fsync, and then calls the waker.
     pub fn new(waker: Option<Waker>, mut write: WriteFn<Job>) -> Disk<Job> {
         let Some(waker) = waker else { return Disk::Inline { write, jobs: Vec::new() } };
         let (jobs, job_receiver) = channel();

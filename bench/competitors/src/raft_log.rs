@@ -80,7 +80,7 @@ fn purge(engine: &Engine) -> Result<Infallible> {
     }
 }
 
-/// Benchmarks a single node. Each thread has its own Raft groups, and the engine combines their writes (group commit).
+/// Benchmarks a single node. Each thread has its own Raft groups, and the engine combines their writes.
 pub fn embedded(args: &Args) -> Result<()> {
     let engine = &open(args)?;
     load::run_threads(args, |thread, writers| {

@@ -1,5 +1,4 @@
-//! The driver owns the I/O backend of a local log. The log's thread calls [`Driver::tick`], one iteration of its event
-//! loop, until the log has stopped.
+//! The driver owns the I/O backend of a local log. The log's thread calls [`Driver::tick`] until the log has stopped.
 //!
 //! The driver connects two parts that it shares with the callers' threads. The frontend accepts their writes and reads.
 //! The *storage* holds the WAL, and queues I/O operations in its *outbox* for the driver to submit.

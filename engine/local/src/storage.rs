@@ -18,7 +18,7 @@ use tidelog_io::{Completion, Io, IoClass, Wait};
 use tidelog_types::Monotonic;
 use tidelog_wal::{CommitDelay, Wal, WalEvent};
 
-/// The maximum time that a batch waits for more writers (group commit), and the batch size at which it stops waiting.
+/// The maximum time that a batch waits for more writers, and the batch size at which it stops waiting.
 const DELAY_MAX: Duration = Duration::from_micros(200);
 const DELAYED_BYTES_MAX: usize = 128 << 10;
 /// Releases of obsolete chunks wait this long for a commit whose batch they can share, because a separate fsync would

@@ -184,7 +184,7 @@ pub struct ProducerSession {
     pub last_used: ReplicatedMs,
 }
 
-/// A named position in a partition. Records at or after it are never trimmed or expired.
+/// A cursor of a partition, as it is reported to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Cursor {
     /// The name of the cursor.

@@ -44,7 +44,7 @@ metrics! {
     log_bytes,
     /// Bytes read from WAL files for readers, peers, segment rewrites and scrubbing.
     read_bytes,
-    /// WAL batches submitted to the disk. Records that arrive together are written as one batch (group commit).
+    /// WAL batches submitted to the disk. Records that arrive together are written as one batch.
     batches,
     /// Durable (fsynced) writes completed.
     syncs,

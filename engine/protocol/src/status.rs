@@ -371,7 +371,7 @@ pub struct PartitionStatus {
     pub generation: Generation,
     /// Highest index that the replica knows to be committed.
     pub high_water: Index,
-    /// The low-water mark: the first index that the node retains, for itself and for its peers.
+    /// The replica's low-water mark, which also accounts for the entries that its peers need.
     pub low_water: Index,
     /// First index that can be read from this node: the later of low-water mark and log start.
     #[serde(default)]
@@ -422,7 +422,7 @@ pub struct PartitionStatus {
     /// The voters. During a membership change, these are the incoming voters.
     pub voters: Vec<NodeId>,
     /// The outgoing voters during a membership change. Until the change finishes, decisions need a majority of both
-    /// sets (joint consensus).
+    /// sets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outgoing: Vec<NodeId>,
     /// The learners, which receive the log but do not vote.

@@ -1,5 +1,5 @@
 //! The discrete-event loop. It dispatches the operations that processes submit, runs events in time order, and decides
-//! which node ticks next (runs one iteration of its own event loop).
+//! which node ticks next.
 //!
 //! Times such as `at` and `now` are the simulation's global time in nanoseconds, not readings of a node's clock. The
 //! key of an event queue is the pair (time, sequence number), so `key.0` is the time of the event. Everything that

@@ -1,4 +1,4 @@
-//! The payload of a data entry (a Raft log entry that holds user records): a batch of records.
+//! The payload of a data entry: a batch of records.
 //! `docs/internals/formats/record.md` describes the encoding.
 
 use crate::limits::{KAFKA_RECORDS_MAX, RECORDS_MAX};

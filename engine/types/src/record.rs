@@ -89,8 +89,8 @@ pub enum RecordKind {
     ClearAlarm = 14,
     /// Entry that records which corrupt entries a recovery has skipped: [`Control::Skip`].
     Skip = 15,
-    /// The hard state: the generation and the vote, which must be durable before any message relies on them. `index`
-    /// holds the node voted for, or 0 for none.
+    /// The hard state, which must be durable before any message relies on it. `index` holds the node voted for, or 0
+    /// for none.
     HardState = 64,
     /// A truncation, which removes all entries with a higher index that were written earlier in the WAL. `index` and
     /// `generation` identify the last retained entry.
@@ -125,8 +125,7 @@ pub enum RecordKind {
     /// identify the entry that added the replica.
     Left = 78,
     /// The log restarts after the entry identified by `index` and `generation`. All earlier state except the hard state
-    /// is dropped. The payload is the snapshot point: the last entry before the retained log, with the partition's
-    /// state at that entry.
+    /// is dropped. The payload is the encoded snapshot point.
     SnapshotPoint = 79,
     /// Like `SnapshotPoint`, but the log already contains the identified entry, so the entries after it are retained.
     KnownSnapshotPoint = 80,

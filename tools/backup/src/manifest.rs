@@ -108,7 +108,7 @@ pub(crate) struct SavedPartition {
     pub(crate) chain_bytes: u64,
     /// The highest fencing token of each resource, including that of the partition's exclusive writer.
     pub(crate) tokens: Vec<Fence>,
-    /// The partition's cursors: named offsets, at or after which no record is trimmed.
+    /// The partition's cursors.
     pub(crate) cursors: Vec<Cursor>,
     /// The fencing token of each cursor that has one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

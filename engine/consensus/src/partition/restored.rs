@@ -506,9 +506,9 @@ impl RestoredState {
         self.log.drop_below(first);
     }
 
-    /// Replays a snapshot point record: the log begins after `start`. If `retains_entries` is set, the log contains
-    /// `start` and retains the later entries; otherwise all entries are dropped. `bytes` is the encoded
-    /// [`SnapshotPoint`], or `None` if it is corrupt.
+    /// Replays the record of a snapshot point at `start`. If `retains_entries` is set, the log contains `start` and
+    /// retains the later entries; otherwise all entries are dropped. `bytes` is the encoded [`SnapshotPoint`], or
+    /// `None` if it is corrupt.
     pub fn snapshot_point(&mut self, start: Position, retains_entries: bool, bytes: Option<&[u8]>) {
         if self.fault.is_some() {
             return;

@@ -52,7 +52,7 @@ pub enum LogOpKind {
         /// Its payload.
         payload: Vec<u8>,
     },
-    /// Persist the hard state: generation and vote.
+    /// Persist the hard state.
     HardState {
         /// The generation to persist.
         generation: Generation,
@@ -69,14 +69,14 @@ pub enum LogOpKind {
         /// The last entry covered.
         covered: Position,
     },
-    /// Raise the low-water mark: entries below `first` are no longer retained.
+    /// Raise the low-water mark to `first`.
     LowWater {
         /// The first retained index.
         first: Index,
     },
-    /// Install a snapshot point: the retained log now begins after `start`.
+    /// Install a snapshot point at `start`.
     SnapshotPoint {
-        /// The last entry before the retained log.
+        /// The position of the snapshot point.
         start: Position,
         /// Whether the log contains `start`, so that later entries are retained. Otherwise all entries are dropped.
         retains_suffix: bool,

@@ -177,7 +177,7 @@ impl FollowerReads {
         self.next_request_at = Monotonic(0);
     }
 
-    /// Completes the reads whose read index is at most `high_water`, the local commit index.
+    /// Completes the reads whose read index is at most this replica's `high_water`.
     pub(super) fn complete_up_to(&mut self, high_water: Index, effects: &mut Effects) {
         while let Some((index, read_id, sent_at)) =
             self.awaiting_commit.first().copied().filter(|(read_index, ..)| *read_index <= high_water)

@@ -13,7 +13,7 @@ pub struct Watermarks {
     pub durable: Index,
     /// The last index appended on this node.
     pub last: Index,
-    /// The commit index: the highest index known to be durable on a quorum, inclusive.
+    /// The high-water mark, inclusive.
     pub high_water: Index,
     /// The last index before the first corrupt entry, or `last` if no entry is corrupt.
     pub intact: Index,

@@ -1,8 +1,8 @@
 //! Tracks what peers report about data directories, both their own and this node's.
 //!
-//! A cluster member is a data directory, identified by a random incarnation. A node whose directory was replaced or
-//! rolled back may have lost acknowledged data, so it excludes itself from the cluster when peers report this. Peers
-//! detect a rollback from the WAL epochs in the node's handshake: each open of a WAL begins a new epoch.
+//! A cluster member is a data directory, identified by its incarnation. A node whose directory was replaced or rolled
+//! back may have lost acknowledged data, so it excludes itself from the cluster when peers report this. Peers detect a
+//! rollback from the WAL epochs in the node's handshake: each open of a WAL begins a new epoch.
 
 use crate::model::identity::ExclusionReason;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,11 +1,10 @@
 //! Bootstrap: how the initial members become a cluster, and which nodes may connect to each other afterwards.
 //!
-//! A data directory gets a random id, its incarnation, when it is created, and nodes describe themselves in a handshake
-//! message, the hello. The initial member with the lowest id bootstraps the cluster once it is connected to every other
-//! initial member and the current process of each reports that it is not bootstrapped. It generates a random cluster
-//! id, and writes that id and every initial member's incarnation to its own directory. It announces this list to the
-//! others only once it is durable. An initial member that is not bootstrapped and finds its own incarnation in the list
-//! writes the list to its own directory as well.
+//! Nodes describe themselves in a handshake message, the hello. The initial member with the lowest id bootstraps the
+//! cluster once it is connected to every other initial member and the current process of each reports that it is not
+//! bootstrapped. It generates a random cluster id, and writes that id and every initial member's incarnation to its own
+//! directory. It announces this list to the others only once it is durable. An initial member that is not bootstrapped
+//! and finds its own incarnation in the list writes the list to its own directory as well.
 //!
 //! Anyone who can reach the port can claim the id of an initial member. So both steps count only hellos received over
 //! an outbound connection to the configured address of that member.
@@ -29,7 +28,7 @@ use tidelog_types::{ClusterId, Incarnation, NodeId};
 pub struct Member {
     /// The node's configured id.
     pub node: NodeId,
-    /// The random id of the node's data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
 }
 

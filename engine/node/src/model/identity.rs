@@ -28,7 +28,7 @@ pub struct Identity {
     pub cluster_name: String,
     /// The node that owns the directory.
     pub node: NodeId,
-    /// The directory's random id, generated when it was created.
+    /// The directory's incarnation.
     pub incarnation: Incarnation,
     /// Number of shards, each with its own WAL. Fixed at creation.
     pub shard_count: u32,

@@ -1,8 +1,8 @@
 //! Tests of the simulator's scheduling, clocks and determinism.
 //!
 //! A `World` holds the simulated nodes, and its seed determines all random choices. The test steps it from event to
-//! event: a `Tick` asks for one iteration of a node's event loop, `Down` reports that a fault has ended a node's
-//! process, and an `Alarm` is a timer that the test has set.
+//! event: a `Tick` asks the test to tick a node, `Down` reports that a fault has ended a node's process, and an `Alarm`
+//! is a timer that the test has set.
 
 use bytes::Bytes;
 use core::time::Duration;

@@ -1,4 +1,4 @@
-//! The growing batch, which collects records for the next write (group commit).
+//! The growing batch, which collects records for the next write.
 //!
 //! Records are copied once, into aligned chunks that go unchanged to the disk and to the peers. Large records are
 //! *borrowed* instead, which means that they are written from the caller's memory (see `chunk`). A record never crosses

@@ -108,7 +108,7 @@ pub struct PartitionEnd {
     pub vote: Option<NodeId>,
     /// The last recorded high-water mark. It is only a hint, so the true mark may be higher.
     pub high_water: Index,
-    /// The low-water mark: the first index that is still retained. 0 means that nothing was trimmed.
+    /// The low-water mark. 0 means that nothing was trimmed.
     pub low_water: Index,
     /// The last entry that a snapshot covers.
     pub snapshot: Position,

@@ -12,7 +12,7 @@ pub trait Replay {
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
     /// A truncation, which removes every entry above `last_retained`.
     fn truncate(&mut self, partition: PartitionId, last_retained: Position);
-    /// A hard state: the generation and the vote.
+    /// A new hard state.
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>);
     /// A range of corrupt entries. Either they follow the partition's last entry, or they are already in the log and
     /// only their newest copies are corrupt.
@@ -37,7 +37,7 @@ pub trait Replay {
     /// The state of a partition, as the caller of [`crate::Wal::flush_with_checkpoint`] saved it in a checkpoint. All
     /// partitions of the checkpoint are reported first, followed by only the records after it.
     fn checkpoint(&mut self, partition: PartitionId, state: &[u8]);
-    /// A low-water mark: the entries below `first` are no longer retained.
+    /// A new low-water mark at `first`.
     fn low_water(&mut self, partition: PartitionId, first: Index) {
         let _ = (partition, first);
     }
@@ -67,9 +67,9 @@ pub trait Replay {
     fn forgotten(&mut self, partition: PartitionId) {
         self.truncate(partition, Position::ZERO);
     }
-    /// A snapshot point: the log now begins after the entry `start`. If `retains_entries`, the log contains that entry
-    /// and retains the later ones; otherwise all earlier state is discarded, except the hard state. `payload` is
-    /// what was passed to [`crate::Wal::append_snapshot_point`], or `None` if it is corrupt.
+    /// A snapshot point at the entry `start`. If `retains_entries`, the log contains that entry and retains the later
+    /// ones; otherwise all earlier state is discarded, except the hard state. `payload` is what was passed to
+    /// [`crate::Wal::append_snapshot_point`], or `None` if it is corrupt.
     fn snapshot_point(
         &mut self,
         partition: PartitionId,

@@ -151,7 +151,7 @@ pub struct PartitionPlan {
     pub partition: u64,
     /// The partition's outlook.
     pub outcome: RecoveryOutlook,
-    /// The partition's voters, including the outgoing voters of a membership change (joint consensus).
+    /// The partition's voters, including the outgoing voters of a membership change.
     pub voters: Nodes,
     /// Reachable learners of a recovered partition that still has only one voter. They show that its recovery is
     /// unfinished.

@@ -11,8 +11,8 @@ fn ids(nodes: &[u64]) -> Vec<NodeId> {
 }
 
 /// Returns the status of a node with one replica of a partition whose voters are nodes 1 to 5. `last` is the generation
-/// and index of the replica's last entry, and `high_water` is its commit index. If `corrupt_entries` is not 0, the
-/// committed entry at `high_water` is corrupt.
+/// and index of the replica's last entry. If `corrupt_entries` is not 0, the committed entry at `high_water` is
+/// corrupt.
 fn node(node: u64, role: ReplicaRole, last: (u64, u64), high_water: u64, corrupt_entries: u64) -> NodeStatus {
     let (last_generation, last_index) = last;
     let last_generation = Generation(last_generation);
@@ -156,7 +156,7 @@ fn plan_chooses_newest_intact_log() {
         (plan.outcome, plan.node, plan.kept_to, plan.committed_to)
     };
     let outlook = |nodes: &[NodeStatus]| partition_plan_for(nodes).outcome;
-    // The arguments are: node ID, role, (generation, index) of the last entry, commit index, corrupt entries.
+    // The arguments are: node ID, role, (generation, index) of the last entry, high-water mark, corrupt entries.
     let long = node(1, Follower, (2, 90), 70, 0);
     let newer = node(2, Candidate, (3, 80), 75, 0);
     let corrupt = node(3, Follower, (3, 95), 95, 1);

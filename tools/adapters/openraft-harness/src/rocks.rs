@@ -1,7 +1,7 @@
 //! An openraft log store built on RocksDB, as a competitor in the benchmark. To keep the comparison fair, it fsyncs in
 //! the same calls as Tidelog's `LogStore`, and uses the same encoding.
 //!
-//! A write goes into RocksDB's WAL immediately. A single thread fsyncs that WAL for all waiting callers (group commit).
+//! A write goes into RocksDB's WAL immediately. A single thread fsyncs that WAL for all waiting callers.
 
 use crate::Types;
 use crate::raft_log_store::half_open_range;

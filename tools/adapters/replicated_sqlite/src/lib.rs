@@ -1,5 +1,5 @@
-//! SQLite as an on-disk replicated state machine. Each record of the log is one SQL statement, and an entry (a Raft log
-//! entry) holds one or more records.
+//! SQLite as an on-disk replicated state machine. Each record of the log is one SQL statement, and an entry holds one
+//! or more records.
 //!
 //! The table `_tidelog` stores the *applied position*, which identifies the last applied entry. It changes in the same
 //! transaction as the data, so after a crash Tidelog knows from which entry to replay.

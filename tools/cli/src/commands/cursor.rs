@@ -1,5 +1,4 @@
-//! `tidelog cursor`: manages cursors, which are named offsets in a partition. Records at or after a cursor are never
-//! trimmed or expired.
+//! `tidelog cursor`: manages the cursors of a partition.
 //!
 //! On the command line, an offset may carry its recovery epoch (`OFFSET@EPOCH`). That number changes when a forced
 //! recovery may have lost the end of the log, so that offsets are reused.

@@ -43,7 +43,7 @@ pub(crate) enum Kind {
     HardState,
     /// The empty entry with which a leader begins its generation.
     NoOp,
-    /// A record with a partition's commit index.
+    /// A record with a partition's high-water mark.
     HighWater,
     /// The index of a segment's entries, which is stored in a separate file.
     Summary,

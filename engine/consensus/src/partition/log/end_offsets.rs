@@ -52,8 +52,7 @@ impl OffsetSpan {
 pub(crate) struct EndOffsets {
     /// In ascending order. Two adjacent spans share at most the entry at which they meet.
     spans: VecDeque<OffsetSpan>,
-    /// A committed entry that the log does not have yet, with its end offset. It comes from a snapshot point: the state
-    /// that a leader sends to a replica whose log must restart at a later entry.
+    /// A committed entry that the log does not have yet, with its end offset. It comes from a snapshot point.
     expected: Option<Box<(Position, Offset)>>,
 }
 

@@ -22,7 +22,7 @@ use tidelog_types::{
 const RECOVERY_EPOCHS_MAX: usize = 256;
 const INVALID: DecodeError = DecodeError::Contradiction("log start, settings, cursors or recovery epochs");
 
-/// A named offset that protects the records at and after it from trims and retention.
+/// A cursor, as the replicas of its partition store it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cursor {
     /// The cursor's name.

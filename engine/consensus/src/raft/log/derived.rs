@@ -12,7 +12,7 @@ use core::fmt::Debug;
 use tidelog_types::{EntryMeta, Index, PartitionId, Position, RecordHeader, RecordKind, ReplicatedMs};
 
 /// The state that the layer above Raft derives from the entries of one log. In all methods, `high_water` is the log's
-/// commit index, at or below which no entry is ever truncated. The default value belongs to an empty log.
+/// high-water mark, so no entry at or below it is ever truncated. The default value belongs to an empty log.
 pub trait DerivedState: Clone + Debug + Default {
     /// The state as of one committed entry.
     type Snapshot: SnapshotData;

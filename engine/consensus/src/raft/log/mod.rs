@@ -49,7 +49,7 @@ pub struct RaftLog<S> {
     log_starts: LogStarts,
     /// An upper bound on the timestamp of every entry that was ever in this log.
     timestamp: ReplicatedMs,
-    /// The commit index, which is at most the last index. It never decreases.
+    /// The high-water mark, which is at most the last index. It never decreases.
     high_water: Index,
     /// The last entry that a durable snapshot of this node covers.
     snapshot: Position,

@@ -11,7 +11,7 @@ pub(super) const ENCODED_WORDS: usize = 2;
 pub struct JoinedNode {
     /// The node.
     pub node: NodeId,
-    /// The random ID of the node's data directory. A node that returns with a wiped directory is a different joined
+    /// The incarnation of the node's data directory. A node that returns with a wiped directory is a different joined
     /// node.
     pub incarnation: Incarnation,
 }

@@ -60,8 +60,8 @@ pub enum DiskOp {
     /// Records that a snapshot covers the log up to this entry.
     SnapshotMark(Position),
     LowWater(Index),
-    /// A snapshot point: the log begins after the entry `start`. The step carries the encoded snapshot point, and the
-    /// committed entries that it replaces.
+    /// A snapshot point at the entry `start`. The step carries the encoded snapshot point, and the committed entries
+    /// that it replaces.
     SnapshotPoint {
         start: Position,
         retains_entries: bool,

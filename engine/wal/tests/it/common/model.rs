@@ -23,7 +23,7 @@ impl PartitionState {
     pub fn generation(&self) -> u64 {
         self.hard_state.0
     }
-    /// Encodes the state and the commit index `high_water` for a checkpoint, from which recovery can start.
+    /// Encodes the state and `high_water` for a checkpoint, from which recovery can start.
     pub fn save(&self, high_water: u64, out: &mut Vec<u8>) {
         let (generation, vote) = self.hard_state;
         let (added_index, added_generation) = self.added_at;
@@ -47,7 +47,7 @@ impl PartitionState {
         }
         retained
     }
-    /// The inverse of `save`. Returns the state and the commit index.
+    /// The inverse of `save`. Returns the state and the high-water mark.
     pub fn load(mut bytes: &[u8]) -> (PartitionState, u64) {
         let read_u64 = |bytes: &mut &[u8]| {
             let (head, rest) = bytes.split_first_chunk().expect("the saved state is complete");
@@ -130,7 +130,7 @@ pub enum ModelOp {
         partition: u64,
         added_at: (u64, u64),
     },
-    /// A snapshot point: the log now begins after this entry, which the log contains if `keeps_entries` is set.
+    /// A snapshot point at this entry, which the log contains if `keeps_entries` is set.
     SnapshotPoint {
         partition: u64,
         index: u64,

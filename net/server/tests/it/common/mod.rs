@@ -287,7 +287,7 @@ pub(crate) struct Cluster {
 /// tag differs from the ID.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5eed_0000_0000_004d);
 
-/// Returns the incarnation of a node's data directory: the ID that a directory gets when it is created.
+/// Returns the incarnation of a node's data directory.
 pub(crate) const fn directory(node: u64) -> Incarnation {
     Incarnation(0xd1ec_7031_0000_0000 + node)
 }

@@ -30,7 +30,7 @@ pub(super) struct Entries {
     pub(super) last: Index,
     /// The first retained index according to the WAL, or 0 if all entries are retained.
     pub(super) low_water: Index,
-    /// A lower bound of the commit index, according to the WAL.
+    /// A lower bound of the high-water mark, according to the WAL.
     pub(super) high_water: Index,
     /// Indexes at which two records of the same generation have different bytes.
     pub(super) contradictions: Vec<Index>,

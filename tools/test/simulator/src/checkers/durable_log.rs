@@ -13,7 +13,7 @@ const LOST_HASH: u64 = 0;
 /// The placeholder hash of an unknown entry that precedes a log's snapshot point.
 pub(crate) const UNKNOWN_HASH: u64 = 1;
 
-/// A hard state: the generation and the vote (0 for none).
+/// A hard state as `(generation, vote)`, with 0 for no vote.
 pub(crate) type HardState = (u64, u64);
 
 /// An entry on a disk.

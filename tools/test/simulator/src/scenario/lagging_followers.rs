@@ -1,5 +1,5 @@
 //! Followers that need entries which their leader has already removed. The leader sends such a follower a snapshot
-//! point: the last entry before the retained log, together with the state at that entry.
+//! point.
 
 use super::*;
 use crate::wal_reader::{self, Item, kind};
