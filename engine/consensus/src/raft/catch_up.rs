@@ -35,8 +35,8 @@ use crate::raft::message::{Append, Entries};
 use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 
 impl<S: DerivedState> Raft<S> {
-    /// Returns this log's snapshot point, or `None` if none is available now. The snapshot point is at the entry before
-    /// the log start, or at `requester_last_removed` (the last entry that the requester has removed) if that is higher.
+    /// Returns a snapshot point for a peer that has removed the entries up to `requester_last_removed`, or `None` if
+    /// none is available now. `LogDurability::build_snapshot_point` chooses its position.
     pub fn snapshot_point(&self, requester_last_removed: Index) -> Option<SnapshotPoint<S::Snapshot>> {
         self.durability.build_snapshot_point(requester_last_removed, &self.environment, &self.membership)
     }

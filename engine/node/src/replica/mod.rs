@@ -458,17 +458,17 @@ impl PartitionReplica {
         }
     }
 
-    /// Prepares for a new snapshot point, which replaces the entries up to `covered_index`. `retains_entries` is set if
+    /// Prepares for a new snapshot point, which replaces the entries up to `covered_index`. `retains_suffix` is set if
     /// the later entries stay in the log, and `has_snapshot` if a snapshot has the state at `covered_index`.
-    fn on_snapshot_point(&mut self, covered_index: Index, retains_entries: bool, has_snapshot: bool) {
+    fn on_snapshot_point(&mut self, covered_index: Index, retains_suffix: bool, has_snapshot: bool) {
         self.replicator.discard_all_reads();
-        if !retains_entries {
+        if !retains_suffix {
             tracing::info!(
                 partition = %self.id, first = %covered_index.next(),
                 "this replica is missing entries that its leader has removed: its log restarts after them"
             );
         }
-        if !retains_entries && !has_snapshot {
+        if !retains_suffix && !has_snapshot {
             self.machine_driver().on_entries_skipped(covered_index);
         }
     }

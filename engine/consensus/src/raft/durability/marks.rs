@@ -123,8 +123,12 @@ impl<S: DerivedState> LogDurability<S> {
         environment.has_state_machine && !self.log.derived().retains_entries()
     }
 
-    /// Builds the snapshot point for a peer, or returns `None` if none is available now. It is at the entry before
-    /// the log start, or at `requester_last_removed` (the last entry that the requester has removed) if that is higher.
+    /// Builds the snapshot point for a peer, or returns `None` if none is available now.
+    ///
+    /// The point is normally at the entry before the log start ([`Self::snapshot_point_index`]). A replica with a state
+    /// machine lowers it to its snapshot mark, provided that the snapshot covers all removed entries. A log-only
+    /// replica lowers it to its own last removed entry. In every case, the point is then raised to
+    /// `requester_last_removed`, the last entry that the requester has removed, if that is higher.
     pub(in crate::raft) fn build_snapshot_point(
         &self,
         requester_last_removed: Index,

@@ -80,7 +80,7 @@ enum LogWrite {
     /// Makes the log begin after `start`. `encoded` has the log's state at that entry.
     SnapshotPoint {
         start: Position,
-        retains_entries: bool,
+        retains_suffix: bool,
         has_snapshot: bool,
         encoded: Vec<u8>,
     },
@@ -147,15 +147,14 @@ impl LogWriter {
             }
             (LogOpKind::SnapshotMark { covered }, _) => LogWrite::SnapshotMark { covered: *covered },
             (LogOpKind::LowWater { first }, _) => LogWrite::LowWater { first: *first },
-            (
-                LogOpKind::SnapshotPoint { start, retains_suffix: retains_entries, has_snapshot, encoded },
-                _,
-            ) => LogWrite::SnapshotPoint {
-                start: *start,
-                retains_entries: *retains_entries,
-                has_snapshot: *has_snapshot,
-                encoded: encoded.clone(),
-            },
+            (LogOpKind::SnapshotPoint { start, retains_suffix, has_snapshot, encoded }, _) => {
+                LogWrite::SnapshotPoint {
+                    start: *start,
+                    retains_suffix: *retains_suffix,
+                    has_snapshot: *has_snapshot,
+                    encoded: encoded.clone(),
+                }
+            }
             (LogOpKind::AppendControl(meta), _) => {
                 LogWrite::Entry { header: log.header(meta), payload: Bytes::new() }
             }
@@ -356,8 +355,8 @@ impl LogWrite {
             LogWrite::Truncate { last_retained } => wal.append_truncation(ticket, partition, *last_retained),
             LogWrite::SnapshotMark { covered } => wal.append_snapshot_mark(ticket, partition, *covered),
             LogWrite::LowWater { first } => wal.append_low_water(ticket, partition, *first),
-            LogWrite::SnapshotPoint { start, retains_entries, has_snapshot, encoded } => {
-                wal.append_snapshot_point(ticket, partition, *start, *retains_entries, *has_snapshot, encoded)
+            LogWrite::SnapshotPoint { start, retains_suffix, has_snapshot, encoded } => {
+                wal.append_snapshot_point(ticket, partition, *start, *retains_suffix, *has_snapshot, encoded)
             }
             LogWrite::Entry { header, payload } if wal.is_full() => wal.append_records_to_log_start(
                 ticket,
