@@ -25,6 +25,17 @@ fn main() {
     let write = |name: String, bytes: &[u8]| {
         std::fs::write(corpus.join(name), bytes).expect("the corpus is writable")
     };
+    write_doc_examples(write);
+    write_peer_inputs(write);
+    write_tls_inputs(write);
+    write_frame_inputs(write);
+    write_request_inputs(write);
+    write_identity_input(write);
+    write_core_inputs(write);
+}
+
+/// Writes the inputs that are worked examples in `docs/internals/formats`.
+fn write_doc_examples(write: impl Fn(String, &[u8])) {
     for (doc_page, number, target) in [
         ("checkpoint", 0, "checkpoint"),
         ("checkpoint", 2, "checkpoint"),
@@ -39,7 +50,10 @@ fn main() {
     let page_prefixes: Vec<_> =
         doc_example("snapshot", 0).chunks(4096).flat_map(|page| page[..64].to_vec()).collect();
     write("snapshot/example-0".into(), &page_prefixes);
-    write_peer_inputs(write);
+}
+
+/// Writes the inputs for the `tls` target.
+fn write_tls_inputs(write: impl Fn(String, &[u8])) {
     // A handshake, followed by frames in both directions. The `client` input then replays the client's last TLS record.
     // The first byte selects who connects, and each step has four bytes. The `tls` target describes their meaning.
     let steps = [0, 1, 0, 1, 2, 3, 0, 1].map(|action| [action, 0, 16, 7]).concat();
@@ -47,6 +61,10 @@ fn main() {
     write("tls/node".into(), &[&[0], &steps[..]].concat());
     write("tls/client".into(), &[&[1], &steps[..], &[2, 0, 0, 0, 10, 23, 0, 0]].concat());
     write("tls/alert".into(), &[0, 9, 0, 0, 7, 21, 3, 3, 0, 2, 1, 0]);
+}
+
+/// Writes a frame of each kind, and a frame with error responses.
+fn write_frame_inputs(write: impl Fn(String, &[u8])) {
     for code in 0..=u8::MAX {
         if let Some(kind) = FrameKind::from_code(code) {
             let (meta_max, payload_max) = kind.limits();
@@ -64,6 +82,10 @@ fn main() {
         encode_response(&mut responses, 7, &Err(error));
     }
     write("frame/answers".into(), &frame(FrameKind::Responses, &responses, 0));
+}
+
+/// Writes the requests of clients, both as single frames and as a connection's input.
+fn write_request_inputs(write: impl Fn(String, &[u8])) {
     let fence = Fence { resource: ResourceId::numbered(7), token: 3 };
     let conditional = AppendOptions::new().expect(Offset(1)).fence(fence);
     let partition = PartitionId(0);
@@ -105,14 +127,11 @@ fn main() {
     // A connection input begins with a mode (1: a client without permissions) and a chunk size.
     write("client_connection/log".into(), &[&[0, 50], &requests[..]].concat());
     write("client_connection/denied".into(), &[&[1, 0], &requests[..]].concat());
-    let write_connection = |name: &str, requests: &[Request]| {
-        let frames = (1..).zip(requests).flat_map(|(number, request)| encode_request(number, request));
-        write(format!("client_connection/{name}"), &Vec::from_iter([0, 64].into_iter().chain(frames)));
-    };
     let voters = vec![NodeId(1)];
     let address = "10.0.0.2:7101".parse().expect("the address is valid");
     let query = Query::Accounts(PrincipalId::NONE).encode().into();
     write_connection(
+        write,
         "admin",
         &[
             Request::Write(Write::OpenSession { partition, key: SessionKey(9), terms: Default::default() }),
@@ -139,6 +158,16 @@ fn main() {
             }),
         ],
     );
+}
+
+/// Writes an input in which a client sends `requests` over one connection.
+fn write_connection(write: impl Fn(String, &[u8]), name: &str, requests: &[Request]) {
+    let frames = (1..).zip(requests).flat_map(|(number, request)| encode_request(number, request));
+    write(format!("client_connection/{name}"), &Vec::from_iter([0, 64].into_iter().chain(frames)));
+}
+
+/// Writes the identity file of a bootstrapped node.
+fn write_identity_input(write: impl Fn(String, &[u8])) {
     let member = |node| Member { node: NodeId(node), incarnation: Incarnation(70 + node) };
     let identity = Identity {
         cluster_name: "demo".into(),
@@ -156,6 +185,10 @@ fn main() {
         epoch_history: vec![WalEpoch { epoch: 1, nonce: 9, recovered_batch: 0 }],
     };
     write("identity/formed".into(), &identity.encode());
+}
+
+/// Writes the commands and the saved state of the consistent core.
+fn write_core_inputs(write: impl Fn(String, &[u8])) {
     let name = || "jobs065-OqDsqVvp".to_owned();
     let holder = || "a".to_owned();
     let ttl_ms = 1000;
@@ -197,6 +230,7 @@ fn main() {
         (0, account(AccountChange::Revoke)),
     ];
     write_connection(
+        &write,
         "core",
         &commands_with_authors
             .each_ref()
