@@ -262,6 +262,26 @@ fn lost_and_misdirected_batches_are_detected() {
     harness.check_all_entries();
 }
 
+/// Regression: the error named the position after the misplaced record, which could be in the next, intact segment.
+#[test]
+fn record_replaced_by_a_longer_one_is_reported_at_its_own_position() {
+    let mut harness = ModelHarness::opened(1, common::tiny_options());
+    for (partition, payload_bytes) in [(1, 10), (2, 2_000)] {
+        harness.append_entry(partition, &vec![7; payload_bytes]).unwrap();
+        harness.wait_until_durable();
+    }
+    harness.close();
+    let records = Vec::from_iter(harness.find_records(tidelog_types::RecordKind::Data));
+    let [(short_file, short_offset, _), (long_file, long_offset, _)] = &records[..] else {
+        panic!("{records:?}")
+    };
+    harness.open().unwrap();
+    let long_header = &harness.world.read_raw(NODE, long_file).unwrap()[*long_offset as usize..][..64];
+    harness.world.write_raw(NODE, short_file, *short_offset, long_header);
+    let error = harness.read(1, 1, 1, 4096).unwrap_err().to_string();
+    assert!(error.starts_with(&format!("{short_file}: corrupt at byte {short_offset}: ")), "{error}");
+}
+
 #[test]
 fn unreadable_pages_count_as_corruption_not_end_of_log() {
     let mut harness = closed_wal(6);

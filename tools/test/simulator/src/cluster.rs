@@ -102,10 +102,7 @@ impl Cluster {
         if let Some((operation, moment)) = crash {
             self.world.crash_at(id, operation, moment);
         }
-        let decode_identity =
-            |bytes: Vec<u8>| bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok());
-        let identity =
-            self.world.read_raw(id, options.data_dir.file("identity", ShardId(0))).and_then(decode_identity);
+        let identity = read_identity(&self.world, &options);
         // After the bootstrap, the retention in a node's configuration must have no effect. A very short one makes any
         // effect visible.
         if self.node_configs.short_retention.contains(&id)
@@ -497,6 +494,12 @@ fn command_channels(
         connect_shards(&mut channels);
     }
     channels
+}
+
+/// Reads the identity file of the node that has these options.
+fn read_identity(world: &World, options: &Options) -> Option<Identity> {
+    let bytes = world.read_raw(options.node.0, options.data_dir.file("identity", ShardId(0)))?;
+    bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok())
 }
 
 /// Whether a fault has struck a single operation of the node's process, so that two readers of its disk may disagree.

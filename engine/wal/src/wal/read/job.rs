@@ -347,7 +347,11 @@ impl ReadJob {
                 let index = expected_index.max(next_index);
                 let corruption = |reason: String| CorruptEntries { lsn, index, last: span.last(), reason };
                 if offset >= end {
-                    return Err(corruption("the record is missing".into()));
+                    // A misplaced record may have led past the span, and even past the end of its file.
+                    return Err(CorruptEntries {
+                        lsn: span.lsn,
+                        ..corruption("the record is missing".into())
+                    });
                 }
                 let remaining_bytes = bytes.get(offset..end.min(bytes.len())).unwrap_or_default();
                 // Return the intact entries before a corrupt entry on their own. The next read reports the corruption.
