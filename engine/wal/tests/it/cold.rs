@@ -141,6 +141,30 @@ fn scrub_and_verify_detect_exactly_the_batches_lost_before_gap() {
     assert!(harness.check_all_entries());
 }
 
+/// Regression: the finding named the WAL's first segment, because the read had failed before it was given a file.
+#[test]
+fn scrub_names_segment_whose_entries_and_summary_are_both_corrupt() {
+    let mut harness = ModelHarness::opened(1, Options { cache_bytes_max: 0, ..tiny_options() });
+    while harness.wal().stats().segments < 3 {
+        step(&mut harness, 4, 0);
+    }
+    while harness.wal().stats().reclaimed < 30 {
+        step(&mut harness, 0, 10);
+    }
+    harness.close();
+    let segment = segments(&harness)[1].clone();
+    let (_, offset, _) =
+        batches(&mut harness).into_iter().filter(|(file, ..)| *file == segment).nth(1).unwrap();
+    (harness.options.scrub_rate, harness.compares_with_verifier) = (64 << 20, false);
+    harness.open().unwrap();
+    let zeros = vec![0; (harness.options.segment_bytes - offset) as usize];
+    assert!(harness.world.write_raw(NODE, &segment, offset, &zeros));
+    assert!(harness.world.write_raw(NODE, segment.replace(".wal", ".summary"), 0, &[0; 4096]));
+    harness.idle_for(Duration::from_secs(1));
+    let finding = &harness.wal().scrub_stats().last_corruption;
+    assert!(finding.starts_with(&segment) && finding.ends_with("not in its segment"), "{finding}");
+}
+
 /// Power fails at random while the idle log is rewritten and segments are reclaimed out of order.
 #[test]
 fn idle_log_next_to_busy_log_survives_random_crashes() {

@@ -20,6 +20,8 @@ use crate::wal::read::job::{CorruptEntries, ReadJob, ReadPurpose};
 use crate::wal::scrub::verifier::Verifier;
 use crate::wal::shared_state::SharedState;
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use tidelog_io::{IoError, IoErrorKind, Output};
 use tidelog_types::{Index, Lsn, RecordHeader};
 
@@ -190,34 +192,34 @@ impl Scrubber {
 
     /// Reports entries of a corrupt range that could not be read.
     fn on_corrupt_entries(&mut self, shared: &mut SharedState, job: &ReadJob, corruption: CorruptEntries) {
+        let CorruptEntries { lsn, index, last, reason } = corruption;
+        let base = shared.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
+        let location = (shared.path_of(base), lsn.0 - base.0);
+        self.report_corrupt(shared, job, index..=last, location, reason);
+    }
+
+    /// Reports the requested entries among `unreadable`, whose corruption is at this file and offset.
+    fn report_corrupt(
+        &mut self,
+        shared: &mut SharedState,
+        job: &ReadJob,
+        unreadable: RangeInclusive<Index>,
+        (file, offset): (PathBuf, u64),
+        reason: String,
+    ) {
         self.is_reading = false;
         // Corruption before the first requested entry makes that entry unreadable as well.
-        let first = corruption.index.max(job.first);
-        let last = corruption.last.max(first).min(job.requested_last);
+        let first = job.first.max(*unreadable.start());
+        let last = first.max(*unreadable.end()).min(job.requested_last);
         self.queue_remaining(job, last);
         if first > job.first {
             self.entries_to_read.push_front((job.partition, job.first, first.prev()));
         }
         let (from, to) = job.range();
         self.mark_needed(from, to);
-        self.report_corrupt(shared, job, first, last, corruption.lsn, corruption.reason);
-    }
-
-    fn report_corrupt(
-        &mut self,
-        shared: &mut SharedState,
-        job: &ReadJob,
-        first: Index,
-        last: Index,
-        lsn: Lsn,
-        reason: String,
-    ) {
         let partition = job.partition;
         let log = shared.partitions.get(partition);
         let Some(generation) = log.and_then(|log| log.generation_at(first)) else { return };
-        let base = shared.files.file_containing(lsn).map_or(lsn, |(base, _)| base);
-        let file = shared.path_of(base);
-        let offset = lsn.0 - base.0;
         let error = ReadError::Corrupt { file, offset, partition, index: first, through: last, reason };
         self.stats.lost += last.0.saturating_sub(first.0) + 1;
         self.stats.last_corruption = error.to_string();
@@ -237,9 +239,8 @@ impl Scrubber {
             };
         }
         match error {
-            ReadError::Corrupt { index, through: last, reason, offset, .. } => {
-                let lsn = job.base.plus(offset);
-                self.on_corrupt_entries(shared, job, CorruptEntries { lsn, index, last, reason });
+            ReadError::Corrupt { file, offset, index, through, reason, .. } => {
+                self.report_corrupt(shared, job, index..=through, (file, offset), reason);
             }
             ReadError::Busy => {
                 self.entries_to_read.push_front((job.partition, job.first, job.requested_last));
