@@ -507,7 +507,8 @@ impl Profile {
     /// Enlarges the WAL's batches until a request of `bytes` fits into one. A larger request would wait for ever.
     pub(crate) fn fit_requests_of(&mut self, bytes: usize) {
         for size in [BatchSize::Medium, BatchSize::Large] {
-            if bytes > self.batch_bytes_max() / 2 {
+            // The rest of a small batch is reserved for its footer and for control records.
+            if bytes > self.batch_bytes_max() * 3 / 8 {
                 self.batch_size = self.batch_size.max(size);
             }
         }
