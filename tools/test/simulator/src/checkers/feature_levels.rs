@@ -43,7 +43,9 @@ impl FeatureLevelChecker {
             self.supported.insert(id, (node.boots, hello.feature_level));
         }
         let Some(identity) = process.node().identity() else { return Ok(()) };
-        let level = identity.feature_level;
+        // A node changes its identity before it writes that file, and uses the new level only if the write succeeds.
+        let is_unchanged = self.used.get(&id) == Some(&(identity.incarnation, identity.feature_level));
+        let level = if is_unchanged { identity.feature_level } else { process.node().status().feature_level };
         let is_first_use = level > SUPPORTED && self.used.values().all(|(_, other)| *other < level);
         if let Some((incarnation, previous_level)) = self.used.insert(id, (identity.incarnation, level)) {
             ensure(19, incarnation != identity.incarnation || level >= previous_level, || {
