@@ -22,7 +22,7 @@
 //! copy elsewhere, or is on no other disk, in which case all other replicas can deny having it.
 //!
 //! [`FaultAtlas::corrupt_every_copy`] is the only fault that cannot be repaired. Its caller must remove the entry from
-//! the log.
+//! the log, or have a recovery skip it.
 
 mod files;
 mod lost_disks;
@@ -76,7 +76,6 @@ const KIND_NAMES: [(CorruptionKind, &str); 7] = [
 /// The part of a record that is corrupted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RecordPart {
-    #[cfg(test)]
     Header,
     Payload,
 }
@@ -609,7 +608,6 @@ pub(crate) fn locate_entry_byte(
     // follows the 64-byte header. Byte 40 is in the header's `offset` field.
     let header = bytes.get(usize::try_from(start).ok()?..)?.first_chunk::<64>()?;
     match part {
-        #[cfg(test)]
         RecordPart::Header => Some((path, start + 40)),
         RecordPart::Payload if header[8..12] == [0; 4] => None,
         RecordPart::Payload => Some((path, start + if header[14] == 0 { 64 } else { 128 })),

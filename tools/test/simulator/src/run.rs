@@ -22,6 +22,7 @@ mod operator;
 mod progress;
 mod restarts;
 mod stalls;
+mod unknown_effect;
 
 use crate::SimOptions;
 use crate::backups::Backups;
@@ -87,7 +88,8 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     profile.pace = Pace::draw(&switches);
     profile.add_features(&switches);
     let seconds = options.seconds.unwrap_or_else(|| {
-        profile.pace.draw_seconds(&switches) + Operator::extra_seconds(&profile, &switches)
+        profile.pace.draw_seconds(&switches)
+            + Operator::extra_seconds(&profile, &switches).max(Schedule::extra_seconds(&switches))
     });
     let mut schedule = Schedule::draw(&switches, &profile, seconds);
     focus.arrange_faults(&mut schedule);
@@ -169,6 +171,7 @@ fn run_destructive_trials(run: &mut Run) -> CheckResult {
     hostile::run_hostile_phase(run)?;
     if !run.hostile.has_begun() {
         maybe_run_trial(run, "trial-every-copy", 5, every_copy::corrupt_every_copy)?;
+        maybe_run_trial(run, "trial-unknown-effect", 5, unknown_effect::skip_entry_with_unknown_effect)?;
         fault_free::wait_for_convergence(run)?;
     }
     Ok(())
@@ -215,7 +218,11 @@ impl Run {
         testbed.fault_counts.declare(MarkedFaults::names());
         testbed.fault_counts.declare(Operator::names().chain([bare_majority::SERVED]));
         testbed.fault_counts.declare(progress::TRIALS);
-        testbed.fault_counts.declare([restarts::CORRUPT_END, stalls::STALL_SURVIVED]);
+        testbed.fault_counts.declare([
+            restarts::CORRUPT_END,
+            stalls::STALL_SURVIVED,
+            unknown_effect::SKIPPED,
+        ]);
         Run {
             gray: GrayFaults::new(testbed.world.seed()),
             switches: Switches::new(testbed.world.seed(), Overrides::new()),
@@ -320,6 +327,7 @@ impl Run {
             ScheduledEvent::LoneTail(stage) => self.lone_tail.advance(testbed, stage)?,
             ScheduledEvent::SomeSpace(id) => basic::add_some_space(testbed, id),
             ScheduledEvent::RestoreSpace(id) => basic::restore_space(testbed, id),
+            ScheduledEvent::Stop(id) => testbed.cluster.stop(id),
             ScheduledEvent::ChangeMembers => self.member_changes.request_next(testbed),
         }
         Ok(())

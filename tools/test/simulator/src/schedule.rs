@@ -61,6 +61,8 @@ pub(crate) enum InjectedFault {
     Kill,
     /// Power loss of all nodes at the same time.
     CrashAll,
+    /// All nodes lose power during their next write, which loses one sector. They often tear the same entries.
+    TearAll,
     /// All processes are killed at the same time.
     KillAll,
     /// Power loss of a leader.
@@ -83,6 +85,8 @@ pub(crate) enum InjectedFault {
     SlowDisk,
     /// One process is stopped cleanly.
     Stop,
+    /// A leader's process is stopped cleanly, while all disks hang for longer than it waits for its requests.
+    StopWhileHung,
     /// Power loss of one node before, during or after one of its next disk operations.
     CrashAtOperation,
     /// Bytes on disks are corrupted, limited by the fault atlas to what the cluster can repair. See
@@ -123,6 +127,7 @@ const SCHEDULED_FAULTS: &[(InjectedFault, &str, u64)] = &[
     (InjectedFault::Crash, "crash", 85),
     (InjectedFault::Kill, "kill", 35),
     (InjectedFault::CrashAll, "crash-all", 15),
+    (InjectedFault::TearAll, "tear-all", 12),
     (InjectedFault::KillAll, "kill-all", 10),
     (InjectedFault::CrashLeader, "crash-leader", 30),
     (InjectedFault::PauseLeader, "pause-leader", 40),
@@ -133,6 +138,7 @@ const SCHEDULED_FAULTS: &[(InjectedFault, &str, u64)] = &[
     (InjectedFault::HangLeaderDisk, "hang-leader-disk", 8),
     (InjectedFault::SlowDisk, "slow-disk", 8),
     (InjectedFault::Stop, "stop", 20),
+    (InjectedFault::StopWhileHung, "stop-while-hung", 2),
     (InjectedFault::CrashAtOperation, "crash-at-operation", 35),
     (InjectedFault::Corruption, "corruption", 30),
     (InjectedFault::LoneTail, "lone-tail", 10),
@@ -146,10 +152,11 @@ const SCHEDULED_FAULTS: &[(InjectedFault, &str, u64)] = &[
     (InjectedFault::CorruptSnapshot, "corrupt-snapshot", 60),
 ];
 
-const FAULT_NAMES: [(InjectedFault, &str); 28] = [
+const FAULT_NAMES: [(InjectedFault, &str); 30] = [
     (InjectedFault::Crash, "process: one node loses power"),
     (InjectedFault::Kill, "process: one node is killed"),
     (InjectedFault::CrashAll, "process: all nodes lose power"),
+    (InjectedFault::TearAll, "process: all nodes lose power and tear a write"),
     (InjectedFault::KillAll, "process: all nodes are killed"),
     (InjectedFault::CrashLeader, "process: a leader loses power"),
     (InjectedFault::PauseLeader, "process: a leader is paused"),
@@ -160,6 +167,7 @@ const FAULT_NAMES: [(InjectedFault, &str); 28] = [
     (InjectedFault::HangLeaderDisk, "disk: a leader's hangs"),
     (InjectedFault::SlowDisk, "disk: very slow"),
     (InjectedFault::Stop, "process: clean stop"),
+    (InjectedFault::StopWhileHung, "process: clean stop while the disks hang"),
     (InjectedFault::CrashAtOperation, "process: crash at a disk operation"),
     (InjectedFault::Corruption, "corruption: scheduled"),
     (InjectedFault::LoneTail, "corruption: a tail that few nodes have"),
@@ -223,6 +231,8 @@ impl Schedule {
                 InjectedFault::LoseFile => (1, (end_ns / 2, end_ns)),
                 // The follower must be back in time to catch up under faults.
                 InjectedFault::IsolateFollower => (2, (FAULTS_FROM_NS, 2 * end_ns / 3)),
+                // The stop must time out before the faults end.
+                InjectedFault::StopWhileHung => (1, (FAULTS_FROM_NS, 2 * FAULTS_FROM_NS)),
                 _ => (2, (FAULTS_FROM_NS, end_ns)),
             };
             for _ in 0..random.between((periods, count_max * periods)) {
@@ -241,6 +251,14 @@ impl Schedule {
             crashes_in_recovery: switches.is_on("crash-in-recovery", 40),
             pace,
         }
+    }
+
+    /// Returns the seconds by which a run's faults are extended, so that a stop on a hung disk can time out.
+    pub(crate) fn extra_seconds(switches: &Switches) -> u64 {
+        let stops_while_hung = |&(fault, name, percent): &(InjectedFault, &'static str, u64)| {
+            fault == InjectedFault::StopWhileHung && switches.is_on(name, percent)
+        };
+        if SCHEDULED_FAULTS.iter().any(stops_while_hung) { 4 } else { 0 }
     }
 
     /// Begins the run with the loss of a log tail, if the schedule has such a fault. That fault takes seconds and any

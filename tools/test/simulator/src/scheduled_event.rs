@@ -34,6 +34,8 @@ pub(crate) enum ScheduledEvent {
     ChangeMembers,
     /// The next gray failure is due.
     GrayFault,
+    /// The node begins a clean stop, if it is running.
+    Stop(u64),
 }
 
 /// A stage of the lone-tail fault, after the network partition with which the fault begins.
@@ -75,6 +77,7 @@ impl ScheduledEvent {
             ScheduledEvent::Wipe(node) => (9, node),
             ScheduledEvent::ChangeMembers => (10, 0),
             ScheduledEvent::GrayFault => (11, 0),
+            ScheduledEvent::Stop(node) => (12, node),
         };
         assert!(argument < 1 << ARGUMENT_BITS, "the argument of {self:?} does not fit into a tag");
         kind << ARGUMENT_BITS | argument
@@ -96,6 +99,7 @@ impl ScheduledEvent {
             9 => ScheduledEvent::Wipe(argument),
             10 if argument == 0 => ScheduledEvent::ChangeMembers,
             11 if argument == 0 => ScheduledEvent::GrayFault,
+            12 => ScheduledEvent::Stop(argument),
             _ => return None,
         })
     }
@@ -123,6 +127,7 @@ mod tests {
             (ScheduledEvent::Wipe(0xF_FFFF), 0x9F_FFFF),
             (ScheduledEvent::ChangeMembers, 0xA0_0000),
             (ScheduledEvent::GrayFault, 0xB0_0000),
+            (ScheduledEvent::Stop(7), 0xC0_0007),
         ];
         for (event, tag) in tags {
             assert_eq!(event.tag(), tag, "{event:?}");
@@ -132,7 +137,7 @@ mod tests {
 
     #[test]
     fn unknown_tags_are_no_events() {
-        for tag in [0x40_0001, 0x50_0004, 0xA0_0001, 0xB0_0001, 0xC0_0000, u64::MAX] {
+        for tag in [0x40_0001, 0x50_0004, 0xA0_0001, 0xB0_0001, 0xD0_0000, u64::MAX] {
             assert_eq!(ScheduledEvent::from_tag(tag), None, "{tag:#x}");
         }
     }

@@ -61,6 +61,11 @@ impl TimestampChecker {
         }
         while let Some(entry) = commits.get(partition, *last_index + 1) {
             let index = *last_index + 1;
+            if commits.is_skipped(partition, *last_index) {
+                let known_index = (1..index).rfind(|earlier| !commits.is_skipped(partition, *earlier));
+                let known_entry = known_index.and_then(|known_index| commits.get(partition, known_index));
+                *last_timestamp = known_entry.map_or(0, |known_entry| known_entry.timestamp);
+            }
             let timestamp = entry.timestamp;
             let ceiling = self.initial_ceiling_ms + Self::ceiling_rise_ms(world) + SLACK_MS;
             ensure(37, (*last_timestamp..=ceiling).contains(&timestamp), || {

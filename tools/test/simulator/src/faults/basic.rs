@@ -6,7 +6,10 @@ use crate::scheduled_event::ScheduledEvent;
 use crate::testbed::Testbed;
 use crate::time::{MILLISECOND, SECOND, nanos};
 use std::time::Duration;
-use tidelog_sim::DiskFault;
+use tidelog_sim::{CrashPoint, DiskFault};
+
+/// The range of the time for which the disks hang while a node stops. A node waits five seconds for its requests.
+const HANG_DURING_STOP_NS: (u64, u64) = (7 * SECOND, 9 * SECOND);
 
 /// The nodes and the partition among which a scheduled fault chooses its victim.
 pub(crate) struct Targets {
@@ -48,8 +51,10 @@ pub(crate) fn inject(testbed: &mut Testbed, fault: InjectedFault, targets: &Targ
         InjectedFault::Kill => testbed.terminate(node, false),
         InjectedFault::CrashLeader => testbed.terminate(leader, true),
         InjectedFault::CrashAll => targets.running.iter().for_each(|id| testbed.terminate(*id, true)),
+        InjectedFault::TearAll => targets.running.iter().for_each(|id| tear_next_write(testbed, *id)),
         InjectedFault::KillAll => targets.running.iter().for_each(|id| testbed.terminate(*id, false)),
         InjectedFault::Stop => testbed.cluster.stop(node),
+        InjectedFault::StopWhileHung => stop_while_hung(testbed, targets),
         InjectedFault::CrashAtOperation => crash_at_operation(testbed, node),
         InjectedFault::PauseLeader => pause_leader(testbed, leader),
         InjectedFault::IsolateLeader => isolate_leader(testbed, leader),
@@ -71,6 +76,20 @@ pub(crate) fn inject(testbed: &mut Testbed, fault: InjectedFault, targets: &Targ
 fn crash_at_operation(testbed: &mut Testbed, node: u64) {
     let (ops_ahead, crash_point) = Schedule::draw_crash_point(&mut testbed.random, 12);
     testbed.world.crash_at(node, testbed.world.disk_ops(node) + ops_ahead, crash_point);
+}
+
+/// Cuts a node's power during its next write, of which one early sector is lost. Those sectors hold the batch's records.
+fn tear_next_write(testbed: &mut Testbed, node: u64) {
+    let lost_sector = testbed.random.between((1, 2));
+    testbed.world.crash_at(node, testbed.world.disk_ops(node), CrashPoint::Sectors(!(1 << lost_sector)));
+}
+
+/// Hangs all disks, so that no node can take over, and stops the leader once it has requests that wait.
+fn stop_while_hung(testbed: &mut Testbed, targets: &Targets) {
+    let duration = Duration::from_nanos(testbed.random.between(HANG_DURING_STOP_NS));
+    targets.running.iter().for_each(|id| testbed.world.hang_disk(*id, duration));
+    let delay_ns = testbed.random.below(SECOND / 4);
+    testbed.schedule_after(delay_ns, ScheduledEvent::Stop(targets.leader));
 }
 
 fn pause_leader(testbed: &mut Testbed, leader: u64) {

@@ -510,6 +510,14 @@ impl FrameForger<'_> {
                 let round = self.round();
                 Message::Asserting(AssertingMessage::AppendReply { generation, matched, round })
             }
+            // A plausible claim to have lost all entries.
+            8 if self.random.below(3) == 0 => Message::Asserting(AssertingMessage::AppendRejected {
+                generation: self.replica.map_or(generation, |replica| replica.generation()),
+                prev: self.last_position().index,
+                hint: Position::ZERO,
+                round: self.round(),
+                corrupt: false,
+            }),
             8 => {
                 let prev = self.index();
                 let hint = self.position();

@@ -102,12 +102,19 @@ fn review(
         }
         let (committed_generation, committed_index) = last_committed(testbed, plan.partition);
         let loses_commits = plan.kept_to < committed_index || plan.kept_to_generation < committed_generation;
-        let loses_too_much = loses_commits && !records.may_be_lost_in(plan.partition);
-        if loses_too_much || plan.loses_state || plan.skips_corrupt_entries {
+        let corrupt_index = records.corrupt_index_in(plan.partition);
+        let loses_only_corrupt_entry =
+            corrupt_index == Some(committed_index) && plan.kept_to + 1 == committed_index;
+        let loses_too_much =
+            loses_commits && !records.may_be_lost_in(plan.partition) && !loses_only_corrupt_entry;
+        let skips_too_much = plan.skips_corrupt_entries && corrupt_index.is_none();
+        if loses_too_much || skips_too_much || plan.loses_state {
             return Err(format!("{committed_index} entries are committed, but the plan is {plan:?}"));
         }
-        if loses_commits {
+        if loses_commits || plan.skips_corrupt_entries {
             testbed.allow_loss_in_recovery(plan.partition);
+        }
+        if loses_commits {
             testbed.fault_counts.record(RECORDS_GIVEN_UP);
         }
     }

@@ -15,15 +15,28 @@ use tidelog_consensus::Replica;
 use tidelog_net::client::admin::Nodes;
 use tidelog_types::{NodeId, PartitionId};
 
-/// Whether the lost disks may take committed entries with them.
+/// The committed entries that a recovery may give up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Records {
     Survive,
     /// The log `default` may lose entries. The consistent core and the other logs lose none.
     MayBeLost,
+    /// Only this entry, which is corrupt on every replica, may be skipped or lost.
+    Corrupt {
+        partition: u64,
+        index: u64,
+    },
 }
 
 impl Records {
+    pub(super) fn corrupt_index_in(self, id: u64) -> Option<u64> {
+        if let Records::Corrupt { partition, index } = self {
+            (partition == id).then_some(index)
+        } else {
+            None
+        }
+    }
+
     pub(super) fn may_be_lost_in(self, partition: u64) -> bool {
         self == Records::MayBeLost && partition != PartitionId::CORE.get() && !is_created(partition)
     }

@@ -71,17 +71,21 @@ pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
     let mut result = wait_for_leaders(run)?;
     if result.is_err() && run.testbed.cluster.is_unable_to_elect(run.testbed.checkers.partitions()) {
         run.was_undecided = true;
-        run.operator.begin(&run.testbed, async |console| {
-            QuorumRecovery::new([].into(), Records::Survive).run(console).await
-        });
-        wait_for_operator(run)?;
+        recover_partitions(run, Records::Survive)?;
         result = wait_for_leaders(run)?;
     }
     result.or_else(|reason| violated(18, format!("ten election timeouts after all faults ended: {reason}")))
 }
 
+/// Has the operator recover the partitions that cannot elect a leader.
+pub(super) fn recover_partitions(run: &mut Run, records: Records) -> CheckResult {
+    let recovery = QuorumRecovery::new([].into(), records);
+    run.operator.begin(&run.testbed, async |console| recovery.run(console).await);
+    wait_for_operator(run)
+}
+
 /// Waits up to ten election timeouts until every partition has a leader. The inner error says why one has none.
-fn wait_for_leaders(run: &mut Run) -> Result<Result<(), String>, Violation> {
+pub(super) fn wait_for_leaders(run: &mut Run) -> Result<Result<(), String>, Violation> {
     let timeout_ns = nanos(run.testbed.cluster.leaderless_timeout());
     run.run_within(timeout_ns, |testbed| testbed.check_leaders().is_ok())?;
     Ok(run.testbed.check_leaders())

@@ -166,11 +166,21 @@ impl Commits {
             && self.find(partition, append_id).is_none()
     }
 
-    /// Whether a recovery has lost the entry that opened a session.
+    /// Whether a recovery has skipped an entry, whose effect and timestamp no replica knows.
+    pub(in crate::checkers) fn is_skipped(&self, partition: u64, index: u64) -> bool {
+        self.logs.get(&partition).is_some_and(|log| log.ledger.skipped.contains(&index))
+    }
+
+    /// Whether a recovery has lost the entry that opened a session, or has skipped an entry that may be its last.
     pub(super) fn has_lost_session(&self, partition: u64, session: u64) -> bool {
-        self.abandoned(partition).iter().any(|abandoned| {
+        let is_opening_lost = self.abandoned(partition).iter().any(|abandoned| {
             session > abandoned.kept_index && abandoned.log.session_last_used.contains_key(&session)
-        })
+        });
+        let is_end_unknown = self.logs.get(&partition).is_some_and(|log| {
+            let last_used = log.session_last_used.get(&session);
+            last_used.is_some_and(|last_used| log.ledger.skipped.iter().any(|skipped| skipped >= last_used))
+        });
+        is_opening_lost || is_end_unknown
     }
 
     /// Whether a recovery has lost the entry of a (session, sequence number) that has not been used again.
