@@ -1,9 +1,10 @@
 //! Handles an operator's request to raise the feature level, which determines the record and message formats that a
 //! node may use. The shard checks that the peers support the new level, and the node then persists it.
 
-use super::{ClusterNodes, ReplicaView, ReplicaViews};
+use super::{ClusterNodes, ReplicaView, ReplicaViews, placement_nodes};
 use crate::request::{InvalidReason, RequestError, UnavailableReason};
 use std::collections::BTreeSet;
+use tidelog_metadata::PartitionMap;
 use tidelog_types::{NodeId, PartitionId, ShardId};
 
 /// The state of a request to raise the feature level, passed from the shard to the node and back.
@@ -19,13 +20,14 @@ impl FeatureUpgrade {
     /// Requests a raise from the level in use to the level that this binary supports.
     ///
     /// # Errors
-    /// If a member of a partition on this shard is disconnected or supports only a lower level, if the node cannot tell
-    /// who the members of the cluster are, or if the previous raise could not be persisted.
+    /// If a member of the cluster or of a partition on this shard is disconnected or supports only a lower level, if
+    /// the node cannot tell who the members of the cluster are, or if the previous raise could not be persisted.
     pub(crate) fn request(
         &mut self,
         shard: ShardId,
         (current_level, new_level): (u32, u32),
         replicas: Option<&impl ReplicaViews>,
+        map: Option<&PartitionMap>,
         nodes: ClusterNodes<'_>,
     ) -> Result<(), RequestError> {
         let local_node = nodes.local_node;
@@ -33,8 +35,9 @@ impl FeatureUpgrade {
             let reason = format!("node {local_node} cannot write its `identity` file: {reason}");
             return Err(RequestError::unavailable(UnavailableReason::Other, reason));
         }
-        // Only the consistent core has every node as a member. It runs on shard 0, which decides for the node.
-        let knows_members = replicas.is_some_and(|replicas| replicas.find(PartitionId::CORE).is_some());
+        // Only the consistent core knows every node. It runs on shard 0, which decides for the node.
+        let core = replicas.and_then(|replicas| replicas.find(PartitionId::CORE));
+        let knows_members = core.is_some();
         if shard == ShardId(0) && new_level > current_level && !knows_members {
             let reason = format!(
                 "node {local_node} cannot check the versions of the other nodes, because its replica of the \
@@ -42,9 +45,15 @@ impl FeatureUpgrade {
             );
             return Err(RequestError::unavailable(UnavailableReason::Recovering, reason));
         }
+        // An initial member belongs to the cluster even before the core has added it to its configuration.
+        let cluster_members = core
+            .into_iter()
+            .flat_map(|core| placement_nodes(core, map, nodes).into_keys())
+            .filter(|node| !map.is_some_and(|map| map.has_left(*node)));
         let replicas = replicas.into_iter().flat_map(|replicas| replicas.all());
         let members: BTreeSet<NodeId> = replicas
             .flat_map(|(_, replica)| replica.configuration().members())
+            .chain(cluster_members)
             .filter(|node| *node != local_node)
             .collect();
         let blocking_reason = |node: NodeId| match nodes.peers.feature_level(node) {
@@ -80,6 +89,7 @@ mod tests {
     use super::*;
     use crate::control::fixtures::{Cluster, FakeReplica};
     use std::collections::BTreeMap;
+    use tidelog_metadata::Command;
     use tidelog_types::Incarnation;
 
     #[test]
@@ -88,7 +98,7 @@ mod tests {
         let replicas = BTreeMap::from([(PartitionId::CORE, FakeReplica::leader(&[1, 2]))]);
         let mut upgrade = FeatureUpgrade::default();
         assert!(
-            upgrade.request(ShardId(0), (1, 2), Some(&replicas), cluster.nodes()).is_err(),
+            upgrade.request(ShardId(0), (1, 2), Some(&replicas), None, cluster.nodes()).is_err(),
             "node 2 supports level 1"
         );
         cluster.peers.on_connected(NodeId(2), Incarnation(2), 2);
@@ -96,7 +106,7 @@ mod tests {
         // The first request reports the failed write, and the second is accepted.
         let mut request = || {
             (
-                upgrade.request(ShardId(0), (1, 2), Some(&replicas), cluster.nodes()).is_ok(),
+                upgrade.request(ShardId(0), (1, 2), Some(&replicas), None, cluster.nodes()).is_ok(),
                 upgrade.take_accepted(),
             )
         };
@@ -111,8 +121,27 @@ mod tests {
         let no_replicas = BTreeMap::<PartitionId, FakeReplica>::new();
         for replicas in [None, Some(&no_replicas)] {
             let mut upgrade = FeatureUpgrade::default();
-            assert!(upgrade.request(ShardId(0), (1, 2), replicas, cluster.nodes()).is_err());
+            assert!(upgrade.request(ShardId(0), (1, 2), replicas, None, cluster.nodes()).is_err());
             assert_eq!(upgrade.take_accepted(), None);
         }
+    }
+
+    /// Regression: the core begins with only some of the initial members, and the versions of the others were not checked.
+    #[test]
+    fn initial_member_outside_the_core_blocks_the_raise_until_it_has_left() {
+        let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
+        for node in [2, 3] {
+            cluster.peers.on_connected(NodeId(node), Incarnation(node), 2);
+        }
+        let replicas = BTreeMap::from([(PartitionId::CORE, FakeReplica::leader(&[1, 2, 3]))]);
+        let is_accepted = |cluster: &Cluster| {
+            let map = Some(cluster.map());
+            FeatureUpgrade::default()
+                .request(ShardId(0), (1, 2), Some(&replicas), map, cluster.nodes())
+                .is_ok()
+        };
+        assert!(!is_accepted(&cluster), "node 4 supports level 1");
+        cluster.apply([Command::Remove { node: NodeId(4), force: false }, Command::NodeLeft(NodeId(4))]);
+        assert!(is_accepted(&cluster));
     }
 }

@@ -416,6 +416,7 @@ impl ControlHost<'_> {
             self.options.shard,
             (self.node.feature_level, self.options.feature_level),
             replicas,
+            self.node.map.as_deref(),
             nodes,
         )?;
         Ok(self.node.feature_level)
