@@ -13,7 +13,7 @@ use super::overhead::Overhead;
 use super::rules::AdmissionRules;
 use crate::raft::{Append, Effects};
 use core::time::Duration;
-use tidelog_types::{Clock, Control, EntryMeta, Index, NodeId, ReplicatedMs, Suspended};
+use tidelog_types::{Clock, Control, EntryMeta, Index, NodeId, Offset, ReplicatedMs, Suspended};
 
 /// A replica with a full disk accepts the entries that lead up to a log start only if that log start frees at least
 /// this multiple of their bytes.
@@ -99,6 +99,52 @@ impl Replica {
         }
         // A trim may have moved the start offset into a later entry than the one that its log start names.
         Some(Control::LogStart { index, offset: offset.max(state.start()), carried: None })
+    }
+
+    /// Returns the entry after the first retained corrupt entries, if their records may all be trimmed. Only that
+    /// entry's offset can tell, so the caller reads it and passes it to [`Self::release_trimmed_before`].
+    pub fn entry_after_trimmed_corruption(&self) -> Option<Index> {
+        let log = self.raft.log();
+        let mut next = log.corrupt_from(log.log_starts().highest())?;
+        while log.corrupt_from(next) == Some(next) {
+            next = self.raft.durability().next_range_to_repair(next)?.last.next();
+        }
+        self.may_release_before(next, log.end_at_least(next.prev())).then_some(next)
+    }
+
+    /// Proposes a log start that keeps the start offset and releases the entries before `entry`, if this replica leads
+    /// and all their records are trimmed. A trim locates its offset without I/O, so it may have named an earlier entry.
+    pub fn release_trimmed_before(
+        &mut self,
+        clock: Clock,
+        entry: &EntryMeta,
+        effects: &mut Effects,
+    ) -> Option<EntryMeta> {
+        let index = entry.position.index;
+        let is_in_log = self.raft.log().generation_at(index) == Some(entry.position.generation);
+        if !is_in_log || !self.may_release_before(index, entry.offset) {
+            return None;
+        }
+        self.as_leader().check_capacity(0).ok()?;
+        let state = self.raft.log().newest_state();
+        let log_start = Control::LogStart { index, offset: state.start(), carried: state.carried() };
+        Some(self.raft.append_control_entry(clock, control_entry(log_start), effects))
+    }
+
+    /// Whether this replica leads, and the log start may advance to the entry `index` without removing a readable
+    /// record. `offset` is the first offset of that entry.
+    fn may_release_before(&self, index: Index, offset: Offset) -> bool {
+        let log = self.raft.log();
+        let state = log.newest_state();
+        let may_propose = self.is_leader()
+            && !log.log_starts().is_pending()
+            && !state.is_deleted()
+            && !state.is_restoring();
+        let is_trimmed = match state.carried() {
+            Some(set) => offset <= set.end && index <= set.first,
+            None => offset <= state.start() && state.start() > Offset::ZERO,
+        };
+        may_propose && is_trimmed && index > log.log_starts().highest() && index <= log.high_water()
     }
 
     /// Whether [`Self::apply_retention`] may find entries to remove.

@@ -68,7 +68,7 @@ use crate::mailbox::reply_to::ReplyTo;
 use crate::mailbox::watermarks::{Leadership, SharedWatermarks, Watermarks};
 use crate::model::retention::{RetentionBlocker, RetentionOptions};
 use crate::request::{Bounds, CorruptionStatus, RequestError, TransferReason, UnavailableReason};
-use crate::services::RemoteCommit;
+use crate::services::{ReadPurpose, RemoteCommit};
 use apply::{Applier, MachineDriver, MachineView};
 use members::{StateCopies, Transfers, client_reason, has_skipped_entries};
 use publisher::Publisher;
@@ -86,6 +86,7 @@ use tidelog_consensus::{
 };
 use tidelog_metadata::Core;
 use tidelog_types::memory::LazyBox;
+use tidelog_types::record;
 use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Position, Ticket};
 use tidelog_wal::{ReadError, RecordRange};
 use write::{AppendSource, LogWriter};
@@ -294,6 +295,7 @@ impl PartitionReplica {
         // Apply entries that were already committed and durable when the WAL was opened, and retry rejected WAL reads.
         self.apply(cx);
         self.enforce_retention(cx);
+        self.poll_trim_check(cx);
     }
 
     /// The time of the partition's next tick, or `bound` if that is earlier. The protocol, repair, retention and
@@ -309,6 +311,7 @@ impl PartitionReplica {
         };
         if self.replica.needed_snapshot_point().is_some() || self.is_corrupt() {
             consider(self.repairer.planner.deadline(&self.replica));
+            consider(self.repairer.trim_check_deadline(&self.replica));
         }
         if needs_retention {
             consider(self.retainer.deadline(self.retention_view()));
@@ -680,8 +683,7 @@ impl PartitionReplica {
     pub(crate) fn enforce_retention(&mut self, cx: &mut Context<'_>) {
         let id = self.id;
         let now = cx.clock.now;
-        // A full disk is no reason to wait, because advancing the log start frees space.
-        let may_write = !self.writer.is_blocked() && (cx.storage.wal.is_full() || cx.storage.wal.room() > 0);
+        let may_write = self.may_write_log_start(cx);
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
         let view = RetentionView { replica, applier, repairer, copies };
         retainer.observe_wal(view, cx.storage.wal, now);
@@ -712,6 +714,37 @@ impl PartitionReplica {
             self.probe_state_copies(cx);
         } else {
             self.retainer.postpone_check_if(|| self.replica.retains_all_for(cx.clock, IDLE_CHECK_INTERVAL));
+        }
+    }
+
+    /// Whether the WAL accepts a log start now. A full disk is no reason to wait, because a log start frees space.
+    fn may_write_log_start(&self, cx: &Context<'_>) -> bool {
+        !self.writer.is_blocked() && (cx.storage.wal.is_full() || cx.storage.wal.room() > 0)
+    }
+
+    /// Starts to read the entry after this leader's corrupt entries, if a trim may have removed all their records.
+    fn poll_trim_check(&mut self, cx: &mut Context<'_>) {
+        let now = cx.clock.now;
+        if self.repairer.trim_check_deadline(&self.replica).is_some_and(|at| at <= now)
+            && let Some(index) = self.repairer.begin_trim_check(&self.replica, now)
+        {
+            let last = self.replica.watermarks().high_water;
+            let bytes_max = 1; // only the first entry
+            cx.storage.reader().read(ReadPurpose::TrimCheck { partition: self.id }, (index, last), bytes_max);
+        }
+    }
+
+    /// Proposes to release the entries before `range`, if all their records are trimmed.
+    pub(crate) fn on_trim_check_read(&mut self, cx: &mut Context<'_>, range: &RecordRange) {
+        let Some(Ok((header, ..))) = record::records_in_buffers(&range.buffers).next() else { return };
+        if self.may_write_log_start(cx)
+            && self
+                .replica
+                .release_trimmed_before(cx.clock, &header.meta(), &mut cx.scratch.effects)
+                .is_some()
+        {
+            tracing::info!(partition = %self.id, first = %header.index, "proposing to remove corrupt entries whose records are trimmed");
+            self.process_effects(cx, AppendSource::None);
         }
     }
 

@@ -51,6 +51,8 @@ pub(crate) enum ReadPurpose {
     Repair { partition: PartitionId, peer: Member },
     /// Entries for the state machine.
     Apply { partition: PartitionId },
+    /// The entry after corrupt entries, whose offset tells whether their records are all trimmed.
+    TrimCheck { partition: PartitionId },
 }
 
 impl ReadPurpose {
@@ -67,7 +69,8 @@ impl ReadPurpose {
             ReadPurpose::Client { partition, .. }
             | ReadPurpose::Peer { partition, .. }
             | ReadPurpose::Repair { partition, .. }
-            | ReadPurpose::Apply { partition } => *partition,
+            | ReadPurpose::Apply { partition }
+            | ReadPurpose::TrimCheck { partition } => *partition,
         }
     }
 }
@@ -210,7 +213,7 @@ impl ReadScheduler {
                     self.client_reads < CLIENT_READS_MAX && (self.client_bytes == 0 || fits)
                 }
                 ReadPurpose::Repair { .. } => self.repair_reads < REPAIR_READS_MAX,
-                ReadPurpose::Peer { .. } | ReadPurpose::Apply { .. } => true,
+                ReadPurpose::Peer { .. } | ReadPurpose::Apply { .. } | ReadPurpose::TrimCheck { .. } => true,
             }
     }
 

@@ -2,9 +2,13 @@
 
 use super::peer_requests::PeerRequests;
 use crate::request::{CorruptionStatus, RequestError, UnavailableReason};
+use std::time::Duration;
 use tidelog_consensus::{RepairPlanner, Replica};
 use tidelog_types::memory::ConstDefault;
-use tidelog_types::{Index, PartitionId, filled};
+use tidelog_types::{Index, Monotonic, PartitionId, filled};
+
+/// How often a leader with corrupt entries checks whether their records are all trimmed.
+const TRIM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The repair state of a partition.
 #[derive(Debug, Default)]
@@ -17,6 +21,8 @@ pub(crate) struct Repairer {
     was_corrupt: bool,
     /// What the peers have recently requested from this replica.
     pub(crate) peer_requests: PeerRequests,
+    /// The earliest time of the next [trim check](Self::begin_trim_check).
+    next_trim_check_at: Monotonic,
 }
 
 impl ConstDefault for Repairer {
@@ -25,6 +31,7 @@ impl ConstDefault for Repairer {
         location: String::new(),
         was_corrupt: false,
         peer_requests: PeerRequests::NONE,
+        next_trim_check_at: Monotonic(0),
     };
 }
 
@@ -101,6 +108,18 @@ impl Repairer {
                 .map(|end| end.generation),
             missing_on: self.planner.missing_on(first).collect(),
         }))
+    }
+
+    /// The time of the next [trim check](Self::begin_trim_check), if the replica needs one.
+    pub(crate) fn trim_check_deadline(&self, replica: &Replica) -> Option<Monotonic> {
+        (replica.log().is_corrupt() && replica.is_leader()).then_some(self.next_trim_check_at)
+    }
+
+    /// Schedules the next check, and returns the entry to read for this one. See
+    /// [`Replica::entry_after_trimmed_corruption`].
+    pub(crate) fn begin_trim_check(&mut self, replica: &Replica, now: Monotonic) -> Option<Index> {
+        self.next_trim_check_at = now.after(TRIM_CHECK_INTERVAL);
+        replica.entry_after_trimmed_corruption()
     }
 
     /// Whether the log is intact, and already was at the last call to [`Self::observe`].

@@ -257,6 +257,11 @@ impl Replicas {
                     local_replica.on_apply_read(cx, result.ok());
                 }
             }
+            Some(ReadPurpose::TrimCheck { partition }) => {
+                if let (Ok(range), Some(local_replica)) = (result, self.running.touch(partition)) {
+                    local_replica.on_trim_check_read(cx, &range);
+                }
+            }
             None => {}
         }
     }

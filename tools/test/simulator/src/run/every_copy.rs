@@ -2,7 +2,7 @@
 //! appends, even after two rolling restarts, and a trim must remove the record (invariant 18).
 
 use super::Run;
-use super::fault_free::{wait_for_progress, wait_for_repairs};
+use super::fault_free::{REPAIR_MAX_NS, wait_for_progress, wait_for_repairs};
 use crate::checkers::{CheckResult, ensure};
 use crate::corruption::RecordPart;
 use crate::testbed::Testbed;
@@ -34,13 +34,14 @@ pub(super) fn corrupt_every_copy(run: &mut Run) -> CheckResult {
     };
     let end_offset = replicas.iter().map(|replica| replica.end_offset().0).max().unwrap_or(0);
     let Testbed { atlas, world, checkers, .. } = testbed;
-    let mut try_corrupt =
-        |index| atlas.corrupt_every_copy(world, checkers, (partition, index), RecordPart::Payload);
-    let Some(_) = (1..=committed_index)
+    let mut try_corrupt = |index| {
+        Some((index, atlas.corrupt_every_copy(world, checkers, (partition, index), RecordPart::Payload)?))
+    };
+    let Some((index, _)) = (1..=committed_index)
         .rev()
         .take(CANDIDATES_MAX)
         .find_map(&mut try_corrupt)
-        .filter(|copies| !copies.is_empty())
+        .filter(|(_, copies)| !copies.is_empty())
     else {
         return Ok(());
     };
@@ -56,7 +57,28 @@ pub(super) fn corrupt_every_copy(run: &mut Run) -> CheckResult {
         wait_for_progress(run)?;
     }
     trim(run, partition, end_offset)?;
+    // A log that had no records has nothing to trim.
+    if end_offset > 0 {
+        wait_for_removal(run, partition, index)?;
+    }
     wait_for_repairs(run)
+}
+
+/// Waits until no replica retains a corrupt copy of the entry. The scrubber may first have to find it again, and a
+/// replica that still had the entry in its cache may have repaired it instead.
+fn wait_for_removal(run: &mut Run, partition: u64, index: u64) -> CheckResult {
+    let deadline = run.testbed.now() + REPAIR_MAX_NS;
+    loop {
+        let Testbed { atlas, checkers, cluster, .. } = &run.testbed;
+        let mut copies = atlas.unrepaired_entries(checkers).into_iter().chain(cluster.corrupt_entries());
+        let Some((node, ..)) = copies.find(|copy| (copy.1, copy.2) == (partition, index)) else {
+            return Ok(());
+        };
+        ensure(18, run.testbed.now() < deadline, || {
+            format!("node {node} retains the corrupt entry {index} of partition {partition} after a trim")
+        })?;
+        run.run_for(SECOND / 4)?;
+    }
 }
 
 /// Stops a node cleanly and waits until it is back. In the fault-free phase, a stopped node restarts immediately.
@@ -88,28 +110,13 @@ fn trim(run: &mut Run, partition: u64, trim_offset: u64) -> CheckResult {
 mod tests {
     use super::*;
 
-    fn run_trial() -> Run {
+    /// Regression test: a trim locates its offset without I/O, so its log start can name an earlier entry. The corrupt
+    /// entry then stayed in the log, although all its records were trimmed.
+    #[test]
+    fn trim_just_past_the_record_removes_it() {
         let mut run = Run::warmed_up(1, |profile| profile.payload_max = 256);
         corrupt_every_copy(&mut run).unwrap();
         assert_eq!(run.testbed.fault_counts.get(FAULT_NAME), 1);
-        run
-    }
-
-    #[test]
-    fn trim_to_the_end_removes_record_corrupt_on_every_replica() {
-        let mut run = run_trial();
-        let ends = (1..=3).filter_map(|node| run.testbed.cluster.replica(node, PartitionId(0)));
-        let end_offset = ends.map(|replica| replica.end_offset().0).min().unwrap();
-        trim(&mut run, 0, end_offset).unwrap();
-        run.run_within(STEP_MAX_NS, |testbed| testbed.cluster.corrupt_entries().is_empty()).unwrap();
         assert_eq!(run.testbed.cluster.corrupt_entries(), []);
-    }
-
-    /// A trim finds the entry of its offset without reading the disk (`OperationHandler::entry_before`). That entry
-    /// can be too early, so the corrupt entry stays in the log although all its records are trimmed.
-    #[test]
-    #[ignore = "an open bug: this test fails"]
-    fn trim_just_past_the_record_removes_it() {
-        assert_eq!(run_trial().testbed.cluster.corrupt_entries(), []);
     }
 }

@@ -20,7 +20,7 @@ const WAL_OPEN_UNDER_LOAD_NS: u64 = 10 * SECOND;
 /// The time limit for a replica that needs another replica's snapshot.
 const CATCH_UP_MAX_NS: u64 = 60 * SECOND;
 /// The time limit for finding and repairing corruption after the faults end.
-const REPAIR_MAX_NS: u64 = 120 * SECOND;
+pub(super) const REPAIR_MAX_NS: u64 = 120 * SECOND;
 /// The time limit for a WAL to shrink to its size limit under load. Its segments are released as traffic continues.
 const SHRINK_MAX_NS: u64 = 60 * SECOND;
 /// The time for which a WAL must then stay small. It may briefly exceed its size limit by `STAY_SMALL_EXTRA_SEGMENTS`
