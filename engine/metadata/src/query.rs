@@ -89,6 +89,8 @@ pub enum Query {
     LastGrowthVersion,
     /// Lists the users, starting at this id.
     Users(PrincipalId),
+    /// Lists the nodes that are leaving the cluster or have left it.
+    RemovedNodes,
 }
 
 /// The response to a [`Query`].
@@ -185,6 +187,8 @@ pub enum QueryResponse {
         /// The first id of the next page, or `None` if this is the last page.
         next: Option<PrincipalId>,
     },
+    /// Nodes that are leaving the cluster or have left it.
+    RemovedNodes(Vec<NodeId>),
 }
 
 /// Counts of a node's replicas, for a caller that waits until the node is drained, removed or replaced.
@@ -460,6 +464,7 @@ pub(crate) fn evaluate(
         }
         Query::LastGrowthVersion => QueryResponse::LastGrowthVersion(map.last_growth_version()),
         Query::FullNodes => QueryResponse::FullNodes(map.nodes().full_nodes().collect()),
+        Query::RemovedNodes => QueryResponse::RemovedNodes(map.removed_nodes().collect()),
         &Query::Partitions(first) => partitions_page(map, first),
         &Query::Nodes(first) => nodes_page(map, first),
     })

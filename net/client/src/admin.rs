@@ -191,8 +191,10 @@ impl Admin {
                 }
             }
             let mut survey = Survey { statuses, unreachable, ..survey };
-            // Ask one node's copy of the core whether the partitions are live, deleted or unknown to it.
+            // Ask one node's copy of the core which nodes were removed, and whether the partitions are live, deleted or
+            // unknown to it.
             if let Some((node, partitions)) = survey.lifecycle_query() {
+                survey.removed = node_set(&core.removed_nodes_known_by(node).await?);
                 for ids in partitions.chunks(ITEMS_MAX) {
                     let lifecycles = core.lifecycles_known_by(node, ids.to_vec()).await?;
                     survey.lifecycles.extend(ids.iter().map(|id| id.get()).zip(lifecycles));

@@ -60,6 +60,16 @@ impl ConsistentCore {
         })
     }
 
+    /// Returns the nodes that are leaving the cluster or have left it, according to the given node's copy of the map.
+    pub(crate) fn removed_nodes_known_by(&self, node: NodeId) -> Pending<Vec<NodeId>> {
+        self.query_all_at((ConsistencyLevel::Local, Target::Node(node)), Query::RemovedNodes, |response| {
+            match response {
+                QueryResponse::RemovedNodes(nodes) => Some((nodes, None)),
+                _ => None,
+            }
+        })
+    }
+
     /// Returns the permissions and quotas of all clients, in no particular order. This requires the `admin` permission.
     pub fn accounts(&self) -> Pending<Vec<Account>> {
         self.query_all(Query::Accounts(PrincipalId::NONE), |response| match response {

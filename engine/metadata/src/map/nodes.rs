@@ -57,6 +57,12 @@ impl PartitionMap {
         self.departed.contains(&node)
     }
 
+    /// The nodes that are leaving the cluster, followed by those that have left it.
+    pub(crate) fn removed_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let leaving = self.nodes.iter().filter(|(_, entry)| entry.leaving).map(|(node, _)| node);
+        leaving.chain(self.departed.iter().copied())
+    }
+
     /// Nodes that were admitted, but are not yet members of the core.
     pub fn joining(&self) -> impl Iterator<Item = NodeId> {
         self.joining.iter().copied()

@@ -195,6 +195,10 @@ pub struct PartitionPlan {
     /// Nodes that still run with replicas from before a recovery that left them out.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     pub left_behind: Nodes,
+    /// Nodes of the cluster that a recovery of the consistent core must add to the core, because they have no replica of
+    /// it and would otherwise drop out of the cluster. Empty for all other partitions.
+    #[serde(skip_serializing_if = "Nodes::is_empty")]
+    pub left_out: Nodes,
     /// A second leader, which also serves clients but with a diverged log (split brain). It either leads the nodes in
     /// `left_behind`, or was chosen in another recovery.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -533,7 +537,23 @@ impl PartitionPlan {
             }),
             contradicted: nodes_where(&|replica| replica.contradicted),
             left_behind,
+            left_out: Nodes::new(),
         }
+    }
+
+    /// Given the plan of the consistent core, returns the `cluster_nodes` that have no replica of the core, and that a
+    /// recovery leaves or has left out of its members.
+    fn left_out_of_core(&self, nodes: &ReplicaIndex<'_>, mut cluster_nodes: Nodes) -> Nodes {
+        let is_recovered = self.outcome == RecoveryOutlook::Works
+            && self.kept_to_generation > Generation::PER_RECOVERY_EPOCH;
+        if !is_recovered && !self.continues_alone() {
+            return Nodes::new();
+        }
+        for (node, _) in nodes.all(self.partition) {
+            cluster_nodes.remove(node);
+        }
+        // The leader of a recovered core creates the replicas of its members by itself.
+        if is_recovered { &cluster_nodes - &self.missing_members() } else { cluster_nodes }
     }
 
     /// Whether a recovery makes one replica continue as the sole voter.
@@ -554,7 +574,8 @@ impl PartitionPlan {
 
     /// Whether the partition has a leader and needs no further recovery steps.
     pub fn is_healthy(&self) -> bool {
-        let problem_nodes = [&self.left_behind, &self.unpromoted, &self.stranded, &self.contradicted];
+        let problem_nodes =
+            [&self.left_behind, &self.left_out, &self.unpromoted, &self.stranded, &self.contradicted];
         self.outcome == RecoveryOutlook::Works
             && self.also_led_by.is_none()
             && problem_nodes.iter().all(|nodes| nodes.is_empty())
@@ -623,6 +644,9 @@ impl RecoveryPlan {
             .core_partition()
             .map_or_else(|| survey.unreachable.clone(), |core| plan_partition(core).missing_members());
         let mut partitions: Vec<PartitionPlan> = selected.into_iter().map(plan_partition).collect();
+        if let Some(core) = partitions.iter_mut().find(|plan| nodes.is_core(plan.partition)) {
+            core.left_out = core.left_out_of_core(&nodes, &serving_nodes - &survey.removed);
+        }
         let mut fingerprint_fields = Vec::new();
         for plan in partitions.iter_mut().filter(|plan| plan.needs_all_nodes()) {
             plan.unreachable = &(&plan.missing_members() | &unreachable_nodes) - &serving_nodes;

@@ -5,7 +5,8 @@
 //! 2. All survivors persist a higher generation, the chosen replica first. The others then wait for that replica.
 //! 3. The chosen replica continues as the only voter. Members keep their logs and become its learners, unless they
 //!    may have committed an entry that it is missing.
-//! 4. The other nodes with a replica become learners too, and start from an empty log.
+//! 4. The other nodes with a replica become learners too, and start from an empty log. The consistent core also gets
+//!    the surviving nodes that have no replica of it, because its members are the nodes of the cluster.
 //! 5. The learners are promoted to voters, except in the consistent core, which chooses its own voters.
 //!
 //! The new generation lies in a later recovery epoch, which the lost replicas cannot reach through elections if they
@@ -63,6 +64,8 @@ struct ChosenReplica {
     planned_ends: BTreeMap<u64, Option<Position>>,
     /// The nodes that keep their logs, as learners.
     retained: Nodes,
+    /// The nodes without a replica that must become members too.
+    left_out: Nodes,
     /// The generation that all survivors must persist, or zero until it has been chosen.
     target_generation: Generation,
     /// Whether the node was sent the request to recover.
@@ -181,8 +184,9 @@ impl Recovery {
                         .collect(),
                 ));
             }
+            let left_out = &plan.left_out - lost;
             if !plan.continues_alone() {
-                let rejoining = &(&plan.left_behind | &plan.unpromoted) - lost;
+                let rejoining = &(&(&plan.left_behind | &plan.unpromoted) - lost) | &left_out;
                 return (!rejoining.is_empty()).then_some(RecoveryTask::Rejoin(rejoining));
             }
             Some(RecoveryTask::ContinueAlone(ChosenReplica {
@@ -190,6 +194,7 @@ impl Recovery {
                 end: Position::new(Index(plan.kept_to), Generation(plan.kept_to_generation)),
                 planned_ends: replicas.map(|(node, status)| (node, usable_end(status))).collect(),
                 retained: plan.retained.clone(),
+                left_out,
                 target_generation: Generation::ZERO,
                 recover_sent: false,
             }))
@@ -248,7 +253,9 @@ impl RecoveryTask {
             // The missing nodes have come back, or the corruption was repaired.
             RecoveryTask::ContinueAlone(chosen) if !chosen.recover_sent => Ok(None),
             RecoveryTask::ContinueAlone(chosen) => {
-                *self = RecoveryTask::Rejoin(chosen.planned_ends.keys().copied().collect());
+                *self = RecoveryTask::Rejoin(
+                    chosen.planned_ends.keys().chain(&chosen.left_out).copied().collect(),
+                );
                 self.next_step(id, nodes)
             }
             RecoveryTask::Rejoin(rejoining) => Ok(rejoin_step(&current_plan, nodes, rejoining)),

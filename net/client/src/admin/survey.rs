@@ -26,6 +26,8 @@ pub struct Survey {
     pub map: BTreeMap<u64, PartitionView>,
     /// The lifecycle state of each partition in the newest copy of the catalog. Empty if no node has a copy.
     pub lifecycles: BTreeMap<u64, PartitionLifecycle>,
+    /// The nodes that an operator has removed, according to the same copy of the core. They may still be running.
+    pub removed: Nodes,
 }
 
 impl Survey {

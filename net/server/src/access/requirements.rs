@@ -237,9 +237,11 @@ fn for_query(query: Query, map: Option<&PartitionMap>) -> Requirement {
         }
         Query::LastGrowthVersion => require("check for added partitions", ANY_PERMISSION, GrantSubject::Any),
         Query::Logs { .. } => require("list the logs", &[Observe], GrantSubject::Any).with_work_us(LIST_US),
-        Query::Partitions(_) | Query::Nodes(_) | Query::FullNodes | Query::Lifecycles(_) => {
-            see_map().with_work_us(LIST_US)
-        }
+        Query::Partitions(_)
+        | Query::Nodes(_)
+        | Query::FullNodes
+        | Query::RemovedNodes
+        | Query::Lifecycles(_) => see_map().with_work_us(LIST_US),
         Query::Progress(_) => see_map().with_work_us(map.map_or(0, |map| map.partition_count() as u64 / 16)),
         Query::Accounts(_) => {
             Requirement { audit_policy: AuditPolicy::Once, ..require_admin("list permissions and quotas") }

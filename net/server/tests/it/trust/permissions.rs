@@ -122,6 +122,7 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
                 Query::Partitions(PARTITION),
                 Query::Nodes(node_1),
                 Query::FullNodes,
+                Query::RemovedNodes,
                 Query::Progress(node_1),
                 Query::Lifecycles(vec![PARTITION]),
             ]

@@ -592,6 +592,12 @@ fn available_text(partition_plan: &PartitionPlan) -> String {
             "\n  nodes {left_behind_nodes} still have replicas from before the recovery: stop the nodes that \
              were declared lost, and run `tidelog recover apply` again for the others"
         );
+    } else if !partition_plan.left_out.is_empty() {
+        let left_out_nodes = format_nodes(&partition_plan.left_out);
+        text += &format!(
+            "\n  nodes {left_out_nodes} are running, but a recovery left them out of the cluster: stop the nodes \
+             that were declared lost, and run `tidelog recover apply` again for the others"
+        );
     } else if !partition_plan.unpromoted.is_empty() {
         let learners = format_nodes(&partition_plan.unpromoted);
         text += &format!(

@@ -8,7 +8,10 @@ use super::{Console, RETRY_INTERVAL, Records};
 use crate::checkers::{CheckResult, ensure, is_created};
 use crate::testbed::Testbed;
 use tidelog_metadata::Command;
-use tidelog_net::client::admin::{Consent, Nodes, PartitionPlan, Recovery, RecoveryOutlook, RecoveryPlan};
+use tidelog_net::client::admin::{
+    Consent, Nodes, PartitionPlan, Recovery, RecoveryOutlook, RecoveryPlan, Survey,
+};
+use tidelog_net::client::status::ReplicaRole;
 use tidelog_types::{Generation, PartitionId};
 
 const RECOVERED: &str = "operator: partition recovered";
@@ -54,11 +57,13 @@ impl QuorumRecovery {
             })
             .await;
         // A survey of the lost nodes would only wait for its timeout.
-        let mut survey = console.admin().survey(others).await.map_err(|error| error.to_string())?;
+        let mut survey = console.admin().survey(others.clone()).await.map_err(|error| error.to_string())?;
         survey.unreachable.extend(&declared_lost);
+        let outsider = others.into_iter().find(|node| self.has_begun && !is_core_member(&survey, *node));
         let plan = RecoveryPlan::new(survey, None).map_err(|error| error.to_string())?;
         let Some(stuck_partition) = plan.partitions.iter().find(|partition| !serves(partition)) else {
-            return Ok(());
+            // The runbook has every survivor running, whereas the faults may have hidden one from all plans so far.
+            return outsider.map_or(Ok(()), |node| Err(format!("node {node} is not a member of the core")));
         };
         let partitions = plan.partitions.clone();
         let lost = self.lost.clone();
@@ -84,6 +89,14 @@ impl QuorumRecovery {
 /// that it has lost its quorum.
 fn serves(partition: &PartitionPlan) -> bool {
     partition.is_healthy() && 2 * partition.missing.len() < partition.voters.len()
+}
+
+/// Whether the leader of the consistent core lists a node as a voter or a learner.
+fn is_core_member(survey: &Survey, node: u64) -> bool {
+    let replicas = survey.statuses.iter().flat_map(|status| &status.partitions);
+    replicas
+        .filter(|replica| replica.partition == PartitionId::CORE && replica.role == ReplicaRole::Leader)
+        .any(|leader| leader.voters.iter().chain(&leader.learners).any(|member| member.get() == node))
 }
 
 /// Declines a plan that gives up a state or an entry that has survived, and deletes the logs that no plan can help.

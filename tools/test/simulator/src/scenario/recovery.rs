@@ -532,6 +532,50 @@ fn survivor_unknown_to_chosen_replica_gets_new_replica() {
     });
 }
 
+/// Regression test: node 4 had been admitted, but had no replica of the core yet. The recovery dropped it from the
+/// cluster, and reported no problem. If node 4 misses the recovery, the next plan must show it.
+#[test]
+fn survivor_without_replica_of_core_stays_in_cluster() {
+    for misses_recovery in [false, true] {
+        scenario_with(
+            |profile| profile.later_nodes = vec![4],
+            |s| {
+                s.start_joining(4);
+                s.testbed.borrow().cluster.nodes[&4].drop_messages_of(Some(CORE));
+                s.admit(4, false).unwrap();
+                s.run_for(secs(3));
+                [2, 3].into_iter().for_each(|node| s.kill(node));
+                s.run_for(secs(3));
+                s.testbed.borrow().cluster.nodes[&4].drop_messages_of(None);
+                assert!(!s.has_replica(4, CORE));
+                if misses_recovery {
+                    s.kill(4);
+                    apply(s, [2, 3, 4]).unwrap();
+                    s.start(4);
+                    assert!(!plan(s).partitions.iter().all(PartitionPlan::is_healthy));
+                }
+                apply(s, [2, 3]).unwrap();
+                s.wait_for_replica(4, CORE);
+                assert!(plan(s).partitions.iter().all(PartitionPlan::is_healthy));
+            },
+        );
+    }
+}
+
+#[test]
+fn recovery_does_not_add_removed_node_that_still_runs() {
+    scenario_with(with_nodes(4), |s| {
+        s.run_for(secs(2));
+        s.remove(4);
+        s.wait_until(WAIT_TIMEOUT, "node 4 has no replicas", || s.status(4).partitions.is_empty());
+        s.run_for(secs(1));
+        [2, 3].into_iter().for_each(|node| s.kill(node));
+        apply(s, [2, 3]).unwrap();
+        assert!(plan(s).partitions.iter().all(PartitionPlan::is_healthy));
+        assert!(!s.has_replica(4, CORE));
+    });
+}
+
 /// Regression test: the other survivor's log was deleted and copied again, so losing the chosen node in the meantime
 /// lost all records. An interrupted recovery also left the other survivor without a vote.
 #[test]
