@@ -68,7 +68,7 @@ impl DiskLoss {
         if !loss.is_on(profile, switches) {
             return None;
         }
-        let loses_records = loss == Loss::Majority && switches.is_on("lost-records", 0);
+        let loses_records = loss == Loss::Majority && switches.is_on("lost-records", 50);
         let records = if loses_records { Records::MayBeLost } else { Records::Survive };
         Some(DiskLoss { loss, records, random: switches.random(loss.switch().0) })
     }

@@ -16,7 +16,7 @@ use tidelog_types::{Generation, PartitionId};
 
 const RECOVERED: &str = "operator: partition recovered";
 const RECORDS_GIVEN_UP: &str = "operator: plan gives up acknowledged records";
-pub(super) const EVENTS: [&str; 1] = [RECOVERED];
+pub(super) const EVENTS: [&str; 2] = [RECOVERED, RECORDS_GIVEN_UP];
 
 /// The number of steps after which the operator interrupts a recovery, and makes a new plan.
 const STEPS_MAX: usize = 80;
