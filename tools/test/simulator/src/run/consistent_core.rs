@@ -2,6 +2,7 @@
 //! nodes that the partition map assigns to it.
 
 use super::Run;
+use super::every_copy::unblock_moves;
 use crate::checkers::{CheckResult, ensure, violated};
 use crate::testbed::Testbed;
 use crate::time::SECOND;
@@ -30,6 +31,7 @@ pub(super) fn settle_map(run: &mut Run) -> CheckResult {
         if run.testbed.now() >= deadline {
             return violated(24, format!("partitions do not settle: {reason}"));
         }
+        unblock_moves(run)?;
         run.run_for(POLL_INTERVAL_NS)?;
     }
 }
@@ -52,6 +54,7 @@ fn wait_for_moves(run: &mut Run) -> CheckResult {
             None => "the core has no leader".to_owned(),
         };
         ensure(39, run.testbed.now() < deadline, || format!("a move does not complete: {reason}"))?;
+        unblock_moves(run)?;
         run.run_for(POLL_INTERVAL_NS)?;
     }
 }

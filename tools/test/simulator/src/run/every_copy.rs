@@ -1,5 +1,8 @@
 //! Corrupts a committed record on every replica, so that no replica can repair it. The partition must keep accepting
 //! appends, even after two rolling restarts, and a trim must remove the record (invariant 18).
+//!
+//! A run can also reach this state without the trial, if a membership change removes the last intact copy of an entry
+//! before the other replicas have repaired theirs.
 
 use super::Run;
 use super::fault_free::{REPAIR_MAX_NS, wait_for_progress, wait_for_repairs};
@@ -81,6 +84,45 @@ fn wait_for_removal(run: &mut Run, partition: u64, index: u64) -> CheckResult {
     }
 }
 
+/// Trims each partition whose move waits because an entry is corrupt on every member. No replica can be added to such a
+/// partition until an operator has trimmed the entry (`docs/reference/guarantees.md`, "When no intact copy is left").
+pub(super) fn unblock_moves(run: &mut Run) -> CheckResult {
+    for partition in 0..run.testbed.profile.partitions {
+        let is_moving = run
+            .testbed
+            .leader_map()
+            .is_some_and(|map| map.move_requests().any(|(moving, _)| moving == PartitionId(partition)));
+        if is_moving && let Some(end_offset) = end_if_unrepairable(&run.testbed, partition) {
+            tracing::info!(
+                partition,
+                "simulator: the operator trims an entry that is corrupt on every member"
+            );
+            trim(run, partition, end_offset)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the end offset of a partition if its leader knows of a corrupt entry, and the
+/// injected faults have hit every copy of that entry on the members.
+fn end_if_unrepairable(testbed: &Testbed, partition: u64) -> Option<u64> {
+    let Testbed { atlas, checkers, cluster, .. } = testbed;
+    let leader_id = checkers.leader(partition)?;
+    let leader = cluster.replica(leader_id, PartitionId(partition))?;
+    let members = leader.configuration().members();
+    let unrepaired = atlas.unrepaired_entries(checkers);
+    let has_intact_copy = |node: u64, index: u64| {
+        let copy = checkers.log(node, partition).and_then(|log| log.entry(index));
+        copy.is_some_and(|copy| !copy.lost) && !unrepaired.contains(&(node, partition, index))
+    };
+    cluster
+        .corrupt_entries()
+        .into_iter()
+        .filter(|entry| (entry.0, entry.1) == (leader_id, partition))
+        .any(|(_, _, index)| !members.iter().any(|member| has_intact_copy(member.0, index)))
+        .then(|| leader.end_offset().0)
+}
+
 /// Stops a node cleanly and waits until it is back. In the fault-free phase, a stopped node restarts immediately.
 fn restart(run: &mut Run, node: u64) -> CheckResult {
     run.testbed.cluster.stop(node);
@@ -118,5 +160,26 @@ mod tests {
         corrupt_every_copy(&mut run).unwrap();
         assert_eq!(run.testbed.fault_counts.get(FAULT_NAME), 1);
         assert_eq!(run.testbed.cluster.corrupt_entries(), []);
+    }
+
+    #[test]
+    fn move_finishes_after_trim_of_record_corrupt_on_every_member() {
+        let mut run = Run::warmed_up(1, |profile| {
+            profile.payload_max = 256;
+            profile.avoid_redundant_copies();
+        });
+        let leader = run.testbed.checkers.leader(0).unwrap();
+        let committed_index = run.testbed.checkers.committed_index(0);
+        let Testbed { atlas, world, checkers, workload, .. } = &mut run.testbed;
+        let try_corrupt = |index| atlas.corrupt_every_copy(world, checkers, (0, index), RecordPart::Payload);
+        (1..=committed_index / 2).rev().find_map(try_corrupt).unwrap();
+        let voters = if leader == 3 { [2, 3] } else { [1, 2] };
+        workload.change_members(0, 0, &voters, &[]);
+        let is_moving = |testbed: &Testbed| {
+            testbed.leader_map().is_some_and(|map| map.move_request(PartitionId(0)).is_some())
+        };
+        assert!(run.run_within(STEP_MAX_NS, is_moving).unwrap());
+        crate::run::consistent_core::settle_map(&mut run).unwrap();
+        assert!(!run.testbed.checkers.commits_mut().ledger(0).forced_trims.is_empty());
     }
 }
