@@ -34,7 +34,7 @@ pub enum RecoveryOutlook {
     /// A majority responds, but no replica has an intact copy of an entry that may have been committed. One replica can
     /// continue without that entry.
     Undecidable,
-    /// Every surviving replica has lost entries that it knows to be committed. A replica can continue only if it [skips
+    /// Every surviving replica has lost entries that are known to be committed. A replica can continue only if it [skips
     /// them](PartitionPlan::skips_corrupt_entries).
     Corrupt,
     /// No replica responds.
@@ -429,6 +429,12 @@ fn can_skip_corrupt_entries(replicas: &[(u64, &PartitionStatus)]) -> bool {
     are_logs_equal && !has_state_machine
 }
 
+/// Returns the first replica that knows its corrupt entries to be committed, if it may continue by skipping them.
+fn skipping_replica<'a>(replicas: &[(u64, &'a PartitionStatus)]) -> Option<(u64, &'a PartitionStatus)> {
+    let candidate = replicas.iter().copied().find(|(_, replica)| usable_end(replica).is_none());
+    candidate.filter(|_| can_skip_corrupt_entries(replicas))
+}
+
 /// Returns the first corrupt entry in the newest log that has any.
 fn newest_corrupt_entry(replicas: &[(u64, &PartitionStatus)]) -> Option<CorruptEntry> {
     let corrupt_replicas = replicas.iter().filter(|(_, replica)| replica.corruption.is_some());
@@ -471,7 +477,12 @@ impl PartitionPlan {
         let high_water_marks = replicas.iter().map(|(_, replica)| replica.high_water);
         let committed_to = high_water_marks.fold(commits.highest().index, Index::max).get();
         let has_active_replica = |node: u64| replicas.iter().any(|(id, _)| *id == node);
-        let best_replica = best_replica(&replicas, &members, &commits);
+        let skipping_replica = skipping_replica(&replicas);
+        // A replica that does not know a corrupt entry to be committed would also give up the committed ones after it.
+        let loses_more_than_skip =
+            |end: Position| skipping_replica.is_some_and(|(_, skipping)| end.index < skipping.high_water);
+        let best_replica =
+            best_replica(&replicas, &members, &commits).filter(|(.., end)| !loses_more_than_skip(*end));
         let has_majority = is_majority(&members, has_active_replica);
         let outcome = match best_replica {
             _ if leader.is_some() => RecoveryOutlook::Works,
@@ -480,10 +491,7 @@ impl PartitionPlan {
             Some(_) => RecoveryOutlook::Recoverable,
             None => RecoveryOutlook::Corrupt,
         };
-        let skipping_replica = replicas
-            .first()
-            .copied()
-            .filter(|_| outcome == RecoveryOutlook::Corrupt && can_skip_corrupt_entries(&replicas));
+        let skipping_replica = skipping_replica.filter(|_| outcome == RecoveryOutlook::Corrupt);
         let with_entire_log = |(node, replica)| (node, replica, log_end(replica));
         let chosen = leader.or(skipping_replica).map(with_entire_log).or(best_replica);
         let chosen_log = chosen.map(|(_, replica, end)| (replica, end));

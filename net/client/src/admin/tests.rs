@@ -147,6 +147,20 @@ fn plan_reports_two_independently_recovered_leaders() {
     assert_eq!(partition_plan_for(&[deposed, old_majority_leader]).also_led_by, Some(2));
 }
 
+/// Regression: the plan chose the replica whose high-water mark lagged, and gave up the intact entries 92 to 95.
+#[test]
+fn plan_skips_corrupt_entry_that_only_some_replicas_know_to_be_committed() {
+    let mut nodes = [1, 2, 3].map(|id| torn(id, &[1, 2, 3]));
+    nodes.iter_mut().for_each(|node| node.partitions[0].last = Index(95));
+    assert_eq!(partition_plan_for(&nodes).outcome, RecoveryOutlook::Undecidable);
+    let informed = &mut nodes[1].partitions[0];
+    informed.high_water = Index(95);
+    informed.corruption.as_mut().unwrap().generation_before = None;
+    let plan = partition_plan_for(&nodes);
+    assert_eq!((plan.outcome, plan.skips_corrupt_entries), (RecoveryOutlook::Corrupt, true));
+    assert_eq!((plan.node, plan.kept_to, plan.given_up), (Some(2), 95, None));
+}
+
 /// The newest log has the highest generation, and need not be the longest. A corrupt log cannot be chosen.
 #[test]
 fn plan_chooses_newest_intact_log() {
