@@ -420,6 +420,15 @@ impl World {
         });
     }
 
+    /// Whether the node's disk hangs or is slow now.
+    pub fn is_disk_delayed(&self, id: u64) -> bool {
+        self.with_state(|state| {
+            let is_delayed =
+                |node: &crate::node::Node| node.hung_until > state.now || node.faults.slow_factor > 1;
+            state.nodes.get(&id).is_some_and(is_delayed)
+        })
+    }
+
     /// Ends the hang of the node's disk early.
     pub fn resume_disk(&self, id: u64) {
         self.with_state(|state| state.resume_disk(id));

@@ -359,9 +359,13 @@ impl Testbed {
         Ok(())
     }
 
-    /// Whether the `reason` for which a node's process has failed quotes an error that its disk has returned to it.
+    /// Whether the `reason` for which a node's process has failed quotes an error that its disk has returned to it, or
+    /// says that a disk which hangs or is slow has not completed its operations.
     fn explains_failure(&self, id: u64, reason: &str) -> bool {
-        self.world.disk_failures(id).iter().any(|failure| reason.contains(&failure.error.to_string()))
+        let failures = self.world.disk_failures(id);
+        let quotes_error = failures.iter().any(|failure| reason.contains(&failure.error.to_string()));
+        let waited_for_disk = reason.contains("the disk did not complete") && self.world.is_disk_delayed(id);
+        quotes_error || waited_for_disk
     }
 
     // Disks and the network.

@@ -38,13 +38,19 @@ fn member(replica: &Replica) -> Member {
 
 /// Returns the first corrupt entry of `candidate` that no replica can supply or knows to be committed, and that too few
 /// replicas deny having. Enough denials would form a blocking set, which overlaps every quorum, and so prove that the
-/// entry was never committed.
+/// entry was never committed. A newest configuration that no replica can supply counts in any case (invariant 18).
 fn first_entry_in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Position> {
     let mut from = candidate.watermarks().high_water.next();
     while let Some(index) = candidate.log().corrupt_from(from) {
         let entry = Position::new(index, candidate.log().generation_at(index)?);
         let has_intact =
             |replica: &&&Replica| replica.durability().intact_range(index, index, entry.generation).is_some();
+        // A replica does not stand for election without knowing its members, so it collects no denials.
+        if index == candidate.log().configured_at().index
+            && !replicas.iter().any(|replica| has_intact(&replica))
+        {
+            return Some(entry);
+        }
         let denials = replicas.iter().filter(|replica| replica.log().denies(entry));
         let denials: Vec<Member> = denials.map(|replica| member(replica)).collect();
         let knows_committed =

@@ -20,6 +20,8 @@ use tidelog_types::Index;
 pub(super) struct FalseAlarmChecker {
     /// The entries, as (node, partition, index).
     entries: BTreeSet<(u64, u64, u64)>,
+    /// The entries whose write was torn. They stay suspect for a moment after their repair has become durable.
+    torn: BTreeSet<(u64, u64, u64)>,
     /// The files, as (node, path without its extension). A segment and its summary differ only in the extension.
     files: BTreeSet<(u64, String)>,
 }
@@ -45,12 +47,13 @@ impl FalseAlarmChecker {
     /// Forgets the faults of a disk that was replaced.
     pub(super) fn record_wipe(&mut self, node: u64) {
         self.entries.retain(|(other, ..)| *other != node);
+        self.torn.retain(|(other, ..)| *other != node);
         self.files.retain(|(other, _)| *other != node);
     }
 
     /// Checks the entries that a replica considers corrupt. Unless a fault has touched such an entry, its write must
     /// have been torn, and the replica must consider it only suspect. `log` is the model of the replica's log.
-    pub(super) fn check_entries(&self, node: u64, replica: &Replica, log: &DurableLog) -> CheckResult {
+    pub(super) fn check_entries(&mut self, node: u64, replica: &Replica, log: &DurableLog) -> CheckResult {
         let partition = replica.partition().get();
         let next_corrupt = |index: &Index| replica.log().corrupt_from(index.next());
         let corrupt = std::iter::successors(replica.log().corrupt_from(Index(1)), next_corrupt);
@@ -58,7 +61,10 @@ impl FalseAlarmChecker {
         for (count, index) in (1..).zip(untouched) {
             let generation = replica.log().generation_at(index).map(|generation| generation.0);
             let stored = log.entry(index.0).filter(|stored| Some(stored.generation) == generation);
-            let is_torn = stored.is_none_or(|stored| !stored.was_durable());
+            if stored.is_none_or(|stored| !stored.was_durable()) {
+                self.torn.insert((node, partition, index.0));
+            }
+            let is_torn = self.torn.contains(&(node, partition, index.0));
             ensure(8, is_torn && count <= replica.log().suspect_entries(), || {
                 format!(
                     "node {node} partition {partition}: entry {index} is considered corrupt, although no fault has touched it; the disk has {stored:x?}"

@@ -455,7 +455,9 @@ impl HistoryChecker {
             let older = previous_session.min(session);
             let newer = previous_session.max(session);
             let idle_ms = commits.session_idle_ms(partition, older, newer);
-            ensure(12, idle_ms.is_some_and(|ms| ms >= expiry_ms), || {
+            let has_ended =
+                idle_ms.is_some_and(|ms| ms >= expiry_ms) || commits.has_lost_session(partition, older);
+            ensure(12, has_ended, || {
                 format!(
                     "partition {partition}: session key {key:x} is session {older}, and then {newer}, after {idle_ms:?} ms"
                 )

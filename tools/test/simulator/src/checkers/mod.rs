@@ -529,13 +529,15 @@ impl Checkers {
     }
 
     /// Checks that a node reports corruption only where a fault has struck.
-    fn check_alarms(&self, node: &Node, hosted: &[u64]) -> CheckResult {
+    fn check_alarms(&mut self, node: &Node, hosted: &[u64]) -> CheckResult {
         let Some(process) = &node.process else { return Ok(()) };
         for &partition in hosted {
             let replica =
                 process.replica(PartitionId(partition)).filter(|replica| replica.log().is_corrupt());
-            if let Some((replica, log)) = replica.zip(self.log(node.id, partition)) {
-                self.false_alarms.check_entries(node.id, replica, log)?;
+            if let Some(replica) = replica
+                && let Some(disk) = self.disks.get(&(node.id, process.shard_of(PartitionId(partition))))
+            {
+                self.false_alarms.check_entries(node.id, replica, disk.log(partition))?;
             }
         }
         let mut wals = process.shards().filter_map(Shard::wal);

@@ -115,12 +115,11 @@ fn review(
         }
         let (committed_generation, committed_index) = last_committed(testbed, plan.partition);
         let loses_commits = plan.kept_to < committed_index || plan.kept_to_generation < committed_generation;
-        let corrupt_index = records.corrupt_index_in(plan.partition);
-        let loses_only_corrupt_entry =
-            corrupt_index == Some(committed_index) && plan.kept_to + 1 == committed_index;
-        let loses_too_much =
-            loses_commits && !records.may_be_lost_in(plan.partition) && !loses_only_corrupt_entry;
-        let skips_too_much = plan.skips_corrupt_entries && corrupt_index.is_none();
+        let is_corrupt = records == Records::CorruptIn(plan.partition);
+        let loses_known_commits = plan.given_up.is_some_and(|given_up| given_up.known_committed);
+        let may_lose_commits = records.may_be_lost_in(plan.partition) || (is_corrupt && !loses_known_commits);
+        let loses_too_much = loses_commits && !may_lose_commits;
+        let skips_too_much = plan.skips_corrupt_entries && !is_corrupt;
         if loses_too_much || skips_too_much || plan.loses_state {
             return Err(format!("{committed_index} entries are committed, but the plan is {plan:?}"));
         }

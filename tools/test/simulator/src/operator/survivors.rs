@@ -21,22 +21,12 @@ pub(crate) enum Records {
     Survive,
     /// The log `default` may lose entries. The consistent core and the other logs lose none.
     MayBeLost,
-    /// Only this entry, which is corrupt on every replica, may be skipped or lost.
-    Corrupt {
-        partition: u64,
-        index: u64,
-    },
+    /// An entry of this partition is corrupt on every replica. It may be skipped, or else be lost together with the
+    /// later ones if no replica knows that they are committed.
+    CorruptIn(u64),
 }
 
 impl Records {
-    pub(super) fn corrupt_index_in(self, id: u64) -> Option<u64> {
-        if let Records::Corrupt { partition, index } = self {
-            (partition == id).then_some(index)
-        } else {
-            None
-        }
-    }
-
     pub(super) fn may_be_lost_in(self, partition: u64) -> bool {
         self == Records::MayBeLost && partition != PartitionId::CORE.get() && !is_created(partition)
     }

@@ -1,6 +1,6 @@
 //! Corrupts the header of a committed entry on every replica, and cuts the power before a checkpoint has saved the
-//! entry's effect. No replica may lead then, and the operator's recovery must make the partition serve again by giving
-//! up that entry alone (invariant 36).
+//! entry's effect. No replica may lead then, and the operator's recovery must make the partition serve again without
+//! giving up any other entry that is known to be committed (invariant 36).
 
 use super::Run;
 use super::fault_free::{recover_partitions, wait_for_leaders, wait_for_progress};
@@ -27,9 +27,7 @@ pub(super) fn skip_entry_with_unknown_effect(run: &mut Run) -> CheckResult {
     run.testbed.workload.set_paused(true);
     let partition = run.testbed.random.below(run.testbed.profile.partitions);
     let is_settled = |testbed: &Testbed| testbed.workload.is_idle() && testbed.check_converged().is_ok();
-    if run.run_within(SETTLE_MAX_NS, is_settled)?
-        && let Some(index) = corrupt_header(&mut run.testbed, partition)
-    {
+    if run.run_within(SETTLE_MAX_NS, is_settled)? && corrupt_header(&mut run.testbed, partition).is_some() {
         for node in run.testbed.cluster.running_nodes() {
             run.testbed.power_off(node)?;
         }
@@ -37,7 +35,7 @@ pub(super) fn skip_entry_with_unknown_effect(run: &mut Run) -> CheckResult {
             run.testbed.boot(node)?;
         }
         if wait_for_leaders(run)?.is_err() {
-            recover_partitions(run, Records::Corrupt { partition, index })?;
+            recover_partitions(run, Records::CorruptIn(partition))?;
             wait_for_leaders(run)?.or_else(|reason| violated(36, reason))?;
             run.testbed.fault_counts.record(SKIPPED);
         }

@@ -171,16 +171,25 @@ impl Commits {
         self.logs.get(&partition).is_some_and(|log| log.ledger.skipped.contains(&index))
     }
 
-    /// Whether a recovery has lost the entry that opened a session, or has skipped an entry that may be its last.
-    pub(super) fn has_lost_session(&self, partition: u64, session: u64) -> bool {
+    /// Whether a recovery has lost the entry that opened a session, or has skipped an entry that the session has used or
+    /// may have used.
+    pub(in crate::checkers) fn has_lost_session(&self, partition: u64, session: u64) -> bool {
         let is_opening_lost = self.abandoned(partition).iter().any(|abandoned| {
             session > abandoned.kept_index && abandoned.log.session_last_used.contains_key(&session)
         });
-        let is_end_unknown = self.logs.get(&partition).is_some_and(|log| {
+        let is_incomplete = self.logs.get(&partition).is_some_and(|log| {
             let last_used = log.session_last_used.get(&session);
-            last_used.is_some_and(|last_used| log.ledger.skipped.iter().any(|skipped| skipped >= last_used))
+            let is_used_at = |index: &u64| {
+                log.sequences.range((session, 0)..=(session, u64::MAX)).any(|(_, used_at)| used_at == index)
+            };
+            let may_be_used_at = |index: &u64| {
+                *index == session
+                    || last_used.is_some_and(|last_used| last_used <= index)
+                    || is_used_at(index)
+            };
+            log.ledger.skipped.iter().any(may_be_used_at)
         });
-        is_opening_lost || is_end_unknown
+        is_opening_lost || is_incomplete
     }
 
     /// Whether a recovery has lost the entry of a (session, sequence number) that has not been used again.
