@@ -374,14 +374,14 @@ impl Cluster {
 
     /// Whether at least one partition has no leader, and every leaderless partition is legitimately blocked because no
     /// replica can tell whether an entry was committed.
-    pub(crate) fn is_unable_to_elect(&self, partitions: &[u64]) -> bool {
+    pub(crate) fn is_unable_to_elect(&self, checkers: &Checkers) -> bool {
         let processes: Vec<_> = self.nodes.values().filter_map(|node| node.process.as_ref()).collect();
         let mut any_blocked = false;
-        for partition in partitions.iter().copied().map(PartitionId) {
+        for partition in checkers.partitions().iter().copied().map(PartitionId) {
             let replicas: Vec<_> =
                 processes.iter().filter_map(|process| process.replica(partition)).collect();
             if !replicas.iter().any(|replica| replica.is_leader()) {
-                if undecidable_entry(&replicas).is_none() {
+                if undecidable_entry(&replicas, checkers).is_none() {
                     return false;
                 }
                 any_blocked = true;

@@ -31,7 +31,8 @@ impl Checkers {
         let kept_index = best.or(survivors.iter().map(high_water).min()).unwrap_or(0);
         self.allow_loss(partition, kept_index);
         let is_unknown = |index: &u64| survivors.iter().all(|replica| !replica.log().is_known(Index(*index)));
-        self.allowed_losses.allow_skips(partition, (1..=kept_index).filter(is_unknown).collect());
+        let known_committed = survivors.iter().map(high_water).max().unwrap_or(0);
+        self.allowed_losses.allow_skips(partition, (1..=known_committed).filter(is_unknown).collect());
     }
 
     /// Whether the responses to the applications of the consistent core are checked. Their models of leases, tasks and
@@ -81,7 +82,8 @@ impl Checkers {
         if kept_index < committed_index {
             self.lose_entries_after(partition, kept_index)?;
         }
-        let skipped = self.allowed_losses.take_skippable(partition);
+        let mut skipped = self.allowed_losses.take_skippable(partition);
+        skipped.retain(|index| *index <= kept_index);
         if !skipped.is_empty() {
             self.commits.skip_effects(partition, &skipped)?;
         }

@@ -107,7 +107,8 @@ fn may_wait(testbed: &Testbed, partition: PartitionId) -> bool {
         replica.environment().missing_state && !testbed.profile.state_machine_profile.is_log_only(*node)
     });
     let is_undecided =
-        undecidable_entry(&Vec::from_iter(replicas.iter().map(|(_, replica)| *replica))).is_some();
+        undecidable_entry(&Vec::from_iter(replicas.iter().map(|(_, replica)| *replica)), &testbed.checkers)
+            .is_some();
     let is_deleted =
         partition != PartitionId::CORE && !testbed.checkers.partitions().contains(&partition.get());
     !has_quorum || lacks_entry || lacks_state || is_undecided || is_deleted

@@ -69,7 +69,7 @@ pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
     run.run_for_mostly_idle(stall_max_ns)?;
     wait_for_operator(run)?;
     let mut result = wait_for_leaders(run)?;
-    if result.is_err() && run.testbed.cluster.is_unable_to_elect(run.testbed.checkers.partitions()) {
+    if result.is_err() && run.testbed.cluster.is_unable_to_elect(&run.testbed.checkers) {
         run.was_undecided = true;
         recover_partitions(run, Records::Survive)?;
         result = wait_for_leaders(run)?;
