@@ -8,9 +8,11 @@
 use super::Run;
 use super::operator::wait_for_operator;
 use crate::checkers::{CheckResult, Load, Violation, ensure, violated};
+use crate::node::Process;
 use crate::operator::{QuorumRecovery, Records};
 use crate::testbed::{STOP_MAX, Testbed};
 use crate::time::{SECOND, nanos};
+use tidelog_sim::Rate;
 
 /// The time limit for a node that is still opening its WAL when the faults end.
 pub(super) const WAL_OPEN_MAX_NS: u64 = 600 * SECOND;
@@ -29,6 +31,8 @@ const STAY_SMALL_NS: u64 = 5 * SECOND;
 const STAY_SMALL_EXTRA_SEGMENTS: u64 = 3;
 /// The time limit for a WAL to shrink after the clients have paused. It notices a pause after five seconds.
 const PAUSED_SHRINK_MAX_NS: u64 = 20 * SECOND;
+/// The number of election timeouts after which a quiesced follower expects a message from its leader.
+const QUIESCED_TIMEOUTS_MAX: u64 = 300;
 /// The number of new appends that each partition must acknowledge to count as making progress.
 pub(super) const PROGRESS_ACKS: u64 = 3;
 /// The interval between two checks for remaining corruption or of disk usage.
@@ -235,11 +239,29 @@ pub(super) fn wait_for_convergence(run: &mut Run) -> CheckResult {
         run.run_until(deadline, |testbed| testbed.workload.is_idle() && testbed.cluster.apps_are_idle())?;
     ensure(18, idle, || "requests have no response, although there are no faults".into())?;
     let deadline = run.testbed.now() + timeout_ns;
-    let converged = run.run_until(deadline, |testbed| testbed.check_converged().is_ok())?;
+    let is_converged = |testbed: &Testbed| testbed.check_converged().is_ok();
+    let mut converged = run.run_until(deadline, is_converged)?;
+    if !converged && run.schedule.plan.net.drop != Rate::NEVER && has_quiesced_former_member(&run.testbed) {
+        let quiesced_max_ns = nanos(run.testbed.profile.election_timeout_max()) * QUIESCED_TIMEOUTS_MAX;
+        converged = run.run_within(quiesced_max_ns + timeout_ns, is_converged)?;
+    }
     match run.testbed.check_converged() {
         Err(reason) if !converged => violated(18, reason),
         _ => Ok(()),
     }
+}
+
+/// Whether a removed replica still relies on the shard heartbeats of its leader. The leader sends its removal notice only
+/// once on each connection, so this happens if the network has dropped that frame.
+fn has_quiesced_former_member(testbed: &Testbed) -> bool {
+    let processes = testbed.cluster.nodes.values().filter_map(|node| node.process.as_ref());
+    processes.flat_map(Process::data_replicas).any(|(_, replica)| {
+        let leader = replica
+            .leader()
+            .filter(|_| replica.status().quiesced)
+            .and_then(|leader| testbed.cluster.replica(leader.0, replica.partition()));
+        leader.is_some_and(|leader| !leader.configuration().contains(replica.member()))
+    })
 }
 
 /// Checks that every node stops cleanly within its bound.
