@@ -95,7 +95,16 @@ fn may_wait(testbed: &Testbed, partition: PartitionId) -> bool {
     let running = Vec::from_iter(
         replicas.iter().map(|(node, replica)| (*node, replica_number(replica.member().added_at))),
     );
-    let has_quorum = Members::of(newest.configuration()).is_quorum(&|member| running.contains(member));
+    // The newest voter may be missing a committed configuration that only learners among the running replicas have.
+    let is_newer_and_committed = |replica: &&Replica| {
+        let configured_at = replica.log().configured_at();
+        configured_at > newest.log().configured_at()
+            && testbed.checkers.committed_generation(partition.get(), configured_at.index.0)
+                == Some(configured_at.generation.0)
+    };
+    let configured = replicas.iter().map(|(_, replica)| *replica).filter(is_newer_and_committed);
+    let configured = configured.max_by_key(|replica| replica.log().configured_at()).unwrap_or(newest);
+    let has_quorum = Members::of(configured.configuration()).is_quorum(&|member| running.contains(member));
     let lacks_entry = replicas.iter().any(|(node, replica)| {
         let corrupt_index = replica.log().corrupt_from(Index(1));
         corrupt_index.is_some_and(|index| {
