@@ -85,7 +85,7 @@ impl Testbed {
         mut random: Random,
     ) -> Testbed {
         world.set_framing(&profile.all_nodes().collect::<Vec<_>>(), wire::frame_length);
-        world.protect_frames(wire::reports_role_end);
+        world.protect_frames(wire::is_sent_only_once);
         Testbed {
             cluster: Cluster::new(&world, &profile),
             checkers: Checkers::new(&world, &profile),
