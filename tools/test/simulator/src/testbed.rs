@@ -550,6 +550,7 @@ impl Testbed {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::corruption::{RecordPart, locate_entry_byte};
     use crate::time::SECOND;
 
     #[test]
@@ -564,6 +565,36 @@ mod tests {
         testbed.run_for(2 * SECOND, |_, _| {});
         assert!(!testbed.world.is_up(1));
         assert_eq!(testbed.crashes(), 2);
+    }
+
+    /// The world's record of the fault is discarded, so the node's finding looks like a false alarm.
+    #[test]
+    fn corruption_is_excused_only_by_a_recorded_fault() {
+        for is_recorded in [true, false] {
+            let mut testbed = Testbed::started(1);
+            testbed.power_off(1).unwrap();
+            let entry = *testbed.checkers.log(1, 0).and_then(|log| log.entry(1)).unwrap();
+            let (path, offset) =
+                locate_entry_byte(&testbed.world, (1, 0), entry.batch, (0, 1), RecordPart::Header).unwrap();
+            assert!(testbed.world.flip_bit(1, path, offset));
+            if !is_recorded {
+                drop(testbed.world.take_faulty_ranges(1));
+            }
+            let violation = testbed.boot(1).err();
+            assert_eq!(violation.map(|violation| violation.invariant), (!is_recorded).then_some(8));
+        }
+    }
+
+    #[test]
+    fn disk_error_explains_only_the_failure_that_quotes_it() {
+        let mut testbed = Testbed::started(1);
+        testbed.power_off(1).unwrap();
+        testbed.world.fail_at(1, 0, tidelog_sim::DiskFault::WriteError);
+        let Some(ProcessExit::Failed(reason)) = testbed.start_process(1, None) else {
+            panic!("the start succeeds")
+        };
+        assert!(testbed.explains_failure(1, &reason), "{reason}");
+        assert!(!testbed.explains_failure(2, &reason) && !testbed.explains_failure(1, "another reason"));
     }
 
     #[test]

@@ -82,3 +82,22 @@ impl FalseAlarmChecker {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fault_excuses_findings_only_in_its_own_file_on_its_own_node() {
+        let mut checker = FalseAlarmChecker::default();
+        let range = FaultyRange { path: "/wal/0000000000042000.summary".into(), bytes: 0..1 };
+        checker.record_fault(1, &range, &DiskChecker::new(1));
+        let is_excused = |checker: &FalseAlarmChecker, node, base: u64| {
+            checker.check_finding(node, &format!("/wal/{base:016x}.wal: byte 0: read error")).is_ok()
+        };
+        assert!(is_excused(&checker, 1, 0x42000));
+        assert!(!is_excused(&checker, 1, 0) && !is_excused(&checker, 2, 0x42000));
+        checker.record_wipe(1);
+        assert!(!is_excused(&checker, 1, 0x42000));
+    }
+}
