@@ -171,10 +171,10 @@ impl Directory {
     }
 
     /// Records a node's address, as reported by another node. A known address is not replaced as long as it works.
+    /// Earlier failures of the reported address do not count, because the client may never have tried it again.
     pub(super) fn learn_node(&mut self, node: NodeId, address: AddressId) {
         self.expect_node(address, node);
-        let is_replaced = |known: AddressId| self.is_unreachable(known) && !self.is_unreachable(address);
-        let address = self.node_address(node).filter(|known| !is_replaced(*known)).unwrap_or(address);
+        let address = self.node_address(node).filter(|known| !self.is_unreachable(*known)).unwrap_or(address);
         self.nodes.insert(node, address);
         if self.addresses.contains(&address) {
             return;
@@ -388,6 +388,19 @@ mod tests {
         directory.learn_node(NodeId(2), new);
         assert_eq!(directory.node_address(NodeId(2)), Some(old));
         fail(&mut directory, old);
+        directory.learn_node(NodeId(2), new);
+        assert_eq!(directory.node_address(NodeId(2)), Some(new));
+    }
+
+    /// Regression test: one outdated report, while the node was down, made the client keep the old address for ever.
+    #[test]
+    fn unreachable_address_is_replaced_by_one_that_has_failed_earlier() {
+        let mut directory = Directory::new(&options_with_seeds(1));
+        let [old, new] = [2, 3].map(|node| directory.id(address_of(node)));
+        for address in [new, old] {
+            directory.learn_node(NodeId(2), address);
+            fail(&mut directory, address);
+        }
         directory.learn_node(NodeId(2), new);
         assert_eq!(directory.node_address(NodeId(2)), Some(new));
     }
