@@ -270,7 +270,8 @@ impl Testbed {
     }
 
     /// Randomly changes the zone, retention or address with which a node is about to start. The first node keeps its
-    /// address, so that every node's seed list has at least one correct entry.
+    /// address, so that every node's seed list has at least one correct entry. No address changes while the others
+    /// reject the first node, because they cannot find each other through it then (invariant 38).
     fn randomize_node_config(&mut self, id: u64) {
         let is_bootstrapped = |node: &u64| self.identities().is_bootstrapped(*node);
         if !self.cluster.node_configs.randomize || !self.profile.nodes.iter().all(is_bootstrapped) {
@@ -286,7 +287,9 @@ impl Testbed {
             configs.short_retention.insert(id);
             self.fault_counts.record("restarts: with another retention");
         }
-        if configs.use_host_names && self.profile.nodes.first() != Some(&id) && self.random.coin() {
+        let has_common_seed =
+            self.profile.nodes.first().is_some_and(|first| *first != id && !self.impostors.contains(*first));
+        if configs.use_host_names && has_common_seed && self.random.coin() {
             configs.rename(&self.world, id);
             self.fault_counts.record("restarts: with another address");
         }
