@@ -98,8 +98,9 @@ impl ReplicaBuilder<'_> {
 
 /// Gives the replica the metadata of the snapshot that the WAL has recorded as its newest.
 ///
-/// The replica needs that metadata only if an entry that the snapshot covers is corrupt. An unreadable snapshot is an
-/// error in that case. Otherwise the replica can start without it, and the read failure is returned as `Ok(Some(_))`.
+/// The replica needs that metadata only if an entry that the snapshot covers is corrupt, and it has no peer that could
+/// repair the entry. An unreadable snapshot is an error in that case. Otherwise the replica can start without it, and the
+/// read failure is returned as `Ok(Some(_))`.
 pub(super) fn apply_snapshot_meta(
     replica: &mut Replica,
     dir: &Path,
@@ -122,7 +123,7 @@ pub(super) fn apply_snapshot_meta(
         first_lost_indexes.into_iter().flatten().any(|first_lost_index| first_lost_index <= covered.index);
     let snapshot_meta = match snapshot_meta {
         Ok(snapshot_meta) => snapshot_meta,
-        Err(fault) if is_snapshot_needed => return Err(corruption_error(fault)),
+        Err(fault) if is_snapshot_needed && replica.is_sole_member() => return Err(corruption_error(fault)),
         Err(fault) => return Ok(Some(fault)),
     };
     if let Some(snapshot_meta) = snapshot_meta

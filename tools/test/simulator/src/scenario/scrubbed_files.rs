@@ -1,6 +1,7 @@
 //! The scrubbing of snapshots and small files, which a running node replaces from its memory.
 
 use super::*;
+use crate::corruption::{RecordPart, locate_entry_byte};
 use tidelog::status::AlarmKind;
 use tidelog_net::client::LogOptions;
 use tidelog_net::reads::Target;
@@ -101,6 +102,34 @@ fn cluster_restarts_after_every_snapshot_was_corrupt() {
             append(s, id);
         });
     }
+}
+
+/// Regression test: the whole node did not start, although its peers had both the entry and the state.
+#[test]
+fn peers_repair_replica_whose_snapshot_and_log_are_both_corrupt() {
+    let configure = |profile: &mut Profile| {
+        profile.avoid_redundant_copies();
+        (profile.state_machines, profile.snapshot_interval) = (true, None);
+    };
+    scenario_with(configure, |s| {
+        let id = create_log(s, LogOptions::until_trimmed());
+        append(s, id);
+        let path = snapshot(s, id, 2);
+        let covered = s.replica(2, id).unwrap().log().snapshot().index;
+        let end = append(s, id).max(append(s, id));
+        s.crash(2);
+        let batch = s.testbed.borrow().checkers.log(2, id.0).unwrap().entry(covered.0).unwrap().batch;
+        let (segment, offset) =
+            locate_entry_byte(&s.world, (2, 0), batch, (id.0, covered.0), RecordPart::Header).unwrap();
+        assert!(s.world.flip_bit(2, segment, offset) && s.world.flip_bit(2, path, 20));
+        s.testbed.borrow_mut().atlas.record_corrupt_batch((2, 0), batch);
+        s.start(2);
+        assert_eq!(s.replica(2, id).expect("the node starts").log().corrupt_from(Index(1)), Some(covered));
+        s.wait_until(WAIT_TIMEOUT, "the replica has its log and its state again", || {
+            let has_state = s.testbed.borrow().cluster.nodes[&2].journal.state_of(id).0 == end.0;
+            has_state && !s.replica(2, id).unwrap().log().is_corrupt()
+        });
+    });
 }
 
 #[test]
