@@ -108,7 +108,16 @@ fn may_wait(testbed: &Testbed, partition: PartitionId) -> bool {
     let lacks_entry = replicas.iter().any(|(node, replica)| {
         let corrupt_index = replica.log().corrupt_from(Index(1));
         corrupt_index.is_some_and(|index| {
-            index.0 <= testbed.checkers.committed_index(partition.get())
+            let generation = replica.log().generation_at(index).map(|generation| generation.0);
+            let has_entry = |other: u64| {
+                testbed
+                    .checkers
+                    .log(other, partition.get())
+                    .is_some_and(|log| log.generation_at(index.0) == generation)
+            };
+            let is_on_offline_node =
+                testbed.other_nodes(*node).any(|other| !testbed.world.is_up(other) && has_entry(other));
+            (index.0 <= testbed.checkers.committed_index(partition.get()) || is_on_offline_node)
                 && !testbed.cluster.is_repairable(*node, partition.get(), index.0)
         })
     });
