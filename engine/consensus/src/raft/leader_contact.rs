@@ -29,7 +29,7 @@ pub(super) struct LeaderContact {
     successor: Option<NodeId>,
     /// The time at which a leader was last heard from. While that is recent, this node votes for no other candidate.
     last_heard: Option<Monotonic>,
-    /// Whether the leader was heard from over the current channel to its node.
+    /// Whether the leader was heard from over the current channel to its node, and has not been silent for too long since.
     heard_on_channel: bool,
     /// The time since which the replica has had no leader, or [`NEVER`] while it has one.
     leaderless_since: Monotonic,
@@ -202,11 +202,12 @@ impl LeaderContact {
         was_quiesced
     }
 
-    /// Ends the quiesced state if it has lasted too long, and returns whether it did.
+    /// Ends the quiesced state if it has lasted too long, and returns whether it did. Only a message from the leader lets
+    /// the replica quiesce again.
     pub(super) fn unquiesce_if_due(&mut self, now: Monotonic, timeout: Duration) -> bool {
         let is_due = self.is_quiesced() && now >= self.quiesced_until(timeout);
         if is_due {
-            self.quiesced_by = None;
+            (self.quiesced_by, self.heard_on_channel) = (None, false);
         }
         is_due
     }
@@ -269,6 +270,20 @@ mod tests {
         assert!(contact.withholds_vote(clock_at(199), TIMEOUT));
         assert!(contact.on_leadership_ended(clock_at(0), LEADER, Some(GENERATION), GENERATION));
         assert!(!contact.withholds_vote(clock_at(199), TIMEOUT));
+    }
+
+    /// Regression: the next shard heartbeat quiesced the replica again, so it never found out that it had been removed.
+    #[test]
+    fn silent_leader_is_untrusted_until_heard_from() {
+        let mut contact = following_leader();
+        contact.quiesce(clock_at(0), GENERATION);
+        let due_at = contact.quiesced_until(TIMEOUT);
+        assert!(contact.unquiesce_if_due(due_at, TIMEOUT));
+        contact.quiesce(due_at, GENERATION);
+        assert!(!contact.is_quiesced());
+        contact.on_leader_message(LEADER, due_at);
+        contact.quiesce(due_at, GENERATION);
+        assert!(contact.is_quiesced());
     }
 
     #[test]
