@@ -179,12 +179,17 @@ impl LeaderContact {
         Monotonic(self.last_heard.unwrap_or_default().0.saturating_add(duration_ns))
     }
 
+    /// Whether the shard heartbeats of the leader's shard say anything about the leadership of `generation`.
+    ///
+    /// A leader that was not heard from since its channel came up may have restarted. In that case it no longer leads,
+    /// and its shard does not know that it ever did. A leadership that has ended is not reported again either.
+    fn may_rely_on_shard(&self, generation: Generation) -> bool {
+        self.leader.is_some() && self.heard_on_channel && generation != self.ended_generation
+    }
+
     /// Lets a follower in `generation` rely on the shard heartbeats of its leader's shard.
     pub(super) fn quiesce(&mut self, now: Monotonic, generation: Generation) {
-        // A leader that was not heard from since its channel came up may have restarted. In that case it no longer
-        // leads, and its shard does not know that it ever did.
-        let is_following = self.leader.is_some() && self.heard_on_channel;
-        if is_following && generation != self.ended_generation && !self.is_quiesced() {
+        if self.may_rely_on_shard(generation) && !self.is_quiesced() {
             self.quiesced_by = self.leader;
             self.leaderless_since = NEVER;
             self.last_heard = self.last_heard.max(Some(now));
@@ -213,15 +218,18 @@ impl LeaderContact {
     }
 
     /// Records the lease promise that this shard gave to the shard of `node`. The promise binds the replica only if
-    /// that node is its leader and was heard from over the current channel.
+    /// that node is its leader in `generation`, was heard from over the current channel, and has not stepped down.
     pub(super) fn promise_lease(
         &mut self,
         now: Monotonic,
-        node: NodeId,
+        (node, generation): (NodeId, Generation),
         until: Monotonic,
         timeout: Duration,
     ) {
-        if self.leader == Some(node) && self.heard_on_channel && now < self.quiesced_until(timeout) {
+        if self.leader == Some(node)
+            && self.may_rely_on_shard(generation)
+            && now < self.quiesced_until(timeout)
+        {
             self.promised_until = self.promised_until.max(until);
         }
     }
@@ -260,7 +268,7 @@ mod tests {
     #[test]
     fn only_leader_report_ends_lease_promise_early() {
         let mut contact = following_leader();
-        contact.promise_lease(clock_at(0), LEADER, clock_at(200), TIMEOUT);
+        contact.promise_lease(clock_at(0), (LEADER, GENERATION), clock_at(200), TIMEOUT);
         contact.on_channel_changed(LEADER);
         contact.on_leader_exited();
         assert!(
@@ -270,6 +278,16 @@ mod tests {
         assert!(contact.withholds_vote(clock_at(199), TIMEOUT));
         assert!(contact.on_leadership_ended(clock_at(0), LEADER, Some(GENERATION), GENERATION));
         assert!(!contact.withholds_vote(clock_at(199), TIMEOUT));
+    }
+
+    /// Regression: each shard heartbeat renewed the promise, so the replica neither voted nor campaigned for minutes.
+    #[test]
+    fn delayed_message_of_ended_leadership_does_not_revive_the_lease_promise() {
+        let mut contact = following_leader();
+        assert!(contact.on_leadership_ended(clock_at(0), LEADER, Some(GENERATION), GENERATION));
+        contact.on_leader_message(LEADER, clock_at(1));
+        contact.promise_lease(clock_at(150), (LEADER, GENERATION), clock_at(350), TIMEOUT);
+        assert!(!contact.withholds_vote(clock_at(150), TIMEOUT));
     }
 
     /// Regression: the next shard heartbeat quiesced the replica again, so it never found out that it had been removed.
@@ -291,7 +309,7 @@ mod tests {
         let mut contact = following_leader();
         contact.on_channel_changed(LEADER);
         contact.quiesce(clock_at(1), GENERATION);
-        contact.promise_lease(clock_at(1), LEADER, clock_at(200), TIMEOUT);
+        contact.promise_lease(clock_at(1), (LEADER, GENERATION), clock_at(200), TIMEOUT);
         assert!(!contact.withholds_vote(clock_at(100), TIMEOUT));
         assert!(!contact.on_leader_message(LEADER, clock_at(100)));
         contact.quiesce(clock_at(100), GENERATION);

@@ -110,7 +110,12 @@ impl<S: DerivedState> Raft<S> {
             Observation::LeaderAlive | Observation::LeasePromised(..) if self.is_leader() => {}
             Observation::LeaderAlive => self.contact.quiesce(now, self.generation),
             Observation::LeasePromised(leader, until) => {
-                self.contact.promise_lease(now, leader, until, self.settings.election_timeout);
+                self.contact.promise_lease(
+                    now,
+                    (leader, self.generation),
+                    until,
+                    self.settings.election_timeout,
+                );
             }
             Observation::HeartbeatsStopped(leader, last_heard) => {
                 if self.contact.unquiesce(leader, last_heard) {
