@@ -134,7 +134,7 @@ fn run(options: &Options) -> Result<bool> {
     let work_dir = repository().join("target/mutations");
     let started_at = Instant::now();
     println!("building {} seeded bugs in {}", bugs.len(), work_dir.display());
-    let executables = scratch::build(&work_dir, &source, &bugs)?;
+    let executables = scratch::build(&work_dir, &source, &bugs, options.seeds_only)?;
     println!("built in {} s", started_at.elapsed().as_secs());
 
     let started_at = Instant::now();

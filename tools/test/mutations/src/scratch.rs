@@ -18,6 +18,8 @@ pub(crate) const SWITCH_ENV_VAR: &str = "TIDELOG_SEEDED_BUG";
 /// The package of the simulator binary, which runs seeds.
 const SIMULATOR_PACKAGE: &str = "tools/test/simulator";
 const SIMULATOR_BINARY: &str = "tidelog-simulator";
+/// The package whose integration tests contain the protocol fuzzer.
+const FUZZER_PACKAGE: &str = "engine/consensus";
 const BUILD_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// The executables that the build produced.
@@ -29,24 +31,22 @@ pub(crate) struct Executables {
 }
 
 /// Writes the scratch copy below `work_dir`, and builds the simulator and the tests of the packages that the bugs refer
-/// to.
-pub(crate) fn build(work_dir: &Path, source: &Source, bugs: &[Bug]) -> Result<Executables> {
+/// to. With `seeds_only`, it builds only the simulator and the protocol fuzzer, and optimises them as for a campaign.
+pub(crate) fn build(work_dir: &Path, source: &Source, bugs: &[Bug], seeds_only: bool) -> Result<Executables> {
     let tree = work_dir.join("tree");
     sync_tree(&tree, &with_switches(source, bugs)?)?;
     let mut packages = BTreeSet::from([Path::new(SIMULATOR_PACKAGE)]);
-    for test in bugs.iter().filter_map(Bug::test) {
-        packages.insert(source.package_of_test(test)?);
-    }
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
-    cargo.current_dir(&tree).args([
-        "build",
-        "--locked",
-        "--message-format=json",
-        "--features=tidelog-simulator/enabled",
-        "--tests",
-        "--bin",
-        SIMULATOR_BINARY,
-    ]);
+    cargo.current_dir(&tree).args(["build", "--locked", "--message-format=json", "--bin", SIMULATOR_BINARY]);
+    if seeds_only {
+        packages.insert(Path::new(FUZZER_PACKAGE));
+        cargo.args(["--release", "--features=tidelog-simulator/testing", "--test=it"]);
+    } else {
+        for test in bugs.iter().filter_map(Bug::test) {
+            packages.insert(source.package_of_test(test)?);
+        }
+        cargo.args(["--features=tidelog-simulator/enabled", "--tests"]);
+    }
     cargo.arg("--target-dir").arg(work_dir.join("target"));
     for package in packages {
         let manifest: toml::Table = toml::from_slice(&source.files[&package.join("Cargo.toml")])?;
