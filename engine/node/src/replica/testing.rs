@@ -25,7 +25,7 @@ use tidelog_wal::{LostEntries, Options, RecordRange, Replay, Wal, WalEvent};
 
 pub(crate) const ID: PartitionId = PartitionId(0);
 pub(crate) const CLIENT: ReplyTo = ReplyTo::Client(ClientRef { connection: 1, request: 1 });
-pub(super) const CLOCK: Clock = Clock { now: Monotonic(100_000_000_000), wall: WallMs(0) };
+pub(crate) const CLOCK: Clock = Clock { now: Monotonic(100_000_000_000), wall: WallMs(0) };
 
 /// The header of an entry of generation 1 with one empty record.
 pub(super) fn header(index: u64) -> RecordHeader {
@@ -68,7 +68,7 @@ pub(super) fn follower(extend_log: impl FnOnce(&mut RestoredState)) -> Replica {
 
 /// Returns the leader of a new partition with one voter. `write` gets the log writes of its election, each with its
 /// ticket. They count as durable immediately.
-pub(super) fn leader(mut write: impl FnMut(Ticket, &LogOpKind)) -> Replica {
+pub(crate) fn leader(mut write: impl FnMut(Ticket, &LogOpKind)) -> Replica {
     let mut replica = replica(1, RestoredState::new());
     let mut effects = Effects::default();
     replica.handle(CLOCK, Input::FirstCampaign, &mut effects);

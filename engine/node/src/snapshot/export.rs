@@ -12,6 +12,7 @@ use crate::request::{Export, InvalidReason, Records, Reply, RequestError, Respon
 use crate::services::{CallHandle, Lane};
 use bytes::Bytes;
 use std::time::Duration;
+use tidelog_consensus::Replica;
 use tidelog_types::{Control, Fence, Import, Index, Monotonic, Offset, Offsets, RecordHeader, filled};
 
 /// The maximum number of snapshots that a shard exports at once. Further clients get a busy error.
@@ -262,7 +263,7 @@ fn export_tokens(replica: &PartitionReplica) -> Response {
         expiry_ms: cursor.expires.map_or(0, |expires| expires.0 - now.0),
         token: cursor.token,
     });
-    let tokens = log.application_tokens().chain(log.newest_state().writer().map(Fence::writer));
+    let tokens = exported_tokens(replica.replica());
     let set = state.carried().map(|set| Control::LogStart {
         index: set.first,
         offset: state.start(),
@@ -276,6 +277,12 @@ fn export_tokens(replica: &PartitionReplica) -> Response {
     )
 }
 
+/// Returns the fencing tokens for a backup. An acquisition of the writer counts only once it is committed, because a log
+/// that is restored with a writer rejects every append without a token.
+fn exported_tokens(replica: &Replica) -> impl Iterator<Item = Fence> {
+    replica.log().application_tokens().chain(replica.state().writer().map(Fence::writer))
+}
+
 fn entries_response(entries: Bytes) -> Response {
     let records = Vec::from_iter(Some(entries).filter(|entries| !entries.is_empty()));
     Ok(Reply::Records(Box::new(filled!(Records { records }))))
@@ -284,4 +291,22 @@ fn entries_response(entries: Bytes) -> Response {
 /// The error that tells the client to restart the export from its first chunk.
 fn restart_error(reason: &str) -> RequestError {
     RequestError::invalid(InvalidReason::Other, format!("the snapshot export must be restarted: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{CLOCK, leader};
+    use tidelog_consensus::{Effects, Proposal};
+    use tidelog_types::SessionKey;
+
+    /// Seed 6416: the leader was deposed before it had committed the acquisition.
+    #[test]
+    fn uncommitted_acquisition_of_the_writer_is_not_exported() {
+        let mut replica = leader(|_, _| {});
+        let acquisition = Proposal::AcquireWriter { key: SessionKey(1), token: Some(7), window: 1 };
+        replica.propose(CLOCK, acquisition, &mut Effects::default()).unwrap();
+        assert_eq!(replica.log().newest_state().writer(), Some(7));
+        assert_eq!(exported_tokens(&replica).next(), None);
+    }
 }
