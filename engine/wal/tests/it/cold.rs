@@ -160,9 +160,13 @@ fn scrub_names_segment_whose_entries_and_summary_are_both_corrupt() {
     let zeros = vec![0; (harness.options.segment_bytes - offset) as usize];
     assert!(harness.world.write_raw(NODE, &segment, offset, &zeros));
     assert!(harness.world.write_raw(NODE, segment.replace(".wal", ".summary"), 0, &[0; 4096]));
-    harness.idle_for(Duration::from_secs(1));
-    let finding = &harness.wal().scrub_stats().last_corruption;
-    assert!(finding.starts_with(&segment) && finding.ends_with("not in its segment"), "{finding}");
+    // The statistics keep only the last finding, and the summary is reported too.
+    let mut findings = (0..10_000).map(|_| {
+        harness.idle_for(Duration::from_micros(100));
+        harness.wal().scrub_stats().last_corruption.clone()
+    });
+    let finding = findings.find(|finding| finding.ends_with("not in its segment")).unwrap();
+    assert!(finding.starts_with(&segment), "{finding}");
 }
 
 /// Power fails at random while the idle log is rewritten and segments are reclaimed out of order.
