@@ -330,11 +330,14 @@ impl Cluster {
 
     /// Whether a replica on a node other than `id` has an intact copy of the entry.
     fn is_intact_elsewhere(&self, id: u64, partition: PartitionId, index: Index) -> bool {
+        let generation = self.replica(id, partition).and_then(|replica| replica.log().generation_at(index));
         let others = self.nodes.keys().filter(|other| **other != id);
         others.filter_map(|other| self.replica(*other, partition)).any(|replica| {
             let watermarks = replica.watermarks();
             let is_retained = watermarks.low_water <= index && index <= watermarks.last;
-            is_retained && replica.log().corrupt_from(index) != Some(index)
+            // A deposed leader may have an older entry at this index, which is no copy.
+            let is_older = replica.log().generation_at(index).is_some_and(|other| Some(other) < generation);
+            is_retained && !is_older && replica.log().corrupt_from(index) != Some(index)
         })
     }
 

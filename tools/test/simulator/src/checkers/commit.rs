@@ -36,7 +36,7 @@ struct CommittedLog {
     commit_generations: Vec<(u64, u64)>,
     /// The index at which each (session, sequence number) is committed.
     sequences: BTreeMap<(u64, u64), u64>,
-    /// The fences of all entries.
+    /// The fences of all entries that no recovery has skipped.
     fences: BTreeSet<Fence>,
     /// The index at which each client append is committed.
     appends: BTreeMap<AppendId, u64>,
@@ -326,7 +326,13 @@ impl Commits {
     fn highest_token(&self, partition: u64, resource: ResourceId) -> u64 {
         let abandoned = self.abandoned(partition).iter().map(|abandoned| &abandoned.log);
         let logs = self.logs.get(&partition).into_iter().chain(abandoned);
-        logs.map(|log| CommittedLog::highest_token(&log.fences, resource)).max().unwrap_or(0)
+        let highest_in = |log: &CommittedLog| {
+            let skipped =
+                log.ledger.skipped.iter().filter_map(|index| log.entries.get(*index as usize - 1)?.fence);
+            let skipped_tokens = skipped.filter(|fence| fence.resource == resource).map(|fence| fence.token);
+            skipped_tokens.fold(CommittedLog::highest_token(&log.fences, resource), u64::max)
+        };
+        logs.map(highest_in).max().unwrap_or(0)
     }
 
     /// Checks the rejection of a conditional append: the reported log end or fencing token must be correct.
@@ -425,8 +431,8 @@ impl Commits {
         Some(timestamp(until)?.saturating_sub(timestamp(last_used)?))
     }
 
-    /// Checks a report that a session has expired. The committed entries must show that it was unused for `expiry_ms`,
-    /// and no later entry may belong to it.
+    /// Checks a report that a session has expired. The committed or [quorum-durable](Self::durable_on_quorum) entries
+    /// must show that it was unused for `expiry_ms`, and no later entry may belong to it.
     pub(crate) fn check_session_expired(
         &mut self,
         partition: u64,
@@ -436,7 +442,11 @@ impl Commits {
         if self.has_lost_session(partition, session) {
             return Ok(());
         }
-        let idle_ms = self.session_idle_ms(partition, session, self.len(partition));
+        let last_timestamp = self.get(partition, self.len(partition)).map_or(0, |entry| entry.timestamp);
+        let later_ms =
+            self.durable_on_quorum(partition).map(|entry| entry.timestamp.saturating_sub(last_timestamp));
+        let later_ms = later_ms.max().unwrap_or(0);
+        let idle_ms = self.session_idle_ms(partition, session, self.len(partition)).map(|ms| ms + later_ms);
         ensure(21, idle_ms.is_some_and(|ms| ms >= expiry_ms), || {
             format!(
                 "partition {partition}: session {session} was reported as expired; according to the committed entries it was idle for {idle_ms:?} ms of {expiry_ms}"
@@ -621,8 +631,9 @@ impl Commits {
         })?;
         log.record_session_and_appends(partition, index, content)?;
         log.ledger.apply(partition, &log.entries, content)?;
-        // The ledger is checked first, because it has the stricter rule for a writer's fencing token.
-        if let Some(fence) = content.fence {
+        // The ledger is checked first, because it has the stricter rule for a writer's fencing token. An entry that a
+        // recovery has skipped no longer fences anybody.
+        if let Some(fence) = content.fence.filter(|_| !log.ledger.skipped.contains(&index)) {
             let newest_token = CommittedLog::highest_token(&log.fences, fence.resource);
             ensure(13, fence.token >= newest_token, || {
                 format!(
