@@ -111,13 +111,14 @@ impl HostileTakeover {
         testbed.schedule_after(downtime_ns, ScheduledEvent::Boot(id));
     }
 
-    /// Stops the hostile member. Its node stays down.
-    pub(crate) fn stop(&mut self, testbed: &Testbed) {
-        let Some(member) = self.member.take() else { return };
+    /// Stops the hostile member. Its node stays down, even if an earlier crash has scheduled its restart.
+    pub(crate) fn stop(&mut self, testbed: &mut Testbed) -> CheckResult {
+        let Some(member) = self.member.take() else { return Ok(()) };
         let id = member.node().0;
         self.counters.sent = member.counters;
         drop(member);
         testbed.world.kill(id);
+        testbed.keep_down(id)
     }
 
     /// Readmits the honest nodes that the member has got excluded. Then either leaves its node down, or restarts that
@@ -198,7 +199,7 @@ mod tests {
         let id = takeover.begin(&mut testbed).unwrap().expect("all nodes have bootstrapped");
         assert!(takeover.controls(id));
         assert!(!testbed.checkers.checks_client_responses());
-        takeover.stop(&testbed);
+        takeover.stop(&mut testbed).unwrap();
         assert!(takeover.has_begun());
         assert!(!takeover.controls(id));
         assert!(!testbed.world.is_up(id));

@@ -38,7 +38,7 @@ pub(super) fn run_hostile_phase(run: &mut Run) -> CheckResult {
     let started_at = run.testbed.now();
     run_hostile_member(run)?;
     let active_ns = run.testbed.now() - started_at;
-    run.hostile.stop(&run.testbed);
+    run.hostile.stop(&mut run.testbed)?;
     // Wait until the restarted nodes are back.
     run.run_for(DOWNTIME_NS.1 + 1)?;
     run.hostile.clean_up(&mut run.testbed, hostile_id)?;
