@@ -12,7 +12,7 @@ use sessions::Session;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tidelog::internal::request::{AdminReply, Appended, Reply, RequestError};
+use tidelog::internal::request::{AdminReply, Appended, Reply, Request, RequestError, Write};
 use tidelog_io::Wait;
 use tidelog_net::client::wire::FinishedRequest;
 use tidelog_net::reads::Target;
@@ -38,6 +38,8 @@ const STALE_TOKEN: usize = 4;
 enum SentRequest {
     /// An append, and whether all its earlier attempts had a definite outcome.
     Append(AwaitedAppend, bool),
+    /// An append whose payload does not match its checksum.
+    CorruptAppend,
     OpenSession {
         partition: u64,
         key: u128,
@@ -361,7 +363,8 @@ impl Client {
         // A partition that is in an idle period gets only reads, which are the last arm below.
         let choice_range = if idle_partition == Some(partition) { (85, 99) } else { (0, 99) };
         match self.random.between(choice_range) {
-            0..=49 => {
+            0 => self.submit_small_appends(partition, checkers),
+            1..=49 => {
                 let append_id = self.new_append_id();
                 let len = self.payload_len(payload_max);
                 let mut append = AwaitedAppend::non_idempotent(partition, append_id, &checkers.history);
@@ -374,6 +377,23 @@ impl Client {
             50..=79 => self.submit_session_append(partition, checkers, payload_max),
             80..=84 => self.resend_acked(partition),
             _ => self.submit_read(partition, nodes, checkers),
+        }
+    }
+
+    /// Submits several appends of one small record at once, which the leader may pack into one entry. Some get a wrong
+    /// checksum, as if a bit had flipped on their way.
+    fn submit_small_appends(&mut self, partition: u64, checkers: &Checkers) {
+        for _ in 0..self.random.between((2, 6)) {
+            let append_id = self.new_append_id();
+            let append = AwaitedAppend::non_idempotent(partition, append_id, &checkers.history);
+            let mut request = ClientRequest::append(PartitionId(partition), append_id.payload(0));
+            match &mut request.request {
+                Request::Write(Write::Append { payload_crc, .. }) if self.random.below(5) == 0 => {
+                    *payload_crc ^= 1;
+                    self.submit(request, SentRequest::CorruptAppend)
+                }
+                _ => self.submit(request, SentRequest::Append(append, true)),
+            };
         }
     }
 
@@ -475,6 +495,9 @@ impl Client {
                     self.on_lease_response(sent, &result, checkers)?;
                 }
                 Ok(None)
+            }
+            (SentRequest::CorruptAppend, Ok(reply)) => {
+                violated(3, format!("client {}: an append with a wrong checksum got {reply:?}", self.id))
             }
             (_, Err(_)) => Ok(None),
             (sent, Ok(reply)) if sent.is_completed_by(&reply) => Ok(None),

@@ -7,7 +7,7 @@ use crate::embedded_app::{AppCounters, EmbeddedApp};
 use crate::kafka::{Gateways, is_kafka_log};
 use crate::node::{Node, Process, ProcessExit};
 use crate::node_configs::NodeConfigs;
-use crate::open_prediction::OpenPrediction;
+use crate::open_prediction::{OpenPrediction, unreported_snapshot};
 use crate::profile::{PORT, Profile};
 use crate::shared_io::SharedIo;
 use crate::tap::TapIo;
@@ -111,6 +111,7 @@ impl Cluster {
             (options.retention_age, options.retention_bytes) =
                 (Some(Duration::from_millis(100)), Some(4 << 10));
         }
+        let reported_files = Vec::from_iter(dry_run.corrupt_files.iter().map(|file| file.path.clone()));
         let prediction = OpenPrediction::predict(
             &mut io,
             &options,
@@ -131,7 +132,12 @@ impl Cluster {
             new_factory(),
         );
         let opened = opened.map(|()| sim_process.node());
-        let mismatch = prediction.mismatch(&opened).filter(|_| !had_transient_failure(&self.world, id));
+        let may_lose_state = self.profile.state_machine_profile.state_loss_node == Some(id);
+        let started_node = opened.as_ref().ok().filter(|_| may_lose_state);
+        let mismatch = prediction
+            .mismatch(&opened)
+            .or_else(|| unreported_snapshot(&self.world, id, started_node?, &reported_files))
+            .filter(|_| !had_transient_failure(&self.world, id));
         if let Some(description) = mismatch.filter(|_| shared_io.is_alive()) {
             return Some(ProcessExit::Mispredicted(description));
         }

@@ -6,12 +6,15 @@ use crate::payload::AppendId;
 use crate::profile::{FIRST_CLIENT_ID, Profile};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tidelog::internal::request::{Appended, Reply};
+use tidelog::internal::request::{
+    Appended, ConsistencyLevel, Read, Reply, Request, Start, Until, WaitPolicy,
+};
 use tidelog_io::Wait;
+use tidelog_net::reads::Target;
 use tidelog_net::{ClientOptions, ClientRequest, Error};
 use tidelog_sim::World;
 use tidelog_testing::internal::BareClient;
-use tidelog_types::{Monotonic, PartitionId};
+use tidelog_types::{Monotonic, NodeId, PartitionId};
 
 /// The writer's id in the simulated world.
 pub(crate) const MEASURING_WRITER_ID: u64 = FIRST_CLIENT_ID - 1;
@@ -71,6 +74,27 @@ impl MeasuringWriter {
         self.world.wake(MEASURING_WRITER_ID);
     }
 
+    /// Sends a node a read that waits for the next record of a partition.
+    pub(crate) fn wait_at(&mut self, node: u64, partition: u64) {
+        self.last_number += self.partitions; // This leaves the partition of the next append as it is.
+        let read = Request::Read(Read::Records {
+            partition: PartitionId(partition),
+            from: Start::End,
+            to: None,
+            bytes_max: 1 << 10,
+            consistency: ConsistencyLevel::Local,
+            wait_policy: WaitPolicy { time: TIMEOUT, until: Until::FirstRecord },
+        });
+        let request = ClientRequest::new(read).at(Target::Node(NodeId(node)));
+        assert!(self.net.submit(request, self.last_number), "a trial stays within the client's limits");
+        self.world.wake(MEASURING_WRITER_ID);
+    }
+
+    /// Returns the partition of the next append.
+    pub(crate) const fn next_partition(&self) -> u64 {
+        (self.last_number + 1) % self.partitions
+    }
+
     /// Returns the measurement, once every append of the series has ended.
     pub(crate) fn measurement(&self) -> Option<&Measurement> {
         (self.series.appends == 0 && self.pending.is_empty()).then_some(&self.measurement)
@@ -81,9 +105,11 @@ impl MeasuringWriter {
         self.net.tick(Wait::No);
         let now = self.net.io.clock().now;
         for finished in std::mem::take(&mut self.net.finished) {
-            let (append, sent_at) = self.pending.remove(&finished.tag).expect("each request ends once");
+            // The responses to the reads of `wait_at` do not matter.
+            let Some((append, sent_at)) = self.pending.remove(&finished.tag) else { continue };
             self.measurement.latency_max = self.measurement.latency_max.max(now.since(sent_at));
             match finished.result {
+                _ if !checkers.checks_client_responses() => {}
                 Ok(Reply::Appended { offsets, position, result }) => {
                     let (history, commits) = checkers.history_and_commits();
                     history.check_append(&append, &Appended::new(offsets, position, result), commits)?;

@@ -5,14 +5,14 @@
 
 use crate::profile::Profile;
 use crate::state_machine::{Journal, StateMachineStep};
-use crate::tap::{SentMessages, TapIo, TapTransport};
+use crate::tap::{SentHeartbeats, SentMessages, TapIo, TapTransport};
 use std::any::Any;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use tidelog::internal::Shard;
 use tidelog::internal::request::PartitionStatus;
-use tidelog::internal::transport::{PeerMessage, Transport, owner};
+use tidelog::internal::transport::{PeerMessage, ShardHeartbeat, Transport, owner};
 use tidelog_consensus::Replica;
 use tidelog_testing::internal::{Host, SimProcess, SimShard};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
@@ -33,6 +33,8 @@ pub(crate) struct Node {
     last_run_ids: BTreeMap<u32, (u64, u64)>,
     /// The messages sent to peers since the last call of `take_sent`.
     sent: SentMessages,
+    /// The shard heartbeats sent since the last call of `take_heartbeats`.
+    heartbeats: SentHeartbeats,
     /// The messages that `take_sent` has returned since `record_messages`, except those of Raft.
     #[cfg(test)]
     recorded: Option<std::cell::RefCell<RecordedMessages>>,
@@ -55,6 +57,7 @@ impl Node {
             shards: profile.shards_of(id),
             last_run_ids: BTreeMap::new(),
             sent: SentMessages::default(),
+            heartbeats: SentHeartbeats::default(),
             #[cfg(test)]
             recorded: None,
             late_responses: Rc::default(),
@@ -75,6 +78,7 @@ impl Node {
         TapTransport::new(
             inner,
             self.sent.clone(),
+            self.heartbeats.clone(),
             self.late_responses.clone(),
             self.dropped_partition.clone(),
         )
@@ -112,6 +116,11 @@ impl Node {
             recorded.borrow_mut().extend((!bodies.is_empty()).then_some(bodies));
         }
         std::mem::take(&mut self.sent.borrow_mut())
+    }
+
+    /// Takes the shard heartbeats that the node sent since the last call.
+    pub(crate) fn take_heartbeats(&self) -> Vec<(NodeId, ShardHeartbeat)> {
+        self.heartbeats.take()
     }
 
     /// Takes the positions of the WAL files that a shard renamed or removed since the last call. Each comes with
@@ -262,7 +271,6 @@ impl Process {
     }
 
     /// Returns the status of the node, merged over all shards.
-    #[cfg(test)]
     pub(crate) fn node_status(&self) -> tidelog::internal::request::NodeStatus {
         let mut merged = self.node().status();
         for shard_status in self.inner.shards[1..].iter().map(|sim_shard| sim_shard.node.status()) {

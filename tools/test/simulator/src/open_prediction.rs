@@ -1,13 +1,16 @@
 //! Checks invariant 23: the offline inspection tools (WAL verification and a dry run of the start) must reach the same
 //! conclusion about a data directory as the node that starts on it next.
 
+use crate::checkers::{snapshot_path, verify_snapshot};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use tidelog::EngineError;
 use tidelog::embedded::RecoveryReason;
 use tidelog::internal::directory::DryRun;
 use tidelog::internal::{Node, Options};
 use tidelog_io::Io;
-use tidelog_types::{PartitionId, ShardId};
+use tidelog_sim::World;
+use tidelog_types::{Index, PartitionId, ShardId};
 use tidelog_wal::OpenError;
 use tidelog_wal::inspect::{self, InspectOptions, PartitionEnd};
 
@@ -78,4 +81,25 @@ impl OpenPrediction {
             _ => None,
         }
     }
+}
+
+/// Describes a corrupt snapshot that a node which has just started may need, if the dry run has not reported its file.
+pub(crate) fn unreported_snapshot(
+    world: &World,
+    id: u64,
+    node: &Node,
+    reported: &[PathBuf],
+) -> Option<String> {
+    let shard = node.shard();
+    shard.partitions().find_map(|partition| {
+        let log = shard.replica(partition)?.log();
+        let covered = log.snapshot();
+        let path = snapshot_path(partition.get(), covered);
+        let is_needed = covered.index >= log.snapshot_point().index.max(Index(1));
+        if !is_needed || reported.contains(&path) {
+            return None;
+        }
+        let reason = verify_snapshot(world, id, partition.get(), covered).err()?;
+        Some(format!("the inspection tools do not report {}: {reason}", path.display()))
+    })
 }

@@ -306,6 +306,11 @@ impl Profile {
         self.retention.age.is_some() || self.retention.bytes.is_some()
     }
 
+    /// The age at which the log `default` removes records.
+    pub(crate) const fn retention_age(&self) -> Option<Duration> {
+        self.retention.age
+    }
+
     /// Whether nothing can fail in the fault-free phase. Otherwise a disk may fill up, or a state machine may fail.
     pub(crate) fn is_free_of_lasting_faults(&self) -> bool {
         let loses_states = self.state_machines && self.state_machine_profile.state_loss_node.is_some();
@@ -607,6 +612,11 @@ impl Profile {
     /// Returns the longest election timeout of any node.
     pub(crate) fn election_timeout_max(&self) -> Duration {
         self.nodes.iter().map(|node| self.election_timeout_of(*node)).max().unwrap_or(self.election_timeout)
+    }
+
+    /// Returns the time between the starts of two scrub passes.
+    pub(crate) const fn scrub_interval(&self) -> Duration {
+        self.scrub_every
     }
 
     /// Returns the longest time after which any node considers its disk stalled.

@@ -66,6 +66,14 @@ pub(crate) fn extend_hash(hash: u32, payload_crc: u32) -> u32 {
     crc32c::crc32c_append(hash, &payload_crc.to_le_bytes())
 }
 
+/// Follows the offset and the hash in every snapshot.
+const STATE_TAG: &[u8] = b"a simulated state";
+
+/// Whether a snapshot file holds the state of one of these state machines, and not only the protocol's metadata.
+pub(crate) fn contains_state(file: &[u8]) -> bool {
+    file.windows(STATE_TAG.len()).any(|bytes| bytes == STATE_TAG)
+}
+
 /// Writes the result of the entry that produced `hash`, which identifies that entry. Some results are empty, have the
 /// maximum length, or exceed it.
 pub(crate) fn write_result(hash: u32, out: &mut Vec<u8>) {
@@ -158,6 +166,25 @@ impl Journal {
     pub(crate) fn state_of(&self, partition: PartitionId) -> (u64, u32) {
         let state = self.lock().current.get(&partition).copied().unwrap_or_default();
         (state.at.map_or(0, |at| at.end.0), state.hash)
+    }
+
+    /// Returns the end offset of the records in the last flush of a partition's state, if that state is on disk.
+    pub(crate) fn flushed_end(&self, partition: PartitionId) -> Option<u64> {
+        self.lock().disk.get(&partition).map(|(_, flushed)| flushed.at.map_or(0, |at| at.end.0))
+    }
+
+    /// Gives the flushed states of these partitions the tag of another cluster. Returns whether there was such a state.
+    pub(crate) fn make_states_foreign(&self, partitions: &[PartitionId]) -> bool {
+        let mut journal = self.lock();
+        let mut has_changed = false;
+        for (partition, (current, flushed)) in &mut journal.disk {
+            if let Some(at) = flushed.at.as_mut().filter(|_| partitions.contains(partition)) {
+                at.cluster = !at.cluster;
+                *current = *flushed;
+                has_changed = true;
+            }
+        }
+        has_changed
     }
 
     /// Removes the states on disk.
@@ -337,6 +364,7 @@ impl StateMachine for RecordingStateMachine {
 
     fn flush(&mut self) -> Result<()> {
         assert!(self.on_disk, "a state in memory is never flushed");
+        self.maybe_request_retry(4)?;
         self.journal.lock().disk.insert(self.partition, (self.state, self.state));
         if self.is_from_log {
             self.report_state(StateMachineStepKind::Flushed);
@@ -351,6 +379,7 @@ impl StateMachine for RecordingStateMachine {
         // Pad the snapshot, so that its transfer takes more than one chunk.
         let mut bytes = self.state.at.map_or(0, |at| at.end.0).to_le_bytes().to_vec();
         bytes.extend_from_slice(&self.state.hash.to_le_bytes());
+        bytes.extend_from_slice(STATE_TAG);
         let usual_bytes = if self.on_disk { 700_000 } else { 300_000 };
         bytes.resize(self.journal.lock().snapshot_bytes.unwrap_or(usual_bytes), self.state.hash as u8);
         Ok(Box::new(std::io::Cursor::new(bytes)))

@@ -171,6 +171,8 @@ impl Io for TapIo {
 
 /// Peer messages that a shard handed to its transport, in order.
 pub(crate) type SentMessages = Rc<RefCell<Vec<(NodeId, PeerMessage)>>>;
+/// The shard heartbeats that a node has sent, each with its recipient.
+pub(crate) type SentHeartbeats = Rc<RefCell<Vec<(NodeId, ShardHeartbeat)>>>;
 
 /// The maximum number of responses to leaders that are retained for late redelivery.
 const LATE_RESPONSES_MAX: usize = 64;
@@ -239,6 +241,7 @@ impl LateResponses {
 pub(crate) struct TapTransport {
     inner: Box<dyn Transport>,
     sent: SentMessages,
+    heartbeats: SentHeartbeats,
     late_responses: LateResponses,
 }
 
@@ -248,12 +251,14 @@ impl TapTransport {
     pub(crate) fn new(
         inner: Box<dyn Transport>,
         sent: SentMessages,
+        heartbeats: SentHeartbeats,
         redelivered: Rc<Cell<u64>>,
         dropped_partition: Rc<Cell<Option<PartitionId>>>,
     ) -> TapTransport {
         TapTransport {
             inner,
             sent,
+            heartbeats,
             late_responses: LateResponses { redelivered, dropped_partition, ..LateResponses::default() },
         }
     }
@@ -296,6 +301,7 @@ impl PeerTransport for TapTransport {
         accepted
     }
     fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat) {
+        self.heartbeats.borrow_mut().push((to.node, heartbeat.clone()));
         self.inner.send_heartbeat(to, heartbeat);
     }
     fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {

@@ -68,6 +68,8 @@ pub(crate) struct Testbed {
     kept_down: BTreeSet<u64>,
     /// The extra time that a flush takes on each slow disk. It outlasts the node's process.
     flush_delays: BTreeMap<u64, Duration>,
+    /// The nodes that a trial expects to fail, each with a text that its error must contain.
+    expected_failures: Vec<(u64, String)>,
     /// Whether the fault-free phase has begun, in which no operation fails any more.
     fault_free: bool,
     /// Whether a node whose process exits is started again.
@@ -105,6 +107,7 @@ impl Testbed {
             ticked_nodes: BTreeSet::new(),
             kept_down: BTreeSet::new(),
             flush_delays: BTreeMap::new(),
+            expected_failures: Vec::new(),
             fault_free: false,
             restarts_after_exit: true,
             is_shutting_down: false,
@@ -230,6 +233,7 @@ impl Testbed {
     pub(crate) fn check_node(&mut self, id: u64) -> CheckResult {
         let Some(node) = self.cluster.nodes.get_mut(&id) else { return Ok(()) };
         if self.impostors.contains(id) {
+            self.checkers.leader_leases.record_heartbeats(&self.world, node);
             let identities = Identities::new(&self.world, &self.profile.nodes);
             self.impostors.check(node, identities)?;
             if !self.fault_free && self.impostors.is_left_out(id, identities) {
@@ -362,13 +366,20 @@ impl Testbed {
         Ok(())
     }
 
-    /// Whether the `reason` for which a node's process has failed quotes an error that its disk has returned to it, or
-    /// says that a disk which hangs or is slow has not completed its operations.
+    /// Whether the `reason` for which a node's process has failed quotes an error that its disk has returned to it, is
+    /// [expected](Self::expect_failure), or says that a disk which hangs or is slow has not completed its operations.
     fn explains_failure(&self, id: u64, reason: &str) -> bool {
         let failures = self.world.disk_failures(id);
         let quotes_error = failures.iter().any(|failure| reason.contains(&failure.error.to_string()));
         let waited_for_disk = reason.contains("the disk did not complete") && self.world.is_disk_delayed(id);
-        quotes_error || waited_for_disk
+        let is_expected =
+            self.expected_failures.iter().any(|(node, text)| *node == id && reason.contains(text));
+        quotes_error || waited_for_disk || is_expected
+    }
+
+    /// Allows a node to fail with an error that contains `text`.
+    pub(crate) fn expect_failure(&mut self, id: u64, text: String) {
+        self.expected_failures.push((id, text));
     }
 
     // Disks and the network.

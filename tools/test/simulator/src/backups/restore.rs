@@ -13,6 +13,7 @@ use crate::checkers::backups::restored::{RestorePoint, RestoredLog, RestoredPart
 use crate::checkers::backups::{CHECKPOINT_PREFIX, FINISHES, LISTED_IS_INTACT};
 use crate::checkers::{CheckResult, Violation, ensure, violated};
 use crate::kafka::{RESTORED_TOPIC, is_kafka_log};
+use crate::node::Process;
 use crate::schedule::Schedule;
 use crate::state_machine::StateMachineProfile;
 use crate::testbed::{RestartPolicy, Testbed};
@@ -206,8 +207,33 @@ impl Target {
                 format!("{options:?} fails without faults: {result:?}")
             })?;
             faults_left = faults_left.saturating_sub(1);
+            self.check_incomplete_partition()?;
             self.events.push(RESUMED);
         }
+    }
+
+    /// Tries to read a partition whose restore was interrupted. A reader would mistake its end for the end of the log,
+    /// so the read must not succeed (invariant 14).
+    fn check_incomplete_partition(&mut self) -> CheckResult {
+        let incomplete = |testbed: &Testbed| {
+            let processes = testbed.cluster.nodes.values().filter_map(|node| node.process.as_ref());
+            let leaders =
+                processes.flat_map(Process::data_replicas).filter(|(_, replica)| replica.is_leader());
+            let incomplete = leaders.filter(|(_, replica)| replica.state().is_restoring());
+            Vec::from_iter(incomplete.map(|(_, replica)| (replica.partition(), replica.generation())))
+        };
+        let Some(leadership) = incomplete(&self.testbed).pop() else { return Ok(()) };
+        let mut process = ToolProcess::boot(CLIENT_ID, &self.testbed.world, &self.testbed.profile);
+        let partition = process.client().partition_by_id(leadership.0);
+        process.start(async move { partition.read_page(.., ConsistencyLevel::Linearizable).await.is_ok() });
+        let deadline = self.testbed.now() + SECOND / 10;
+        while self.run_until_client_tick(deadline)? {
+            let Some(has_read) = process.tick() else { continue };
+            return ensure(14, !has_read || !incomplete(&self.testbed).contains(&leadership), || {
+                format!("partition {} was read during its restore", leadership.0)
+            });
+        }
+        Ok(())
     }
 
     /// Runs the command once, and injects up to `faults_left` faults. Returns `None` if it is killed or does not end.

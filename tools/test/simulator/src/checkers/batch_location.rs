@@ -25,6 +25,8 @@ pub(crate) struct BatchLocation {
     pub(crate) has_moved_entries: bool,
     /// Whether the batch holds new entries and nothing else whose loss would matter.
     pub(crate) only_entries: bool,
+    /// Whether the batch holds more than high-water hints and parts of a checkpoint.
+    pub(crate) is_needed: bool,
 }
 
 impl BatchLocation {
@@ -51,6 +53,12 @@ impl BatchLocation {
                 && moved_count == 0
                 && entry_count > 0
                 && batch.records.iter().all(|r| is_entry_or_filler(r.kind)),
+            is_needed: !batch.records.iter().all(|r| {
+                matches!(
+                    r.kind,
+                    kind::HIGH_WATER | kind::PADDING | kind::CHECKPOINT_CHUNK | kind::CHECKPOINT_END
+                )
+            }),
         }
     }
 }

@@ -287,6 +287,10 @@ impl DiskChecker {
     /// segment.
     fn check_released_sorted(&mut self, position: u64) -> CheckResult {
         let Some(file) = self.sorted.remove(position) else { return Ok(()) };
+        // A recovery cannot know that no checkpoint lists the file, because it may have failed to read a newer one.
+        ensure(10, !file.is_unlisted || file.is_settled(), || {
+            format!("node {}: {} was released before two checkpoints had followed it", self.node, file.path)
+        })?;
         let batches: BTreeSet<u64> = self.batches.iter().map(|location| location.lsn).collect();
         let mut was_rewritten = false;
         for (key, _) in

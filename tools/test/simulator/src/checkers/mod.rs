@@ -8,10 +8,12 @@
 //! A *hostile* member is a Byzantine one, which sends false messages.
 
 mod allowed_losses;
+mod allowlists;
 pub(crate) mod backups;
 mod batch_location;
 mod catalog;
 mod catch_up;
+mod clean_stops;
 mod commit;
 mod compaction;
 mod content;
@@ -21,6 +23,7 @@ mod durable_log;
 mod election;
 mod false_alarms;
 mod feature_levels;
+mod flushes;
 mod history;
 mod holders;
 mod kafka_groups;
@@ -54,6 +57,7 @@ use leased_keys::LeasedKeyChecker;
 pub(crate) use map::MapChecker;
 use quiescence::QuiescenceChecker;
 use retention::RetentionChecker;
+pub(crate) use retention::{snapshot_path, verify_snapshot};
 use single_node::SingleNodeChecker;
 pub(crate) use single_node::has_same_prefix;
 pub(crate) use sorted_segments::{EntryKey, SortedSegment};
@@ -71,6 +75,7 @@ use crate::profile::Profile;
 use crate::state_machine::{StateMachineStep, StateMachineStepKind};
 use crate::wal_reader::{self, Item, NodeShard, Segment};
 use allowed_losses::AllowedLosses;
+pub(crate) use allowlists::check_allowlist;
 pub(crate) use batch_location::BatchLocation;
 use catalog::CatalogChecker;
 pub(crate) use catalog::is_created;
@@ -84,6 +89,7 @@ pub(crate) use durable_log::{DurableLog, StoredEntry};
 use election::ElectionChecker;
 use false_alarms::FalseAlarmChecker;
 use feature_levels::FeatureLevelChecker;
+use flushes::FlushChecker;
 use holders::HolderChecker;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
@@ -122,7 +128,7 @@ pub(crate) struct Checkers {
     false_alarms: FalseAlarmChecker,
     elections: ElectionChecker,
     quiescence: QuiescenceChecker,
-    leader_leases: LeaderLeaseChecker,
+    pub(crate) leader_leases: LeaderLeaseChecker,
     commits: Commits,
     pub(crate) history: HistoryChecker,
     retention: RetentionChecker,
@@ -136,6 +142,7 @@ pub(crate) struct Checkers {
     pub(crate) watches: WatchChecker,
     denials: DenialChecker,
     feature_levels: FeatureLevelChecker,
+    flushes: FlushChecker,
     copies: state_copies::StateCopyChecker,
     /// Checks each honest node in isolation. Set once a hostile (Byzantine) member is active.
     single_node: Option<SingleNodeChecker>,
@@ -180,7 +187,7 @@ impl Checkers {
             quiescence: QuiescenceChecker::new(
                 u64::try_from(profile.election_timeout_max().as_nanos()).unwrap_or(u64::MAX),
             ),
-            leader_leases: LeaderLeaseChecker::default(),
+            leader_leases: LeaderLeaseChecker::new(profile.lease_drift_ppm),
             commits: Commits::new(profile.replication, &profile.nodes),
             history: HistoryChecker::new(
                 profile.state_machines,
@@ -198,6 +205,7 @@ impl Checkers {
             watches: WatchChecker::default(),
             denials: DenialChecker::default(),
             feature_levels: FeatureLevelChecker::new(&profile.nodes),
+            flushes: FlushChecker::default(),
             copies: state_copies::StateCopyChecker::default(),
             single_node: None,
             applied: BTreeMap::new(),
@@ -284,6 +292,11 @@ impl Checkers {
     /// The generation of a committed entry.
     pub(crate) fn committed_generation(&self, partition: u64, index: u64) -> Option<u64> {
         self.commits.get(partition, index).map(|entry| entry.generation)
+    }
+
+    /// The record kind of a committed entry.
+    pub(crate) fn committed_kind(&self, partition: u64, index: u64) -> Option<u8> {
+        self.commits.get(partition, index).map(|entry| entry.kind)
     }
 
     /// The timestamp of a committed record, or 0.
@@ -392,6 +405,7 @@ impl Checkers {
     /// Runs all checks after a node's tick, even if the tick ended its process.
     pub(crate) fn after_tick(&mut self, node: &mut Node) -> CheckResult {
         let id = node.id;
+        self.leader_leases.record_heartbeats(&self.world, node);
         let core = node.process.as_ref().and_then(|process| process.replica(PartitionId::CORE));
         let core_index = core.map_or(0, |core| core.watermarks().high_water.0);
         let has_lost_map = core.is_some_and(|core| self.commits.lost_entry_of(core).is_some());
@@ -421,6 +435,7 @@ impl Checkers {
         self.check_resource_bounds(node)?;
         if self.single_node.is_none() && !self.applied.is_empty() {
             hosted.iter().try_for_each(|partition| self.check_state_copies(node, *partition))?;
+            self.flushes.observe(&self.world, node, &self.commits)?;
         }
         // Also visit the partitions that the node has just stopped hosting, so that their leader leases are forgotten.
         let mut previously_hosted = self.hosted.remove(&id).unwrap_or_default();
@@ -889,6 +904,22 @@ impl Checkers {
             self.check_acked_committed()?;
         }
         self.disks.iter().try_for_each(|(shard, disk)| reread::compare(&self.world, *shard, disk, lost))
+    }
+
+    /// Checks what the clean stop of a node has left in its WALs. Its disk must have had enough space.
+    pub(crate) fn check_clean_stop(&self, id: u64) -> CheckResult {
+        let mut disks = self.disks.range((id, 0)..=(id, u32::MAX));
+        disks.try_for_each(|(shard, disk)| clean_stops::check(&self.world, *shard, disk))
+    }
+
+    /// Checks that the scrubbers of a node have found corruption only in files that a fault has touched.
+    pub(crate) fn check_scrubbers(&self, node: &Node) -> CheckResult {
+        let statuses = node.process.iter().flat_map(|process| process.node_status().scrub);
+        for status in statuses.filter(|_| self.disks.contains_key(&(node.id, 0))) {
+            let findings = status.last.split("; ").filter(|finding| finding.starts_with('/'));
+            findings.into_iter().try_for_each(|finding| self.false_alarms.check_finding(node.id, finding))?;
+        }
+        Ok(())
     }
 
     /// Checks that every WAL uses little more disk space than the entries that its replicas retain.

@@ -7,7 +7,7 @@
 use super::commit::Commits;
 use super::violation::{CheckResult, ensure, violated};
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tidelog::internal::snapshot::{CHUNK_BYTES, SnapshotVerifier, VerifiedPart};
 use tidelog_consensus::Replica;
 use tidelog_sim::World;
@@ -15,6 +15,12 @@ use tidelog_types::{Index, Position};
 
 /// The snapshot directory of a simulated node.
 pub(super) const SNAPSHOT_DIR: &str = "/data/node/snap";
+
+/// Returns the path of the snapshot that covers a partition's entries up to `covered`.
+pub(crate) fn snapshot_path(partition: u64, covered: Position) -> PathBuf {
+    let name = format!("{}-{}.snap", covered.index, covered.generation);
+    Path::new(SNAPSHOT_DIR).join(partition.to_string()).join(name)
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ObservedRetention {
@@ -145,14 +151,13 @@ fn log_start_max(local_start: u64, newest_start: u64, covered_index: u64, low_wa
 }
 
 /// Checks that a snapshot file's name and bytes are durable, and that it verifies from its first to its last byte.
-pub(super) fn verify_snapshot(
+pub(crate) fn verify_snapshot(
     world: &World,
     node: u64,
     partition: u64,
     covered: Position,
 ) -> Result<(), String> {
-    let name = format!("{}-{}.snap", covered.index, covered.generation);
-    let path = Path::new(SNAPSHOT_DIR).join(partition.to_string()).join(name);
+    let path = snapshot_path(partition, covered);
     let bytes =
         world.durable_contents(node, &path).ok_or_else(|| format!("{} is not durable", path.display()))?;
     let mut verifier = SnapshotVerifier::default();

@@ -31,6 +31,8 @@ pub(crate) struct SortedSegment {
     checkpoints: u64,
     /// Whether the WAL was reopened before the file was settled, so that possibly no checkpoint lists it.
     pub(crate) may_be_unlisted: bool,
+    /// Whether the WAL was reopened before any checkpoint had followed the file.
+    pub(crate) is_unlisted: bool,
 }
 
 impl SortedSegment {
@@ -95,6 +97,7 @@ impl SortedSegments {
                 records: records.iter().map(|(offset, record)| *offset..offset + record.bytes).collect(),
                 checkpoints: 0,
                 may_be_unlisted: false,
+                is_unlisted: false,
             };
             self.files.insert(position, file);
         }
@@ -108,7 +111,10 @@ impl SortedSegments {
 
     /// Records that the WAL is being reopened.
     pub(crate) fn on_reopen(&mut self) {
-        self.files.values_mut().for_each(|file| file.may_be_unlisted |= !file.is_settled());
+        for file in self.files.values_mut() {
+            file.may_be_unlisted |= !file.is_settled();
+            file.is_unlisted |= file.checkpoints == 0;
+        }
     }
 
     pub(crate) fn remove(&mut self, position: u64) -> Option<SortedSegment> {

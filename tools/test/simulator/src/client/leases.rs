@@ -111,6 +111,8 @@ impl Client {
             0 => {
                 Some(Fence { resource: ResourceId::named(self.random.below(3).into()), token: u64::MAX - 7 })
             }
+            // A lease's token is the index of its entry, and the first entry of the core grants nothing.
+            10..=15 => self.held_lease.map(|lease| Fence { token: 1, ..lease.fence }),
             1..=9 => self.held_lease.map(|lease| lease.fence),
             _ => None,
         }

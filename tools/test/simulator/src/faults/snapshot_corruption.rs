@@ -4,6 +4,7 @@
 //! A state survives only if the faults leave some of its copies alone. So this fault hits only the node that may lose
 //! its states in other ways too.
 
+use crate::checkers::snapshot_path;
 use crate::schedule::InjectedFault;
 use crate::testbed::Testbed;
 use tidelog_types::{Index, PartitionId};
@@ -21,7 +22,7 @@ pub(crate) fn inject(testbed: &mut Testbed) {
         let Some(covered) = covered.filter(|covered| covered.index > Index::ZERO && may_lose_state) else {
             continue;
         };
-        let path = format!("/data/node/snap/{}/{}-{}.snap", partition.0, covered.index, covered.generation);
+        let path = snapshot_path(partition.0, covered);
         let Some(bytes) = world.read_raw(id, &path) else { continue };
         has_injected |= world.flip_bit(id, &path, random.below(bytes.len() as u64));
     }

@@ -20,7 +20,7 @@ const SIZE_LIMIT_BYTES: (u64, u64) = (16 << 10, 256 << 10);
 /// The range of the retention by age and of the time to live of cursors, in milliseconds.
 const AGE_MS: (u64, u64) = (200, 3_000);
 /// The range of the maximum record size, in bytes. Few of a writer's records exceed it.
-const RECORD_BYTES: (u64, u64) = (2 << 10, 16 << 10);
+const RECORD_BYTES: (u64, u64) = (1 << 10, 6 << 10);
 
 /// Carries out one random action.
 pub(super) async fn random_action(owner: &OwnerState) {
@@ -39,7 +39,8 @@ pub(super) async fn random_action(owner: &OwnerState) {
         55..=66 => update_cursor(owner, &partition).await,
         67..=72 => describe(owner, &partition).await,
         73..=84 => reader::read(owner, &partition).await,
-        85..=94 => writer::append(owner, &partition).await,
+        85..=89 => writer::append(owner, &partition).await,
+        90..=94 => writer::append_burst(owner, &partition).await,
         95..=99 => move_replica(owner, partition.id()).await,
         _ => {}
     }
@@ -76,7 +77,7 @@ async fn create(owner: &OwnerState, name: &'static str) {
     options = match owner.below(6) {
         0 if !is_until_snapshotted => options.retention_age(random_age(owner)),
         1 => options.retention_bytes(owner.between(SIZE_LIMIT_BYTES)),
-        2 => options.record_bytes_max(owner.between(RECORD_BYTES) as u32),
+        2 | 3 => options.record_bytes_max(owner.between(RECORD_BYTES) as u32),
         _ => options,
     };
     if owner.profile.disk_bytes.is_some() || owner.one_in(6) {
@@ -85,6 +86,10 @@ async fn create(owner: &OwnerState, name: &'static str) {
     let existed_before = owner.logs.borrow().iter().any(|log| log.name() == name);
     match owner.client.cluster().create_log(name, options).await {
         Ok(log) => {
+            // Later, a writer usually has the log to itself.
+            if owner.one_in(2) {
+                writer::append_burst(owner, &log.partition(0)).await;
+            }
             if owner.retain_handle(log) {
                 owner.count_event(if existed_before { OwnerEvent::Recreated } else { OwnerEvent::Created });
             }

@@ -13,6 +13,8 @@ use tidelog_net::client::{Error, Partition, Pending, RequestError, Writer};
 
 /// The range of the number of batches that one writer sends.
 const BATCHES_PER_WRITER: (u64, u64) = (5, 60);
+/// The range of the number of appends in a burst.
+const BURST_APPENDS: (u64, u64) = (2, 40);
 /// The maximum number of batches whose outcomes have not been awaited yet.
 const IN_FLIGHT_MAX: usize = 12;
 
@@ -22,12 +24,36 @@ fn random_payload_len(owner: &OwnerState) -> usize {
 
 /// Performs and checks one non-idempotent append.
 pub(super) async fn append(owner: &OwnerState, partition: &Partition) {
+    let append = new_append(owner, partition).await;
+    let outcome = partition.append(append.append_id.batch(random_payload_len(owner))).await;
+    check_append(owner, append, outcome).await;
+}
+
+/// Sends many non-idempotent appends of one small record at once, so that the client coalesces them and the leader packs
+/// them into shared entries.
+pub(super) async fn append_burst(owner: &OwnerState, partition: &Partition) {
+    let mut appends = Vec::new();
+    for _ in 0..owner.between(BURST_APPENDS) {
+        appends.push(new_append(owner, partition).await);
+    }
+    let record_bytes_max = 64 << owner.below(7);
+    let outcomes = appends
+        .iter()
+        .map(|append| partition.append(append.append_id.payload(owner.below(record_bytes_max) as usize)));
+    let outcomes = futures_util::future::join_all(outcomes).await;
+    for (append, outcome) in appends.into_iter().zip(outcomes) {
+        check_append(owner, append, outcome).await;
+    }
+}
+
+async fn new_append(owner: &OwnerState, partition: &Partition) -> AwaitedAppend {
     let id = partition.id().0;
     let append_id = owner.new_append_id(owner.id, owner.next_number());
-    let append = owner
-        .check(move |checkers| Ok(AwaitedAppend::non_idempotent(id, append_id, &checkers.history)))
-        .await;
-    match partition.append(append_id.batch(random_payload_len(owner))).await {
+    owner.check(move |checkers| Ok(AwaitedAppend::non_idempotent(id, append_id, &checkers.history))).await
+}
+
+async fn check_append(owner: &OwnerState, append: AwaitedAppend, outcome: Result<Appended, Error>) {
+    match outcome {
         Ok(appended) => {
             owner
                 .check(move |checkers| {

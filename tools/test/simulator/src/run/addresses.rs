@@ -24,9 +24,22 @@ pub(super) fn wait_for_registrations(run: &mut Run) -> CheckResult {
         ensure(38, run.testbed.now() < deadline, || reason)?;
         run.run_for(POLL_INTERVAL_NS)?;
     }
+    check_allowlists(run)?;
     // Later trials may take down any node, including the first, so all seed lists must be up to date.
     run.testbed.cluster.node_configs.update_node_lists();
     Ok(())
+}
+
+/// Checks that no node accepts a peer that its own partition map rules out. A node updates its list after its map.
+fn check_allowlists(run: &mut Run) -> CheckResult {
+    let deadline = run.testbed.now() + PROPAGATION_MAX_NS;
+    loop {
+        let result = run.testbed.cluster.nodes.values().try_for_each(crate::checkers::check_allowlist);
+        if result.is_ok() || run.testbed.now() >= deadline {
+            return result;
+        }
+        run.run_for(POLL_INTERVAL_NS)?;
+    }
 }
 
 /// Removes a node that the cluster can do without, and then lets its ID join again with an empty disk.
@@ -56,6 +69,7 @@ pub(super) fn remove_and_rejoin_node(run: &mut Run) -> CheckResult {
         run.run_for(POLL_INTERVAL_NS)?;
     }
     run.testbed.crash_and_wipe(id)?;
+    check_allowlists(run)?;
     if run.testbed.cluster.node_configs.use_host_names {
         run.testbed.cluster.node_configs.rename(&run.testbed.world, id);
     }

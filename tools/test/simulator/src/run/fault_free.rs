@@ -12,6 +12,7 @@ use crate::node::Process;
 use crate::operator::{QuorumRecovery, Records};
 use crate::testbed::{STOP_MAX, Testbed};
 use crate::time::{SECOND, nanos};
+use tidelog::internal::Shard;
 use tidelog_sim::Rate;
 
 /// The time limit for a node that is still opening its WAL when the faults end.
@@ -266,8 +267,19 @@ fn has_quiesced_former_member(testbed: &Testbed) -> bool {
 
 /// Checks that every node stops cleanly within its bound.
 pub(super) fn stop_all(run: &mut Run) -> CheckResult {
+    let Testbed { cluster, checkers, .. } = &run.testbed;
+    cluster.nodes.values().try_for_each(|node| checkers.check_scrubbers(node))?;
+    // A WAL measures the free space only now and then, so it may still remember a full disk.
+    let has_space = |shard: &Shard| shard.wal().is_some_and(|wal| !wal.is_short_of_space());
+    let mut nodes_with_space = cluster.running_nodes();
+    nodes_with_space.retain(|id| cluster.nodes[id].process.iter().flat_map(Process::shards).all(has_space));
     run.testbed.begin_shutdown();
     let deadline = run.testbed.now() + nanos(STOP_MAX);
     let stopped = run.run_until(deadline, |testbed| testbed.cluster.running_nodes().is_empty())?;
-    ensure(18, stopped, || format!("nodes {:?} do not stop", run.testbed.cluster.running_nodes()))
+    ensure(18, stopped, || format!("nodes {:?} do not stop", run.testbed.cluster.running_nodes()))?;
+    for id in nodes_with_space {
+        run.testbed.checkers.read_disk(id)?;
+        run.testbed.checkers.check_clean_stop(id)?;
+    }
+    Ok(())
 }

@@ -32,6 +32,8 @@ pub(super) enum Focus {
     KeyFlood,
     /// Logs are created, written and deleted, and nodes fail in each step.
     Logs,
+    /// State machines lose their states or run ahead of slow disks, while their logs are trimmed after snapshots.
+    States,
 }
 
 impl Focus {
@@ -44,7 +46,8 @@ impl Focus {
             32..42 => Focus::Corruption,
             42..52 => Focus::LoneTail,
             52 => Focus::KeyFlood,
-            53..59 => Focus::Logs,
+            53..62 => Focus::Logs,
+            62..72 => Focus::States,
             _ => Focus::None,
         }
     }
@@ -64,6 +67,10 @@ impl Focus {
                 &["state-machines", "small-disks", "certificates"],
             ),
             Focus::Logs => (&["log-owners", "trigger-deletion"], &[]),
+            Focus::States => (
+                &["state-machines", "log-owners", "hang-leader-disk-briefly", "isolate-follower"],
+                &["hostile-member", "small-disks"],
+            ),
         };
         let on = on.iter().map(|name| ((*name).to_owned(), true));
         on.chain(off.iter().map(|name| ((*name).to_owned(), false))).collect()
@@ -74,7 +81,7 @@ impl Focus {
         let is_suitable = |profile: &Profile| match self {
             Focus::None | Focus::Logs => true,
             Focus::Members => profile.nodes.len() >= 4,
-            Focus::LostMajority => profile.replication >= 3,
+            Focus::LostMajority | Focus::States => profile.replication >= 3,
             Focus::KeyFlood => matches!(profile.nodes.len(), 2 | 3),
             Focus::Transfers | Focus::LaggingFollowers | Focus::Corruption | Focus::LoneTail => {
                 profile.replication >= 3

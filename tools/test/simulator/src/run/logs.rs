@@ -7,6 +7,7 @@ use crate::kafka::is_kafka_log;
 use crate::testbed::Testbed;
 use crate::time::SECOND;
 use tidelog_metadata::{Command, LogSpec, LogState};
+use tidelog_types::PartitionId;
 
 /// The time limit for each step.
 const STEP_MAX_NS: u64 = 60 * SECOND;
@@ -87,4 +88,28 @@ fn check_catalog_settled(testbed: &mut Testbed) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Checks that retention by age also removes the records of a log to which nobody appends any more (invariant 25).
+pub(super) fn check_idle_retention(run: &mut Run) -> CheckResult {
+    /// A leader checks its retention once a second, and its clock may be slow.
+    const DELAY_MAX_NS: u64 = 4 * SECOND;
+    let Some(age) = run.testbed.profile.retention_age() else { return Ok(()) };
+    let retains_records = |testbed: &Testbed, partition: u64| {
+        let leader = testbed.checkers.leader(partition);
+        leader.and_then(|leader| testbed.cluster.replica(leader, PartitionId(partition))).is_some_and(
+            |replica| {
+                let has_cursor = replica.state().cursors(replica.log().newest_timestamp()).next().is_some();
+                !has_cursor && replica.state().start() < replica.end_offset()
+            },
+        )
+    };
+    let retaining =
+        |testbed: &Testbed| (0..testbed.profile.partitions).find(|id| retains_records(testbed, *id));
+    run.run_within(crate::time::nanos(age) + DELAY_MAX_NS, |testbed| retaining(testbed).is_none())?;
+    let partition = retaining(&run.testbed);
+    ensure(25, partition.is_none(), || {
+        format!("partition {partition:?} retains records older than {age:?}")
+    })?;
+    super::fault_free::wait_for_convergence(run)
 }

@@ -19,7 +19,8 @@ use tidelog_sim::{Bandwidth, LinkShape, Rate};
 use tidelog_types::PartitionId;
 
 /// The names of the trials in reports.
-pub(super) const TRIALS: [&str; 2] = [SLOW_DISK_TRIAL, BUSY_NETWORK_TRIAL];
+pub(super) const TRIALS: [&str; 3] = [SLOW_DISK_TRIAL, BUSY_NETWORK_TRIAL, COMMIT_NOTICE_TRIAL];
+const COMMIT_NOTICE_TRIAL: &str = "progress: followers learn of commits at once";
 const SLOW_DISK_TRIAL: &str = "progress: a small writer beside a slow disk";
 const BUSY_NETWORK_TRIAL: &str = "progress: a burst on narrow links";
 
@@ -46,6 +47,9 @@ pub(super) fn check_progress(run: &mut Run) -> CheckResult {
     }
     if run.testbed.profile.replication > 1 && run.switches.is_on("trial-busy-network", 5) {
         run_at_rest(run, check_no_election_on_busy_network)?;
+    }
+    if run.switches.is_on("trial-commit-notices", 15) {
+        run_at_rest(run, check_commit_notices)?;
     }
     Ok(())
 }
@@ -142,6 +146,34 @@ fn check_latency_beside_slow_disk(run: &mut Run) -> CheckResult {
     run.testbed.world.slow_flushes(node, Duration::ZERO);
     run.testbed.world.resume_disk(node);
     run.run_for(nanos(flush_delay.unwrap_or_default() + election_timeout))
+}
+
+/// Sends single appends. A follower with a state machine or a waiting reader must learn of their commits without waiting
+/// for a heartbeat (invariant 18). Background work may delay it now and then, but not most of the time.
+fn check_commit_notices(run: &mut Run) -> CheckResult {
+    const ROUNDS: u32 = 8;
+    const NOTICE_MAX_NS: u64 = SECOND / 200;
+    run.testbed.fault_counts.record(COMMIT_NOTICE_TRIAL);
+    let has_readers = !run.testbed.profile.state_machines;
+    let mut late_rounds = 0;
+    for _ in 0..ROUNDS {
+        let Testbed { measuring_writer: Some(writer), profile, .. } = &mut run.testbed else { break };
+        let partition = writer.next_partition();
+        profile.nodes.iter().filter(|_| has_readers).for_each(|node| writer.wait_at(*node, partition));
+        run.run_for(NOTICE_MAX_NS)?;
+        measure(run, Series { appends: 1, record_bytes: 100, interval: SMALL_INTERVAL })?;
+        let index = run.testbed.checkers.committed_index(partition);
+        run.run_for(NOTICE_MAX_NS)?;
+        let is_late = replicas_of(&run.testbed, partition).any(|replica| {
+            let marks = replica.watermarks();
+            (has_readers || replica.environment().has_state_machine)
+                && (marks.high_water.0 + 1..=marks.last.0).contains(&index)
+        });
+        late_rounds += u32::from(is_late);
+    }
+    ensure(18, late_rounds <= ROUNDS / 2, || {
+        format!("a follower that was waiting learned late of {late_rounds} of {ROUNDS} commits")
+    })
 }
 
 /// Makes all links narrow and long, and sends a burst through them. Only a planned transfer may raise a generation.
