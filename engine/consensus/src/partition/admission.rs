@@ -349,6 +349,7 @@ impl Replica {
         }
         let slot = SessionSlot::find(
             sessions,
+            self.options().sessions_max.into(),
             now,
             self.raft.log().high_water(),
             self.raft.log().newest_state().writer().is_some(),

@@ -47,6 +47,7 @@ use log::LogOptions;
 use tidelog_types::{Clock, Index, Offset};
 
 const _: () = assert!(FENCES_MAX <= u16::MAX as usize, "`LogOptions` stores the limit in 16 bits");
+const _: () = assert!(SESSIONS_MAX <= u16::MAX as usize, "`LogOptions` stores the limit in 16 bits");
 
 /// The entries attached to a message, already verified by the shard.
 pub type Entries<'a> = raft::Entries<'a, PartitionSnapshot>;
@@ -85,6 +86,7 @@ impl Replica {
         *replica.options_mut() = LogOptions {
             retained_fences_max: u16::try_from(config.retained_fences_max).ok(),
             session_expiry_ms: u64::try_from(config.session_expiry.as_millis()).unwrap_or(u64::MAX),
+            sessions_max: SESSIONS_MAX as u16,
             ..LogOptions::default()
         };
         replica
@@ -142,6 +144,12 @@ impl Replica {
     #[inline]
     pub fn awaits_settings(&self) -> bool {
         self.raft.log().derived().awaits_settings()
+    }
+
+    /// Makes this replica, while it leads, treat the session table as full at `count` open sessions instead of
+    /// [`SESSIONS_MAX`]. Tests use it to make evictions common. The limit cannot be raised above `SESSIONS_MAX`.
+    pub fn limit_sessions(&mut self, count: u16) {
+        self.options_mut().sessions_max = count.min(SESSIONS_MAX as u16);
     }
 
     /// Sets whether the client that opens a session must leave half of the session table to other clients. The

@@ -66,6 +66,8 @@ pub(super) struct LogOptions {
     pub(super) session_expiry_ms: u64,
     /// See [`crate::Replica::limit_session_share`].
     pub(super) limits_session_share: bool,
+    /// See [`crate::Replica::limit_sessions`].
+    pub(super) sessions_max: u16,
 }
 
 /// Returns an entry without a payload that carries `control`, or a no-op if that is `Control::None`. Raft assigns its

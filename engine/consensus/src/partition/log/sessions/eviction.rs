@@ -23,8 +23,8 @@ pub(crate) struct SessionSlot {
 }
 
 impl SessionSlot {
-    /// Finds a slot for a session that is opened at time `now`. `has_writer` says whether a client has acquired the
-    /// log's writer.
+    /// Finds a slot for a session that is opened at time `now`, in a table with `sessions_max` slots. `has_writer`
+    /// says whether a client has acquired the log's writer.
     ///
     /// If `quota_key` is the new session's key, a per-client quota applies: the table counts as full once the key's
     /// client holds half of it, and only that client's sessions are then evicted.
@@ -33,13 +33,14 @@ impl SessionSlot {
     /// If the table is full, and no session can be evicted now.
     pub(crate) fn find(
         table: &Sessions,
+        sessions_max: usize,
         now: ReplicatedMs,
         high_water: Index,
         has_writer: bool,
         quota_key: Option<SessionKey>,
     ) -> Result<SessionSlot, Rejection> {
         // A table that is less than half full needs no eviction and no shorter timeout, so skip the scan.
-        if table.len() < SESSIONS_MAX / 2 {
+        if table.len() < sessions_max / 2 {
             return Ok(SessionSlot::default());
         }
         let mut pinned_count = 0;
@@ -50,9 +51,9 @@ impl SessionSlot {
             pinned_count += usize::from(session.terms.key == KeyKind::Named);
             open_count += 1;
         }
-        let is_over_quota = |key: &SessionKey| table.count_for_owner(*key, now) >= SESSIONS_MAX / 2;
+        let is_over_quota = |key: &SessionKey| table.count_for_owner(*key, now) >= sessions_max / 2;
         let over_quota_owner = quota_key.filter(is_over_quota).map(PrincipalId::of_session);
-        if over_quota_owner.is_none() && open_count < SESSIONS_MAX {
+        if over_quota_owner.is_none() && open_count < sessions_max {
             return Ok(SessionSlot { evicts: None, pinned_count });
         }
         // A writer whose first session has expired continues in an ordinary session. Nobody else can append, so the
