@@ -10,10 +10,12 @@ use super::partition::ModelHistory;
 use super::{Body, Packet, PendingRejection};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::{
-    AssertingMessage, Configuration, ImmediateMessage, Member, Message, Rejection, RepairMessage, Replica,
+    AssertingMessage, Configuration, ImmediateMessage, Member, Message, Proposal, Rejection, RepairMessage,
+    Replica,
 };
 use tidelog_types::{
-    Control, Generation, Index, NodeId, Position, RecordKind, RecoveryEpoch, Sequence, SessionId, SessionRef,
+    BatchHead, Control, Generation, Index, NodeId, Position, RecordKind, RecoveryEpoch, Sequence, SessionId,
+    SessionRef,
 };
 
 /// What the checker last saw of one node.
@@ -559,6 +561,8 @@ impl Checker {
         );
         // The newest fencing token must be that of the log's exclusive writer, or of the request's own resource.
         match rejection.reason {
+            // Cursors and Kafka producers have tokens of their own, which `rules` has checked at admission.
+            _ if matches!(rejection.proposal, Proposal::Cursor { .. } | Proposal::OpenSession { .. }) => {}
             Rejection::TokenTooOld { newest }
                 if self.models.writer(rejection.last_index).unwrap_or(0) == newest => {}
             Rejection::TokenTooOld { newest } => {
@@ -581,8 +585,10 @@ impl Checker {
             }
             Rejection::SequenceGap { expected } => {
                 let has_previous = expected.0 == 1 || index(Sequence(expected.0 - 1)).is_some();
+                // A Kafka producer numbers its records, and not the requests of its session.
+                let is_kafka = matches!(rejection.proposal, Proposal::Append { batch, .. } if batch.format == BatchHead::KAFKA);
                 let is_in_log = index(expected)
-                    .or(index(request.sequence))
+                    .or(index(request.sequence).filter(|_| !is_kafka))
                     .is_some_and(|index| index <= rejection.last_index);
                 assert!(has_previous && !is_in_log, "invariant 21, {event}: {rejection:?} is not justified");
             }

@@ -20,11 +20,14 @@ mod progress;
 mod recovery;
 mod repair;
 mod request;
+mod rules;
+mod sessions;
 mod shard_heartbeats;
 mod show;
 
 use machine::Machine;
 pub use machine::PartitionKind;
+pub use operations::payload_crc;
 use request::Waiter;
 pub use request::{Body, Outcome, Packet, PendingRejection};
 #[allow(unused_imports)] // each test uses only a part of this module
@@ -119,6 +122,12 @@ pub struct World {
     pub next_conditions: (Option<Fence>, Option<OffsetAndEpoch>),
     /// The session expiry for nodes that start from now on.
     pub session_expiry: Duration,
+    /// The limit of a leader's session table.
+    pub sessions_max: u16,
+    /// Whether a client must leave half of that table to other clients.
+    pub limits_session_share: bool,
+    /// The expected state at the end of the log of the leader that has made the last decision.
+    rules: rules::Rules,
     /// The maximum number of entries in one append message.
     pub append_entries_max: u64,
     initial_configuration: Configuration,
@@ -172,6 +181,9 @@ impl World {
             last_rejection_id: 1 << 32, // above the ids of reads, because both are reported as read outcomes
             next_conditions: (None, None),
             session_expiry: Duration::from_secs(3600),
+            sessions_max: tidelog_consensus::SESSIONS_MAX as u16,
+            limits_session_share: false,
+            rules: rules::Rules::default(),
             append_entries_max: u64::MAX,
             initial_configuration: Configuration::new((1..=voters).map(NodeId).collect()),
             transfer_outcome: String::new(),

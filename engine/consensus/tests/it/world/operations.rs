@@ -11,7 +11,14 @@ use tidelog_consensus::{
     Admitted, ChangeRejected, Effects, Input, MembershipChange, Proposal, Receipt, RecoveryRejected,
     Rejection, RoundKind, TransferError,
 };
-use tidelog_types::{BatchHead, Index, LogSettings, NodeId, Position, SessionKey, SessionRef};
+use tidelog_types::{
+    Authority, BatchHead, Fence, Index, LogSettings, NodeId, Position, SessionKey, SessionRef,
+};
+
+/// Returns the checksum of a payload.
+pub fn payload_crc(payload: &str) -> u32 {
+    payload.bytes().fold(7, |sum: u32, byte| sum.wrapping_mul(31) ^ u32::from(byte))
+}
 
 impl World {
     /// Asks a leader to change the membership. The change is based on the leader's current configuration, unless
@@ -96,7 +103,7 @@ impl World {
         session: Option<SessionRef>,
         key: Option<SessionKey>,
     ) -> Option<Result<Admitted, Rejection>> {
-        let payload_crc = payload.bytes().fold(7, |sum: u32, byte| sum.wrapping_mul(31) ^ u32::from(byte));
+        let payload_crc = payload_crc(payload);
         let (fence, expected_end) = std::mem::take(&mut self.next_conditions);
         let batch = BatchHead::framed(1);
         let proposal = match key {
@@ -117,12 +124,18 @@ impl World {
     ) -> Option<Result<Admitted, Rejection>> {
         let (session, fence, expected_end) = match proposal {
             Proposal::Append { session, fence, expected_end, .. } => (session, fence, expected_end),
+            Proposal::Trim { authority: Authority::Fence(fence), .. }
+            | Proposal::Seal { authority: Authority::Fence(fence) } => (None, Some(fence), None),
             _ => (None, None, None),
         };
         let clock = self.clock(id);
         let mut effects = Effects::default();
         let replica = self.nodes.get_mut(&id)?.replica.as_mut()?;
+        replica.limit_sessions(self.sessions_max);
+        replica.limit_session_share(self.limits_session_share);
         let result = replica.propose(clock, proposal, &mut effects);
+        self.check_admission(id, proposal, result);
+        let replica = self.nodes.get_mut(&id)?.replica.as_mut()?;
         let mut new_entries = Vec::new();
         match result {
             Ok(admitted) => {
@@ -172,8 +185,15 @@ impl World {
                 if outcome == Outcome::Waiting {
                     let name = name.into();
                     let payload = payload.into();
-                    let rejection =
-                        PendingRejection { name, payload, session, fence, reason: rejected, last_index };
+                    let rejection = PendingRejection {
+                        name,
+                        payload,
+                        proposal,
+                        session,
+                        fence,
+                        reason: rejected,
+                        last_index,
+                    };
                     self.pending_rejections.insert((id, request_id), rejection);
                 }
                 self.outcomes.insert(name.into(), outcome);
@@ -194,6 +214,35 @@ impl World {
         }
         self.apply_effects(id, &new_entries, effects);
         Some(result)
+    }
+
+    /// Proposes a request named `probe` on the leader `id`: a record, after removing whatever would reject it, or new
+    /// settings if the log is sealed.
+    pub(super) fn probe(&mut self, id: u64) {
+        let state = self.replica(id).log().newest_state();
+        let (settings, is_sealed, has_writer) =
+            (state.settings(), state.sealed().is_some(), state.writer().is_some());
+        if is_sealed || settings.require_fence || settings.quota_bytes.is_some() {
+            let version = state.settings_version().map_or(1, |version| version + 1);
+            let settings = LogSettings { require_fence: false, quota_bytes: None, ..settings };
+            self.submit(
+                id,
+                if is_sealed { "probe" } else { "settings" },
+                "",
+                Proposal::Settings { version, settings },
+            );
+        }
+        if is_sealed {
+            return;
+        }
+        if has_writer {
+            let key = SessionKey(u128::MAX - u128::from(self.replica(id).watermarks().last.0));
+            self.submit(id, "acquire", "", Proposal::AcquireWriter { key, token: None, window: 0 });
+            let writer =
+                self.node(id).replica.as_ref().and_then(|replica| replica.log().newest_state().writer());
+            self.next_conditions = (writer.map(Fence::writer), None);
+        }
+        self.propose(id, "probe", None, None);
     }
 
     /// Takes a snapshot on node `id` up to `covered_index`. Returns false if the state as of that index is no longer
@@ -230,10 +279,13 @@ impl World {
 
     /// Applies the log's retention limits on node `id`.
     pub fn apply_retention(&mut self, id: u64) -> bool {
-        self.input(id, &[], |replica, clock, effects| {
-            replica.apply_retention(clock, Index::ZERO, effects).is_some()
-        })
-        .unwrap_or(false)
+        let clock = self.clock(id);
+        let mut effects = Effects::default();
+        let Some(replica) = &mut self.node_mut(id).replica else { return false };
+        let log_start = replica.apply_retention(clock, Index::ZERO, &mut effects);
+        log_start.iter().for_each(|entry| self.check_retention(id, entry));
+        self.apply_effects(id, &[], effects);
+        log_start.is_some()
     }
 
     /// Asks node `id` to transfer its leadership.

@@ -1,34 +1,136 @@
 //! A reference model of the partition's state, written from the specification and sharing no code with the crate.
 
 use std::collections::BTreeMap;
-use tidelog_consensus::{Rejection, Replica};
+use tidelog_consensus::{ImportedState, Rejection, Replica};
 use tidelog_types::{
-    Control, CursorName, EntryMeta, Fence, Index, LogSettings, Offset, RecordKind, ReplicatedMs,
+    CarriedSet, Control, CursorName, EntryMeta, Fence, Import, Index, LogSettings, Offset, PossibleLoss,
+    RecordKind, RecoveryEpoch, ReplicatedMs, ResourceId, Suspended,
 };
 
-/// The state after one committed entry.
+/// A cursor that had not expired at the last entry.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cursor {
+    pub(super) offset: Offset,
+    pub(super) expires_at_ms: u64,
+    pub(super) token: u64,
+}
+
+/// The state after one entry.
 #[derive(Clone, Debug, Default)]
-struct Model {
-    time: ReplicatedMs,
-    start: Offset,
-    end: Offset,
+pub(super) struct Model {
+    pub(super) time: ReplicatedMs,
+    pub(super) start: Offset,
+    pub(super) end: Offset,
     /// The fencing token of the log's exclusive writer.
-    writer: Option<u64>,
+    pub(super) writer: Option<u64>,
+    /// Whether that token comes from a backup, so that nobody may use it.
+    pub(super) is_writer_restored: bool,
     /// The final end offset, if the log is sealed and so accepts no more records.
-    sealed: Option<Offset>,
+    pub(super) sealed: Option<Offset>,
     /// The log's settings, with their version.
-    settings: Option<(u64, LogSettings)>,
-    /// The offset and the expiry time of each live cursor.
-    cursors: BTreeMap<CursorName, (Offset, u64)>,
+    pub(super) settings: Option<(u64, LogSettings)>,
+    pub(super) cursors: BTreeMap<CursorName, Cursor>,
+    /// The recovery epochs after epoch 0 in which the log has entries, each with its first offset.
+    pub(super) recovery_epochs: Vec<(RecoveryEpoch, Offset)>,
+    /// The alarm about a possible loss.
+    pub(super) alarm: Option<PossibleLoss>,
+    /// The progress of the import of a state machine's snapshot.
+    pub(super) imported: ImportedState,
+    /// The entries that hold the first records of a compacted log.
+    pub(super) carried: Option<CarriedSet>,
 }
 
 impl Model {
+    pub(super) fn settings(&self) -> LogSettings {
+        self.settings.map(|(_, settings)| settings).unwrap_or_default()
+    }
+
+    pub(super) fn is_restoring(&self) -> bool {
+        self.settings().suspended == Suspended::Everything
+    }
+
+    pub(super) fn recovery_epoch(&self) -> RecoveryEpoch {
+        self.recovery_epochs.last().map_or(RecoveryEpoch(0), |(epoch, _)| *epoch)
+    }
+
+    /// Returns the cursors that have not expired at `now`.
+    pub(super) fn cursors_at(&self, now: ReplicatedMs) -> impl Iterator<Item = (&CursorName, &Cursor)> {
+        self.cursors.iter().filter(move |(_, cursor)| now.0 < cursor.expires_at_ms)
+    }
+
+    /// Advances the state past the log's next entry.
+    pub(super) fn apply(&mut self, entry: &EntryMeta) {
+        self.time = entry.timestamp;
+        self.end = entry.offsets().end;
+        self.cursors.retain(|_, cursor| entry.timestamp.0 < cursor.expires_at_ms);
+        let recovery_epoch = entry.position.generation.recovery_epoch();
+        if recovery_epoch > self.recovery_epoch() {
+            self.recovery_epochs.push((recovery_epoch, entry.offset));
+            // An operator's recovery begins with a configuration, and an empty log has nothing to lose.
+            if entry.kind != RecordKind::Configuration && entry.position.index > Index(1) {
+                let first_offset = self.alarm.map_or(entry.offset, |alarm| alarm.first_offset);
+                self.alarm = Some(PossibleLoss { first_offset, recovery_epoch });
+            }
+        }
+        match entry.control {
+            Control::AcquireWriter { token, .. } => {
+                (self.writer, self.is_writer_restored) = (Some(token), false)
+            }
+            Control::LogStart { offset, carried, .. } => {
+                (self.start, self.carried) = (offset, carried);
+                for (_, cursor) in self.cursors.iter_mut().filter(|(name, _)| name.is_for_backup()) {
+                    cursor.offset = cursor.offset.max(offset);
+                }
+            }
+            Control::Seal => self.sealed = Some(entry.offset),
+            Control::Settings { version, settings } => self.settings = Some((version, settings)),
+            Control::Cursor { name, offset: None, .. } => _ = self.cursors.remove(&name.unpack()),
+            Control::Cursor { name, offset: Some(offset), expiry_ms, token } => {
+                let expires_at_ms = if expiry_ms == 0 { u64::MAX } else { entry.timestamp.0 + expiry_ms };
+                self.cursors.insert(name.unpack(), Cursor { offset, expires_at_ms, token });
+            }
+            Control::ClearAlarm | Control::Delete => self.alarm = None,
+            Control::Import(Import::Gap { end }) => {
+                (self.start, self.imported.end) = (end, self.imported.end.max(end));
+            }
+            Control::Import(Import::Token(fence)) if fence.resource == ResourceId::WRITER => {
+                (self.writer, self.is_writer_restored) = (Some(fence.token), true);
+            }
+            Control::Import(Import::SnapshotStart { end, chunks }) => {
+                self.imported = ImportedState { end, chunks, received: 0 };
+            }
+            Control::Import(Import::SnapshotChunk { .. }) => self.imported.received += 1,
+            Control::None
+            | Control::Session { .. }
+            | Control::SessionClose(_)
+            | Control::Skip { .. }
+            | Control::Carried(_)
+            | Control::Import(Import::Token(_)) => {}
+        }
+        if self.is_restoring() {
+            self.alarm = None;
+        }
+    }
+
+    /// Whether the timestamp of the next entry is valid (invariant 37). Time never goes back. It stands still while the
+    /// log is being restored, except for imported records, for cursors, and for the settings that end the restore.
+    fn allows_timestamp(&self, entry: &EntryMeta) -> bool {
+        let may_advance = match entry.control {
+            Control::Settings { settings, .. } => settings.suspended != Suspended::Everything,
+            Control::Cursor { .. } => true,
+            _ => entry.kind == RecordKind::Data || !self.is_restoring(),
+        };
+        entry.timestamp == self.time || entry.timestamp > self.time && may_advance
+    }
+
     fn matches_replica(&self, replica: &Replica) -> bool {
         let state = replica.state();
-        let cursors = state.cursors(self.time).map(|cursor| (cursor.name, cursor.offset));
+        let cursors = state.cursors(self.time).map(|cursor| (cursor.name, cursor.offset, cursor.token));
         (state.start(), state.writer(), state.sealed()) == (self.start, self.writer, self.sealed)
             && state.settings_version().map(|version| (version, state.settings())) == self.settings
-            && cursors.eq(self.cursors.iter().map(|(name, (offset, _))| (*name, *offset)))
+            && cursors.eq(self.cursors.iter().map(|(name, cursor)| (*name, cursor.offset, cursor.token)))
+            && (state.recovery_epoch(), state.possible_loss()) == (self.recovery_epoch(), self.alarm)
+            && (state.imported().unwrap_or_default(), state.carried()) == (self.imported, self.carried)
     }
 }
 
@@ -59,36 +161,30 @@ impl ModelHistory {
         if entry.position.index.0 < self.0.len() as u64 {
             return;
         }
-        let mut next_state = self.0.last().unwrap().clone();
-        next_state.time = entry.timestamp;
-        next_state.cursors.retain(|_, (_, expires_at_ms)| entry.timestamp.0 < *expires_at_ms);
+        let state = self.0.last().unwrap();
         let is_allowed = match entry.control {
             _ if entry.kind == RecordKind::Data => {
-                next_state.sealed.is_none()
-                    && next_state.writer.is_none_or(|token| entry.fence == Some(Fence::writer(token)))
+                state.sealed.is_none()
+                    && state.writer.is_none_or(|token| entry.fence == Some(Fence::writer(token)))
             }
-            Control::AcquireWriter { token, .. } => next_state.writer.replace(token) < Some(token),
+            Control::AcquireWriter { token, .. } => state.writer < Some(token),
             Control::LogStart { index, offset, carried } => {
+                // An entry does not say whether an admin has asked for it, so `rules` checks the cursors of backups.
+                let mut cursors = state.cursors_at(entry.timestamp);
                 let respects_cursors =
-                    next_state.cursors.values().all(|(cursor_offset, _)| offset <= *cursor_offset);
+                    cursors.all(|(name, cursor)| offset <= cursor.offset || name.is_for_backup());
                 let retains_records = match carried {
                     Some(set) => index <= set.first && self.states_from(index.prev())[0].end <= set.end,
                     None => self.states_from(index.prev())[0].end <= offset,
                 };
-                let previous = std::mem::replace(&mut next_state.start, offset);
-                respects_cursors && retains_records && (previous..=next_state.end).contains(&offset)
+                respects_cursors && retains_records && (state.start..=state.end).contains(&offset)
             }
-            Control::Seal => next_state.sealed.replace(next_state.end).is_none(),
-            Control::Settings { version, settings } => next_state
-                .settings
-                .replace((version, settings))
-                .is_none_or(|(previous, _)| previous < version),
-            Control::Cursor { name, offset, expiry_ms, .. } => {
-                let name = name.unpack();
-                let expires_at_ms = if expiry_ms == 0 { u64::MAX } else { entry.timestamp.0 + expiry_ms };
-                next_state.cursors.remove(&name);
-                next_state.cursors.extend(offset.map(|offset| (name, (offset, expires_at_ms))));
-                offset.is_none_or(|offset| (next_state.start..=next_state.end).contains(&offset))
+            Control::Seal => state.sealed.is_none(),
+            Control::Settings { version, .. } => {
+                state.settings.is_none_or(|(previous, _)| previous < version)
+            }
+            Control::Cursor { offset, .. } => {
+                offset.is_none_or(|offset| (state.start..=state.end).contains(&offset))
             }
             Control::None
             | Control::Session { .. }
@@ -96,15 +192,13 @@ impl ModelHistory {
             | Control::ClearAlarm
             | Control::Skip { .. }
             | Control::Delete => true,
-            Control::Carried(carried) => carried.offsets.end <= next_state.end,
-            Control::Import(_) => false,
+            Control::Carried(carried) => carried.offsets.end <= state.end,
+            Control::Import(_) => state.is_restoring(),
         };
-        assert!(
-            is_allowed && entry.offset == next_state.end,
-            "{event}: {entry:?} follows {:?}",
-            self.0.last()
-        );
-        next_state.end = entry.offsets().end;
+        assert!(is_allowed && entry.offset == state.end, "{event}: {entry:?} follows {state:?}");
+        assert!(state.allows_timestamp(entry), "invariant 37, {event}: {entry:?} follows {state:?}");
+        let mut next_state = state.clone();
+        next_state.apply(entry);
         self.0.push(next_state);
     }
 
@@ -133,7 +227,7 @@ impl ModelHistory {
             Rejection::Sealed { end } => model.sealed == Some(end),
             Rejection::BelowStart { start } => model.start == start,
             Rejection::HeldByCursor { name, offset } => {
-                model.cursors.get(&name).is_some_and(|cursor| cursor.0 == offset)
+                model.cursors.get(&name).is_some_and(|cursor| cursor.offset == offset)
             }
             _ => true,
         }

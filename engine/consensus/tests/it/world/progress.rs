@@ -29,6 +29,7 @@ impl World {
                 world.has_converged(&all_nodes)
             })?;
             self.check_readable(&all_nodes)?;
+            all_nodes.iter().for_each(|id| self.check_session_table(*id));
         }
         Ok(())
     }
@@ -50,7 +51,7 @@ impl World {
                 world.set_restoring(leader, false);
             }
             // An older request with this name may still be waiting, but then it is committed first.
-            world.propose(leader, "probe", None, None);
+            world.probe(leader);
             world.settle(nodes);
             matches!(world.outcomes.get("probe"), Some(Outcome::Acked(_)))
         })

@@ -148,6 +148,9 @@ impl World {
         });
         let (Some(carried), Some(replica)) = (carried, &node.replica) else { return };
         let state = replica.log().newest_state();
+        if state.is_restoring() && state.cursors(Default::default()).next().is_some() {
+            return; // a backup has its cursors after its carried set
+        }
         let request = Compaction {
             cycle: carried.cycle,
             end: carried.offsets.end.into(),
@@ -160,12 +163,17 @@ impl World {
     }
 
     /// Imports the entry that `entry_after` builds from the last entry of the log.
-    fn import(&mut self, id: u64, entry_after: impl FnOnce(&EntryMeta) -> EntryMeta) {
+    pub fn import(&mut self, id: u64, entry_after: impl FnOnce(&EntryMeta) -> EntryMeta) {
         let clock = self.clock(id);
         let node = self.node_mut(id);
         let (Some(replica), Some(last)) = (&mut node.replica, node.disk.log().last()) else { return };
         let mut effects = Default::default();
-        let imported = replica.import(clock, &entry_after(&last.meta), 64, &mut effects);
+        let entry = entry_after(&last.meta);
+        if entry.kind == RecordKind::Data && replica.log().newest_state().writer().is_some() {
+            return; // a backup has the writer's token after its records
+        }
+        let imported = replica.import(clock, &entry, 64, &mut effects);
+        self.check_import(id, &entry, imported);
         let entries = Vec::from_iter(imported.ok().flatten().map(|meta| StoredEntry::new(meta, "imported")));
         self.apply_effects(id, &entries, effects);
     }

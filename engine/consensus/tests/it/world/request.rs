@@ -1,7 +1,7 @@
 //! The packets in flight, and client requests with their outcomes.
 
 use super::disk::StoredEntry;
-use tidelog_consensus::{Message, Rejection, RepairMessage, SnapshotPoint};
+use tidelog_consensus::{Message, Proposal, Rejection, RepairMessage, SnapshotPoint};
 use tidelog_types::{Fence, Generation, Index, Position, SessionRef};
 
 /// A message between nodes.
@@ -49,6 +49,7 @@ pub struct PendingRejection {
     /// The name of the request.
     pub name: String,
     pub payload: String,
+    pub proposal: Proposal,
     pub session: Option<SessionRef>,
     pub fence: Option<Fence>,
     pub reason: Rejection,
