@@ -6,6 +6,7 @@ mod fuzzer;
 mod golden;
 mod hostile;
 mod model;
+mod requests;
 mod transcripts;
 mod untrusted_peers;
 mod world;

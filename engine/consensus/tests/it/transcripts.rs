@@ -28,13 +28,13 @@ pub(crate) struct Interpreter {
     last_change: Option<Result<Position, ChangeRejected>>,
 }
 
-type LineResult = Result<(), String>;
+pub(crate) type LineResult = Result<(), String>;
 
-fn number<T: core::str::FromStr>(word: &str) -> Result<T, String> {
+pub(crate) fn number<T: core::str::FromStr>(word: &str) -> Result<T, String> {
     word.parse().map_err(|_| format!("{word:?} is not a number"))
 }
 
-fn numbers(words: &[&str]) -> Result<Vec<u64>, String> {
+pub(crate) fn numbers(words: &[&str]) -> Result<Vec<u64>, String> {
     words.iter().map(|word| number(word)).collect()
 }
 
@@ -412,7 +412,7 @@ impl Interpreter {
             }
             ["expect", "progress", "among", nodes @ ..] => self.world.check_progress(&numbers(nodes)?)?,
             ["expect", rest @ ..] => return self.expect(rest),
-            _ => return Err("unknown command".into()),
+            _ => return crate::requests::play(&mut self.world, words),
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 //! An event says only what kind of thing happens, with random bits for the details. Its lines depend on the state of
 //! the world, for example on which node leads, so an event stays meaningful when the shrinker removes earlier ones.
 
+use super::requests::{self, Client, Request};
 use crate::world::{PartitionKind, World};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -53,6 +54,8 @@ enum Kind {
     Members,
     Recover,
     Restore,
+    /// A request of the partition layer. These are drawn apart from [`KINDS`].
+    Partition(Request),
 }
 
 /// Each kind, with the percentage of the seeds that draw it and its highest weight in such a seed. A seed with few
@@ -106,22 +109,22 @@ pub(super) struct Event {
 }
 
 /// Random choices.
-struct Dice(SplitMix64);
+pub(super) struct Dice(SplitMix64);
 
 impl Dice {
     fn new(seed: u64) -> Dice {
         Dice(SplitMix64::seed_from_u64(seed))
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
+    pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.0.next_u64() % bound.max(1)
     }
 
-    fn percent(&mut self, chance: u64) -> bool {
+    pub(super) fn percent(&mut self, chance: u64) -> bool {
         self.below(100) < chance
     }
 
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub(super) fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len() as u64) as usize]
     }
 
@@ -181,6 +184,9 @@ pub(super) fn draw(seed: u64) -> (Scenario, Vec<Event>) {
     events.extend((0..event_count).map(|_| Event { kind: dice.pick(&kinds), details: dice.0.next_u64() }));
     if dice.percent(50) {
         events.push(Event { kind: Kind::RestartAll, details: dice.0.next_u64() });
+    }
+    for (slot, request) in requests::draw(&mut dice, event_count) {
+        events.insert(slot, Event { kind: Kind::Partition(request), details: dice.0.next_u64() });
     }
     (scenario, events)
 }
@@ -322,6 +328,15 @@ impl Scenario {
             Kind::Read => vec![format!("read-anywhere {node} {}", self.next_name())],
             Kind::Recover if dice.percent(30) => {
                 vec![format!("recover among {}", join(&dice.subset(&self.nodes, 45), " "))]
+            }
+            Kind::Partition(request) if world.is_up(leader) => {
+                let name = self.next_name();
+                let mut lines =
+                    Client { world, dice: &mut dice, node: leader, name, among: among() }.lines(request);
+                if !lines.is_empty() && dice.percent(55) {
+                    lines.push(format!("settle {}", among()));
+                }
+                lines
             }
             _ if world.is_up(leader) => {
                 let mut lines = self.request(world, &mut dice, kind, leader);

@@ -2,12 +2,14 @@
 //!
 //! A seed draws a cluster of one to seven voters, a subset of the kinds of [events], and a sequence of such events. The
 //! world checks its invariants after every event. At the end the faults stop, and the partition must recover. The
-//! checks are general properties, and know nothing of particular bugs.
+//! checks are general properties, and know nothing of particular bugs. A third of the seeds also send [requests] of the
+//! partition layer, with valid and invalid arguments.
 //!
 //! A failure is shrunk, and printed as a transcript that can be committed to `tests/testdata` as it is. The environment
 //! variable `TIDELOG_FUZZ_SEEDS` selects other seeds, as in `0..5000000`.
 
 mod events;
+mod requests;
 
 use crate::transcripts::Interpreter;
 use events::{Event, Scenario};
