@@ -10,9 +10,9 @@ use tidelog_types::{
 /// The election timeout of the replica that [`replica`] creates.
 pub(crate) const ELECTION_TIMEOUT_MS: u64 = 100;
 
-/// Returns node 1 of three voters, with an empty log.
-pub(crate) fn replica() -> Replica {
-    let config = Config {
+/// Returns the settings of node 1 of three voters.
+pub(crate) fn config() -> Config {
+    Config {
         node: NodeId(1),
         partition: PartitionId(0),
         configuration: Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]),
@@ -26,8 +26,12 @@ pub(crate) fn replica() -> Replica {
         uncommitted_entries_max: 16,
         uncommitted_bytes_max: 1 << 20,
         seed: 1,
-    };
-    Replica::new(config, RestoredState::new(), Clock::default())
+    }
+}
+
+/// Returns node 1 of three voters, with an empty log.
+pub(crate) fn replica() -> Replica {
+    Replica::new(config(), RestoredState::new(), Clock::default())
 }
 
 pub(crate) fn clock_at(ms: u64) -> Clock {

@@ -2,7 +2,7 @@
 //!
 //! After its fixed words, a command has *options*: pairs of a name and a value, in any order.
 
-use crate::transcripts::{LineResult, number, numbers};
+use crate::transcripts::{LineResult, list, number, numbers};
 use crate::world::{World, payload_crc};
 use core::num::NonZeroU64;
 use core::str::FromStr;
@@ -80,6 +80,11 @@ pub(crate) fn play(world: &mut World, words: &[&str]) -> LineResult {
         }
         ["flood", node, count, "among", nodes @ ..] => {
             flood(world, number(node)?, number(count)?, &numbers(nodes)?)?
+        }
+        ["rehearse-skip", node, corrupt, "then", corrupt_later] => {
+            if !world.rehearse_skip(number(node)?, &list(corrupt)?, &list(corrupt_later)?) {
+                return Err("no recovery skips an entry".into());
+            }
         }
         [verb, node, arguments @ ..] => {
             let (name, proposal) = proposal(verb, arguments)?;

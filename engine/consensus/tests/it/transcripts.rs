@@ -39,7 +39,7 @@ pub(crate) fn numbers(words: &[&str]) -> Result<Vec<u64>, String> {
 }
 
 /// Parses a list such as `1,2,4`, or `none`.
-fn list(words: &str) -> Result<Vec<u64>, String> {
+pub(crate) fn list(words: &str) -> Result<Vec<u64>, String> {
     if words == "none" { Ok(Vec::new()) } else { words.split(',').map(number).collect() }
 }
 

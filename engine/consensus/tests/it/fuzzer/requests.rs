@@ -35,6 +35,8 @@ pub(super) enum Request {
     Reload,
     /// Tears a write on all nodes, which begins a new recovery epoch.
     TearTail,
+    /// Rehearses a recovery that skips corrupt entries.
+    Skip,
     /// Begins a restore.
     Restore,
     /// Appends hundreds of entries without records.
@@ -47,8 +49,8 @@ const SUBJECTS: [&[Request]; 6] = {
     [
         &[Append, Append, Acquire, Trim, Trim, Cursor, Configure, Configure, Seal, ClearAlarm],
         &[Append, Append, Cursor, Cursor, Configure, Retain, Retain, Trim, Compact, Compact, Idle],
-        &[Open, Open, Open, Use, Use, Use, Close, Acquire, Idle, Reload],
-        &[OpenProducer, OpenProducer, Open, Use, Use, Use, Close, Idle, Reload],
+        &[Open, Open, Open, Use, Use, Use, Close, Acquire, Idle, Reload, Skip],
+        &[OpenProducer, OpenProducer, Open, Use, Use, Use, Close, Idle, Reload, Skip],
         &[Import, Import, Import, Import, Append, Append, Configure, Acquire, ClearAlarm],
         &[Append, Append, Trim, Cursor, TearTail, ClearAlarm, Use, Open],
     ]
@@ -120,6 +122,13 @@ impl<'a> Client<'a> {
                 ];
             }
             Request::TearTail => return self.tear_tail(),
+            Request::Skip if is_log => {
+                return vec![format!(
+                    "rehearse-skip {node} {} then {}",
+                    self.recent_entries(),
+                    self.recent_entries()
+                )];
+            }
             Request::Restore if is_log => format!("restore {node} begin"),
             _ if self.replica().awaits_settings() => format!("settings {node}"),
             Request::Append => format!("append {node} {}{}", self.name.clone(), self.conditions()),
@@ -180,6 +189,13 @@ impl<'a> Client<'a> {
 
     fn end(&self) -> u64 {
         self.entries().next_back().map_or(0, |entry| entry.offsets().end.0)
+    }
+
+    /// Returns a list of one or two indexes near the end of the log.
+    fn recent_entries(&mut self) -> String {
+        let last = self.replica().watermarks().last.0;
+        let indexes = (0..1 + self.dice.below(2)).map(|_| last.saturating_sub(self.dice.below(6)).max(1));
+        Vec::from_iter(indexes.map(|index| index.to_string())).join(",")
     }
 
     /// Usually returns `value`, and otherwise a neighbour of it.

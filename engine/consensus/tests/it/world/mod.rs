@@ -24,6 +24,7 @@ mod rules;
 mod sessions;
 mod shard_heartbeats;
 mod show;
+mod skips;
 
 use machine::Machine;
 pub use machine::PartitionKind;
