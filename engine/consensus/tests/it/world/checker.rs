@@ -586,7 +586,10 @@ impl Checker {
             Rejection::SequenceGap { expected } => {
                 let has_previous = expected.0 == 1 || index(Sequence(expected.0 - 1)).is_some();
                 // A Kafka producer numbers its records, and not the requests of its session.
-                let is_kafka = matches!(rejection.proposal, Proposal::Append { batch, .. } if batch.format == BatchHead::KAFKA);
+                let is_kafka = matches!(
+                    rejection.proposal,
+                    Proposal::Append { batch: BatchHead { format: BatchHead::KAFKA, .. }, .. }
+                );
                 let is_in_log = index(expected)
                     .or(index(request.sequence).filter(|_| !is_kafka))
                     .is_some_and(|index| index <= rejection.last_index);

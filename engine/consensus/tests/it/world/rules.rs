@@ -519,8 +519,8 @@ impl World {
         );
     }
 
-    /// Checks that the replica on node `id` has the open sessions and the fencing tokens that its log defines, so that it
-    /// would decide correctly as a leader (invariants 12 and 13).
+    /// Checks that the replica on node `id` has the open sessions and the fencing tokens that its log defines, so that
+    /// it would decide correctly as a leader (invariants 12 and 13).
     pub(super) fn check_session_table(&mut self, id: u64) {
         let node = &self.nodes[&id];
         let Some(log) = node.replica.as_ref().map(|replica| replica.log()) else { return };

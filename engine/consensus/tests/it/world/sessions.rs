@@ -167,8 +167,9 @@ impl SessionModel {
         session.is_acquisition() && acquisitions.count() > ACQUISITIONS_RETAINED
     }
 
-    /// Judges the use of a key to open a session or to acquire the writer. Returns the session that has the key. The key
-    /// of an acquisition that is still remembered opens no second session, and gets the rejection `retired` instead.
+    /// Judges the use of a key to open a session or to acquire the writer. Returns the session that has the key. The
+    /// key of an acquisition that is still remembered opens no second session, and gets the rejection `retired`
+    /// instead.
     fn judge_key(
         &self,
         key: SessionKey,
@@ -246,8 +247,8 @@ impl SessionModel {
         [victim, cautious_victim.or(victim)]
     }
 
-    /// Whether a request to close a session ends it, as of the time of the log's last entry. Returns `None` if a replica
-    /// may have dropped the session.
+    /// Whether a request to close a session ends it, as of the time of the log's last entry. Returns `None` if a
+    /// replica may have dropped the session.
     pub(super) fn closes(&self, id: SessionId, key: SessionKey, time: ReplicatedMs) -> Option<bool> {
         let Some(session) = self.sessions.get(&id) else { return Some(false) };
         (!self.may_be_dropped(session)).then(|| session.key == key && session.is_open(time))
