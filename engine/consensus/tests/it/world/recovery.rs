@@ -4,8 +4,8 @@ use super::disk::StoredEntry;
 use super::{ELECTION_TIMEOUT, World};
 use tidelog_consensus::Proposal;
 use tidelog_types::{
-    BatchHead, Carried, Compaction, Control, EntryMeta, Index, LogSettings, Offsets, PartitionId, Position,
-    RecordHeader, RecordKind, RecoveryEpoch, Suspended,
+    BatchHead, Carried, Compaction, Control, EntryMeta, Index, LogSettings, NodeId, Offsets, PartitionId,
+    Position, RecordHeader, RecordKind, RecoveryEpoch, Suspended,
 };
 
 impl World {
@@ -69,7 +69,11 @@ impl World {
             (has_state && is_member && self.node(*id).disk.entry(known_committed) == committed)
                 .then_some((end, *id))
         };
-        survivors.iter().filter_map(candidate).max()
+        // Among equal logs, the planner prefers a voter of the newest log's configuration.
+        let newest =
+            survivors.iter().map(|id| self.replica(*id)).max_by_key(|replica| replica.log().last())?;
+        let rank = |(end, id): &(Position, u64)| (*end, newest.configuration().is_voter(NodeId(*id)), *id);
+        survivors.iter().filter_map(candidate).max_by_key(rank)
     }
 
     /// The last entry that a running node knows to be committed.
