@@ -5,7 +5,7 @@
 
 use crate::world::disk::{StoredEntry, show_configuration};
 use crate::world::last_applicable;
-use crate::world::{ELECTION_TIMEOUT, Outcome, PartitionKind, World, show};
+use crate::world::{ELECTION_TIMEOUT, Forgery, Outcome, PartitionKind, World, show};
 use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog_consensus::{ChangeRejected, DiskHealth, DiskState, Proposal, ReadOutcome, Rejection, Role};
@@ -348,6 +348,25 @@ impl Interpreter {
             ["beats-end"] => self.world.end_all_shard_heartbeats(),
             ["down", node, peer] => self.world.set_channel(number(node)?, number(peer)?, false),
             ["up", node, peer] => self.world.set_channel(number(node)?, number(peer)?, true),
+            ["cut", node, peer] => self.world.cut_link(number(node)?, number(peer)?),
+            ["mend", node, peer] => self.world.mend_link(number(node)?, number(peer)?),
+            ["congested", node, peer] => self.world.report_congestion(number(node)?, number(peer)?),
+            ["beats", node, "lease", time, "among", nodes @ ..] => {
+                self.world.broadcast_shard_heartbeat(number(node)?, &numbers(nodes)?, duration(time)?)
+            }
+            ["shrink", node] => self.world.shrink(number(node)?),
+            ["release-corrupt", node] => self.world.release_corrupt_entries(number(node)?),
+            ["try", "forgery", link_word, "generation", generation, "offset", offset] => {
+                let (from, to) = link(link_word)?;
+                let forgery = Forgery { generation: number(generation)?, offset: number(offset)? };
+                self.world.try_forgery(from, to, forgery);
+            }
+            ["try", "exclusion", node] => self.world.try_exclusion(number(node)?),
+            ["try", "rollback", node] => self.world.try_rollback(number(node)?),
+            ["try", "recovery", node, "for", chosen, "after", silence, "error", error] => {
+                self.world.try_recovery(number(node)?, number(chosen)?, duration(silence)?, number(error)?)
+            }
+            ["try", "snapshot-points", node] => self.world.try_snapshot_points(number(node)?),
             ["skew", node, duration_word] => {
                 let node = number(node)?;
                 self.world.node_mut(node).skew_ms = number(duration_word.trim_end_matches("ms"))?;

@@ -323,6 +323,11 @@ impl Disk {
         self.corrupt.contains(&index.0)
     }
 
+    /// Whether any bytes on the disk are corrupt, even if a later copy has repaired them.
+    pub fn was_ever_corrupt(&self) -> bool {
+        !self.corrupt_locations.is_empty()
+    }
+
     /// Returns the indexes of the corrupt entries, except those that a pending step is about to truncate.
     pub fn corrupt_indexes(&self) -> impl Iterator<Item = Index> {
         let slot = |i: u64| usize::try_from(i).unwrap() - 1;

@@ -142,6 +142,11 @@ impl World {
             .min(first_unknown);
         let is_higher = first > marks.low_water && !replica.status().low_water_pending;
         if is_higher {
+            assert!(
+                !self.kind.retains_records() || first <= replica.durability().log_start(),
+                "invariant 42, {}: node {id} allows the removal of entries that no log start covers",
+                self.event
+            );
             self.raise_low_water(id, first);
         }
         is_higher

@@ -9,7 +9,9 @@
 #![allow(dead_code)] // each test uses only a part of this module
 #![allow(unreachable_pub)]
 
+mod channels;
 pub mod checker;
+mod conduct;
 pub mod disk;
 mod driver;
 mod fingerprint;
@@ -25,6 +27,7 @@ mod sessions;
 mod shard_heartbeats;
 mod show;
 mod skips;
+mod trials;
 
 use machine::Machine;
 pub use machine::PartitionKind;
@@ -33,6 +36,7 @@ use request::Waiter;
 pub use request::{Body, Outcome, Packet, PendingRejection};
 #[allow(unused_imports)] // each test uses only a part of this module
 pub use show::show;
+pub use trials::Forgery;
 
 use checker::Checker;
 use core::time::Duration;
@@ -79,6 +83,7 @@ pub struct Node {
     /// Whether the process is running. A node without a replica waits until a leader sends a message to a new replica
     /// on it.
     is_running: bool,
+    witness: conduct::Witness,
 }
 
 impl Node {
@@ -144,6 +149,10 @@ pub struct World {
     pub lease_promises: bool,
     /// The pairs of nodes that have exchanged shard heartbeats.
     heartbeat_links: BTreeSet<(u64, u64)>,
+    /// The links that are cut, each in both directions.
+    cut_links: BTreeSet<(u64, u64)>,
+    /// The times at which the acknowledged index rose, each with the new index.
+    acked_at: Vec<(Monotonic, Index)>,
 }
 
 fn packet(
@@ -193,6 +202,8 @@ impl World {
             event: String::new(),
             lease_promises: false,
             heartbeat_links: BTreeSet::new(),
+            cut_links: BTreeSet::new(),
+            acked_at: Vec::new(),
         };
         for id in 1..=voters + spares {
             let node = Node {
@@ -210,6 +221,7 @@ impl World {
                 health: tidelog_consensus::DiskState::default(),
                 initial_member: id <= voters,
                 is_running: false,
+                witness: conduct::Witness::default(),
             };
             world.nodes.insert(id, node);
         }
@@ -338,6 +350,7 @@ impl World {
         for entry in node.disk.corrupt_indexes().filter_map(|index| node.disk.entry(index)) {
             replica.handle(clock, Input::Corrupt(disk::entry_range(entry.meta.position)), &mut effects);
         }
+        self.witness_start(id);
         self.apply_effects(id, &[], effects);
     }
 
@@ -372,6 +385,8 @@ impl World {
     }
 
     fn apply_effects(&mut self, id: u64, entries: &[StoredEntry], effects: Effects) {
+        let first_sent = self.wire.len();
+        self.check_effects(id, &effects);
         for op in &effects.log_ops {
             if let LogOpKind::Truncate { keep } = op.kind {
                 self.excuse_torn_tail(id, keep);
@@ -534,6 +549,7 @@ impl World {
             );
         }
         self.send_pending(id);
+        self.check_conduct(id, first_sent);
     }
 
     /// Replaces a node's replica by the one that was added at `added_at`, or removes the replica if that is `None`.
@@ -613,23 +629,22 @@ impl World {
             }
         }
         let durable_ticket = node.disk.durable_ticket;
-        let mut still_deferred = Vec::new();
-        for (ticket, outgoing) in node.deferred_messages.drain(..) {
-            if ticket > durable_ticket {
-                still_deferred.push((ticket, outgoing));
-            } else if replica.release(&outgoing.message) {
+        for (_, outgoing) in node.deferred_messages.extract_if(.., |(ticket, _)| *ticket <= durable_ticket) {
+            if replica.release(&outgoing.message) {
                 let message = Message::Asserting(outgoing.message).into();
                 let packet = packet(id, sender_added_at, outgoing.to, message, Vec::new());
                 self.checker.check_packet(&packet, &node.disk, &self.event);
                 self.wire.push(packet);
             }
         }
-        node.deferred_messages = still_deferred;
     }
 
     pub fn deliver(&mut self, packet: Packet) {
         let mut metas: Vec<EntryMeta> = packet.entries.iter().map(|e| e.meta).collect();
         let Packet { from, to, added_at, message, entries, snapshot_point } = packet;
+        if self.cut_links.contains(&(from, to)) {
+            return;
+        }
         let node = self.node(to);
         let is_from_leader = matches!(
             &message,
@@ -651,6 +666,8 @@ impl World {
             return;
         }
         let from = Member { node: NodeId(from), added_at: added_at.0 };
+        self.witness_message(to, from, &message);
+        let node = self.node(to);
         let mut message = match message {
             Body::Raft(message) => message,
             Body::Repair(repair) => {
@@ -660,7 +677,8 @@ impl World {
         let Some(replica) = &node.replica else { return };
         if replica.environment().missing_state {
             if let Message::Immediate(ImmediateMessage::Append(append)) = &mut message {
-                metas.truncate(StateTransfer::accepted_count(replica, append, &metas));
+                let declined = metas.split_off(StateTransfer::accepted_count(replica, append, &metas));
+                self.check_declined(to, append, &declined);
                 append.count = metas.len() as u64;
             }
         } else if snapshot_point.is_some() && node.machine.is_some() && replica.status().snapshot_mark_pending
@@ -723,7 +741,18 @@ impl World {
     }
 
     pub fn tick(&mut self, id: u64) {
-        self.input(id, &[], |replica, clock, effects| replica.tick(clock, effects));
+        let has_cut_link = self.has_cut_link(id);
+        self.check_timers(id, |world| {
+            world.input(id, &[], |replica, clock, effects| {
+                replica.environment_mut().has_cut_link = has_cut_link;
+                replica.tick(clock, effects)
+            });
+        });
+    }
+
+    /// Lets a node's replica free the memory that an idle replica does without.
+    pub fn shrink(&mut self, id: u64) {
+        self.input(id, &[], |replica, _, _| replica.shrink());
     }
 
     /// Tells a node's replica that its process was paused.
@@ -733,6 +762,9 @@ impl World {
 
     /// Tells the replica of node `id` that its connection to `peer` has come up, or has broken.
     pub fn set_channel(&mut self, id: u64, peer: u64, up: bool) {
+        if let Some(follower) = self.follower(id, peer) {
+            (follower.is_following, follower.is_down) = (false, !up);
+        }
         self.input(id, &[], |replica, clock, _| {
             if up {
                 replica.observe(clock.now, Observation::ChannelUp(NodeId(peer)))

@@ -56,6 +56,7 @@ impl World {
         let last_retained =
             replica.durability().recoverable_end(replica.environment()).unwrap_or(replica.log().last());
         let prepared_generation = tidelog_types::Generation(prepared_generation);
+        self.node_mut(id).witness.recovery_generation = Some(prepared_generation.plus_recovery_epochs(1));
         let retained_nodes: Vec<NodeId> = retained_nodes.iter().copied().map(NodeId).collect();
         self.input(id, &[], |replica, clock, effects| {
             replica.recover_as_sole_voter(clock, last_retained, prepared_generation, &retained_nodes, effects)
@@ -303,6 +304,7 @@ impl World {
     pub fn read(&mut self, id: u64, request: u64) -> Option<Result<(), Rejection>> {
         let min_index = self.checker.acked_index();
         self.reads.insert(request, (min_index, None));
+        self.witness_read(id, request);
         let result = self
             .input(id, &[], |replica, clock, effects| {
                 // In this simulation, a shard heartbeat's number is the time at which it is sent.

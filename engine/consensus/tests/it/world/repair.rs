@@ -32,6 +32,9 @@ impl World {
     }
 
     fn send_repair(&mut self, from: u64, to: Member, message: RepairMessage, entries: Vec<StoredEntry>) {
+        if let RepairMessage::Missing(report) = &message {
+            self.check_report(from, report);
+        }
         let disk = &self.nodes[&from].disk;
         let packet = packet(from, disk.added_at, to, Body::Repair(message), entries);
         self.checker.check_packet(&packet, disk, &self.event);
@@ -135,6 +138,34 @@ impl World {
             });
         }
         was_corrupted
+    }
+
+    /// Lets leader `id` propose the removal of its first corrupt entries, which it must do if a trim has removed all
+    /// their records and nothing else is in progress.
+    pub fn release_corrupt_entries(&mut self, id: u64) {
+        let node = self.node(id);
+        let Some(replica) = node.replica.as_ref().filter(|replica| replica.is_leader()) else { return };
+        let (disk, state, marks) = (&node.disk, replica.state(), replica.watermarks());
+        let is_idle = marks.high_water == marks.last
+            && disk.pending_count() == 0
+            && replica.status().transferring_to.is_none()
+            && !(state.is_restoring() || state.is_deleted() || state.carried().is_some());
+        let retained = (replica.durability().log_start().max(marks.low_water).0..=marks.last.0).map(Index);
+        let next_intact = retained.skip_while(|i| !disk.is_corrupt(*i)).find(|i| !disk.is_corrupt(*i));
+        let is_trimmed = next_intact
+            .and_then(|index| disk.entry(index))
+            .is_some_and(|entry| entry.meta.offset <= state.start() && state.start().0 > 0);
+        let entry = replica.entry_after_trimmed_corruption().and_then(|index| disk.entry(index));
+        let proposed = entry.map(|entry| entry.meta).and_then(|entry| {
+            self.input(id, &[], |replica, clock, effects| {
+                replica.release_trimmed_before(clock, &entry, effects)
+            })?
+        });
+        assert!(
+            proposed.is_some() || !(is_idle && is_trimmed),
+            "invariant 18, {}: leader {id} retains a corrupt entry whose records are trimmed",
+            self.event
+        );
     }
 
     /// Requests the first corrupt entries from a peer. Returns false if there are none.

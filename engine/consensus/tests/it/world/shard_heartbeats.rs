@@ -15,9 +15,16 @@ impl World {
     pub fn promise_lease(&mut self, id: u64, peer: u64, duration: Duration) {
         self.heartbeat_links.insert((id, peer));
         self.lease_promises |= !duration.is_zero();
+        self.witness_shard_heartbeat(id, peer);
+        let ended_generation = self.node(peer).witness.ended_generation;
         self.input(peer, &[], |replica, clock, _| {
             if replica.leader() == Some(NodeId(id)) {
+                let was_quiesced = replica.status().quiesced;
                 replica.observe(clock.now, Observation::LeaderAlive);
+                assert!(
+                    replica.generation() != ended_generation || replica.status().quiesced == was_quiesced,
+                    "invariant 29: node {peer} relies on shard heartbeats for a leadership that has ended"
+                );
                 replica.observe(clock.now, Observation::LeasePromised(NodeId(id), clock.now.after(duration)));
             }
         });
@@ -89,6 +96,7 @@ impl World {
     /// Stops the shard heartbeats between the two nodes.
     pub fn end_shard_heartbeats(&mut self, id: u64, peer: u64) {
         for (id, peer) in [(id, peer), (peer, id)] {
+            self.witness_departure(id, peer);
             self.input(id, &[], |replica, clock, _| {
                 replica.observe(clock.now, Observation::HeartbeatsStopped(NodeId(peer), clock.now));
                 replica.observe(clock.now, Observation::HeartbeatAcksStopped(NodeId(peer)));
@@ -110,6 +118,10 @@ impl World {
     /// The shard of `id` notifies the shard of `peer` that it has stopped leading, or following `peer`, in this
     /// generation.
     pub fn report_role_ended(&mut self, id: u64, peer: u64, generation: u64) {
+        self.witness_role_end(peer, Generation(generation));
+        if self.is_up(peer) && self.replica(peer).generation().0 == generation {
+            self.witness_departure(peer, id);
+        }
         self.input(peer, &[], |replica, clock, effects| {
             replica.handle(clock, Input::RoleEnded(NodeId(id), Some(Generation(generation))), effects);
         });
