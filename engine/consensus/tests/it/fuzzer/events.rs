@@ -3,8 +3,11 @@
 //! An event says only what kind of thing happens, with random bits for the details. Its lines depend on the state of
 //! the world, for example on which node leads, so an event stays meaningful when the shrinker removes earlier ones.
 
+mod episodes;
+
 use super::requests::{self, Client, Request};
 use crate::world::{PartitionKind, World};
+use episodes::Episode;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use tidelog_types::{Control, Index, NodeId};
@@ -25,6 +28,7 @@ enum Kind {
     Tick,
     Heartbeats,
     MessageSize,
+    Episode(Episode),
     // Nodes and disks.
     Start,
     Durable,
@@ -158,13 +162,14 @@ pub(super) struct Scenario {
 pub(super) fn draw(seed: u64) -> (Scenario, Vec<Event>) {
     let mut dice = Dice::new(seed);
     let mut kinds = Vec::new();
-    for (kind, chance, weight_max) in KINDS {
+    for (kind, chance, weight_max) in KINDS.into_iter().chain(episodes::KINDS) {
         if dice.percent(chance) {
             kinds.extend(std::iter::repeat_n(kind, 1 + dice.below(weight_max) as usize));
         }
     }
     let voters = dice.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 5, 6, 7]);
-    let spares = if kinds.contains(&Kind::Members) { dice.below(3) } else { 0 };
+    let changes_members = kinds.contains(&Kind::Members) || kinds.contains(&Kind::Episode(Episode::Members));
+    let spares = if changes_members { dice.below(3) } else { 0 };
     let kind = dice.pick(&["log", "log", "machine", "machine", "disk-machine", "core"]);
     let nodes = Vec::from_iter(1..=voters + spares);
     // Most seeds end with a bare majority.
@@ -256,6 +261,9 @@ impl Scenario {
                     false => format!("beat {leader} {peer}"),
                 };
                 group.iter().filter(follows).map(line).collect()
+            }
+            Kind::Episode(episode) if world.is_up(leader) => {
+                self.episode(world, dice, episode, leader, &group)
             }
             Kind::MessageSize => vec![format!("fit {}", 1 + dice.below(4))],
             Kind::Start => {
