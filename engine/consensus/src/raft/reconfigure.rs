@@ -405,8 +405,10 @@ impl<S: DerivedState> Raft<S> {
     /// Returns how many nodes must report this replica's removal.
     fn removal_reports_needed(&self) -> usize {
         let current = self.configuration();
-        if !current.leave_joint().contains(self.member()) {
-            1 // this replica's own log confirms the removal
+        if !current.leave_joint().contains(self.member()) || self.awaits_recovery() {
+            // This replica's own log confirms the removal, or a recovery has made the replica a learner of a single
+            // voter, although its log does not say so yet.
+            1
         } else if current.is_voter(self.settings.node) {
             // Even a voter with only one other voter needs two reports. Its removal could not have been committed
             // without its own acknowledgement, so the first case would apply.

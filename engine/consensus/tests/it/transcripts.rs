@@ -785,6 +785,7 @@ transcripts! {
     stalled_leader_transfers
     stalled_replica_campaigns_last
     sticky_leader
+    survivor_is_removed_before_it_catches_up
     survivor_keeps_waiting_for_a_torn_recovery
     suspect_entry_is_truncated
     torn_tail_is_given_up
