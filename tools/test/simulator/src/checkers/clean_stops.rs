@@ -5,7 +5,7 @@ use super::violation::{CheckResult, ensure};
 use crate::wal_reader::{self, NodeShard};
 use tidelog_sim::World;
 
-/// Checks the end mark and the last checkpoint of a WAL that was closed on a disk with enough space.
+/// Checks the end mark and the last checkpoint of a WAL that was closed after a long epoch, with enough space.
 pub(super) fn check(world: &World, shard: NodeShard, disk: &DiskChecker) -> CheckResult {
     let batches = Vec::from_iter(disk.batches().iter().filter(|batch| batch.epoch == disk.epoch()));
     let Some(last_needed) = batches.iter().rfind(|batch| batch.is_needed) else { return Ok(()) };
@@ -18,7 +18,7 @@ pub(super) fn check(world: &World, shard: NodeShard, disk: &DiskChecker) -> Chec
             "the WAL {shard:?} has its end mark at {mark:#x}, and its last needed batch is {last_needed:x?}"
         )
     })?;
-    // An epoch that has a checkpoint is not short, so the next recovery must have nothing to replay.
+    // The next recovery must have nothing to replay.
     let last_checkpoint = batches.iter().rev().find_map(|batch| batch.checkpoint);
     ensure(18, last_checkpoint.is_none_or(|position| position >= last_needed.end), || {
         format!("the WAL {shard:?} was closed without a checkpoint after {last_needed:x?}")

@@ -379,6 +379,11 @@ impl ElectionChecker {
         }
     }
 
+    /// Forgets the corruption of a replica that has stopped. It may have been repaired in the replica's last tick.
+    pub(super) fn forget_corruption(&mut self, node: u64, partition: u64) {
+        self.first_corrupt.remove(&(node, partition));
+    }
+
     fn record_ack(&mut self, key: AckKey, matched: Index) {
         let max_acked = self.acked.entry(key).or_default();
         *max_acked = matched.0.max(*max_acked);

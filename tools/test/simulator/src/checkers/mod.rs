@@ -572,6 +572,9 @@ impl Checkers {
             let committed = commits.len(message.partition.0).max(own_high_water);
             let shard = owner(message.partition, node.shards).get();
             let Some(disk) = disks.get_mut(&(id, shard)) else { continue };
+            if replica.is_none() {
+                elections.forget_corruption(id, message.partition.0);
+            }
             elections.check_sent(id, to.0, &message, disk, committed)?;
             if let Some(process) = node.process.as_ref().filter(|_| single_node.is_none())
                 && let Some(replica) = process.replica(message.partition)
@@ -903,10 +906,19 @@ impl Checkers {
         if self.single_node.is_none() {
             self.check_acked_committed()?;
         }
-        self.disks.iter().try_for_each(|(shard, disk)| reread::compare(&self.world, *shard, disk, lost))
+        // Nobody repairs the log that a removed replica has left behind.
+        let mut lost = lost.to_vec();
+        for (&(id, _), disk) in &self.disks {
+            let is_hosted =
+                |partition: &u64| self.hosted.get(&id).is_none_or(|hosted| hosted.contains(partition));
+            for (partition, log) in disk.logs().filter(|(partition, _)| !is_hosted(partition)) {
+                lost.extend(log.lost_indexes().map(|index| (id, partition, index)));
+            }
+        }
+        self.disks.iter().try_for_each(|(shard, disk)| reread::compare(&self.world, *shard, disk, &lost))
     }
 
-    /// Checks what the clean stop of a node has left in its WALs. Its disk must have had enough space.
+    /// Checks what the clean stop of a node has left in its WALs. They must have had a checkpoint and enough space.
     pub(crate) fn check_clean_stop(&self, id: u64) -> CheckResult {
         let mut disks = self.disks.range((id, 0)..=(id, u32::MAX));
         disks.try_for_each(|(shard, disk)| clean_stops::check(&self.world, *shard, disk))

@@ -12,8 +12,9 @@ use crate::node::Process;
 use crate::operator::{QuorumRecovery, Records};
 use crate::testbed::{STOP_MAX, Testbed};
 use crate::time::{SECOND, nanos};
-use tidelog::internal::Shard;
+use crate::wal_reader::{self, NodeShard};
 use tidelog_sim::Rate;
+use tidelog_wal::Wal;
 
 /// The time limit for a node that is still opening its WAL when the faults end.
 pub(super) const WAL_OPEN_MAX_NS: u64 = 600 * SECOND;
@@ -137,6 +138,10 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
             .extend(run.testbed.cluster.corrupt_entries().into_iter().filter(|entry| !is_repairable(entry)));
         // A file with an entry that no replica can repair cannot be replaced.
         let mut files = run.testbed.atlas.corrupt_files(&run.testbed.world, &run.testbed.checkers);
+        // An idle WAL writes no checkpoint to free a segment without live entries, and never reads its summary.
+        if !run.testbed.workload.may_send() {
+            files.retain(|(shard, path)| !is_unused_segment(&run.testbed, *shard, path));
+        }
         files.retain(|(shard, _)| unrepairable_entries.iter().all(|(node, ..)| *node != shard.0));
         let are_entries_repaired = detected_corruption.is_empty() && repairable_entries.is_empty();
         let are_files_rewritten = checkpoints.is_empty() && headers.is_empty() && files.is_empty();
@@ -161,6 +166,16 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
         }
         run.run_for(POLL_INTERVAL_NS)?;
     }
+}
+
+/// Whether `path` is a segment of the WAL whose live entries all have a copy in a sorted segment.
+fn is_unused_segment(testbed: &Testbed, shard: NodeShard, path: &str) -> bool {
+    let Some((disk, base)) = testbed.checkers.disk(shard).zip(wal_reader::segment_base(path)) else {
+        return false;
+    };
+    let mut entries =
+        disk.live_entries().filter(|(_, entry)| (base..disk.segment_end(base)).contains(&entry.batch));
+    entries.all(|(key, _)| disk.sorted.containing(key).next().is_some())
 }
 
 /// Checks that each WAL shrinks to little more than the entries that its replicas retain (invariant 25). Under load
@@ -269,15 +284,18 @@ fn has_quiesced_former_member(testbed: &Testbed) -> bool {
 pub(super) fn stop_all(run: &mut Run) -> CheckResult {
     let Testbed { cluster, checkers, .. } = &run.testbed;
     cluster.nodes.values().try_for_each(|node| checkers.check_scrubbers(node))?;
-    // A WAL measures the free space only now and then, so it may still remember a full disk.
-    let has_space = |shard: &Shard| shard.wal().is_some_and(|wal| !wal.is_short_of_space());
-    let mut nodes_with_space = cluster.running_nodes();
-    nodes_with_space.retain(|id| cluster.nodes[id].process.iter().flat_map(Process::shards).all(has_space));
+    // A WAL writes no last checkpoint if its epoch is short, or if it still remembers a full disk.
+    let owes_checkpoint = |wal: &Wal| wal.stats().checkpoints > 0 && !wal.is_short_of_space();
+    let mut checked_nodes = cluster.running_nodes();
+    checked_nodes.retain(|id| {
+        let mut shards = cluster.nodes[id].process.iter().flat_map(Process::shards);
+        shards.all(|shard| shard.wal().is_some_and(owes_checkpoint))
+    });
     run.testbed.begin_shutdown();
     let deadline = run.testbed.now() + nanos(STOP_MAX);
     let stopped = run.run_until(deadline, |testbed| testbed.cluster.running_nodes().is_empty())?;
     ensure(18, stopped, || format!("nodes {:?} do not stop", run.testbed.cluster.running_nodes()))?;
-    for id in nodes_with_space {
+    for id in checked_nodes {
         run.testbed.checkers.read_disk(id)?;
         run.testbed.checkers.check_clean_stop(id)?;
     }

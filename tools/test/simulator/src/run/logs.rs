@@ -7,7 +7,7 @@ use crate::kafka::is_kafka_log;
 use crate::testbed::Testbed;
 use crate::time::SECOND;
 use tidelog_metadata::{Command, LogSpec, LogState};
-use tidelog_types::PartitionId;
+use tidelog_types::{PartitionId, Suspended};
 
 /// The time limit for each step.
 const STEP_MAX_NS: u64 = 60 * SECOND;
@@ -100,7 +100,9 @@ pub(super) fn check_idle_retention(run: &mut Run) -> CheckResult {
         leader.and_then(|leader| testbed.cluster.replica(leader, PartitionId(partition))).is_some_and(
             |replica| {
                 let has_cursor = replica.state().cursors(replica.log().newest_timestamp()).next().is_some();
-                !has_cursor && replica.state().start() < replica.end_offset()
+                // A recovery suspends the retention until an operator resumes it.
+                let is_suspended = replica.state().settings().suspended != Suspended::Nothing;
+                !has_cursor && !is_suspended && replica.state().start() < replica.end_offset()
             },
         )
     };

@@ -23,8 +23,8 @@ pub(super) const CORRUPT_END: &str = "restarts: after corruption of a last batch
 /// What has happened to the first batch that is damaged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Damage {
-    /// A bit has flipped in the payload of a record that a client has appended.
-    Payload,
+    /// A bit has flipped in the payload of the data entry with this partition and index.
+    Payload((u64, u64)),
     Other,
 }
 
@@ -67,10 +67,11 @@ fn damage_end(testbed: &mut Testbed, id: u64) -> Option<Damage> {
     let is_data =
         |(partition, index): &(u64, u64)| checkers.committed_kind(*partition, *index) == Some(kind::DATA);
     let entry = disk.entries_in(&(lsn..lsn + 1)).find(is_data);
-    let payload = entry.and_then(|entry| locate_entry_byte(world, (id, 0), lsn, entry, RecordPart::Payload));
+    let payload = entry
+        .and_then(|entry| Some((entry, locate_entry_byte(world, (id, 0), lsn, entry, RecordPart::Payload)?)));
     let (damage, (path, offset)) =
         match payload.filter(|_| erased.len() < batches.len() - first && random.coin()) {
-            Some(location) => (Damage::Payload, location),
+            Some((entry, location)) => (Damage::Payload(entry), location),
             None => {
                 let (path, offset) = locate(batches[first])?;
                 (Damage::Other, (path, offset + random.below(batches[first].records_end)))
@@ -119,8 +120,12 @@ fn check_recovered_logs(testbed: &Testbed, id: u64, new_damage: Option<Damage>) 
                 )
             },
         )?;
-        let has_intact_headers = new_damage == Some(Damage::Payload) && log.lost_indexes().next().is_none();
-        let unknown = replica.log().unknown_from(Index(1)).filter(|_| has_intact_headers);
+        let unknown = match new_damage {
+            Some(Damage::Payload((damaged, index))) if damaged == partition => {
+                replica.log().unknown_from(Index(index)).filter(|unknown| unknown.0 == index)
+            }
+            _ => None,
+        };
         ensure(18, unknown.is_none(), || {
             format!(
                 "node {id} partition {partition}: the effect of entry {unknown:?} is unknown, although its header is intact"
