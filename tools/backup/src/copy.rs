@@ -35,6 +35,8 @@ pub(crate) struct PartitionCopy<'a> {
     set: Option<SetCopy>,
     /// The offset ranges that the destination already has, latest first.
     stored_ranges: Vec<Offsets>,
+    /// The end offset and the size of each chunk in these ranges.
+    stored_chunks: Vec<(Offset, u64)>,
     /// For each offset at which a new chunk may have to begin, the fingerprint of the entry before that offset.
     fingerprints: RefCell<BTreeMap<Offset, Fingerprint>>,
     /// An estimate of the bytes to copy.
@@ -62,6 +64,7 @@ impl<'a> PartitionCopy<'a> {
             saved,
             set,
             stored_ranges: Vec::new(),
+            stored_chunks: Vec::new(),
             fingerprints: RefCell::default(),
             missing_bytes: 0,
         };
@@ -80,7 +83,7 @@ impl<'a> PartitionCopy<'a> {
             if start <= bounds.start || copy.contains_entry((start, previous_fingerprint)).await? {
                 copy.stored_ranges.push(Offsets { start, end });
                 copy.fingerprints.get_mut().insert(end, fingerprint);
-                copy.saved.chain_bytes += chunks.iter().map(|chunk| chunk.file.bytes()).sum::<u64>();
+                copy.stored_chunks.extend(chunks.iter().map(|chunk| (chunk.offsets.end, chunk.file.bytes())));
             }
         }
         if let Some(last_backup) = last_backup.filter(|it| it.bounds.recovery_epoch == bounds.recovery_epoch)
@@ -262,7 +265,9 @@ impl<'a> PartitionCopy<'a> {
         let uploads = chunks
             .map_ok(async |(stem, file): (String, _)| Ok(self.uploader.write(&stem, file).await?.bytes()));
         let sizes: Result<Vec<u64>> = uploads.try_buffered(WRITES_MAX).try_collect().await;
-        self.saved.chain_bytes += sizes?.iter().sum::<u64>();
+        // A trim before the hold was set may have made some of the stored chunks unnecessary.
+        let reused = self.stored_chunks.iter().filter(|(end, _)| *end > self.saved.bounds.start);
+        self.saved.chain_bytes = reused.map(|(_, bytes)| *bytes).chain(sizes?).sum();
         self.saved.last = self.fingerprint_before(self.saved.bounds.end);
         drop(holds.release(self.remote.id).await);
         Ok(())

@@ -169,3 +169,29 @@ fn first_backup_reports_gap_after_concurrent_admin_trim() {
     source.run(log.trim_with(Authority::Admin, Offset(6))).unwrap();
     assert!(source.run(running_backup).unwrap().gaps[0].to_string().contains("0..6"));
 }
+
+/// Regression: the size included chunks of the earlier backup that a trim had made unnecessary before the hold was set.
+#[test]
+fn size_omits_reused_chunks_that_are_trimmed_during_the_backup() {
+    let mut source = start_cluster(1, 0, no_state_machines);
+    let log = open_log(&mut source, "default");
+    let destination = Destination::new();
+    for steps in 0..30 {
+        append_batches(&mut source, &log, 1, 10);
+        let reusable_end = source.run(log.describe()).unwrap().bounds.end;
+        destination.back_up(&mut source);
+        append_batches(&mut source, &log, 1, 10);
+        // Each step of the backup ends with a request to the cluster.
+        let mut running_backup = destination.backup_future(&source).fuse();
+        let outcome = (0..steps).find_map(|_| {
+            source.run_for(SECOND / 50);
+            (&mut running_backup).now_or_never()
+        });
+        source.run(log.trim_with(Authority::Admin, reusable_end)).unwrap();
+        let summary = outcome.unwrap_or_else(|| source.run(running_backup)).unwrap().summary;
+        destination.prune(&[]).unwrap();
+        let data_files = destination.files().into_iter().filter(|(path, _)| !path.starts_with("backups"));
+        let stored_bytes: usize = data_files.map(|(_, content)| content.len()).sum();
+        assert_eq!(summary.bytes, stored_bytes as u64, "after {steps} steps");
+    }
+}
