@@ -335,7 +335,7 @@ impl Cluster {
     }
 
     /// Whether a replica on a node other than `id` has an intact copy of the entry.
-    fn is_intact_elsewhere(&self, id: u64, partition: PartitionId, index: Index) -> bool {
+    pub(crate) fn is_intact_elsewhere(&self, id: u64, partition: PartitionId, index: Index) -> bool {
         let generation = self.replica(id, partition).and_then(|replica| replica.log().generation_at(index));
         let others = self.nodes.keys().filter(|other| **other != id);
         others.filter_map(|other| self.replica(*other, partition)).any(|replica| {

@@ -906,16 +906,7 @@ impl Checkers {
         if self.single_node.is_none() {
             self.check_acked_committed()?;
         }
-        // Nobody repairs the log that a removed replica has left behind.
-        let mut lost = lost.to_vec();
-        for (&(id, _), disk) in &self.disks {
-            let is_hosted =
-                |partition: &u64| self.hosted.get(&id).is_none_or(|hosted| hosted.contains(partition));
-            for (partition, log) in disk.logs().filter(|(partition, _)| !is_hosted(partition)) {
-                lost.extend(log.lost_indexes().map(|index| (id, partition, index)));
-            }
-        }
-        self.disks.iter().try_for_each(|(shard, disk)| reread::compare(&self.world, *shard, disk, &lost))
+        self.disks.iter().try_for_each(|(shard, disk)| reread::compare(&self.world, *shard, disk, lost))
     }
 
     /// Checks what the clean stop of a node has left in its WALs. They must have had a checkpoint and enough space.

@@ -118,7 +118,10 @@ fn may_wait(testbed: &Testbed, partition: PartitionId) -> bool {
             let is_on_offline_node =
                 testbed.other_nodes(*node).any(|other| !testbed.world.is_up(other) && has_entry(other));
             (index.0 <= testbed.checkers.committed_index(partition.get()) || is_on_offline_node)
-                && !testbed.cluster.is_repairable(*node, partition.get(), index.0)
+                && !testbed.cluster.is_intact_elsewhere(*node, partition, index)
+                // A trimmed entry is retained for a replica that still lacks it.
+                && (!testbed.cluster.is_repairable(*node, partition.get(), index.0)
+                    || replicas.iter().any(|(_, other)| other.log().last().index < index))
         })
     });
     let lacks_state = replicas.iter().any(|(node, replica)| {

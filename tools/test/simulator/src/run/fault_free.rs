@@ -14,6 +14,7 @@ use crate::testbed::{STOP_MAX, Testbed};
 use crate::time::{SECOND, nanos};
 use crate::wal_reader::{self, NodeShard};
 use tidelog_sim::Rate;
+use tidelog_types::PartitionId;
 use tidelog_wal::Wal;
 
 /// The time limit for a node that is still opening its WAL when the faults end.
@@ -284,13 +285,25 @@ fn has_quiesced_former_member(testbed: &Testbed) -> bool {
 pub(super) fn stop_all(run: &mut Run) -> CheckResult {
     let Testbed { cluster, checkers, .. } = &run.testbed;
     cluster.nodes.values().try_for_each(|node| checkers.check_scrubbers(node))?;
-    // A WAL writes no last checkpoint if its epoch is short, or if it still remembers a full disk.
+    // A WAL writes no last checkpoint if its epoch is short, or if its disk is small or was full a moment ago.
     let owes_checkpoint = |wal: &Wal| wal.stats().checkpoints > 0 && !wal.is_short_of_space();
     let mut checked_nodes = cluster.running_nodes();
+    checked_nodes.retain(|_| cluster.profile.disk_bytes.is_none());
     checked_nodes.retain(|id| {
         let mut shards = cluster.nodes[id].process.iter().flat_map(Process::shards);
         shards.all(|shard| shard.wal().is_some_and(owes_checkpoint))
     });
+    // Nobody repairs the log that a removed replica has left behind.
+    let mut abandoned_entries = Vec::new();
+    for ((id, _), disk) in checkers.disks() {
+        let left_logs =
+            disk.logs().filter(|(partition, _)| cluster.replica(id, PartitionId(*partition)).is_none());
+        for (partition, log) in left_logs.filter(|_| cluster.nodes[&id].process.is_some()) {
+            let lost = log.live_entries().filter(|(_, entry)| entry.lost);
+            abandoned_entries.extend(lost.map(|(index, _)| (id, partition, index)));
+        }
+    }
+    run.testbed.lost_entries.extend(abandoned_entries);
     run.testbed.begin_shutdown();
     let deadline = run.testbed.now() + nanos(STOP_MAX);
     let stopped = run.run_until(deadline, |testbed| testbed.cluster.running_nodes().is_empty())?;

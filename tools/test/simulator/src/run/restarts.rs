@@ -112,7 +112,9 @@ fn check_recovered_logs(testbed: &Testbed, id: u64, new_damage: Option<Damage>) 
         let suspect = replica.log().suspect_entries();
         ensure(
             9,
-            last >= log.last() && (new_damage.is_none() || suspect <= log.lost_indexes().count() as u64),
+            last >= log.last()
+                && (new_damage.is_none()
+                    || suspect <= log.live_entries().filter(|(_, entry)| entry.lost).count() as u64),
             || {
                 format!(
                     "node {id} partition {partition}: it stopped cleanly with {} entries, and has recovered {last}, of which {suspect} may be torn",
