@@ -305,6 +305,18 @@ pub(super) fn forge_reply(
         Message::Asserting(AssertingMessage::Vote { generation, .. }) if behaviours.grants_votes => {
             Message::Asserting(AssertingMessage::VoteReply { generation: *generation, granted: true, wall })
         }
+        // The member claims to have lost the entries that it has acknowledged.
+        Message::Immediate(ImmediateMessage::Append(Append { generation, prev, round, .. }))
+            if behaviours.acks_everything && random.below(32) == 0 =>
+        {
+            Message::Asserting(AssertingMessage::AppendRejected {
+                generation: *generation,
+                prev: prev.index,
+                hint: Position::ZERO,
+                round: *round,
+                corrupt: false,
+            })
+        }
         Message::Immediate(ImmediateMessage::Append(append)) if behaviours.acks_everything => {
             let matched = Index(maybe_inflate(random, append.prev.index.0.saturating_add(append.count)));
             let Append { generation, round, .. } = *append;
@@ -510,14 +522,6 @@ impl FrameForger<'_> {
                 let round = self.round();
                 Message::Asserting(AssertingMessage::AppendReply { generation, matched, round })
             }
-            // A plausible claim to have lost all entries.
-            8 if self.random.below(3) == 0 => Message::Asserting(AssertingMessage::AppendRejected {
-                generation: self.replica.map_or(generation, |replica| replica.generation()),
-                prev: self.last_position().index,
-                hint: Position::ZERO,
-                round: self.round(),
-                corrupt: false,
-            }),
             8 => {
                 let prev = self.index();
                 let hint = self.position();
