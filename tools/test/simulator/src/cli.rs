@@ -59,7 +59,8 @@ struct Args {
     /// Simulated time under faults for each seed, in seconds. Default: each seed draws its own
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: Option<u64>,
-    /// Include this workload, fault or trial in every seed whose cluster allows it. May be repeated
+    /// Include this workload, fault or trial in every seed whose cluster allows it, together with any switch that it
+    /// needs. May be repeated
     #[arg(long, value_name = "SWITCH", value_parser = PossibleValuesParser::new(switches::NAMES))]
     with: Vec<String>,
     /// Leave out this workload, fault or trial. May be repeated
@@ -83,7 +84,7 @@ struct Args {
     #[arg(long, value_name = "N")]
     trace_lines: Option<usize>,
     /// Print the log messages of the simulated nodes and the injected faults to stderr, with the simulated time
-    #[arg(long, requires = "seed")]
+    #[arg(long, requires = "seed", conflicts_with_all = ["seeds", "minutes", "journal"])]
     log: bool,
     /// Format of the output
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
@@ -93,7 +94,10 @@ struct Args {
 impl Args {
     /// Returns the options of the run. A campaign replaces their seed.
     fn options(&self) -> SimOptions {
-        let forced_on = self.with.iter().map(|name| (name.clone(), true));
+        let implied =
+            switches::PREREQUISITES.iter().filter(|(name, _)| self.with.iter().any(|on| on == name));
+        let implied = implied.map(|(_, prerequisite)| (*prerequisite).to_owned());
+        let forced_on = self.with.iter().cloned().chain(implied).map(|name| (name, true));
         let forced_off = self.without.iter().map(|name| (name.clone(), false));
         SimOptions {
             seed: self.seed.unwrap_or(0),
@@ -225,6 +229,11 @@ fn run_one_seed(args: &Args) -> io::Result<bool> {
             report.switches.join(" ")
         ))?;
     }
+    for name in args.with.iter().filter(|name| report.failure.is_none() && !report.switches.contains(name)) {
+        eprintln!(
+            "warning: `{name}` stayed off, because this seed's cluster or its other switches rule it out"
+        );
+    }
     Ok(report.failure.is_none())
 }
 
@@ -284,6 +293,8 @@ fn shrink(args: &Args, nearby_seeds: u64) -> io::Result<bool> {
         report = Shrinker { run: &run, threads: args.threads(), nearby_seeds }
             .shrink(original, print_step)?
             .report;
+    } else {
+        eprintln!("the seed passes, so there is nothing to shrink");
     }
     args.output.print_report(&report)?;
     Ok(report.failure.is_none())
@@ -321,6 +332,14 @@ mod tests {
             assert!(Args::try_parse_from(["", flag, switches::NAMES[0]]).is_ok());
             assert!(Args::try_parse_from(["", flag, "no-such-switch"]).is_err());
         }
+    }
+
+    #[test]
+    fn forced_switch_turns_on_its_prerequisite_unless_that_is_forced_off() {
+        let kafka = |args: &[&str]| Args::parse_from(args).options().overrides.get("kafka").copied();
+        assert_eq!(kafka(&["", "--with=kafka-groups"]), Some(true));
+        assert_eq!(kafka(&["", "--with=kafka-groups", "--without=kafka"]), Some(false));
+        assert_eq!(kafka(&["", "--with=backups"]), None);
     }
 
     #[test]

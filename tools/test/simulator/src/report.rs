@@ -219,11 +219,19 @@ impl Summary {
         }
     }
 
-    /// Adds one seed's report. If it repeats a failed seed, it replaces the outcome of that seed.
+    /// Adds one seed's report. If it repeats a failed seed, it replaces the outcome of that seed. A seed that has
+    /// passed before, as in journals that were concatenated, counts only if it fails now.
     pub(crate) fn add(&mut self, report: &SeedReport) {
+        if self.history.has_run(report.seed)
+            && !self.failed.contains(&report.seed)
+            && report.failure.is_none()
+        {
+            return;
+        }
+        let has_run = self.history.has_run(report.seed);
         self.history.add(report);
         let earlier_failures = self.failed.extract_if(.., |seed| *seed == report.seed).count();
-        self.seeds += u64::from(earlier_failures == 0);
+        self.seeds += u64::from(earlier_failures == 0 && !has_run);
         match report.outcome {
             Outcome::Ok => self.ok += 1,
             Outcome::Thin => self.thin.push(report.seed),

@@ -118,6 +118,19 @@ pub(crate) const NAMES: &[&str] = &[
     "world-slow-disks",
 ];
 
+/// The switches that a seed can have only together with another one, each with that other switch.
+pub(crate) const PREREQUISITES: &[(&str, &str)] = &[
+    ("kafka-compaction", "kafka"),
+    ("kafka-groups", "kafka"),
+    ("key-flood", "core-apps"),
+    ("log-only-node", "state-machines"),
+    ("lost-records", "lost-majority"),
+    ("retention-for-snapshots", "state-machines"),
+    ("small-disks", "retention-by-size"),
+    ("state-loss", "state-machines"),
+    ("trial-idle-retention", "retention-by-age"),
+];
+
 /// The switches that the command line forces on (`true`) or off, by name.
 pub(crate) type Overrides = BTreeMap<String, bool>;
 

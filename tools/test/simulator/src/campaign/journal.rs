@@ -33,7 +33,7 @@ enum Line {
 pub(crate) struct Journal {
     file: File,
     /// The faults and marks that this part has named. Later lines omit their counts of zero, which are most of a report.
-    written_names: BTreeSet<String>,
+    written_names: [BTreeSet<String>; 2],
 }
 
 impl Journal {
@@ -49,12 +49,13 @@ impl Journal {
             .map_err(|error| io::Error::other(format!("another campaign may be using it: {error}")))?;
         let Contents { summary, options, intact_bytes } = replay(&file)?;
         if let Some(options) = options.filter(|options| *options != part.options) {
-            let message =
-                format!("its seeds ran with the options `{options}`. Use those, or another journal");
+            let described =
+                if options.is_empty() { "no options".into() } else { format!("the options `{options}`") };
+            let message = format!("its seeds ran with {described}. Do the same, or use another journal");
             return Err(io::Error::other(message));
         }
         file.set_len(intact_bytes)?;
-        let mut journal = Journal { file, written_names: BTreeSet::new() };
+        let mut journal = Journal { file, written_names: Default::default() };
         journal.append(&Line::Part(part.clone()))?;
         Ok((journal, summary))
     }
@@ -62,8 +63,10 @@ impl Journal {
     /// Records a seed. A failure is flushed to the disk, because it may have taken hours to find.
     pub(crate) fn add(&mut self, report: &SeedReport) -> io::Result<()> {
         let mut report = Box::new(report.clone());
-        for counts in [&mut report.faults, &mut report.marks] {
-            counts.retain(|name, count| self.written_names.insert(name.clone()) || *count > 0);
+        for (counts, written_names) in
+            [&mut report.faults, &mut report.marks].into_iter().zip(&mut self.written_names)
+        {
+            counts.retain(|name, count| written_names.insert(name.clone()) || *count > 0);
         }
         let has_failed = report.failure.is_some();
         self.append(&Line::Seed(report))?;
@@ -85,6 +88,9 @@ struct Contents {
 }
 
 fn replay(file: &File) -> io::Result<Contents> {
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
     let mut contents = Contents::default();
     let mut reader = BufReader::new(file);
     for number in 1_u64.. {
