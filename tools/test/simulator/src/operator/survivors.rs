@@ -85,6 +85,8 @@ fn is_complete(testbed: &Testbed, node: u64, replica: &Replica, records: Records
     (has_entries || records.may_be_lost_in(partition.get()))
         && has_state
         && replica.configuration().voters().contains(&NodeId(node))
+        // A new replica with an empty log has the initial configuration, which may list its predecessor.
+        && replica.configuration().contains(replica.member())
         && is_reliable(testbed, node)
 }
 

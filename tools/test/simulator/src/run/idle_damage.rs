@@ -97,7 +97,10 @@ pub(super) fn restart_with_foreign_states(run: &mut Run) -> CheckResult {
     let has_exited = |testbed: &Testbed| testbed.cluster.nodes[&id].process.is_none();
     let has_noticed = has_exited(testbed) || run.run_within(NOTICE_MAX_NS, has_exited)?;
     ensure(5, has_noticed, || format!("node {id} runs with the states of another cluster"))?;
-    run.testbed.keep_down(id)
+    run.testbed.keep_down(id)?;
+    // The final checks of a disk assume a clean stop.
+    run.testbed.checkers.ignore_disk(id);
+    Ok(())
 }
 
 /// Deletes the segment to which a leader writes, and then sends appends. The node must exit, because its writes
