@@ -614,11 +614,6 @@ impl Profile {
         self.nodes.iter().map(|node| self.election_timeout_of(*node)).max().unwrap_or(self.election_timeout)
     }
 
-    /// Returns the time between the starts of two scrub passes.
-    pub(crate) const fn scrub_interval(&self) -> Duration {
-        self.scrub_every
-    }
-
     /// Returns the longest time after which any node considers its disk stalled.
     pub(crate) fn stall_timeout(&self) -> Duration {
         2 * self.election_timeout_max()

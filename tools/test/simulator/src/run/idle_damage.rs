@@ -2,12 +2,12 @@
 //! so only an idle node shows whether it notices the damage by itself.
 
 use super::Run;
-use super::fault_free::{wait_for_convergence, wait_for_repairs};
+use super::fault_free::{REPAIR_MAX_NS, wait_for_convergence, wait_for_repairs};
 use crate::checkers::{CheckResult, ensure, snapshot_path, verify_snapshot};
 use crate::faults::basic::inject_corruption;
 use crate::measuring_writer::{MeasuringWriter, Series};
 use crate::testbed::Testbed;
-use crate::time::{SECOND, nanos};
+use crate::time::SECOND;
 use crate::wal_reader;
 use std::time::Duration;
 use tidelog::internal::identity::IdentityFile;
@@ -21,8 +21,6 @@ const IDENTITY: &str = "corruption: identity file";
 const DELETED_SEGMENT: &str = "directory: active segment deleted";
 
 const IDENTITY_PATH: &str = "/data/node/identity";
-/// The time limit for replacing a file, in addition to the interval between two passes of the scrubber.
-const REPLACE_MAX_NS: u64 = 10 * SECOND;
 /// The time limit for noticing a deleted segment or a foreign state. A WAL checks with a write, at most once a second.
 const NOTICE_MAX_NS: u64 = 3 * SECOND;
 const POLL_INTERVAL_NS: u64 = SECOND / 4;
@@ -41,7 +39,8 @@ pub(super) fn corrupt_idle_files(run: &mut Run) -> CheckResult {
     }
     flip_random_bit(testbed, id, IDENTITY_PATH, IDENTITY);
 
-    let deadline = testbed.now() + nanos(testbed.profile.scrub_interval()) + REPLACE_MAX_NS;
+    // A state machine may still fail some flushes, and each failed snapshot is retried only after seconds.
+    let deadline = testbed.now() + REPAIR_MAX_NS;
     while let Err(reason) = check_files(&run.testbed, id) {
         ensure(18, run.testbed.now() < deadline, || format!("node {id} does not replace {reason}"))?;
         run.run_for(POLL_INTERVAL_NS)?;
