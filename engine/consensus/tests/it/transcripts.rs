@@ -349,7 +349,7 @@ impl Interpreter {
             ["down", node, peer] => self.world.set_channel(number(node)?, number(peer)?, false),
             ["up", node, peer] => self.world.set_channel(number(node)?, number(peer)?, true),
             ["cut", node, peer] => self.world.cut_link(number(node)?, number(peer)?),
-            ["mend", node, peer] => self.world.mend_link(number(node)?, number(peer)?),
+            ["heal", node, peer] => self.world.heal_link(number(node)?, number(peer)?),
             ["congested", node, peer] => self.world.report_congestion(number(node)?, number(peer)?),
             ["beats", node, "lease", time, "among", nodes @ ..] => {
                 self.world.broadcast_shard_heartbeat(number(node)?, &numbers(nodes)?, duration(time)?)

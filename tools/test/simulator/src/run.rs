@@ -15,7 +15,7 @@ mod every_copy;
 mod fault_free;
 mod focus;
 mod hostile;
-mod idle_damage;
+mod idle_faults;
 mod kafka;
 mod logs;
 mod members;
@@ -175,9 +175,9 @@ fn run_destructive_trials(run: &mut Run) -> CheckResult {
         maybe_run_trial(run, "trial-unknown-effect", 5, unknown_effect::skip_entry_with_unknown_effect)?;
         fault_free::wait_for_convergence(run)?;
         maybe_run_trial(run, "trial-idle-retention", 50, logs::check_idle_retention)?;
-        maybe_run_trial(run, "trial-idle-corruption", 15, idle_damage::corrupt_idle_files)?;
-        maybe_run_trial(run, "trial-foreign-state", 15, idle_damage::restart_with_foreign_states)?;
-        maybe_run_trial(run, "trial-deleted-segment", 8, idle_damage::delete_active_segment)?;
+        maybe_run_trial(run, "trial-idle-corruption", 15, idle_faults::corrupt_idle_files)?;
+        maybe_run_trial(run, "trial-foreign-state", 15, idle_faults::restart_with_foreign_states)?;
+        maybe_run_trial(run, "trial-deleted-segment", 8, idle_faults::delete_active_segment)?;
     }
     Ok(())
 }
@@ -223,7 +223,7 @@ impl Run {
         testbed.fault_counts.declare(MarkedFaults::names());
         testbed.fault_counts.declare(Operator::names().chain([bare_majority::SERVED]));
         testbed.fault_counts.declare(progress::TRIALS);
-        testbed.fault_counts.declare(idle_damage::FAULTS);
+        testbed.fault_counts.declare(idle_faults::FAULTS);
         testbed.fault_counts.declare([
             restarts::CORRUPT_END,
             stalls::STALL_SURVIVED,

@@ -6,7 +6,7 @@ use tidelog_consensus::{Input, Observation};
 use tidelog_types::NodeId;
 
 impl World {
-    /// Cuts the link between two nodes. Both notice, and their packets to each other are lost until it is mended.
+    /// Cuts the link between two nodes. Both notice, and their packets to each other are lost until it is healed.
     pub fn cut_link(&mut self, a: u64, b: u64) {
         self.end_shard_heartbeats(a, b);
         for (id, peer) in [(a, b), (b, a)] {
@@ -16,7 +16,7 @@ impl World {
     }
 
     /// Gives two nodes a new connection. Their first packets on it arrive before any shard heartbeat.
-    pub fn mend_link(&mut self, a: u64, b: u64) {
+    pub fn heal_link(&mut self, a: u64, b: u64) {
         for (id, peer) in [(a, b), (b, a)] {
             self.cut_links.remove(&(id, peer));
             self.take_packets(id, peer, None);
@@ -25,9 +25,9 @@ impl World {
         self.exchange(&[a, b]);
     }
 
-    pub fn mend_all_links(&mut self) {
+    pub fn heal_all_links(&mut self) {
         while let Some((a, b)) = self.cut_links.first().copied() {
-            self.mend_link(a, b);
+            self.heal_link(a, b);
         }
     }
 

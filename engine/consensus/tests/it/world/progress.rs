@@ -17,7 +17,7 @@ impl World {
     /// Ends the faults, and checks the recovery: first with only `nodes` running, and then with all nodes. If the
     /// partition must wait for an operator, a recovery follows.
     pub fn check_progress(&mut self, nodes: &[u64]) -> Result<(), String> {
-        self.mend_all_links();
+        self.heal_all_links();
         self.end_all_shard_heartbeats();
         self.nodes.values_mut().for_each(|node| node.health = DiskState::default());
         let all_nodes = Vec::from_iter(self.node_ids().into_iter().filter(|id| !self.node(*id).is_destroyed));

@@ -40,7 +40,7 @@ impl Leader<'_> {
 
 /// The responses to a request that the rules allow.
 #[derive(Debug, Default)]
-pub(super) struct Verdict {
+pub(super) struct AllowedResponses {
     /// If there is any such reason, the request must be rejected.
     objections: Vec<Rejection>,
     /// The reasons for which a leader may reject the request, depending on what it remembers or estimates.
@@ -49,7 +49,7 @@ pub(super) struct Verdict {
     pub(super) original: Option<Receipt>,
 }
 
-impl Verdict {
+impl AllowedResponses {
     pub(super) fn reject_if(&mut self, condition: bool, reason: Rejection) {
         self.objections.extend(condition.then_some(reason));
     }
@@ -122,28 +122,28 @@ impl Rules {
         proposal: Proposal,
         admitted: Option<Admitted>,
         leader: &Leader,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) -> bool {
         let state = &self.state;
         let entry = if let Some(Admitted::New(entry)) = admitted { Some(entry) } else { None };
         let control = entry.map(|entry| entry.control);
         let is_part_of_restore =
             matches!(proposal, Proposal::Settings { .. } | Proposal::Compact { .. } | Proposal::Delete);
-        verdict.reject_if(state.is_restoring() && !is_part_of_restore, Rejection::Restoring);
+        responses.reject_if(state.is_restoring() && !is_part_of_restore, Rejection::Restoring);
         let has_effect = match proposal {
             Proposal::Append { batch, session, fence, expected_end, payload_crc, .. } => {
                 if let Some(request) = session {
-                    self.sessions.judge_append(request, batch, payload_crc, state.writer, leader, verdict);
+                    self.sessions.judge_append(request, batch, payload_crc, state.writer, leader, responses);
                 }
                 // A retry is never rejected as if it were new (invariant 21).
-                if verdict.original.is_none() {
-                    self.judge_append(fence, expected_end, leader, verdict);
+                if responses.original.is_none() {
+                    self.judge_append(fence, expected_end, leader, responses);
                 }
                 entry.is_some_and(|entry| (entry.batch, entry.fence) == (batch, fence))
             }
             Proposal::OpenSession { key, terms } => {
                 let victims =
-                    self.sessions.judge_opening(key, terms, state.writer.is_some(), leader, verdict);
+                    self.sessions.judge_opening(key, terms, state.writer.is_some(), leader, responses);
                 matches!(control, Some(Control::Session { key: opened, evicts, .. })
                     if opened == key && victims.contains(&evicts))
             }
@@ -153,28 +153,28 @@ impl Rules {
             }
             Proposal::AcquireWriter { key, token: requested, .. } => {
                 let newest = state.writer.unwrap_or(0);
-                self.sessions.judge_acquisition(key, newest, leader, verdict);
-                let is_stale = verdict.original.is_none() && requested.is_some_and(|token| token <= newest);
-                verdict.reject_if(is_stale, Rejection::TokenTooOld { newest });
+                self.sessions.judge_acquisition(key, newest, leader, responses);
+                let is_stale = responses.original.is_none() && requested.is_some_and(|token| token <= newest);
+                responses.reject_if(is_stale, Rejection::TokenTooOld { newest });
                 matches!(control, Some(Control::AcquireWriter { token, .. })
                     if token > newest && requested.is_none_or(|requested| requested == token))
             }
             Proposal::Trim { below, authority, .. } => {
-                self.judge_authority(authority, verdict);
-                self.judge_position(below, verdict);
+                self.judge_authority(authority, responses);
+                self.judge_position(below, responses);
                 if below.offset > state.start {
-                    self.judge_removal(below.offset, authority, leader.now, verdict);
+                    self.judge_removal(below.offset, authority, leader.now, responses);
                 }
                 new_start(control) == (below.offset > state.start).then_some(below.offset)
             }
-            Proposal::Compact { request, .. } => self.judge_compaction(request, control, leader, verdict),
+            Proposal::Compact { request, .. } => self.judge_compaction(request, control, leader, responses),
             Proposal::Seal { authority } => {
-                self.judge_authority(authority, verdict);
+                self.judge_authority(authority, responses);
                 control == state.sealed.is_none().then_some(Control::Seal)
             }
             Proposal::ClearAlarm { seen } => {
                 if let Some(alarm) = state.alarm {
-                    verdict.reject_if(
+                    responses.reject_if(
                         alarm.recovery_epoch > seen,
                         Rejection::Diverged { end: alarm.first_offset },
                     );
@@ -187,7 +187,7 @@ impl Rules {
                 control == is_newer.then_some(Control::Settings { version, settings })
             }
             Proposal::Cursor { name, at, expiry_ms, authority } => {
-                let (offset, token) = self.judge_cursor(name, at, authority, leader.now, verdict);
+                let (offset, token) = self.judge_cursor(name, at, authority, leader.now, responses);
                 self.has_cursor_after(
                     entry,
                     name,
@@ -197,7 +197,7 @@ impl Rules {
                 )
             }
         };
-        match (verdict.original, admitted) {
+        match (responses.original, admitted) {
             // The response to the opening of a session has only a position.
             (Some(original), Some(Admitted::Existing(receipt))) => match proposal {
                 Proposal::OpenSession { .. } => receipt.position == original.position,
@@ -214,49 +214,49 @@ impl Rules {
         fence: Option<Fence>,
         expected_end: Option<OffsetAndEpoch>,
         leader: &Leader,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) {
         let state = &self.state;
-        verdict.objections.extend(state.sealed.map(|end| Rejection::Sealed { end }));
+        responses.objections.extend(state.sealed.map(|end| Rejection::Sealed { end }));
         match (fence, state.writer) {
-            (Some(fence), _) => self.judge_fence(fence, verdict),
-            (None, Some(newest)) => verdict.reject_if(true, Rejection::TokenTooOld { newest }),
-            (None, None) => verdict.reject_if(state.settings().require_fence, Rejection::FenceRequired),
+            (Some(fence), _) => self.judge_fence(fence, responses),
+            (None, Some(newest)) => responses.reject_if(true, Rejection::TokenTooOld { newest }),
+            (None, None) => responses.reject_if(state.settings().require_fence, Rejection::FenceRequired),
         }
         if let Some(expected) = expected_end {
-            self.judge_lineage(expected, verdict);
-            verdict.reject_if(expected.offset != state.end, Rejection::Mismatch { end: state.end });
+            self.judge_lineage(expected, responses);
+            responses.reject_if(expected.offset != state.end, Rejection::Mismatch { end: state.end });
         }
         if let Some(quota) = state.settings().quota_bytes.map(u64::from) {
             let is_reached = self.record_bytes_from(state.start, leader) >= quota;
-            verdict.tolerate_if(is_reached, Rejection::QuotaExceeded { quota });
+            responses.tolerate_if(is_reached, Rejection::QuotaExceeded { quota });
         }
     }
 
     /// Judges whether a fence is current (invariants 13 and 44).
-    fn judge_fence(&self, fence: Fence, verdict: &mut Verdict) {
+    fn judge_fence(&self, fence: Fence, responses: &mut AllowedResponses) {
         if let Some(newest) = self.state.writer {
-            verdict.reject_if(fence != Fence::writer(newest), Rejection::TokenTooOld { newest });
-            verdict.reject_if(self.state.is_writer_restored, Rejection::FenceRequired);
+            responses.reject_if(fence != Fence::writer(newest), Rejection::TokenTooOld { newest });
+            responses.reject_if(self.state.is_writer_restored, Rejection::FenceRequired);
         } else {
             let newest = self.newest_token(fence.resource);
-            verdict.reject_if(fence.token < newest, Rejection::TokenTooOld { newest });
-            verdict.reject_if(fence.resource == ResourceId::WRITER, Rejection::FenceRequired);
+            responses.reject_if(fence.token < newest, Rejection::TokenTooOld { newest });
+            responses.reject_if(fence.resource == ResourceId::WRITER, Rejection::FenceRequired);
         }
     }
 
     /// Judges the authority for a trim or a seal (invariant 44).
-    fn judge_authority(&self, authority: Authority, verdict: &mut Verdict) {
+    fn judge_authority(&self, authority: Authority, responses: &mut AllowedResponses) {
         let has_writer = self.state.writer.is_some();
         let requires_fence = self.state.settings().require_fence;
         match authority {
-            Authority::None => verdict.reject_if(has_writer || requires_fence, Rejection::FenceRequired),
+            Authority::None => responses.reject_if(has_writer || requires_fence, Rejection::FenceRequired),
             Authority::Fence(fence) => {
-                self.judge_fence(fence, verdict);
+                self.judge_fence(fence, responses);
                 // Only a token with which somebody has appended has fenced the earlier writers of the records.
                 let is_foreign = !has_writer && fence.token != self.newest_token(fence.resource);
                 let has_records = self.state.end > Offset::ZERO;
-                verdict.reject_if(requires_fence && has_records && is_foreign, Rejection::FenceRequired);
+                responses.reject_if(requires_fence && has_records && is_foreign, Rejection::FenceRequired);
             }
             Authority::Force | Authority::Admin => {}
         }
@@ -264,29 +264,35 @@ impl Rules {
 
     /// Judges whether a position has diverged: the log has no entry of its recovery epoch, or a later recovery epoch
     /// began below its offset.
-    fn judge_lineage(&self, at: OffsetAndEpoch, verdict: &mut Verdict) {
+    fn judge_lineage(&self, at: OffsetAndEpoch, responses: &mut AllowedResponses) {
         let Some(epoch) = at.recovery_epoch else { return };
         let epochs = &self.state.recovery_epochs;
         if epoch != RecoveryEpoch(0) && epochs.iter().all(|(known, _)| *known != epoch) {
             let has_diverged = at.offset > Offset::ZERO || epoch > self.state.recovery_epoch();
-            verdict.reject_if(has_diverged, Rejection::Diverged { end: Offset::ZERO });
+            responses.reject_if(has_diverged, Rejection::Diverged { end: Offset::ZERO });
         } else if let Some(&(_, end)) = epochs.iter().find(|(later, _)| *later > epoch) {
-            verdict.reject_if(end < at.offset, Rejection::Diverged { end });
+            responses.reject_if(end < at.offset, Rejection::Diverged { end });
         }
     }
 
-    fn judge_position(&self, at: OffsetAndEpoch, verdict: &mut Verdict) {
-        self.judge_lineage(at, verdict);
-        verdict.reject_if(at.offset > self.state.end, Rejection::BeyondEnd { end: self.state.end });
+    fn judge_position(&self, at: OffsetAndEpoch, responses: &mut AllowedResponses) {
+        self.judge_lineage(at, responses);
+        responses.reject_if(at.offset > self.state.end, Rejection::BeyondEnd { end: self.state.end });
     }
 
     /// Judges the removal of the records below `end`. Only an admin may pass a cursor, and only that of a backup
     /// (invariants 42 and 55).
-    fn judge_removal(&self, end: Offset, authority: Authority, now: ReplicatedMs, verdict: &mut Verdict) {
+    fn judge_removal(
+        &self,
+        end: Offset,
+        authority: Authority,
+        now: ReplicatedMs,
+        responses: &mut AllowedResponses,
+    ) {
         for (&name, cursor) in self.state.cursors_at(now) {
             let may_pass = authority == Authority::Admin && name.is_for_backup();
             let offset = cursor.offset;
-            verdict.reject_if(offset < end && !may_pass, Rejection::HeldByCursor { name, offset });
+            responses.reject_if(offset < end && !may_pass, Rejection::HeldByCursor { name, offset });
         }
     }
 
@@ -297,24 +303,24 @@ impl Rules {
         at: Option<OffsetAndEpoch>,
         authority: Authority,
         now: ReplicatedMs,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) -> (Option<Offset>, u64) {
         let start = self.state.start;
         // The cursor of a backup is moved up to the start, instead of being rejected.
         let at = at.map(|at| if name.is_for_backup() && at.offset < start { start.into() } else { at });
         if let Some(at) = at {
-            self.judge_position(at, verdict);
-            verdict.reject_if(at.offset < start, Rejection::BelowStart { start });
+            self.judge_position(at, responses);
+            responses.reject_if(at.offset < start, Rejection::BelowStart { start });
         }
         let current = self.state.cursors_at(now).find(|(other, _)| **other == name);
         let mut token = current.map_or(0, |(_, cursor)| cursor.token);
         match authority {
-            Authority::None => verdict.reject_if(token > 0, Rejection::FenceRequired),
+            Authority::None => responses.reject_if(token > 0, Rejection::FenceRequired),
             Authority::Fence(fence) => {
                 if fence.resource == ResourceId::WRITER || self.newest_token(fence.resource) > 0 {
-                    self.judge_fence(fence, verdict);
+                    self.judge_fence(fence, responses);
                 }
-                verdict.reject_if(fence.token < token, Rejection::TokenTooOld { newest: token });
+                responses.reject_if(fence.token < token, Rejection::TokenTooOld { newest: token });
                 token = fence.token;
             }
             Authority::Force | Authority::Admin => {}
@@ -349,21 +355,21 @@ impl Rules {
         request: Compaction,
         control: Option<Control>,
         leader: &Leader,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) -> bool {
         let state = &self.state;
-        verdict.tolerated.extend([BAD_COMPACTION, Rejection::BelowStart { start: state.start }]);
+        responses.tolerated.extend([BAD_COMPACTION, Rejection::BelowStart { start: state.start }]);
         let last_carried = self.last_carried.filter(|(_, carried)| carried.cycle == request.cycle);
         if last_carried.is_some_and(|(index, _)| state.carried.is_some_and(|set| set.last == index)) {
             return control.is_none(); // the cycle has already ended
         }
-        self.judge_position(request.end, verdict);
-        self.judge_removal(request.end.offset, Authority::None, leader.now, verdict);
+        self.judge_position(request.end, responses);
+        self.judge_removal(request.end.offset, Authority::None, leader.now, responses);
         let has_same_settings = state.settings.is_some_and(|(version, settings)| {
             version == request.settings_version && settings.suspended == Suspended::Nothing
         });
-        verdict.reject_if(!has_same_settings && !state.is_restoring(), BAD_COMPACTION);
-        verdict.reject_if(state.carried.is_some_and(|set| set.last != request.replaces), BAD_COMPACTION);
+        responses.reject_if(!has_same_settings && !state.is_restoring(), BAD_COMPACTION);
+        responses.reject_if(state.carried.is_some_and(|set| set.last != request.replaces), BAD_COMPACTION);
         let Some(Control::LogStart { offset, carried: Some(set), .. }) = control else { return false };
         let mut covered_to = offset;
         for entry in &leader.log[set.first.prev().0 as usize..set.last.0 as usize] {
@@ -378,31 +384,31 @@ impl Rules {
     }
 
     /// Lists the objections to a carried entry. The entries of a cycle leave no gap (invariant 55).
-    fn judge_carried(&self, carried: Carried, leader: &Leader, verdict: &mut Verdict) {
+    fn judge_carried(&self, carried: Carried, leader: &Leader, responses: &mut AllowedResponses) {
         let end = self.state.end;
-        verdict.tolerated.push(BAD_COMPACTION);
-        verdict.reject_if(carried.offsets.end > end, Rejection::BeyondEnd { end });
+        responses.tolerated.push(BAD_COMPACTION);
+        responses.reject_if(carried.offsets.end > end, Rejection::BeyondEnd { end });
         if let Some((index, last)) = self.last_carried
             && index >= self.first_retained.max(leader.low_water)
             && last.cycle == carried.cycle
             && last.offsets.end < carried.offsets.end
         {
-            verdict.reject_if(carried.offsets.start != last.offsets.end, BAD_COMPACTION);
+            responses.reject_if(carried.offsets.start != last.offsets.end, BAD_COMPACTION);
         }
     }
 
     /// Lists the objections to an entry of a backup (invariants 37, 40 and 64). Returns whether it needs a new entry.
-    fn judge_import(&self, entry: &EntryMeta, leader: &Leader, verdict: &mut Verdict) -> bool {
+    fn judge_import(&self, entry: &EntryMeta, leader: &Leader, responses: &mut AllowedResponses) -> bool {
         let Model { start, end, imported, .. } = self.state;
-        verdict.reject_if(!self.state.is_restoring(), BAD_IMPORT);
+        responses.reject_if(!self.state.is_restoring(), BAD_IMPORT);
         if entry.offset < end && entry.offsets().end <= end {
             return false;
         }
-        verdict.reject_if(entry.offset != end, Rejection::Mismatch { end });
+        responses.reject_if(entry.offset != end, Rejection::Mismatch { end });
         if entry.batch.count > 0 {
             let passes_missing_chunk =
                 imported.received < imported.chunks && entry.offsets().end > imported.end;
-            verdict.reject_if(self.state.sealed.is_some() || passes_missing_chunk, BAD_IMPORT);
+            responses.reject_if(self.state.sealed.is_some() || passes_missing_chunk, BAD_IMPORT);
         }
         let (is_valid, is_new) = match entry.control {
             Control::None if entry.kind == RecordKind::Data => (
@@ -416,7 +422,7 @@ impl Rules {
                 (is_known || end == Offset::ZERO && imported.chunks == 0, !is_known)
             }
             Control::Import(Import::SnapshotChunk { number }) => {
-                verdict.reject_if(number > imported.received, Rejection::Mismatch { end });
+                responses.reject_if(number > imported.received, Rejection::Mismatch { end });
                 let is_known = number < imported.received;
                 (is_known || end == imported.end && number < imported.chunks, !is_known)
             }
@@ -427,7 +433,7 @@ impl Rules {
             Control::Seal => (true, self.state.sealed.is_none()),
             _ => (false, false),
         };
-        verdict.reject_if(!is_valid, BAD_IMPORT);
+        responses.reject_if(!is_valid, BAD_IMPORT);
         is_new
     }
 
@@ -480,13 +486,16 @@ impl World {
         result: Result<Admitted, Rejection>,
     ) {
         let Some((rules, leader, event)) = self.rules_of(id) else { return };
-        let mut verdict = Verdict::default();
-        let has_effect = rules.judge(proposal, result.ok(), &leader, &mut verdict);
+        let mut responses = AllowedResponses::default();
+        let has_effect = rules.judge(proposal, result.ok(), &leader, &mut responses);
         let is_allowed = match result {
-            Ok(_) => verdict.objections.is_empty() && has_effect,
-            Err(rejection) => verdict.allows(rejection),
+            Ok(_) => responses.objections.is_empty() && has_effect,
+            Err(rejection) => responses.allows(rejection),
         };
-        assert!(is_allowed, "{event}: node {id} answers {proposal:?}\nwith {result:?},\nagainst {verdict:?}");
+        assert!(
+            is_allowed,
+            "{event}: node {id} answers {proposal:?}\nwith {result:?},\nagainst {responses:?}"
+        );
     }
 
     /// Checks the response of node `id` to an entry from a backup or from a compaction cycle.
@@ -497,12 +506,12 @@ impl World {
         result: Result<Option<EntryMeta>, Rejection>,
     ) {
         let Some((rules, leader, event)) = self.rules_of(id) else { return };
-        let mut verdict = Verdict::default();
+        let mut responses = AllowedResponses::default();
         let has_effect = if let Control::Carried(carried) = entry.control {
-            rules.judge_carried(carried, &leader, &mut verdict);
+            rules.judge_carried(carried, &leader, &mut responses);
             true
         } else {
-            let is_new = rules.judge_import(entry, &leader, &mut verdict);
+            let is_new = rules.judge_import(entry, &leader, &mut responses);
             let content = |entry: EntryMeta| {
                 let timestamp = (entry.kind == RecordKind::Data).then_some(entry.timestamp);
                 (entry.offsets(), entry.control, timestamp)
@@ -510,12 +519,12 @@ impl World {
             result.ok().flatten().map(content) == is_new.then(|| content(*entry))
         };
         let is_allowed = match result {
-            Ok(_) => verdict.objections.is_empty() && has_effect,
-            Err(rejection) => verdict.allows(rejection),
+            Ok(_) => responses.objections.is_empty() && has_effect,
+            Err(rejection) => responses.allows(rejection),
         };
         assert!(
             is_allowed,
-            "{event}: node {id} answers the import of {entry:?}\nwith {result:?},\nagainst {verdict:?}"
+            "{event}: node {id} answers the import of {entry:?}\nwith {result:?},\nagainst {responses:?}"
         );
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The model forgets nothing. Where a replica may have pruned its session table, the model tolerates both responses.
 
-use super::rules::{Leader, Verdict};
+use super::rules::{AllowedResponses, Leader};
 use std::collections::BTreeMap;
 use tidelog_consensus::{Receipt, Rejection};
 use tidelog_types::{
@@ -175,16 +175,16 @@ impl SessionModel {
         key: SessionKey,
         retired: Rejection,
         now: ReplicatedMs,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) -> Option<&Session> {
         let session = self.sessions.values().rfind(|session| session.key == key)?;
         if session.is_open(now) {
-            verdict.tolerate_if(self.may_be_dropped(session), retired);
-            verdict.original = Some(session.receipt);
+            responses.tolerate_if(self.may_be_dropped(session), retired);
+            responses.original = Some(session.receipt);
             return Some(session);
         }
         let is_remembered = now.0 < session.expires_at_ms().saturating_add(ACQUISITION_RETENTION_MS);
-        verdict.reject_if(session.is_acquisition() && is_remembered, retired);
+        responses.reject_if(session.is_acquisition() && is_remembered, retired);
         None
     }
 
@@ -194,10 +194,10 @@ impl SessionModel {
         key: SessionKey,
         newest: u64,
         leader: &Leader,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) {
-        let holder = self.judge_key(key, Rejection::TokenTooOld { newest }, leader.now, verdict);
-        verdict.reject_if(holder.is_some_and(|session| !session.is_acquisition()), Rejection::KeyInUse);
+        let holder = self.judge_key(key, Rejection::TokenTooOld { newest }, leader.now, responses);
+        responses.reject_if(holder.is_some_and(|session| !session.is_acquisition()), Rejection::KeyInUse);
     }
 
     /// Judges a request to open a session. Returns the sessions of which the new one must evict one, where `None`
@@ -208,9 +208,9 @@ impl SessionModel {
         terms: SessionTerms,
         has_writer: bool,
         leader: &Leader,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) -> [Option<SessionId>; 2] {
-        if self.judge_key(key, Rejection::SessionExpired, leader.now, verdict).is_some() {
+        if self.judge_key(key, Rejection::SessionExpired, leader.now, responses).is_some() {
             return [None; 2];
         }
         let open = self.open_sessions(leader.now);
@@ -218,7 +218,7 @@ impl SessionModel {
             && terms.key == KeyKind::Producer
         {
             let newest = u64::from(other_epoch.key.0 as u16);
-            verdict.reject_if(other_epoch.key > key, Rejection::TokenTooOld { newest });
+            responses.reject_if(other_epoch.key > key, Rejection::TokenTooOld { newest });
             return [Some(other_epoch.id()); 2];
         }
         let with_slot = open.clone().filter(|session| !session.is_acquisition());
@@ -242,8 +242,8 @@ impl SessionModel {
             open.filter(|session| has_writer && !session.requests.is_empty()).max_by_key(|s| s.last_index());
         let victim = longest_idle_except(self.writer_session);
         let cautious_victim = longest_idle_except(newest_user.map(Session::id));
-        verdict.reject_if(victim.is_none(), Rejection::SessionsFull { until_ms: 0 });
-        verdict.tolerate_if(cautious_victim.is_none(), Rejection::SessionsFull { until_ms: 0 });
+        responses.reject_if(victim.is_none(), Rejection::SessionsFull { until_ms: 0 });
+        responses.tolerate_if(cautious_victim.is_none(), Rejection::SessionsFull { until_ms: 0 });
         [victim, cautious_victim.or(victim)]
     }
 
@@ -262,32 +262,34 @@ impl SessionModel {
         payload_crc: u32,
         writer: Option<u64>,
         leader: &Leader,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) {
         let Some(session) = self.sessions.get(&request.session).filter(|s| s.is_open(leader.now)) else {
-            return verdict.reject_if(true, Rejection::SessionExpired);
+            return responses.reject_if(true, Rejection::SessionExpired);
         };
-        verdict.tolerate_if(self.may_be_dropped(session), Rejection::SessionExpired);
+        responses.tolerate_if(self.may_be_dropped(session), Rejection::SessionExpired);
         let next_slot = session.requests.len();
         let gap = Rejection::SequenceGap { expected: Sequence(next_slot as u64 + 1) };
         let (slot, tag) = if batch.format == BatchHead::KAFKA {
             let sequence = ProducerSequence::from(request.sequence);
-            (self.slot_of_batch(session, sequence, batch.count, leader, gap, verdict), sequence.first)
+            (self.slot_of_batch(session, sequence, batch.count, leader, gap, responses), sequence.first)
         } else {
             ((request.sequence.0 as usize).checked_sub(1), payload_crc)
         };
-        let Some(slot) = slot.filter(|slot| *slot <= next_slot) else { return verdict.reject_if(true, gap) };
+        let Some(slot) = slot.filter(|slot| *slot <= next_slot) else {
+            return responses.reject_if(true, gap);
+        };
         let Some(original) = session.requests.get(slot) else {
             let is_superseded = session.is_acquisition() && Some(session.receipt.token) < writer;
-            return verdict.reject_if(is_superseded, Rejection::SessionExpired);
+            return responses.reject_if(is_superseded, Rejection::SessionExpired);
         };
-        verdict.original = Some(original.receipt);
-        verdict.reject_if(
+        responses.original = Some(original.receipt);
+        responses.reject_if(
             (original.tag, original.receipt.count) != (tag, batch.count),
             Rejection::SequenceReused { offset: original.receipt.offset },
         );
-        verdict.tolerate_if(session.may_forget(slot), Rejection::SequenceTooOld);
-        verdict.tolerate_if(session.may_forget(slot) && batch.format == BatchHead::KAFKA, gap);
+        responses.tolerate_if(session.may_forget(slot), Rejection::SequenceTooOld);
+        responses.tolerate_if(session.may_forget(slot) && batch.format == BatchHead::KAFKA, gap);
     }
 
     /// Returns the slot among the session's requests that a Kafka batch takes, or that its first attempt took.
@@ -298,7 +300,7 @@ impl SessionModel {
         count: u32,
         leader: &Leader,
         gap: Rejection,
-        verdict: &mut Verdict,
+        responses: &mut AllowedResponses,
     ) -> Option<usize> {
         let Some(last) = session.requests.last() else {
             // A new epoch begins at 0, as long as the leader's table has the session of the earlier epoch.
@@ -306,7 +308,7 @@ impl SessionModel {
             let Position { generation, .. } = session.receipt.position;
             let knows_earlier_epoch =
                 generation == leader.generation && self.sessions.len() < SWEEP_SESSIONS_MIN;
-            verdict.tolerate_if(skips_records, gap);
+            responses.tolerate_if(skips_records, gap);
             return (sequence.may_start_session && !(skips_records && knows_earlier_epoch)).then_some(0);
         };
         if last.tag.wrapping_add(last.receipt.count) % (1 << 31) == sequence.first {

@@ -122,7 +122,7 @@ impl World {
         // Only the rejection of a later round proves the loss.
         world.advance_time(HEARTBEAT_INTERVAL * 3);
         world.tick(leader);
-        world.mend_link(leader, id);
+        world.heal_link(leader, id);
         world.settle(&[leader, id]);
         let mut peers = world.node(leader).replica.iter().flat_map(|replica| replica.followers());
         assert!(

@@ -1,4 +1,4 @@
-//! Repeated starts on a WAL whose end was damaged after a clean stop.
+//! Repeated starts on a WAL whose end was corrupted after a clean stop.
 //!
 //! The [fault atlas](crate::corruption) never corrupts the last batches of a WAL, because it requires all corruption to
 //! be repaired. However, a recovery makes most of its decisions about exactly those batches. Some runs therefore end
@@ -13,26 +13,27 @@ use crate::testbed::Testbed;
 use crate::wal_reader::{self, kind};
 use tidelog_types::{Index, PartitionId};
 
-/// The damage begins in one of this many last batches, or at the last batch that is needed. After a clean stop, a WAL
-/// ends with a checkpoint's chunk, its end record and a sync marker, which records that the earlier batches were fsynced.
+/// The corruption begins in one of this many last batches, or at the last batch that is needed. After a clean stop, a
+/// WAL ends with a checkpoint's chunk, its end record and a sync marker, which records that the earlier batches were
+/// fsynced.
 const LAST_BATCHES: usize = 4;
 
 /// The name of this fault in reports.
 pub(super) const CORRUPT_END: &str = "restarts: after corruption of a last batch";
 
-/// What has happened to the first batch that is damaged.
+/// The kind of corruption in the first affected batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Damage {
+enum Corruption {
     /// A bit has flipped in the payload of the data entry with this partition and index.
     Payload((u64, u64)),
     Other,
 }
 
-/// Damages the end of each stopped node's WAL, and starts the node repeatedly. The nodes never run a tick.
+/// Corrupts the end of each stopped node's WAL, and starts the node repeatedly. The nodes never run a tick.
 pub(super) fn restart_on_corrupt_ends(testbed: &mut Testbed) -> CheckResult {
     for id in testbed.profile.nodes.clone() {
-        let Some(damage) = damage_end(testbed, id) else { continue };
-        if start_and_kill(testbed, id, Some(damage))?.is_some() {
+        let Some(corruption) = corrupt_end(testbed, id) else { continue };
+        if start_and_kill(testbed, id, Some(corruption))?.is_some() {
             continue;
         }
         testbed.fault_counts.record(CORRUPT_END);
@@ -46,8 +47,8 @@ pub(super) fn restart_on_corrupt_ends(testbed: &mut Testbed) -> CheckResult {
 }
 
 /// Flips a bit in one of the last batches of the WAL of shard 0, or erases it. The batches after it may be erased too.
-/// Returns `None` if nothing could be damaged.
-fn damage_end(testbed: &mut Testbed, id: u64) -> Option<Damage> {
+/// Returns `None` if nothing could be corrupted.
+fn corrupt_end(testbed: &mut Testbed, id: u64) -> Option<Corruption> {
     let Testbed { checkers, world, random, .. } = testbed;
     let disk = checkers.disk((id, 0))?;
     let batches = Vec::from_iter(disk.batches().iter().filter(|batch| batch.epoch == disk.epoch()));
@@ -69,12 +70,12 @@ fn damage_end(testbed: &mut Testbed, id: u64) -> Option<Damage> {
     let entry = disk.entries_in(&(lsn..lsn + 1)).find(is_data);
     let payload = entry
         .and_then(|entry| Some((entry, locate_entry_byte(world, (id, 0), lsn, entry, RecordPart::Payload)?)));
-    let (damage, (path, offset)) =
+    let (corruption, (path, offset)) =
         match payload.filter(|_| erased.len() < batches.len() - first && random.coin()) {
-            Some((entry, location)) => (Damage::Payload(entry), location),
+            Some((entry, location)) => (Corruption::Payload(entry), location),
             None => {
                 let (path, offset) = locate(batches[first])?;
-                (Damage::Other, (path, offset + random.below(batches[first].records_end)))
+                (Corruption::Other, (path, offset + random.below(batches[first].records_end)))
             }
         };
     world.flip_bit(id, path, offset).then_some(())?;
@@ -82,17 +83,17 @@ fn damage_end(testbed: &mut Testbed, id: u64) -> Option<Damage> {
         let (path, offset) = locate(batch)?;
         world.write_raw(id, path, offset, &vec![0; (batch.end - batch.lsn) as usize]).then_some(())
     })?;
-    Some(damage)
+    Some(corruption)
 }
 
 /// Starts a node, and kills it before its first tick. Returns the reason if the start was rejected.
 fn start_and_kill(
     testbed: &mut Testbed,
     id: u64,
-    new_damage: Option<Damage>,
+    new_corruption: Option<Corruption>,
 ) -> Result<Option<String>, Violation> {
     let exit = testbed.start_process(id, None);
-    check_recovered_logs(testbed, id, new_damage)?;
+    check_recovered_logs(testbed, id, new_corruption)?;
     testbed.cluster.reap_process(id);
     testbed.world.kill(id);
     match exit {
@@ -105,7 +106,7 @@ fn start_and_kill(
 
 /// Checks that a node that has started knows all entries that were on its disk. The first start must also know that they
 /// were completely written, whereas a later one may find only the note that the first has left in their place.
-fn check_recovered_logs(testbed: &Testbed, id: u64, new_damage: Option<Damage>) -> CheckResult {
+fn check_recovered_logs(testbed: &Testbed, id: u64, new_corruption: Option<Corruption>) -> CheckResult {
     for (partition, log) in testbed.checkers.disk((id, 0)).into_iter().flat_map(|disk| disk.logs()) {
         let Some(replica) = testbed.cluster.replica(id, PartitionId(partition)) else { continue };
         let last = replica.watermarks().last.0;
@@ -113,7 +114,7 @@ fn check_recovered_logs(testbed: &Testbed, id: u64, new_damage: Option<Damage>) 
         ensure(
             9,
             last >= log.last()
-                && (new_damage.is_none()
+                && (new_corruption.is_none()
                     || suspect <= log.live_entries().filter(|(_, entry)| entry.lost).count() as u64),
             || {
                 format!(
@@ -122,8 +123,8 @@ fn check_recovered_logs(testbed: &Testbed, id: u64, new_damage: Option<Damage>) 
                 )
             },
         )?;
-        let unknown = match new_damage {
-            Some(Damage::Payload((damaged, index))) if damaged == partition => {
+        let unknown = match new_corruption {
+            Some(Corruption::Payload((affected, index))) if affected == partition => {
                 replica.log().unknown_from(Index(index)).filter(|unknown| unknown.0 == index)
             }
             _ => None,

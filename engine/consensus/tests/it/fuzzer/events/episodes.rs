@@ -17,9 +17,9 @@ pub(super) enum Episode {
     Links,
     /// An election on slow disks, which replaces a leader that has uncommitted entries.
     Election,
-    /// Entries that reach few replicas, and are then damaged on the leader.
-    DamagedTail,
-    /// Membership changes, whose entries may then be damaged.
+    /// Entries that reach few replicas, and are then corrupted on the leader.
+    CorruptTail,
+    /// Membership changes, whose entries may then be corrupted.
     Members,
     /// A peer that falls behind the log start, and catches up.
     CatchUp,
@@ -35,7 +35,7 @@ pub(super) const KINDS: [(Kind, u64, u64); 9] = [
     (Kind::Episode(Episode::Transfer), 5, 1),
     (Kind::Episode(Episode::Links), 4, 1),
     (Kind::Episode(Episode::Election), 6, 1),
-    (Kind::Episode(Episode::DamagedTail), 6, 1),
+    (Kind::Episode(Episode::CorruptTail), 6, 1),
     (Kind::Episode(Episode::Members), 7, 1),
     (Kind::Episode(Episode::CatchUp), 6, 1),
     (Kind::Episode(Episode::IdleTrim), 4, 1),
@@ -79,7 +79,7 @@ impl Scenario {
             Episode::Transfer => script.transfer(),
             Episode::Links => script.links(),
             Episode::Election => script.election(),
-            Episode::DamagedTail => script.damaged_tail(),
+            Episode::CorruptTail => script.corrupt_tail(),
             Episode::Members => script.members(),
             Episode::CatchUp => script.catch_up(),
             Episode::IdleTrim => script.idle_trim(),
@@ -107,7 +107,7 @@ impl Script<'_> {
                 6 => self.propose(),
                 7 => self.on_group("exchange"),
                 8 => self.add(format!("beats-end {leader} {peer}")),
-                9 => self.add(format!("mend {leader} {peer}")),
+                9 => self.add(format!("heal {leader} {peer}")),
                 10 => {
                     self.add(format!("restart {leader}"));
                     self.for_others(|other| format!("over {leader} {other} {generation}"));
@@ -160,7 +160,7 @@ impl Script<'_> {
             self.maybe(30, format!("exchange {}", self.all));
         }
         self.maybe(80, format!("disk {leader} steady"));
-        self.maybe(80, format!("mend {leader} {peer}"));
+        self.maybe(80, format!("heal {leader} {peer}"));
     }
 
     fn election(&mut self) {
@@ -193,7 +193,7 @@ impl Script<'_> {
         self.add("beats-end".to_owned());
     }
 
-    fn damaged_tail(&mut self) {
+    fn corrupt_tail(&mut self) {
         let leader = self.leader;
         let first = self.next_index();
         for _ in 0..1 + self.dice.below(2) {
@@ -291,7 +291,7 @@ impl Script<'_> {
         }
         self.propose();
         self.add(settle);
-        self.add(format!("mend {leader} {peer}"));
+        self.add(format!("heal {leader} {peer}"));
         for _ in 0..self.dice.below(4) {
             self.add(format!("durable {peer} all"));
             self.add(format!("exchange {leader} {peer}"));

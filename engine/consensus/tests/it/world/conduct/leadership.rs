@@ -29,7 +29,7 @@ pub(super) struct Leadership {
     transfer: Option<(Monotonic, Index)>,
 }
 
-/// What a leader has been told about one peer.
+/// The inputs that a leader has received about one peer.
 #[derive(Clone, Debug, Default)]
 pub(in crate::world) struct Follower {
     /// Whether the peer has responded on the current channel, and has not announced since that it stopped following.

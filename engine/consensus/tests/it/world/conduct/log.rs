@@ -18,7 +18,7 @@ fn has_configuration_from(disk: &Disk, first: Index) -> bool {
     entries_from(disk, first).iter().any(|entry| entry.meta.kind == RecordKind::Configuration)
 }
 
-/// Checks that a follower with a full disk is told to accept entries that lead to a log start, if that releases at
+/// Checks that a follower with a full disk is asked to accept entries that lead to a log start, if that releases at
 /// least twice their bytes. The check applies only where the leader knows the sizes exactly.
 pub(super) fn check_space_hint(append: &Append, replica: &Replica, disk: &Disk, event: &str) {
     let are_sizes_exact =

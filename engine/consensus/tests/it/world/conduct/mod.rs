@@ -1,6 +1,6 @@
-//! Checks the conduct of each replica: whether what it does follows from what it was told.
+//! Checks the conduct of each replica: whether its actions follow from its inputs.
 //!
-//! The [checker](super::checker) finds the damage that a broken rule has done, which may take a rare coincidence. These
+//! The [checker](super::checker) finds the consequences of a broken rule, which may take a rare coincidence. These
 //! checks state the rules of `docs/internals/design` themselves, and fail in the step that breaks one. A [`Witness`]
 //! records the inputs of one replica since its start, and shares no state with that replica.
 
@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use tidelog_consensus::{Effects, LogOpKind, Member, MissingReason, RepairMessage};
 use tidelog_types::{Generation, Monotonic, Position};
 
-/// What one replica has been told, and has done, since its start.
+/// The record of one replica's inputs and actions since its start.
 #[derive(Clone, Debug, Default)]
 pub struct Witness {
     /// The replica helps to elect nobody before this time.

@@ -1,5 +1,5 @@
-//! Damages the files of a cluster that has no more clients. Under load, a node soon replaces most of its files anyway,
-//! so only an idle node shows whether it notices the damage by itself.
+//! Corrupts or deletes the files of a cluster that has no more clients. Under load, a node soon replaces most of its
+//! files anyway, so only an idle node shows whether it notices the fault by itself.
 
 use super::Run;
 use super::fault_free::{REPAIR_MAX_NS, wait_for_convergence, wait_for_repairs};
