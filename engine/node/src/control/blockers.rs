@@ -40,6 +40,12 @@ impl BlockerTracker {
         self.steps = steps.map(|step| (step, self.steps.get(&step).copied().unwrap_or(now))).collect();
     }
 
+    /// Returns the time at which the current step of a partition's move request was first seen.
+    pub(super) fn step_started_at(&self, partition: PartitionId) -> Option<Monotonic> {
+        let ((found, ..), started_at) = self.steps.range((partition, 0, Position::ZERO)..).next()?;
+        (*found == partition).then_some(*started_at)
+    }
+
     /// Returns status entries for the blockers and the idle move requests.
     pub(super) fn wait_statuses(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
         let wait_status = |kind: &str,

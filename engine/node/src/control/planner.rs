@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::RECOVERY_GENERATION_GAP;
 use tidelog_metadata::{
-    Command, CoreMembers, DirectoryRegistration, LearnerTracker, Members, PartitionMap, PlacementNode,
+    Command, CoreMembers, DirectoryRegistration, LearnerTracker, Members, MoveReason, PartitionMap, PlacementNode,
     Presence, directory_tag, next_core_members, plan, plan_leaders,
 };
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
@@ -205,7 +205,7 @@ impl Planner {
         }
         self.blockers.update(now, map, placement_nodes);
         // The map accepts only the first planned change for each partition.
-        let planned_changes =
+        let mut planned_changes =
             [self.stray_learners.plan(map), plan(map, placement_nodes, disconnected_nodes)].concat();
         let preferred_leaders =
             if planned_changes.is_empty() { plan_leaders(map, placement_nodes) } else { Vec::new() };
@@ -222,12 +222,30 @@ impl Planner {
         };
         self.cooldown_until =
             now.after(cooldown * u32::try_from(map.partition_count() / PARTITIONS_PER_COOLDOWN).unwrap_or(0));
+        planned_changes.retain(|change| !self.awaits_target(now, map, placement_nodes, change.partition));
         for change in &planned_changes {
             tracing::info!(partition = %change.partition, voters = ?change.voters, reason = %change.reason, "planned a move of the partition");
         }
         let leaders_command =
             (!preferred_leaders.is_empty()).then_some(Command::SetPreferredLeaders(preferred_leaders));
         (!planned_changes.is_empty()).then_some(Command::Plan(planned_changes)).or(leaders_command)
+    }
+
+    /// Whether an operator has only just requested a move to a node that is not up yet, so that the move must not be
+    /// cancelled. A node responds to the operator as soon as it starts, which is before this leader hears of it.
+    fn awaits_target(
+        &self,
+        now: Monotonic,
+        map: &PartitionMap,
+        placement_nodes: &BTreeMap<NodeId, PlacementNode>,
+        partition: PartitionId,
+    ) -> bool {
+        let is_down = |node: &NodeId| placement_nodes.get(node).is_some_and(|placement| !placement.is_up);
+        map.move_request(partition).is_some_and(|request| {
+            request.reason == MoveReason::Operator
+                && request.targets_and_sources().0.iter().any(is_down)
+                && self.blockers.step_started_at(partition).is_some_and(|start| now.since(start) < ABSENT_AFTER)
+        })
     }
 }
 
@@ -409,6 +427,25 @@ mod tests {
         };
         assert!(!is_drained(&[(2, 3, true), (4, 3, true)]));
         assert!(is_drained(&[(2, 3, true), (4, 3, false)]));
+    }
+
+    /// Regression: an operator started a node after a long outage and moved a replica to it at once. The move was
+    /// accepted and then cancelled, because the core's leader had not heard of the node yet.
+    #[test]
+    fn requested_move_is_cancelled_only_after_its_target_has_had_time_to_connect() {
+        let mut cluster = Cluster::new(4, &[&[1, 2, 3]]);
+        cluster.report_members(&replicas([FakeReplica::leader(&[1, 2, 3])]));
+        cluster.apply([Command::RegisterNodes((1..=4).map(registration_of).collect())]);
+        cluster.peers.on_disconnected(NodeId(4));
+        let mut planner = Planner::default();
+        let core = FakeReplica::leader(&[1, 2, 3]).with_learner(4);
+        check(&mut planner, 0, &cluster, &core);
+        cluster.apply([Command::Move { partition: PartitionId(0), from: NodeId(1), to: NodeId(4) }]);
+        let is_cancelled = |ms| {
+            let commands = check(&mut planner, ms, &cluster, &core).commands;
+            commands.iter().any(|command| matches!(command, Command::Plan(_)))
+        };
+        assert_eq!([20_000, 29_000, 30_000].map(is_cancelled), [false, false, true]);
     }
 
     #[test]
