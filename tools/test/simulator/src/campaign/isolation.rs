@@ -43,45 +43,53 @@ fn report_of(command: &mut Command, options: &SimOptions) -> io::Result<SeedRepo
         let lines = Vec::from_iter(stderr.lines().filter(|line| !line.is_empty()));
         let last_lines = lines[lines.len().saturating_sub(QUOTED_LINES)..].join(" ");
         let message = format!("the seed's process ended without a report ({}): {last_lines}", output.status);
-        let failure = Failure::new(PANIC_INVARIANT, NoticedBy::Campaign, message, options.replay_command());
-        SeedReport {
-            seed: options.seed,
-            outcome: Outcome::Failed,
-            failure: Some(failure),
-            ..SeedReport::default()
-        }
+        unfinished_report(options, message)
     }))
 }
 
-/// Runs a seed in this process, which must do nothing else meanwhile. Ends the process if the seed blocks, or needs
-/// more CPU time than `cpu_limit`.
-pub(crate) fn run_with_watchdog(options: &SimOptions, cpu_limit: Duration) -> SeedReport {
-    let started_at = cpu_time();
-    let (running, has_ended) = mpsc::channel();
-    std::thread::spawn(move || watch(&has_ended, cpu_limit));
-    let report = run_seed(options);
-    drop(running);
-    SeedReport { cpu_ms: (cpu_time() - started_at).as_millis() as u64, ..report }
+/// The report of a seed that did not reach its end.
+fn unfinished_report(options: &SimOptions, message: String) -> SeedReport {
+    let failure = Failure::new(PANIC_INVARIANT, NoticedBy::Campaign, message, options.replay_command());
+    SeedReport { seed: options.seed, outcome: Outcome::Failed, failure: Some(failure), ..SeedReport::default() }
 }
 
-/// Watches the process until the sender of `has_ended` is dropped.
-fn watch(has_ended: &Receiver<()>, cpu_limit: Duration) {
+/// Runs a seed in this process, which must do nothing else meanwhile. If the seed blocks, or needs more CPU time than
+/// `cpu_limit`, another thread passes the failure to `print` and ends the process.
+pub(crate) fn run_with_watchdog(
+    options: &SimOptions,
+    cpu_limit: Duration,
+    print: impl FnOnce(&SeedReport) -> io::Result<()> + Send + 'static,
+) -> SeedReport {
+    let started_at = cpu_time();
+    let timed = move |report| SeedReport { cpu_ms: (cpu_time() - started_at).as_millis() as u64, ..report };
+    let (running, has_ended) = mpsc::channel();
+    let watched_options = options.clone();
+    std::thread::spawn(move || {
+        if let Some(message) = watch(&has_ended, cpu_limit) {
+            // Printing fails if the campaign was killed and has closed the pipe.
+            drop(print(&timed(unfinished_report(&watched_options, message))));
+            std::process::exit(1);
+        }
+    });
+    let report = run_seed(options);
+    drop(running);
+    timed(report)
+}
+
+/// Watches the process until the sender of `has_ended` is dropped, or returns the reason why the seed must be stopped.
+fn watch(has_ended: &Receiver<()>, cpu_limit: Duration) -> Option<String> {
     let mut used = cpu_time();
     let mut idle_checks = 0;
     while has_ended.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let used_before = std::mem::replace(&mut used, cpu_time());
         idle_checks = if used - used_before < IDLE_CPU_TIME { idle_checks + 1 } else { 0 };
-        let reason = if used > cpu_limit {
-            format!("has not ended within {} CPU seconds (--cpu-limit)", cpu_limit.as_secs())
+        if used > cpu_limit {
+            return Some(format!("the seed has not ended within {} CPU seconds (--cpu-limit)", cpu_limit.as_secs()));
         } else if idle_checks >= IDLE_CHECKS_MAX {
-            "is blocked".to_owned()
-        } else {
-            continue;
-        };
-        // Unlike `eprintln!`, this does not panic if the campaign was killed and has closed the pipe.
-        drop(io::Write::write_all(&mut io::stderr(), format!("error: the seed {reason}\n").as_bytes()));
-        std::process::exit(1);
+            return Some("the seed is blocked".to_owned());
+        }
     }
+    None
 }
 
 fn cpu_time() -> Duration {

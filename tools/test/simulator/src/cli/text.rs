@@ -64,11 +64,11 @@ pub(super) fn print_summary(summary: &Summary) -> io::Result<()> {
 }
 
 fn print_coverage(summary: &Summary) -> io::Result<()> {
-    let join = |counts: &std::collections::BTreeMap<String, u64>| {
-        Vec::from_iter(counts.iter().map(|(name, count)| format!("{name} {count}"))).join("; ")
-    };
-    print(format!("faults fired (times): {}", join(&summary.faults)))?;
-    print(format!("switches on (seeds): {}", join(&summary.switches)))?;
+    let tables = [("faults fired (times):", &summary.faults), ("switches on (seeds):", &summary.switches)];
+    for (title, counts) in tables {
+        print(title.to_owned())?;
+        counts.iter().try_for_each(|(name, count)| print(format!("  {count:>14}  {name}")))?;
+    }
     print("coverage marks reached (seeds, times):".to_owned())?;
     for (name, reached) in summary.marks.iter().filter(|(_, reached)| reached.times > 0) {
         print(format!("  {:>5} {:>8}  {name}", reached.seeds, reached.times))?;
