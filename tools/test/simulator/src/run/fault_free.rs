@@ -285,24 +285,8 @@ fn has_quiesced_former_member(testbed: &Testbed) -> bool {
 pub(super) fn stop_all(run: &mut Run) -> CheckResult {
     let Testbed { cluster, checkers, .. } = &run.testbed;
     cluster.nodes.values().try_for_each(|node| checkers.check_scrubbers(node))?;
-    // A WAL writes no last checkpoint if its epoch is short, or if its disk is small or was full a moment ago.
-    let owes_checkpoint = |wal: &Wal| wal.stats().checkpoints > 0 && !wal.is_short_of_space();
-    let mut checked_nodes = cluster.running_nodes();
-    checked_nodes.retain(|_| cluster.profile.disk_bytes.is_none());
-    checked_nodes.retain(|id| {
-        let mut shards = cluster.nodes[id].process.iter().flat_map(Process::shards);
-        shards.all(|shard| shard.wal().is_some_and(owes_checkpoint))
-    });
-    // Nobody repairs the log that a removed replica has left behind.
-    let mut abandoned_entries = Vec::new();
-    for ((id, _), disk) in checkers.disks() {
-        let left_logs =
-            disk.logs().filter(|(partition, _)| cluster.replica(id, PartitionId(*partition)).is_none());
-        for (partition, log) in left_logs.filter(|_| cluster.nodes[&id].process.is_some()) {
-            let lost = log.live_entries().filter(|(_, entry)| entry.lost);
-            abandoned_entries.extend(lost.map(|(index, _)| (id, partition, index)));
-        }
-    }
+    let checked_nodes = nodes_owing_checkpoint(&run.testbed);
+    let abandoned_entries = corrupt_entries_of_removed_replicas(&run.testbed);
     run.testbed.lost_entries.extend(abandoned_entries);
     run.testbed.begin_shutdown();
     let deadline = run.testbed.now() + nanos(STOP_MAX);
@@ -313,4 +297,31 @@ pub(super) fn stop_all(run: &mut Run) -> CheckResult {
         run.testbed.checkers.check_clean_stop(id)?;
     }
     Ok(())
+}
+
+/// Returns the nodes that must write a checkpoint when they stop. A WAL writes none if its epoch is short, or if its
+/// disk is small or was full a moment ago.
+fn nodes_owing_checkpoint(Testbed { cluster, .. }: &Testbed) -> Vec<u64> {
+    let owes_checkpoint = |wal: &Wal| wal.stats().checkpoints > 0 && !wal.is_short_of_space();
+    let mut nodes = cluster.running_nodes();
+    nodes.retain(|id| {
+        let mut shards = cluster.nodes[id].process.iter().flat_map(Process::shards);
+        cluster.profile.disk_bytes.is_none() && shards.all(|shard| shard.wal().is_some_and(owes_checkpoint))
+    });
+    nodes
+}
+
+/// Returns the node, partition and index of each corrupt entry in a log that a removed replica has left behind. Nobody
+/// repairs such a log.
+fn corrupt_entries_of_removed_replicas(Testbed { cluster, checkers, .. }: &Testbed) -> Vec<(u64, u64, u64)> {
+    let mut entries = Vec::new();
+    for ((id, _), disk) in checkers.disks() {
+        let left_logs =
+            disk.logs().filter(|(partition, _)| cluster.replica(id, PartitionId(*partition)).is_none());
+        for (partition, log) in left_logs.filter(|_| cluster.nodes[&id].process.is_some()) {
+            let lost = log.live_entries().filter(|(_, entry)| entry.lost);
+            entries.extend(lost.map(|(index, _)| (id, partition, index)));
+        }
+    }
+    entries
 }
