@@ -13,7 +13,7 @@
 //! replica's [`Effects`].
 
 use crate::{
-    CorruptRange, Effects, Entries, Input, MachineProgress, Member, MissingReason, MissingReport,
+    CorruptRange, Effects, Entries, Input, MachineProgress, Member, MissingReport,
     RepairMessage, Replica,
 };
 use core::time::Duration;
@@ -249,7 +249,7 @@ impl RepairPlanner {
         self.record_missing_on(step.replica, from.node, report.entry.index);
         let is_resolving = step.replica.status().resolving_corruption;
         let is_early =
-            report.durable_generation < step.replica.generation() && report.reason != MissingReason::Unusable;
+            report.durable_generation < step.replica.generation() && report.reason.is_absent_or_torn();
         if let Some((_, deadline)) = self.outstanding_fetch.as_mut().filter(|_| is_resolving && is_early) {
             // The report counts only once the peer has made this replica's generation durable, so ask again soon.
             *deadline = step.clock.now.after(RETRY_DELAY).min(*deadline);

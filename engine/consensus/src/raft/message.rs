@@ -233,6 +233,15 @@ pub enum MissingReason {
     /// The responder has or had the entry, but its bytes are corrupt, not durable yet or no longer retained. Nothing
     /// follows from such a report.
     Unusable,
+    /// The responder's copy is unusable too, but the entry is in its log at or below its high-water mark.
+    Committed,
+}
+
+impl MissingReason {
+    /// Whether the responder has never had a durable copy of the entry, so that it cannot have helped to commit it.
+    pub fn is_absent_or_torn(self) -> bool {
+        matches!(self, MissingReason::Absent | MissingReason::Torn)
+    }
 }
 
 /// A Raft message, as passed to the replica.

@@ -38,7 +38,7 @@ impl MissingReports {
 
     /// Whether `member` has reported that it has no copy of `entry`, or only a torn one.
     pub(super) fn is_absent_or_torn(&self, member: Member, entry: Position) -> bool {
-        self.report(member, entry).is_some_and(|report| report.reason != MissingReason::Unusable)
+        self.report(member, entry).is_some_and(|report| report.reason.is_absent_or_torn())
     }
 
     /// The highest index that a report may know to be committed.

@@ -17,7 +17,8 @@
 //! not get this replica's vote. So a replica with corrupt entries campaigns too, one election timeout later than the
 //! others. Once elected, it leads only when no entry blocks it. Either the bytes are repaired, or so many voters deny
 //! the entry that no majority can ever have held it, and it is truncated ([`Raft::on_missing`]), or it is [given up as
-//! torn](super::torn_tail). Otherwise the replica waits and campaigns again.
+//! torn](super::torn_tail). A peer may also report that the entry is committed, and then only an unknown or unapplied
+//! entry still blocks. Otherwise the replica waits and campaigns again.
 //!
 //! No entry that was or can be committed is truncated. A denial counts only from a voter whose durable hard state has
 //! the candidate's generation, because that voter accepts no more entries from earlier leaders. The shard queries the
@@ -146,6 +147,8 @@ impl<S: DerivedState> Raft<S> {
             MissingReason::Absent
         } else if self.durability.has_torn_copy(entry) {
             MissingReason::Torn
+        } else if self.log().contains(entry) && entry.index <= self.log().high_water() {
+            MissingReason::Committed
         } else {
             MissingReason::Unusable
         };
@@ -172,8 +175,11 @@ impl<S: DerivedState> Raft<S> {
         {
             return;
         }
-        if report.durable_generation < self.generation && report.reason != MissingReason::Unusable {
+        if report.durable_generation < self.generation && report.reason.is_absent_or_torn() {
             return self.await_slow_member(clock, effects);
+        }
+        if report.reason == MissingReason::Committed {
+            return self.on_known_committed(clock, report, effects);
         }
         // A recovery commits the entries of the chosen log without the earlier voters, so their denials prove nothing.
         let configured_at = self.log().configured_at();
@@ -192,6 +198,15 @@ impl<S: DerivedState> Raft<S> {
             self.truncate(clock, entry.index.prev(), effects);
             self.on_elected(clock, effects);
             tidelog_types::Branch::TruncatedByDenials.mark();
+        }
+    }
+
+    /// Commits a corrupt entry that a peer knows to be committed, which lets an elected candidate lead if it knows the
+    /// entry's effect. The peer could lead as well, but its log may be shorter, or its election timeout longer.
+    fn on_known_committed(&mut self, clock: Clock, report: MissingReport, effects: &mut Effects) {
+        if self.status().resolving_corruption && report.durable_generation == self.generation {
+            self.commit(report.entry.index, effects);
+            self.on_elected(clock, effects);
         }
     }
 

@@ -44,7 +44,7 @@ impl Follower {
         let entry = Position::new(Index(index), Generation(1));
         let report = MissingReport {
             entry,
-            reason: MissingReason::Unusable,
+            reason: crate::MissingReason::Unusable,
             committed: Index(10),
             durable_generation: Generation(1),
         };

@@ -680,6 +680,7 @@ transcripts! {
     check_quorum
     configuration_is_truncated
     corrupt_candidate_is_repaired
+    corrupt_candidate_learns_of_commit
     corrupt_candidate_truncates
     corrupt_configurations_do_not_make_sole_member
     corrupt_follower

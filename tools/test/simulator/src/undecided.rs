@@ -14,7 +14,7 @@
 
 use crate::checkers::Checkers;
 use crate::members::{Member, Members, replica_number};
-use tidelog_consensus::{MissingReason, Replica};
+use tidelog_consensus::Replica;
 use tidelog_types::{Generation, Index, Position};
 
 /// Returns an undecidable entry if every electable replica is blocked from leading by one, or `None` if that is not the
@@ -82,7 +82,7 @@ fn first_entry_in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Po
 fn is_torn_tail(candidate: &Replica, entry: Position, replicas: &[&Replica]) -> bool {
     let members = candidate.configuration();
     let has_no_copy =
-        |replica: &&Replica| replica.report_missing(entry, Index::ZERO).reason != MissingReason::Unusable;
+        |replica: &&Replica| replica.report_missing(entry, Index::ZERO).reason.is_absent_or_torn();
     let confirming =
         replicas.iter().filter(|replica| members.contains(replica.member()) && has_no_copy(replica));
     confirming.count() == members.members().len()

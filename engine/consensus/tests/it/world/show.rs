@@ -109,6 +109,7 @@ pub fn show(packet: &Packet) -> String {
                     MissingReason::Absent => "",
                     MissingReason::Torn => " torn",
                     MissingReason::Unusable => " corrupt",
+                    MissingReason::Committed => " corrupt, committed",
                 };
                 format!("missing {}{suffix} g{durable_generation}", position(*entry))
             }

@@ -248,7 +248,6 @@ pub(crate) fn send_repair_range(peers: &mut Peers<'_>, replica: &Replica, to: Me
 mod tests {
     use super::*;
     use crate::replica::testing::{CLOCK, ID, TestPeers, TestWal, follower};
-    use tidelog_consensus::MissingReason;
     use tidelog_types::{Generation, NodeId};
 
     #[test]
@@ -280,7 +279,7 @@ mod tests {
         };
         assert_eq!(*request, fetch);
         assert!(
-            matches!(response, RepairMessage::Missing(report) if report.reason == MissingReason::Unusable),
+            matches!(response, RepairMessage::Missing(report) if !report.reason.is_absent_or_torn()),
             "{response:?}"
         );
     }

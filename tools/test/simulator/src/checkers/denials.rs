@@ -53,7 +53,7 @@ impl DenialChecker {
         if report.reason == MissingReason::Absent {
             self.denials.entry(key).or_default().insert(sender);
         }
-        if report.reason != MissingReason::Unusable && report.committed < report.entry.index {
+        if report.reason.is_absent_or_torn() && report.committed < report.entry.index {
             self.without_copy.entry(key).or_default().insert(sender);
         }
     }
