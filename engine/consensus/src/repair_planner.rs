@@ -13,8 +13,7 @@
 //! replica's [`Effects`].
 
 use crate::{
-    CorruptRange, Effects, Entries, Input, MachineProgress, Member, MissingReport,
-    RepairMessage, Replica,
+    CorruptRange, Effects, Entries, Input, MachineProgress, Member, MissingReport, RepairMessage, Replica,
 };
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};

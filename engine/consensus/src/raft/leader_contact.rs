@@ -163,7 +163,8 @@ impl LeaderContact {
 
     /// Gives up the leader of the current `generation`, and never relies on its shard heartbeats again.
     pub(super) fn abandon_leader(&mut self, generation: Generation) {
-        (self.leader, self.quiesced_by, self.ended_generation) = (None, None, generation);
+        (self.leader, self.quiesced_by) = (None, None);
+        self.ended_generation = self.ended_generation.max(generation);
     }
 
     /// Whether the replica is a follower that expects no messages from its leader.
@@ -207,29 +208,20 @@ impl LeaderContact {
         was_quiesced
     }
 
-    /// Ends the quiesced state if it has lasted too long, and returns whether it did. Only a message from the leader lets
-    /// the replica quiesce again.
-    pub(super) fn unquiesce_if_due(&mut self, now: Monotonic, timeout: Duration) -> bool {
+    /// Forgets the leader if the quiesced state has lasted too long, and returns whether it did. The shard reports that to
+    /// the leader, which from then on does not count on this replica's lease promises.
+    pub(super) fn forget_silent_leader(&mut self, now: Monotonic, timeout: Duration) -> bool {
         let is_due = self.is_quiesced() && now >= self.quiesced_until(timeout);
         if is_due {
-            (self.quiesced_by, self.heard_on_channel) = (None, false);
+            (self.leader, self.quiesced_by) = (None, None);
         }
         is_due
     }
 
     /// Records the lease promise that this shard gave to the shard of `node`. The promise binds the replica only if
     /// that node is its leader in `generation`, was heard from over the current channel, and has not stepped down.
-    pub(super) fn promise_lease(
-        &mut self,
-        now: Monotonic,
-        (node, generation): (NodeId, Generation),
-        until: Monotonic,
-        timeout: Duration,
-    ) {
-        if self.leader == Some(node)
-            && self.may_rely_on_shard(generation)
-            && now < self.quiesced_until(timeout)
-        {
+    pub(super) fn promise_lease(&mut self, node: NodeId, generation: Generation, until: Monotonic) {
+        if self.leader == Some(node) && self.may_rely_on_shard(generation) {
             self.promised_until = self.promised_until.max(until);
         }
     }
@@ -268,7 +260,7 @@ mod tests {
     #[test]
     fn only_leader_report_ends_lease_promise_early() {
         let mut contact = following_leader();
-        contact.promise_lease(clock_at(0), (LEADER, GENERATION), clock_at(200), TIMEOUT);
+        contact.promise_lease(LEADER, GENERATION, clock_at(200));
         contact.on_channel_changed(LEADER);
         contact.on_leader_exited();
         assert!(
@@ -286,7 +278,7 @@ mod tests {
         let mut contact = following_leader();
         assert!(contact.on_leadership_ended(clock_at(0), LEADER, Some(GENERATION), GENERATION));
         contact.on_leader_message(LEADER, clock_at(1));
-        contact.promise_lease(clock_at(150), (LEADER, GENERATION), clock_at(350), TIMEOUT);
+        contact.promise_lease(LEADER, GENERATION, clock_at(350));
         assert!(!contact.withholds_vote(clock_at(150), TIMEOUT));
     }
 
@@ -296,7 +288,7 @@ mod tests {
         let mut contact = following_leader();
         contact.quiesce(clock_at(0), GENERATION);
         let due_at = contact.quiesced_until(TIMEOUT);
-        assert!(contact.unquiesce_if_due(due_at, TIMEOUT));
+        assert!(contact.forget_silent_leader(due_at, TIMEOUT));
         contact.quiesce(due_at, GENERATION);
         assert!(!contact.is_quiesced());
         contact.on_leader_message(LEADER, due_at);
@@ -304,18 +296,29 @@ mod tests {
         assert!(contact.is_quiesced());
     }
 
+    /// Regression: the promise stopped binding after 300 timeouts, while the leader still counted on it.
+    #[test]
+    fn lease_promise_binds_until_silent_leader_is_forgotten() {
+        let mut contact = following_leader();
+        contact.quiesce(clock_at(0), GENERATION);
+        contact.promise_lease(LEADER, GENERATION, clock_at(40_200));
+        assert!(contact.forget_silent_leader(clock_at(40_000), TIMEOUT) && contact.leader().is_none());
+        contact.promise_lease(LEADER, GENERATION, clock_at(40_300));
+        assert_eq!(contact.promised_until(), clock_at(40_200));
+    }
+
     #[test]
     fn leader_on_new_channel_is_untrusted_until_heard_from() {
         let mut contact = following_leader();
         contact.on_channel_changed(LEADER);
         contact.quiesce(clock_at(1), GENERATION);
-        contact.promise_lease(clock_at(1), (LEADER, GENERATION), clock_at(200), TIMEOUT);
+        contact.promise_lease(LEADER, GENERATION, clock_at(200));
         assert!(!contact.withholds_vote(clock_at(100), TIMEOUT));
         assert!(!contact.on_leader_message(LEADER, clock_at(100)));
         contact.quiesce(clock_at(100), GENERATION);
         assert!(contact.has_live_leader(clock_at(10_000), TIMEOUT));
         // The quiesced state ends `QUIESCED_TIMEOUTS` election timeouts (30 s) after the last message, at 100 ms.
-        assert!(contact.unquiesce_if_due(clock_at(30_100), TIMEOUT) && !contact.is_quiesced());
+        assert!(contact.forget_silent_leader(clock_at(30_100), TIMEOUT) && !contact.is_quiesced());
     }
 
     #[test]

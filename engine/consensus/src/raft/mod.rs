@@ -459,7 +459,8 @@ impl<S: DerivedState> Raft<S> {
             // An excluded leader must step down by itself. As a sole voter it would otherwise keep committing entries.
             self.step_down(clock, effects);
         }
-        if self.contact.unquiesce_if_due(clock.now, self.settings.election_timeout) {
+        if self.contact.forget_silent_leader(clock.now, self.settings.election_timeout) {
+            effects.role_changed = true;
             self.reset_election_timer(clock);
         }
         if matches!(self.state, RoleState::Leader(_)) {

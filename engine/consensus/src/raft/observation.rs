@@ -110,12 +110,7 @@ impl<S: DerivedState> Raft<S> {
             Observation::LeaderAlive | Observation::LeasePromised(..) if self.is_leader() => {}
             Observation::LeaderAlive => self.contact.quiesce(now, self.generation),
             Observation::LeasePromised(leader, until) => {
-                self.contact.promise_lease(
-                    now,
-                    (leader, self.generation),
-                    until,
-                    self.settings.election_timeout,
-                );
+                self.contact.promise_lease(leader, self.generation, until);
             }
             Observation::HeartbeatsStopped(leader, last_heard) => {
                 if self.contact.unquiesce(leader, last_heard) {

@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_consensus::RECOVERY_GENERATION_GAP;
 use tidelog_metadata::{
-    Command, CoreMembers, DirectoryRegistration, LearnerTracker, Members, MoveReason, PartitionMap, PlacementNode,
-    Presence, directory_tag, next_core_members, plan, plan_leaders,
+    Command, CoreMembers, DirectoryRegistration, LearnerTracker, Members, MoveReason, PartitionMap,
+    PlacementNode, Presence, directory_tag, next_core_members, plan, plan_leaders,
 };
 use tidelog_types::{Monotonic, NodeId, PartitionId, Position};
 
@@ -244,7 +244,10 @@ impl Planner {
         map.move_request(partition).is_some_and(|request| {
             request.reason == MoveReason::Operator
                 && request.targets_and_sources().0.iter().any(is_down)
-                && self.blockers.step_started_at(partition).is_some_and(|start| now.since(start) < ABSENT_AFTER)
+                && self
+                    .blockers
+                    .step_started_at(partition)
+                    .is_some_and(|start| now.since(start) < ABSENT_AFTER)
         })
     }
 }

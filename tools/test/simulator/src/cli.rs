@@ -221,7 +221,8 @@ fn run_one_seed(args: &Args) -> io::Result<bool> {
             .init();
     }
     let output = args.output;
-    let report = run_with_watchdog(&args.options(), args.cpu_limit(), move |report| output.print_report(report));
+    let report =
+        run_with_watchdog(&args.options(), args.cpu_limit(), move |report| output.print_report(report));
     args.output.print_report(&report)?;
     if args.output == Output::Text {
         text::print(format!(

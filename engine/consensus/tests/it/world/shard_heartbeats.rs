@@ -13,12 +13,6 @@ impl World {
 
     /// Like `shard_heartbeat`, but the response promises that `peer` votes for no other leader for `duration`.
     pub fn promise_lease(&mut self, id: u64, peer: u64, duration: Duration) {
-        // A shard runs its replicas' timers before it sends a shard heartbeat. The exact order matters only after a long
-        // pause, when the followers have stopped waiting for the occasional heartbeat of a quiet leader.
-        let timers_due_at = self.node(id).replica.as_ref().map(|replica| replica.deadline_before(self.now));
-        if timers_due_at.is_some_and(|due_at| self.now.since(due_at) > ELECTION_TIMEOUT * 100) {
-            return;
-        }
         self.heartbeat_links.insert((id, peer));
         self.lease_promises |= !duration.is_zero();
         self.witness_shard_heartbeat(id, peer);

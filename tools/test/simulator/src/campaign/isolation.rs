@@ -50,7 +50,12 @@ fn report_of(command: &mut Command, options: &SimOptions) -> io::Result<SeedRepo
 /// The report of a seed that did not reach its end.
 fn unfinished_report(options: &SimOptions, message: String) -> SeedReport {
     let failure = Failure::new(PANIC_INVARIANT, NoticedBy::Campaign, message, options.replay_command());
-    SeedReport { seed: options.seed, outcome: Outcome::Failed, failure: Some(failure), ..SeedReport::default() }
+    SeedReport {
+        seed: options.seed,
+        outcome: Outcome::Failed,
+        failure: Some(failure),
+        ..SeedReport::default()
+    }
 }
 
 /// Runs a seed in this process, which must do nothing else meanwhile. If the seed blocks, or needs more CPU time than
@@ -84,7 +89,10 @@ fn watch(has_ended: &Receiver<()>, cpu_limit: Duration) -> Option<String> {
         let used_before = std::mem::replace(&mut used, cpu_time());
         idle_checks = if used - used_before < IDLE_CPU_TIME { idle_checks + 1 } else { 0 };
         if used > cpu_limit {
-            return Some(format!("the seed has not ended within {} CPU seconds (--cpu-limit)", cpu_limit.as_secs()));
+            return Some(format!(
+                "the seed has not ended within {} CPU seconds (--cpu-limit)",
+                cpu_limit.as_secs()
+            ));
         } else if idle_checks >= IDLE_CHECKS_MAX {
             return Some("the seed is blocked".to_owned());
         }
