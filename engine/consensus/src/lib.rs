@@ -174,7 +174,7 @@ pub use partition::{
 };
 pub use raft::{
     AckedHeartbeat, Anomaly, Append, AssertingMessage, ChangeRejected, Configuration, CorruptRange,
-    DiskHealth, DiskState, Effects, Environment, ImmediateMessage, JoinedNode, LEASE_PROMISE_MAX, Leading,
+    DiskHealth, DiskState, Effects, Environment, Fitness, TransferCause, ImmediateMessage, JoinedNode, LEASE_PROMISE_MAX, Leading,
     LeadingView, Lease, LogDurability, LogOp, LogOpKind, Member, MembershipChange, Message, MissingReason,
     MissingReport, Observation, Outgoing, Peer, READS_MAX, RECOVERY_GENERATION_GAP, ReadOutcome,
     Reconfiguration, RecoveryRejected, RepairMessage, Role, RoundKind, SharedValues, Status, TransferError,

@@ -106,8 +106,8 @@ pub struct ShardReport {
     pub uptime_ms: u64,
     /// Whether the node is shutting down, or is being (or has been) removed from its cluster.
     pub is_leaving: bool,
-    /// Whether, at some point since startup, all of the shard's replicas that have a leader had caught up, and
-    /// no state machine was being opened or restored.
+    /// Whether, at some point since startup, all of the shard's replicas and their state machines had caught up. It is
+    /// also set for as long as only replicas without a leader have not.
     pub has_caught_up: bool,
     /// The counters and gauges that are updated on every event-loop tick.
     pub metrics: Metrics,

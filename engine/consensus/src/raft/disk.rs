@@ -8,9 +8,10 @@ pub enum DiskHealth {
     /// The disk keeps up with its writes.
     #[default]
     Steady,
-    /// The disk stalled recently, so other nodes are preferred as leaders. A node that is being drained, or whose disk
-    /// is full, reports this too.
+    /// The disk stalled recently, so other nodes are preferred as leaders.
     Deprioritized,
+    /// The disk is full, or its node is drained, so the node gives up its leaderships.
+    Yielding,
     /// The oldest write has been pending for the stall timeout or longer.
     Stalled,
 }

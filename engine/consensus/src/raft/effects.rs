@@ -1,5 +1,6 @@
 //! The outputs of a replica: everything that it asks its shard to do.
 
+use crate::raft::fitness::TransferCause;
 use crate::raft::membership::Member;
 use crate::raft::message::{AssertingMessage, ImmediateMessage};
 use crate::raft::transfer_error::TransferError;
@@ -166,6 +167,8 @@ pub struct Effects {
     pub deposed: Option<Generation>,
     /// The reason why a planned leadership transfer was aborted. This replica remains the leader.
     pub transfer_aborted: Option<TransferError>,
+    /// The target and the cause of a leadership transfer that has begun, after any that was aborted.
+    pub transfer_begun: Option<(NodeId, TransferCause)>,
     /// Abnormal events that an operator should know about.
     pub anomalies: Vec<Anomaly>,
 }
@@ -194,6 +197,7 @@ impl Effects {
             role_changed,
             deposed,
             transfer_aborted,
+            transfer_begun,
             anomalies,
         } = self;
         send_now.len() | reads.len() | anomalies.len() > 0
@@ -201,5 +205,6 @@ impl Effects {
             || *role_changed
             || deposed.is_some()
             || transfer_aborted.is_some()
+            || transfer_begun.is_some()
     }
 }

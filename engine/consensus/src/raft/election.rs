@@ -18,8 +18,8 @@ use super::missing_reports::MissingReports;
 use super::replicated_time::ClockReport;
 use super::{DerivedState, Raft, RoleState};
 use crate::codec::NUMBER_MAX;
-use crate::raft::disk::DiskHealth;
 use crate::raft::effects::{Anomaly, Effects, Outgoing};
+use crate::raft::fitness::Fitness;
 use crate::raft::membership::Member;
 use crate::raft::message::{AssertingMessage, ImmediateMessage, Message};
 use tidelog_types::memory::{ConstDefault, LazyBox};
@@ -116,15 +116,11 @@ impl<S: DerivedState> Raft<S> {
             // A campaign would abandon the election that is waiting for this vote.
             return self.reset_election_timer(clock);
         }
-        // Replicas without corruption campaign first, because they can lead immediately. Likewise, replicas with a
-        // steady disk go first. A stalled disk may be merely slow, and its replica may have the only log that can win.
-        // If the disk hangs instead, the replica's own vote never becomes durable, so it cannot win.
-        let is_deprioritized = match self.environment.disk.health {
-            DiskHealth::Deprioritized => true,
-            DiskHealth::Stalled => !self.is_sole_member(),
-            DiskHealth::Steady => (self.log().is_corrupt() || self.has_gap()) && !self.is_sole_member(),
-        };
-        if is_deprioritized && self.timer.defer_campaign(clock.now, timeout) {
+        // Fit replicas campaign first, because they can serve immediately. The others are only delayed: a stalled disk
+        // may be merely slow, and its replica may have the only log that can win. If the disk hangs instead, the
+        // replica's own vote never becomes durable, so it cannot win.
+        let is_fit = Fitness::of_replica(self.log(), &self.environment) == Fitness::Fit && !self.has_gap();
+        if !is_fit && !self.is_sole_member() && self.timer.defer_campaign(clock.now, timeout) {
             return;
         }
         if self.is_sole_member() {

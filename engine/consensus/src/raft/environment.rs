@@ -1,6 +1,7 @@
 //! Facts about a replica's environment that only its shard can know.
 
 use crate::raft::disk::DiskState;
+use crate::raft::fitness::Fitness;
 
 /// The environment of a replica, as last reported by its shard. Changing a field has no immediate effect; the replica
 /// reads the fields when it handles its next input.
@@ -15,6 +16,8 @@ pub struct Environment {
     pub has_cut_link: bool,
     /// Whether the partition has a state machine on this node, which needs every entry or a snapshot.
     pub has_state_machine: bool,
+    /// The replica's fitness to lead, as far as that state machine determines it. Set it before a tick.
+    pub machine_fitness: Fitness,
     /// Whether that state machine lags behind the log's snapshot point and is waiting for a peer's snapshot. The
     /// replica does not campaign meanwhile.
     pub missing_state: bool,

@@ -49,6 +49,7 @@ mod election_timer;
 mod environment;
 #[cfg(test)]
 pub(crate) mod fixtures;
+mod fitness;
 mod follower;
 mod follower_reads;
 mod generation_limit;
@@ -87,6 +88,7 @@ pub use disk::{DiskHealth, DiskState};
 pub use durability::LogDurability;
 pub use effects::{Anomaly, Effects, LogOp, LogOpKind, Outgoing, ReadOutcome};
 pub use environment::Environment;
+pub use fitness::{Fitness, TransferCause};
 pub use input::{Input, RoundKind};
 pub use leader_contact::LEASE_PROMISE_MAX;
 pub use leading::{Leading, LeadingView, Lease};

@@ -3,7 +3,7 @@
 //! An observation produces no effects by itself, but it may change [`Raft::deadline_before`] and the handling of
 //! later inputs. `shard_heartbeats.rs` has the rules for shard heartbeats and lease promises.
 
-use super::{AckedHeartbeat, DerivedState, Raft, RoleState};
+use super::{AckedHeartbeat, DerivedState, Fitness, Raft, RoleState};
 use core::time::Duration;
 use tidelog_types::{Generation, Index, Monotonic, NodeId};
 
@@ -28,6 +28,9 @@ pub enum Observation<'a> {
     HeartbeatAcked(NodeId, &'a AckedHeartbeat),
     /// The node no longer responds to shard heartbeats, so a leader falls back to partition heartbeats for it.
     HeartbeatAcksStopped(NodeId),
+    /// The node has reported the [fitness of its log and its state machine](super::Status::contents_fitness), which a
+    /// leader relies on for the given time. Without a report, it assumes that they are fit.
+    PeerFitness(NodeId, Fitness, Duration),
     /// Shard heartbeats are arriving from the leader's shard. A follower quiesces, that is, relies on them from now on.
     LeaderAlive,
     /// The node's shard heartbeats have stopped; the last one arrived at the given time. A follower that relied on them
@@ -100,6 +103,12 @@ impl<S: DerivedState> Raft<S> {
                 let timeout = self.settings.election_timeout;
                 if let Some(progress) = self.state.progress_mut(node) {
                     progress.on_shard_heartbeat_acked(heartbeat, last, timeout);
+                }
+            }
+            Observation::PeerFitness(node, fitness, valid_for) => {
+                if let Some(progress) = self.state.progress_mut(node) {
+                    progress.reported_fitness = fitness;
+                    progress.fitness_expires_at = now.after(valid_for);
                 }
             }
             Observation::HeartbeatAcksStopped(node) => {

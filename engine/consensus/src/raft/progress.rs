@@ -9,6 +9,7 @@
 use super::AckedHeartbeat;
 use super::replicated_time::ClockReport;
 use crate::raft::disk::{DiskHealth, DiskState};
+use crate::raft::fitness::Fitness;
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::{Index, Monotonic, Position};
@@ -114,6 +115,9 @@ pub(super) struct Progress {
     pub(super) clock_report: Option<ClockReport>,
     /// The state of the peer's disk, as last reported.
     pub(super) disk: Option<DiskState>,
+    /// The fitness that the peer has reported for its log and its state machine, and the time at which that expires.
+    pub(super) reported_fitness: Fitness,
+    pub(super) fitness_expires_at: Monotonic,
     catch_up: CatchUpAttempt,
 }
 
@@ -166,6 +170,8 @@ impl Progress {
             sent_replicated: Index::ZERO,
             clock_report,
             disk: None,
+            reported_fitness: Fitness::Fit,
+            fitness_expires_at: Monotonic(0),
             catch_up: CatchUpAttempt { target: last, started_at: now, previous_was_fast: false },
         }
     }
@@ -519,6 +525,12 @@ impl Progress {
     /// Returns the end of the peer's lease promise.
     pub(super) fn lease_promised_until(&self) -> Monotonic {
         if self.is_following && self.lost_entry.is_none() { self.lease_promised_until } else { Monotonic(0) }
+    }
+
+    /// Returns the peer's fitness to lead. A peer that has reported nothing about its disk is not preferred.
+    pub(super) fn fitness(&self, now: Monotonic) -> Fitness {
+        let disk_fitness = self.disk.map_or(Fitness::Deprioritized, |disk| Fitness::of_disk(disk.health));
+        if now < self.fitness_expires_at { disk_fitness.max(self.reported_fitness) } else { disk_fitness }
     }
 
     /// Whether the peer responded to something sent within `timeout`, and its disk completes writes: it is not stalled,

@@ -1,7 +1,7 @@
 //! A read-only view of a replica and its peers, for the shard, for reports and for test checkers.
 
 use super::leading::Leader;
-use super::{DerivedState, Raft, Role, RoleState};
+use super::{DerivedState, Fitness, Raft, Role, RoleState};
 use core::time::Duration;
 use tidelog_types::{Generation, Index, Monotonic, NodeId};
 
@@ -38,6 +38,9 @@ pub struct Status {
     pub transferring_to: Option<NodeId>,
     /// The follower that this leader is requesting to campaign, because the local disk has stalled.
     pub stall_transfer_target: Option<NodeId>,
+    /// The replica's fitness to lead, as far as its log and its state machine determine it. A follower that is not fit
+    /// must report this to its leader.
+    pub contents_fitness: Fitness,
     /// The vote cast in the current generation.
     pub vote: Option<NodeId>,
     /// Whether the replica is a quiesced follower. It then expects no messages from its leader, and relies on the
@@ -124,6 +127,7 @@ impl<S: DerivedState> Raft<S> {
             awaits_leadership_confirmation: leader.is_some_and(Leader::awaits_confirmation),
             transferring_to: leader.and_then(Leader::transfer_target),
             stall_transfer_target: leader.and_then(Leader::stall_transfer_target),
+            contents_fitness: Fitness::of_contents(self.log(), &self.environment),
             vote: self.vote,
             quiesced: self.contact.is_quiesced(),
             has_been_up_to_date: self.has_caught_up || leader.is_some(),

@@ -2,7 +2,7 @@
 //!
 //! `leading/transfers.rs` describes the protocol, and has the leader's steps in between.
 
-use super::{DerivedState, Raft, RoleState};
+use super::{DerivedState, Raft, RoleState, TransferCause};
 use crate::codec::NUMBER_MAX;
 use crate::raft::disk::DiskHealth;
 use crate::raft::effects::{Effects, Outgoing};
@@ -12,7 +12,7 @@ use crate::raft::transfer_error::TransferError;
 use tidelog_types::{Clock, Generation, NodeId};
 
 impl<S: DerivedState> Raft<S> {
-    /// Transfers leadership to `to`, or to the best suited voter if that is `None`, and returns the target. If the same
+    /// Transfers leadership to `to`, or to the fittest voter if that is `None`, and returns the target. If the same
     /// transfer is already in progress, it continues. This replica leads until the target's vote request arrives. If
     /// the transfer is aborted instead, [`Effects::transfer_aborted`] has the reason.
     ///
@@ -21,11 +21,12 @@ impl<S: DerivedState> Raft<S> {
     pub fn transfer(
         &mut self,
         clock: Clock,
+        cause: TransferCause,
         to: Option<NodeId>,
         effects: &mut Effects,
     ) -> Result<NodeId, TransferError> {
         match self.leading() {
-            Some(mut leading) => leading.begin_transfer(clock, to, effects),
+            Some(mut leading) => leading.begin_transfer(clock, cause, to, effects),
             None => Err(TransferError::NotLeader { hint: self.contact.leader() }),
         }
     }

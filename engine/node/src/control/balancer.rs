@@ -1,9 +1,11 @@
 //! Balances partition leadership across nodes, and moves leadership away from a drained node.
 //!
-//! **Drained nodes.** An operator drains a node so that it leads no partition. Its replicas report their disk as
-//! lagging, so that other nodes are preferred in elections and transfers, and the node transfers its leaderships to
-//! voters with healthy disks. It remains the leader of a partition that has no such voter. A node whose disk is full
-//! does the same until space is freed, and so does a node whose disk lags behind those of its followers.
+//! This module decides *when* the state of the shard calls for transfers. Whether a voter is fit enough to be the target
+//! is decided by [`TransferCause`].
+//!
+//! **Drained nodes.** An operator drains a node so that it leads no partition. The node then transfers its leaderships
+//! to fitter voters, and remains the leader of a partition that has none. A node whose disk is full does the same until
+//! space is freed, and so does a node whose disk lags behind those of its followers.
 //!
 //! **Balancing.** After a restart, the first node to come up leads every partition. Once no leader has changed for
 //! `replication.balance_after`, a shard that leads more partitions than it is the preferred leader of transfers the
@@ -27,6 +29,7 @@
 use super::{LinkMonitor, NEVER, ReplicaView, ReplicaViews};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tidelog_consensus::TransferCause;
 use tidelog_metadata::PartitionMap;
 use tidelog_types::{Clock, Monotonic, NodeId, PartitionId};
 
@@ -112,8 +115,24 @@ impl LeaderBalancer {
     }
 
     /// Whether this node gives up its leaderships wherever another node can lead.
-    pub(crate) const fn yields_leadership(&self) -> bool {
-        self.drained || self.is_stably_full || self.is_disk_lagging
+    const fn yields_leadership(&self) -> bool {
+        self.is_drained_or_full() || self.is_disk_lagging
+    }
+
+    /// Whether the node is drained, or its disk has been full for so long that other nodes should lead.
+    pub(crate) const fn is_drained_or_full(&self) -> bool {
+        self.drained || self.is_stably_full
+    }
+
+    /// The cause of the transfers that [`Self::check`] returns now. The most urgent one wins.
+    pub(crate) const fn cause(&self) -> TransferCause {
+        match () {
+            () if self.is_disk_lagging => TransferCause::DiskLagging,
+            () if self.is_stably_full => TransferCause::DiskFull,
+            () if self.drained => TransferCause::Drained,
+            () if self.has_cut_link => TransferCause::CutLink,
+            () => TransferCause::Balancing,
+        }
     }
 
     /// Records whether the disk is much slower than those of the followers. While it is, other nodes lead.
@@ -243,7 +262,7 @@ impl LeaderBalancer {
             && view
                 .replicas
                 .find(id)
-                .is_some_and(|replica| replica.successor(clock, &|node| node == to).is_some())
+                .is_some_and(|replica| replica.successor(clock, self.cause(), &|node| node == to).is_some())
     }
 
     /// Returns the transfers of a node that yields its leaderships: one for every partition that another voter can
@@ -262,8 +281,8 @@ impl LeaderBalancer {
             let has_not_failed = |node: NodeId| !self.failed.contains(&(id, node));
             // Prefer a target that can keep the leadership, but any other voter is better than this node.
             let lasting_target = replica
-                .successor(clock, &|node| has_not_failed(node) && can_remain_leader(view.map, (id, node)));
-            match lasting_target.or_else(|| replica.successor(clock, &has_not_failed)) {
+                .successor(clock, self.cause(), &|node| has_not_failed(node) && can_remain_leader(view.map, (id, node)));
+            match lasting_target.or_else(|| replica.successor(clock, self.cause(), &has_not_failed)) {
                 Some(to) => transfers.push((id, to)),
                 // Every voter has been tried without success, so the next check starts over.
                 None => self.failed.retain(|(partition, _)| *partition != id),
@@ -287,7 +306,7 @@ impl LeaderBalancer {
                     && can_remain_leader(view.map, (id, node))
                     && count_cuts(view, id, view.links.peer_cuts(node)) < local_cuts
             };
-            Some((id, replica.successor(clock, &is_better)?))
+            Some((id, replica.successor(clock, self.cause(), &is_better)?))
         });
         let transfers = Vec::from_iter(transfers.take(TRANSFERS_MAX));
         if transfers.is_empty() {

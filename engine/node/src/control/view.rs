@@ -7,7 +7,7 @@ use super::PeerDirectories;
 use crate::model::address_book::AddressBook;
 use crate::model::bootstrap::BootstrapRecord;
 use crate::model::view::NodeView;
-use tidelog_consensus::{ChangeRejected, Configuration, JoinedNode};
+use tidelog_consensus::{ChangeRejected, Configuration, JoinedNode, TransferCause};
 use tidelog_metadata::{DesiredState, Members, PartitionMap, directory_tag};
 use tidelog_types::{Clock, Generation, Incarnation, NodeId, PartitionId, Position};
 
@@ -18,8 +18,8 @@ pub(crate) trait ReplicaView {
     fn generation(&self) -> Generation;
     /// Whether a leadership transfer is in progress.
     fn is_transferring(&self) -> bool;
-    /// Returns the best voter that satisfies `is_candidate` and could become the leader now.
-    fn successor(&self, clock: Clock, is_candidate: &dyn Fn(NodeId) -> bool) -> Option<NodeId>;
+    /// Returns the fittest voter that satisfies `is_candidate`, and to which a transfer for `cause` could begin now.
+    fn successor(&self, clock: Clock, cause: TransferCause, is_candidate: &dyn Fn(NodeId) -> bool) -> Option<NodeId>;
     /// The active membership configuration.
     fn configuration(&self) -> &Configuration;
     /// The position of the log entry that holds the active configuration.

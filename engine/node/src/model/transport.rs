@@ -93,6 +93,8 @@ pub enum PeerBody {
         /// Whether there is a channel. If not, a receiver that has one responds with a report of its own.
         is_up: bool,
     },
+    /// A follower's report to its leader of how fit its log and its state machine are to lead.
+    Fitness(tidelog_consensus::Fitness),
 }
 
 /// The status that a replica reports for its copy of the state machine's state.

@@ -6,7 +6,7 @@
 use super::PartitionReplica;
 use super::apply::Machine;
 use super::context::Context;
-use super::members::{StateCopies, local_copy, nodes_to_ask_about_removal};
+use super::members::{FitnessReports, StateCopies, local_copy, nodes_to_ask_about_removal};
 use super::ports::{Peers, ReceivedSnapshotMessage};
 use super::repair::{RepairHandler, RepairOutcome};
 use super::replication::{EntrySender, Heartbeats, count_for_full_disk, split_append};
@@ -15,7 +15,7 @@ use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::model::transport::{LeaderWatermarks, PeerBody, PeerMessage, SnapshotMessage, StateCopy};
 use crate::request::Request;
 use bytes::Bytes;
-use tidelog_consensus::{Append, Entries, ImmediateMessage, Input, Member, Message, RepairMessage};
+use tidelog_consensus::{Observation, TransferCause, Append, Entries, ImmediateMessage, Input, Member, Message, RepairMessage};
 use tidelog_metadata::PartitionMap;
 use tidelog_types::{AppendOptions, Index, Monotonic, NodeId, PartitionId};
 use tidelog_wal::RecordRange;
@@ -99,6 +99,10 @@ impl PartitionReplica {
             PeerBody::Copy { requested_at, copy: Some(copy) } => {
                 self.on_state_copy(cx, from, requested_at, copy)
             }
+            PeerBody::Fitness(fitness) if self.replica.configuration().contains(from) => {
+                let lifetime = FitnessReports::lifetime(&self.replica);
+                self.replica.observe(cx.clock.now, Observation::PeerFitness(from.node, fitness, lifetime));
+            }
             PeerBody::Command => {
                 if let Some(command) = self.machine().accept_forwarded_command(from.node, &bytes) {
                     // If there is no room, the sender retries.
@@ -106,7 +110,7 @@ impl PartitionReplica {
                     _ = self.handle_requests(cx, &mut [QueuedRequest::new(ReplyTo::Node, self.id, append)]);
                 }
             }
-            PeerBody::Raft(_) | PeerBody::Repair(_) | PeerBody::Deleted { .. } | PeerBody::Link { .. } => {}
+            PeerBody::Fitness(_) | PeerBody::Raft(_) | PeerBody::Repair(_) | PeerBody::Deleted { .. } | PeerBody::Link { .. } => {}
         }
     }
 
@@ -311,11 +315,10 @@ impl PartitionReplica {
         if !self.copies.on_response(&self.replica, (from, probed_at, copy), cx.clock.now) {
             return;
         }
-        self.heartbeats().refresh(cx.network.liveness, cx.clock);
-        if self.copies.should_transfer_to(&self.replica, from.node, copy, cx.clock)
-            && self.begin_transfer(cx, Some(from.node)).is_ok()
-        {
-            self.copies.on_transfer_started(cx.clock.now);
+        let is_better_copy = self.replica.environment().is_log_only && matches!(copy, StateCopy::Usable(_));
+        if is_better_copy && !self.transfers.is_backing_off(cx.clock.now) {
+            // The next response tries again after a rejection.
+            _ = self.begin_transfer(cx, TransferCause::LogOnly, Some(from.node));
         }
     }
 

@@ -70,7 +70,7 @@ use crate::model::retention::{RetentionBlocker, RetentionOptions};
 use crate::request::{Bounds, CorruptionStatus, RequestError, TransferReason, UnavailableReason};
 use crate::services::{ReadPurpose, RemoteCommit};
 use apply::{Applier, MachineDriver, MachineView};
-use members::{StateCopies, Transfers, client_reason, has_skipped_entries};
+use members::{FitnessReports, StateCopies, Transfers, client_reason, has_skipped_entries};
 use publisher::Publisher;
 use read::{ReadHandler, ReadQueue, RoundEffects, committed_bounds};
 use repair::Repairer;
@@ -110,6 +110,7 @@ pub(crate) struct PartitionReplica {
     retainer: Retainer,
     copies: LazyBox<StateCopies>,
     transfers: Transfers,
+    fitness: FitnessReports,
     publisher: Publisher,
     /// Set when the WAL rejected a read. No read starts before this time, because otherwise every event-loop iteration
     /// would retry immediately. The time is stored as a non-zero number, because an optional [`Monotonic`] would be
@@ -142,6 +143,7 @@ impl PartitionReplica {
             read_retry_at: None,
             publisher: Publisher::new(marks),
             transfers: Transfers::default(),
+            fitness: FitnessReports::default(),
             schedule: ScheduleState::NEW,
         };
         partition.applier.start(&partition.replica, clock.now);
@@ -274,16 +276,11 @@ impl PartitionReplica {
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
         self.heartbeats().record_congestion(cx.network.liveness, &*cx.network.transport, cx.clock.now);
         self.machine_driver().report_status();
-        let previous_target = self.replica.status().stall_transfer_target;
+        self.assess_fitness(cx);
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
-        if let Some(to) = self.replica.status().stall_transfer_target
-            && previous_target != Some(to)
-        {
-            tracing::warn!(partition = %self.id, %to, "the disk has stalled: transferring leadership to another node");
-        }
         self.process_effects(cx, AppendSource::None);
         self.transfers.poll(&mut cx.network.clients(), &self.replica, cx.clock.now);
-        self.transfer_if_stalled(cx);
+        self.transfer_if_state_machine_is_unfit(cx);
         if self.copies.needs_probe(&self.replica) {
             self.probe_state_copies(cx);
         }
@@ -296,6 +293,17 @@ impl PartitionReplica {
         self.apply(cx);
         self.enforce_retention(cx);
         self.poll_trim_check(cx);
+    }
+
+    /// Updates the replica's fitness to lead, and reports it to the leader.
+    fn assess_fitness(&mut self, cx: &mut Context<'_>) {
+        self.replica.environment_mut().machine_fitness = self.applier.assess(&self.replica, cx.clock.now);
+        self.fitness.update(&self.replica, &mut cx.network.peers(), cx.clock.now);
+    }
+
+    /// See [`Transfers::last_cause`].
+    pub(crate) fn last_transfer_cause(&self) -> Option<tidelog_consensus::TransferCause> {
+        self.transfers.last_cause()
     }
 
     /// The time of the partition's next tick, or `bound` if that is earlier. The protocol, repair, retention and
@@ -317,6 +325,7 @@ impl PartitionReplica {
             consider(self.retainer.deadline(self.retention_view()));
         }
         consider(self.transfers.deadline());
+        consider(self.fitness.deadline());
         consider(self.reads.deadline());
         consider(self.read_retry_at.map(|at| Monotonic(at.get())));
         earliest
@@ -421,11 +430,12 @@ impl PartitionReplica {
         }
     }
 
-    /// Executes the rare effects: reported problems, role changes and aborted leadership transfers.
+    /// Executes the rare effects: reported problems, role changes and leadership transfers.
     fn process_rare_effects(&mut self, cx: &mut Context<'_>) {
         let effects = &mut cx.scratch.effects;
         let problems = take(&mut effects.anomalies);
         let transfer_abort_reason = effects.transfer_aborted.take();
+        let transfer_begun = effects.transfer_begun.take();
         let deposed = effects.deposed.take();
         let role_changed = take(&mut effects.role_changed);
         for problem in problems {
@@ -434,6 +444,9 @@ impl PartitionReplica {
         if let Some(reason) = transfer_abort_reason {
             tracing::warn!(partition = %self.id, %reason, "leadership transfer aborted; this node remains the leader");
             self.transfers.fail(&mut cx.network.clients(), client_reason(&reason), &reason.to_string());
+        }
+        if let Some(transfer) = transfer_begun {
+            self.transfers.begin(&mut cx.network.clients(), &self.replica, transfer, cx.clock.now);
         }
         if let Some(generation) = deposed {
             tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting_count(), "leadership lost");
@@ -451,6 +464,7 @@ impl PartitionReplica {
                 "role"
             );
             self.machine_driver().advance(&mut cx.apply_ports());
+            self.assess_fitness(cx);
             self.transfers.poll(&mut cx.network.clients(), &self.replica, cx.clock.now);
             // Only a WAL checkpoint records that a recovery has skipped corrupt entries, so request one now. If the
             // node crashes before the checkpoint, the operator must repeat the recovery.

@@ -17,7 +17,7 @@ use crate::request::{
 };
 use crate::services::PendingRead;
 use bytes::Bytes;
-use tidelog_consensus::{ChangeRejected, MembershipChange, Proposal, Rejection, TransferError, Unavailable};
+use tidelog_consensus::{Fitness, TransferCause, ChangeRejected, MembershipChange, Proposal, Rejection, TransferError, Unavailable};
 use tidelog_metadata::{DesiredState, InitialCursors};
 use tidelog_protocol::COALESCED_RECORD_BYTES_MAX;
 use tidelog_types::{Authority, NodeId, Offset, record};
@@ -382,12 +382,12 @@ impl PartitionReplica {
 
     // --- leadership transfers -------------------------------------------------------------------------------
 
-    /// Handles a request to transfer the leadership to `to`, or to the most suitable voter if `to` is `None`.
+    /// Handles a request to transfer the leadership to `to`, or to the fittest voter if `to` is `None`.
     fn request_transfer(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, to: Option<NodeId>) {
         if let Some(response) = self.transfers.immediate_response(&self.replica, to) {
             return cx.respond(reply_to, response);
         }
-        match self.begin_transfer(cx, to) {
+        match self.begin_transfer(cx, TransferCause::Requested, to) {
             Ok(()) => self.transfers.add_waiter(reply_to),
             Err(TransferError::NotLeader { .. }) => self.redirect_to_leader(cx, reply_to),
             Err(error) => cx.respond(
@@ -400,33 +400,36 @@ impl PartitionReplica {
         }
     }
 
-    /// Begins a transfer, or continues the ongoing one.
+    /// Begins a transfer to `to` or to the fittest voter, or continues the ongoing one.
     pub(crate) fn begin_transfer(
         &mut self,
         cx: &mut Context<'_>,
+        cause: TransferCause,
         to: Option<NodeId>,
     ) -> Result<(), TransferError> {
-        let previous_target = self.replica.status().transferring_to;
         self.replica.environment_mut().disk = cx.storage.disk;
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
-        let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
-        if previous_target.is_none() {
-            self.transfers.begin(&mut cx.network.clients(), &self.replica, to, cx.clock.now);
-        }
+        self.replica.transfer(cx.clock, cause, to, &mut cx.scratch.effects)?;
         self.process_effects(cx, AppendSource::None);
         Ok(())
     }
 
-    /// Transfers the leadership if the state machine cannot serve. The target is the next voter in ID order, so that
-    /// all voters are tried round-robin. A voter whose disk has stalled earlier is a valid target too, because this
-    /// leader accepts no appends at all while its state machine cannot serve.
-    pub(super) fn transfer_if_stalled(&mut self, cx: &mut Context<'_>) {
-        if self.replica.is_leader() && self.applier.should_transfer_leadership(&self.replica, cx.clock.now) {
-            let local_node = self.replica.member().node;
-            let mut voters = self.replica.configuration().voters().to_vec();
-            voters.sort_by_key(|node| (*node <= local_node, *node));
-            // If every target is rejected, the transfer is retried later.
-            _ = voters.into_iter().find(|to| *to != local_node && self.begin_transfer(cx, Some(*to)).is_ok());
+    /// Transfers the leadership if the state machine cannot serve, or is still replaying the log after an election timeout.
+    /// By then the followers have reported whether they are any better.
+    ///
+    /// A state machine that merely falls behind under load is no reason, because the next leader's would do the same.
+    pub(super) fn transfer_if_state_machine_is_unfit(&mut self, cx: &mut Context<'_>) {
+        let now = cx.clock.now;
+        let is_unfit = match self.replica.environment().machine_fitness {
+            Fitness::Unable => true,
+            Fitness::Behind => {
+                self.machine().is_replaying() && self.fitness.unfit_for(now) >= self.replica.status().election_timeout
+            }
+            _ => false,
+        };
+        if is_unfit && self.replica.is_leader() && !self.transfers.is_backing_off(now) {
+            // The next tick tries again after a rejection.
+            _ = self.begin_transfer(cx, TransferCause::StateMachine, None);
         }
     }
 }

@@ -34,6 +34,9 @@ const BLOCKING_LAG_MIN: Duration = Duration::from_millis(25);
 /// A disk lags if the age of its oldest write is this many times the latency of a commit by the followers alone. A
 /// record may wait for two writes here and for only one at a follower, so equally slow disks reach a factor of 2.
 const LAG_FACTOR: u32 = 4;
+/// After a stall that the disks share, they resume at slightly different times. So a write must remain pending for its age
+/// at the followers' commit divided by this number.
+const RESUME_SKEW_DIVISOR: u32 = 4;
 
 /// The commit of an entry that the leader's own disk has yet to write.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +53,9 @@ struct LagDetector {
     fastest: Option<(Monotonic, Duration)>,
     /// The time that the write before it took.
     previous_write: Duration,
-    /// The time at which the disk lags if writers keep waiting for it.
+    /// The start of the oldest pending write, and the age at which it lags because of a late commit.
+    overtaken: Option<(Monotonic, Duration)>,
+    /// The time at which the disk lags if nothing changes.
     deadline: Option<Monotonic>,
 }
 
@@ -68,17 +73,22 @@ impl LagDetector {
         self.fastest = latency.map(|latency| (since, latency));
         // An early commit does not show that the followers' disks still work, because they may share a device that has
         // stalled since. So the commit must have happened when the write was already old.
-        let has_late_commit =
-            commit.is_some_and(|commit| commit.at.since(since) >= LAG_MIN.max(commit.latency * LAG_FACTOR));
+        let lagging_age = commit.and_then(|commit| {
+            let age = commit.at.since(since);
+            let lagging_age = age + age / RESUME_SKEW_DIVISOR;
+            (lagging_age >= LAG_MIN && age >= commit.latency * LAG_FACTOR).then_some((since, lagging_age))
+        });
+        self.overtaken = self.overtaken.filter(|(start, _)| *start == since).or(lagging_age);
         // While the WAL has no room, there can be no further commit, so an earlier commit counts too. If the room ran
         // out before any commit, the disk can only be compared with itself, which is weaker evidence.
         let age_max = match latency {
             Some(latency) => BLOCKING_LAG_MIN.max(latency * LAG_FACTOR),
             None => LAG_MIN.max(self.previous_write * LAG_FACTOR),
         };
-        let lags_at = is_bottleneck().then(|| since.after(age_max));
+        let ages = [self.overtaken.map(|(_, age)| age), is_bottleneck().then_some(age_max)];
+        let lags_at = ages.into_iter().flatten().min().map(|age| since.after(age));
         self.deadline = lags_at.filter(|at| now < *at);
-        has_late_commit || lags_at.is_some_and(|at| now >= at)
+        lags_at.is_some_and(|at| now >= at)
     }
 }
 
@@ -397,9 +407,14 @@ mod tests {
         assert!(!lags(&mut monitor, (0, 90), commit(90, 1), false), "this is ordinary jitter");
         assert!(!lags(&mut monitor, (0, 150), None, false), "the followers may have stalled since");
         assert!(!lags(&mut monitor, (0, 160), commit(160, 80), false), "the followers are equally slow");
-        assert!(lags(&mut monitor, (0, 170), commit(170, 40), false));
+        assert!(
+            !lags(&mut monitor, (0, 168), commit(168, 40), false),
+            "they may have resumed a moment earlier"
+        );
+        assert_eq!(monitor.deadline(), Some(at(210)));
+        assert!(lags(&mut monitor, (0, 210), commit(210, 1), false));
         assert_eq!(monitor.disk_state().health, DiskHealth::Deprioritized);
-        assert!(!lags(&mut monitor, (175, 180), None, false), "the next write is prompt");
+        assert!(!lags(&mut monitor, (215, 220), None, false), "the next write is prompt");
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::replica::{CatalogProgress, PartitionReplica};
 use crate::request::{Admin, Request, RequestError, Response};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{ChangeRejected, Configuration, DiskHealth};
+use tidelog_consensus::{TransferCause, ChangeRejected, Configuration, DiskHealth};
 use tidelog_io::{Io, Space};
 use tidelog_metadata::{Command, Core, DesiredState, Members, PartitionMap};
 use tidelog_types::{Address, Clock, Generation, LogId, NodeId, PartitionId, Position};
@@ -79,11 +79,10 @@ impl ControlHost<'_> {
         if self.control.balancer.deadline().is_none_or(|at| clock.now < at) {
             return;
         }
-        open.replicas
-            .running
-            .all_without_touch()
-            .iter_mut()
-            .for_each(|replica| replica.heartbeats().refresh(&open.liveness, clock));
+        for replica in open.replicas.running.all_without_touch().iter_mut() {
+            replica.set_disk_state(open.disk);
+            replica.heartbeats().refresh(&open.liveness, clock);
+        }
         if self.stop.has_begun() {
             return;
         }
@@ -94,10 +93,11 @@ impl ControlHost<'_> {
             is_disk_healthy: open.disk.health == DiskHealth::Steady,
         };
         let transfers = self.control.balancer.check(clock, &view);
+        let cause = self.control.balancer.cause();
         let (replicas, _, mut cx) = open.split(io, self.network, clock);
         for (id, target) in transfers {
             let Some(partition) = replicas.running.touch(id) else { continue };
-            if partition.begin_transfer(&mut cx, Some(target)).is_ok() {
+            if partition.begin_transfer(&mut cx, cause, Some(target)).is_ok() {
                 self.control.balancer.record_started((id, target));
             }
         }
@@ -335,7 +335,7 @@ impl ControlHost<'_> {
         replica.heartbeats().refresh(cx.network.liveness, cx.clock);
         if let Some(target) =
             self.control.controller.transfer_target_before_change(cx.clock, &change, &*replica)
-            && replica.begin_transfer(&mut cx, Some(target)).is_ok()
+            && replica.begin_transfer(&mut cx, TransferCause::Removal, Some(target)).is_ok()
         {
             return;
         }
@@ -477,8 +477,8 @@ impl ReplicaView for PartitionReplica {
         self.replica().status().transferring_to.is_some()
     }
 
-    fn successor(&self, clock: Clock, is_eligible: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
-        self.replica().leading_view()?.steady_transfer_target(clock, is_eligible)
+    fn successor(&self, clock: Clock, cause: TransferCause, is_candidate: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        self.replica().leading_view()?.transfer_target(clock, cause, is_candidate)
     }
 
     fn configuration(&self) -> &Configuration {

@@ -71,7 +71,7 @@ impl ShardServices {
     /// deprioritized, so that other nodes are preferred as leaders.
     pub(super) fn reported_disk_health(&self) -> DiskHealth {
         match self.disk.health.disk_state().health {
-            DiskHealth::Steady if self.control.balancer.yields_leadership() => DiskHealth::Deprioritized,
+            health if self.control.balancer.is_drained_or_full() => health.max(DiskHealth::Yielding),
             health => health,
         }
     }

@@ -111,6 +111,7 @@ fn bulk_kind(message: &PeerMessage) -> FrameKind {
         | PeerBody::Command
         | PeerBody::Deleted { .. }
         | PeerBody::Link { .. }
+        | PeerBody::Fitness(_)
         | PeerBody::Copy { .. } => FrameKind::Fetched,
         PeerBody::Raft(_) => FrameKind::Append,
     }

@@ -158,6 +158,7 @@ pub(super) const fn health_code(health: DiskHealth) -> u64 {
         DiskHealth::Steady => 0,
         DiskHealth::Deprioritized => 1,
         DiskHealth::Stalled => 2,
+        DiskHealth::Yielding => 3,
     }
 }
 
@@ -166,6 +167,7 @@ pub(super) fn decode_health(code: u64) -> Result<DiskHealth, WireError> {
         0 => Ok(DiskHealth::Steady),
         1 => Ok(DiskHealth::Deprioritized),
         2 => Ok(DiskHealth::Stalled),
+        3 => Ok(DiskHealth::Yielding),
         _ => Err(WireError::Field("disk health")),
     }
 }

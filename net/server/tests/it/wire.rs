@@ -80,7 +80,7 @@ fn rare_messages_match_documented_encoding() {
     let last = Position::new(first, other_generation);
     let requested_at = tidelog_types::Monotonic(20);
     let vote_reply = AssertingMessage::VoteReply { generation, granted: true, wall: WallMs(23) };
-    let messages: [(PeerBody, &[u8]); 19] = [
+    let messages: [(PeerBody, &[u8]); 21] = [
         (immediate(ImmediateMessage::PreVote { generation, last }), &[0, 0, 0, 20, 21, 22]),
         (immediate(ImmediateMessage::PreVoteReply { generation, granted: true }), &[0, 0, 1, 20, 1]),
         (immediate(ImmediateMessage::SnapshotPoint { generation, round: 23 }), &[0, 0, 3, 20, 23]),
@@ -110,6 +110,7 @@ fn rare_messages_match_documented_encoding() {
         (PeerBody::Command, &[3]),
         (PeerBody::Deleted { is_response: true }, &[5, 1]),
         (PeerBody::Link { node: tidelog_types::NodeId(23), is_up: true }, &[6, 23, 1]),
+        (PeerBody::Fitness(tidelog_consensus::Fitness::Behind), &[7, 4]),
         (PeerBody::Copy { requested_at, copy: Some(StateCopy::Usable(first)) }, &[4, 20, 1, 3, 21]),
     ];
     for (message, body) in messages {
@@ -351,7 +352,7 @@ proptest! {
                 PeerBody::Repair(repair) => matches!(repair, RepairMessage::Fetched { .. } | RepairMessage::SnapshotPoint),
                 PeerBody::Snapshot(message) => matches!(message, SnapshotMessage::Chunk { .. }),
                 PeerBody::Command => true,
-                PeerBody::Raft(_) | PeerBody::Copy { .. } | PeerBody::Deleted { .. } | PeerBody::Link { .. } => false,
+                PeerBody::Raft(_) | PeerBody::Fitness(_) | PeerBody::Copy { .. } | PeerBody::Deleted { .. } | PeerBody::Link { .. } => false,
             };
             prop_assert_eq!(result.is_ok(), has_payload);
         }

@@ -30,6 +30,7 @@
 use super::{Leading, LeadingView};
 use crate::raft::disk::DiskHealth;
 use crate::raft::effects::{Effects, Outgoing};
+use crate::raft::fitness::{Fitness, TransferCause};
 use crate::raft::log::derived::DerivedState;
 use crate::raft::membership::Member;
 use crate::raft::message::ImmediateMessage;
@@ -116,11 +117,12 @@ impl StallTransfer {
 }
 
 impl<S: DerivedState> Leading<'_, S> {
-    /// Begins a planned transfer to `to`, or to the best suited voter if that is `None`, and returns the target. If the
-    /// same transfer is already in progress, it continues.
+    /// Begins a planned transfer to `to`, or to the fittest voter if that is `None`, and returns the target. If the same
+    /// transfer is already in progress, it continues. Every planned transfer begins here.
     pub(in crate::raft) fn begin_transfer(
         &mut self,
         clock: Clock,
+        cause: TransferCause,
         to: Option<NodeId>,
         effects: &mut Effects,
     ) -> Result<NodeId, TransferError> {
@@ -132,11 +134,10 @@ impl<S: DerivedState> Leading<'_, S> {
                 Err(TransferError::InProgress { to: active_transfer.to })
             };
         }
-        let to = match to {
-            Some(to) => to,
-            None => self.view().best_transfer_target(clock)?,
-        };
-        self.view().check_transfer_target(clock, to)?;
+        to.into_iter().try_for_each(|to| self.view().check_transfer_target(clock, to))?;
+        let is_candidate = |node| to.is_none_or(|to| to == node);
+        let to = self.view().transfer_target(clock, cause, &is_candidate).ok_or(TransferError::NoCandidate)?;
+        effects.transfer_begun = Some((to, cause));
         let end = self.log.last().index;
         self.leader.transfer_started = true;
         self.leader.transfers.count += 1;
@@ -255,10 +256,10 @@ impl<S: DerivedState> Leading<'_, S> {
             .iter()
             .filter(|(_, peer)| is_local_disk_stalled && peer.is_healthy(clock.now, timeout, write_age_max))
             .filter(|(to, _)| self.membership.configuration().is_voter(to.node));
-        // Prefer peers that did not stall recently, and among those the most up-to-date.
-        let health = |peer: &Progress| peer.disk.map_or(DiskHealth::Deprioritized, |disk| disk.health);
-        let mut healthy_voters: Vec<_> =
-            healthy_voters.map(|(node, peer)| (health(peer), Reverse(peer.matched()), node.node)).collect();
+        // Prefer the fittest peers, and among those the most up-to-date.
+        let mut healthy_voters: Vec<_> = healthy_voters
+            .map(|(node, peer)| (peer.fitness(clock.now), Reverse(peer.matched()), node.node))
+            .collect();
         healthy_voters.sort_unstable();
         let is_healthy = |node: NodeId| healthy_voters.iter().any(|(_, _, peer)| *peer == node);
         // A voter at the other end of a cut link is of no use to this leader, but can elect a successor.
@@ -276,7 +277,7 @@ impl<S: DerivedState> Leading<'_, S> {
         let needs_local_disk =
             committed < self.log.last().index && committed <= self.durability.durable_index();
         let may_plan = !core::mem::replace(&mut self.leader.stall_transfer.has_tried_planned, true);
-        let planned = (may_plan && !needs_local_disk).then(|| self.begin_transfer(clock, None, effects));
+        let planned = (may_plan && !needs_local_disk).then(|| self.begin_transfer(clock, TransferCause::DiskStalled, None, effects));
         if let Some(Ok(to)) = planned {
             self.leader.stall_transfer.tried_targets.push(to);
             return tidelog_types::Branch::StalledTransfer.mark();
@@ -291,6 +292,7 @@ impl<S: DerivedState> Leading<'_, S> {
                 tried_targets.clear();
             }
             let next_target = healthy_voters.iter().find(|(_, _, node)| !tried_targets.contains(node));
+            effects.transfer_begun = next_target.map(|(_, _, node)| (*node, TransferCause::DiskStalled));
             next_target.map(|(_, _, node)| (*node, clock.now))
         });
         if let Some(to) = to.and_then(|(to, _)| self.membership.configuration().member(to)) {
@@ -321,31 +323,25 @@ impl<S: DerivedState> LeadingView<'_, S> {
         }
     }
 
-    /// Returns the target for a transfer that is not urgent, among the voters for which `accepts` returns true. Only
-    /// voters whose disk is [`DiskHealth::Steady`] (keeps up, and has not stalled recently) qualify.
-    pub fn steady_transfer_target(&self, clock: Clock, accepts: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
-        self.best_target_among(clock, &|node, peer| {
-            accepts(node) && peer.disk.is_some_and(|disk| disk.health == DiskHealth::Steady)
-        })
-    }
-
-    /// Returns the voter that is likely to become leader soonest, preferring disks that did not stall recently. The
+    /// Returns the fittest voter that `is_candidate`, could become the leader now, and is fit enough for `cause`. The
     /// partition id breaks ties, so that one node's leaderships are spread over all other nodes.
-    fn best_transfer_target(&self, clock: Clock) -> Result<NodeId, TransferError> {
-        self.best_target_among(clock, &|_, _| true).ok_or(TransferError::NoCandidate)
-    }
-
-    /// Like [`Self::best_transfer_target`], but considers only the peers for which `accepts` returns true.
-    fn best_target_among(&self, clock: Clock, accepts: &dyn Fn(NodeId, &Progress) -> bool) -> Option<NodeId> {
+    pub fn transfer_target(
+        &self,
+        clock: Clock,
+        cause: TransferCause,
+        is_candidate: &dyn Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let own_fitness = Fitness::of_replica(self.log, self.environment);
         let peer_count = self.leader.progress().len() as u64;
         let tie_breaker =
             |slot: usize| (slot as u64 + self.partition.0 % peer_count.max(1)) % peer_count.max(1);
         let eligible_peers = self.leader.progress().iter().enumerate().filter(|(_, (peer, progress))| {
-            accepts(peer.node, progress) && self.check_transfer_target(clock, peer.node).is_ok()
+            is_candidate(peer.node)
+                && cause.accepts(own_fitness, progress.fitness(clock.now))
+                && self.check_transfer_target(clock, peer.node).is_ok()
         });
         let rank = |(slot, (_, peer)): &(usize, &(Member, Progress))| {
-            let health = peer.disk.map_or(DiskHealth::Deprioritized, |disk| disk.health);
-            (Reverse(health), tie_breaker(*slot))
+            (Reverse(peer.fitness(clock.now)), tie_breaker(*slot))
         };
         eligible_peers.max_by_key(rank).map(|(_, (peer, _))| peer.node)
     }

@@ -133,6 +133,7 @@ pub fn show(packet: &Packet) -> String {
                 let health = match disk.health {
                     DiskHealth::Steady => "",
                     DiskHealth::Deprioritized => " deprioritized",
+                    DiskHealth::Yielding => " yielding",
                     DiskHealth::Stalled => " stalled",
                 };
                 format!("heartbeat-reply g{generation} matched {matched}{health}")

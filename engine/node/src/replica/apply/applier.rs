@@ -24,7 +24,7 @@ use bytes::Bytes;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
-use tidelog_consensus::{MachineProgress, Replica};
+use tidelog_consensus::{Fitness, MachineProgress, Replica};
 use tidelog_types::limits::RESULT_BYTES_MAX;
 use tidelog_types::{Index, Monotonic, Offset, PartitionId, Position, record};
 use tidelog_wal::RecordRange;
@@ -429,12 +429,10 @@ impl Applier {
         self.machine()?.halt()
     }
 
-    /// See [`Machine::should_transfer_leadership`].
-    pub(crate) fn should_transfer_leadership(&mut self, replica: &Replica, now: Monotonic) -> bool {
-        let snapshot_mark = replica.log().snapshot().index;
+    /// See [`Machine::assess`]. A replica without a state machine is fit.
+    pub(crate) fn assess(&mut self, replica: &Replica, now: Monotonic) -> Fitness {
         let log_floor = self.log_floor;
-        self.machine_mut()
-            .is_some_and(|machine| machine.should_transfer_leadership(snapshot_mark, log_floor, now))
+        self.machine_mut().map_or(Fitness::Fit, |machine| machine.assess(replica, log_floor, now))
     }
 
     // --- queries --------------------------------------------------------------------------------------------

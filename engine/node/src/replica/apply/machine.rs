@@ -17,6 +17,7 @@ use super::budget::ApplyRangeSize;
 use super::core_machine::CoreMachine;
 use super::halt::CoreHalt;
 use super::imported_state;
+use super::lag::{ApplyLag, ApplyProgress};
 use super::machine_slot::{GuardedMachine, MachineSlot};
 use super::snapshot_files::{self, InstallOutcome, InstallRequest};
 use crate::model::error::{Error, RecoveryReason};
@@ -29,7 +30,7 @@ use crate::services::{CALL_STUCK_AFTER, CallHandle, Lane};
 use std::any::Any;
 use std::path::PathBuf;
 use std::time::Duration;
-use tidelog_consensus::{ImportedState, Lineage, Replica};
+use tidelog_consensus::{Fitness, ImportedState, Lineage, Replica};
 use tidelog_types::{
     Index, Monotonic, Offset, OffsetAndEpoch, PartitionId, Position, RecordHeader, RecordKind, record,
 };
@@ -38,10 +39,6 @@ use tidelog_wal::RecordRange;
 /// The limits of a batch on an apply thread.
 const BATCH_ENTRIES_MAX: u64 = 1024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The minimum and maximum interval between two leadership transfers. Transfers back off because the leadership would
-/// otherwise circulate constantly if the state machine fails on all replicas.
-const TRANSFER_BACKOFF_MIN: Duration = Duration::from_secs(1);
-const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of snapshots that wait for the state machine to reach their entries.
 const SCHEDULED_SNAPSHOTS_MAX: usize = 16;
 /// A flush is deferred while the state is ahead of the durable log. After this long, the state machine stops applying
@@ -102,8 +99,7 @@ pub(crate) struct Machine {
     range_size: ApplyRangeSize,
     /// Set if this is the consistent core's state machine and it has failed at an entry.
     halt: Option<Box<CoreHalt>>,
-    /// The time since which the state machine has been unable to serve, and the time of the next leadership transfer.
-    transfer_backoff: Option<(Monotonic, Monotonic)>,
+    lag: ApplyLag,
     /// The time since which its calls have returned `RetryAfter`, or since which its replica has been leader while the
     /// state is not open.
     deferred_since: Option<Monotonic>,
@@ -170,7 +166,7 @@ impl Machine {
             bytes_since_snapshot: 0,
             range_size: ApplyRangeSize::default(),
             halt: None,
-            transfer_backoff: None,
+            lag: ApplyLag::default(),
             deferred_since: None,
             flush_deferred_since: None,
         }
@@ -354,32 +350,37 @@ impl Machine {
             .filter(|time| *time >= CALL_STUCK_AFTER)
     }
 
-    /// Returns whether a leader should try to transfer its leadership now, because its state machine cannot serve.
-    pub(super) fn should_transfer_leadership(
-        &mut self,
-        snapshot_mark: Index,
-        log_floor: Index,
-        now: Monotonic,
-    ) -> bool {
-        if self.is_opening() {
+    /// Measures the state machine's lag, and returns its replica's fitness to lead as far as it determines that.
+    pub(super) fn assess(&mut self, replica: &Replica, log_floor: Index, now: Monotonic) -> Fitness {
+        let status = replica.status();
+        if self.is_opening() && replica.is_leader() {
             self.deferred_since.get_or_insert(now);
         }
-        let is_hung = self.stuck_for(now).is_some();
-        if !(is_hung
+        if self.is_unavailable(log_floor) {
+            self.lag = ApplyLag::default();
+        } else {
+            let progress = ApplyProgress {
+                applied: self.applied,
+                applicable: replica.watermarks().high_water,
+                is_log_up_to_date: status.has_been_up_to_date,
+            };
+            self.lag.observe(now, progress, status.election_timeout);
+        }
+        let is_unable = self.stuck_for(now).is_some()
             || self.halt.is_some()
             || self.is_halted()
-            || self.needs_peer_snapshot(snapshot_mark, log_floor))
-        {
-            self.transfer_backoff = None;
-            return false;
+            || self.needs_peer_snapshot(replica.log().snapshot().index, log_floor);
+        match () {
+            () if is_unable => Fitness::Unable,
+            // The first election of a new partition need not wait for its empty state to open.
+            () if self.lag.keeps_up() || replica.watermarks().last == Index::ZERO => Fitness::Fit,
+            () => Fitness::Behind,
         }
-        let (blocked_since, transfer_at) = self.transfer_backoff.get_or_insert((now, now));
-        let is_due = now >= *transfer_at;
-        if is_due {
-            *transfer_at =
-                now.after(now.since(*blocked_since).clamp(TRANSFER_BACKOFF_MIN, TRANSFER_BACKOFF_MAX));
-        }
-        is_due
+    }
+
+    /// Whether the state machine has yet to catch up with its log for the first time since it was opened or installed.
+    pub(super) fn is_replaying(&self, replica: &Replica) -> bool {
+        !self.lag.has_caught_up() && self.applied < replica.watermarks().high_water
     }
 
     // --- opening and installing -----------------------------------------------------------------------------

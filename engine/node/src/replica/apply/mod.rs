@@ -10,6 +10,7 @@
 //! | `machine_slot` | the thread on which a state machine is called |
 //! | `budget` | the time that state machines may use on the shard |
 //! | `core_machine` | the state machine of the consistent core |
+//! | `lag` | whether the state machine keeps up with its log |
 //! | `halt` | what happens when the consistent core fails to apply an entry |
 //! | `snapshot_files` | restoring a state from a snapshot file |
 //! | `imported_state` | restoring a state from the chunks that a restore from backup has written into the log |
@@ -22,6 +23,7 @@ mod core_machine;
 mod driver;
 mod halt;
 mod imported_state;
+mod lag;
 mod machine;
 mod machine_slot;
 pub(crate) mod snapshot_files;

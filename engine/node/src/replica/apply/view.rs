@@ -2,6 +2,7 @@
 
 use super::applier::Applier;
 use super::halt::CoreHalt;
+use super::machine::Machine;
 use crate::request::{InvalidReason, RequestError};
 use tidelog_consensus::Replica;
 use tidelog_metadata::Command;
@@ -34,6 +35,12 @@ impl<'a> MachineView<'a> {
     /// Whether the state machine is being opened or restored.
     pub(crate) fn is_restoring(self) -> bool {
         self.applier.is_restoring() || self.is_missing_state()
+    }
+
+    /// Whether the state machine is being opened or restored, or has yet to catch up with its log after that.
+    pub(crate) fn is_replaying(self) -> bool {
+        let is_behind_log = |machine: &Machine| !machine.is_stopped() && machine.is_replaying(self.replica);
+        self.applier.is_restoring() || self.applier.machine().is_some_and(is_behind_log)
     }
 
     /// Whether the state machine cannot apply entries until a peer sends a snapshot or an operator intervenes.

@@ -20,15 +20,12 @@ use std::time::Duration;
 use tidelog_consensus::{ChangeRejected, Member, Replica};
 use tidelog_metadata::PartitionMap;
 use tidelog_types::memory::ConstDefault;
-use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId};
+use tidelog_types::{Index, Monotonic, NodeId, PartitionId};
 
 /// The minimum interval between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a response stays valid, measured from when its probe was sent.
 const RESPONSE_TTL: Duration = Duration::from_secs(2);
-/// The minimum interval between two leadership transfers of a log-only leader, because appends wait while a transfer is
-/// failing.
-const TRANSFER_INTERVAL: Duration = Duration::from_secs(3);
 
 /// What the other members have reported about their copies of the state.
 #[derive(Debug, Default)]
@@ -38,7 +35,6 @@ pub(crate) struct StateCopies {
     /// The last entry that any usable copy is known to have reached.
     last_usable_index: Index,
     next_probe_at: Monotonic,
-    next_transfer_at: Monotonic,
 }
 
 impl ConstDefault for StateCopies {
@@ -46,7 +42,6 @@ impl ConstDefault for StateCopies {
         responses: Vec::new(),
         last_usable_index: Index::ZERO,
         next_probe_at: Monotonic(0),
-        next_transfer_at: Monotonic(0),
     };
 }
 
@@ -121,28 +116,6 @@ impl StateCopies {
             self.record((from, probed_at, copy), replica.log().snapshot_point().index);
         }
         is_valid
-    }
-
-    /// Whether a log-only leader should transfer its leadership to `node`, which has just reported `copy`.
-    pub(crate) fn should_transfer_to(
-        &self,
-        replica: &Replica,
-        node: NodeId,
-        copy: StateCopy,
-        clock: Clock,
-    ) -> bool {
-        replica.environment().is_log_only
-            && matches!(copy, StateCopy::Usable(_))
-            && clock.now >= self.next_transfer_at
-            && replica
-                .leading_view()
-                .and_then(|leading| leading.steady_transfer_target(clock, &|candidate| candidate == node))
-                .is_some()
-    }
-
-    /// Records that the transfer which [`Self::should_transfer_to`] advised has begun.
-    pub(crate) fn on_transfer_started(&mut self, now: Monotonic) {
-        self.next_transfer_at = now.after(TRANSFER_INTERVAL);
     }
 
     /// Checks whether a leader may change to these voters and learners, based on the responses that it has. After a

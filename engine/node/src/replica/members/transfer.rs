@@ -1,4 +1,4 @@
-//! Leadership transfer requests for a partition, and their responses.
+//! A replica's leadership transfers: the cause of the last one, their back-off, and the requests that wait for them.
 //!
 //! The consensus protocol performs the transfer ([`tidelog_consensus::TransferError`] lists what can prevent it). This
 //! module responds to the requests once the next leader is known or the transfer is aborted. All requests for the same
@@ -8,15 +8,26 @@ use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::replica::ports::Clients;
 use crate::request::{AdminReply, Reply, RequestError, Response, TransferReason};
-use tidelog_consensus::{Replica, TransferError};
+use std::time::Duration;
+use tidelog_consensus::{Replica, TransferCause, TransferError};
 use tidelog_types::{Generation, Monotonic, NodeId};
 
 /// The maximum number of requests that can wait for one transfer.
 pub(crate) const TRANSFERS_WAITING_MAX: usize = 64;
+/// The limits of the pause between two transfers because of a replica's state machine. It doubles with each transfer,
+/// because appends wait while a transfer is failing, and because state machines may hang and resume in turns.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// Tracks the planned leadership transfers of one replica. At most one transfer is pending at a time.
+/// Tracks the leadership transfers of one replica. At most one transfer is pending at a time.
 #[derive(Debug, Default)]
-pub(crate) struct Transfers(Option<Box<PendingTransfer>>);
+pub(crate) struct Transfers {
+    pending: Option<Box<PendingTransfer>>,
+    /// The cause of the last transfer.
+    last_cause: Option<TransferCause>,
+    /// The end and the length of the current pause.
+    backoff: Option<Box<(Monotonic, Duration)>>,
+}
 
 impl Transfers {
     /// Returns the response to a request that needs no transfer because `to` already leads, or that cannot wait because
@@ -36,14 +47,20 @@ impl Transfers {
         &mut self,
         clients: &mut Clients<'_>,
         replica: &Replica,
-        target: NodeId,
+        (target, cause): (NodeId, TransferCause),
         now: Monotonic,
     ) {
+        self.last_cause = Some(cause);
+        if matches!(cause, TransferCause::StateMachine | TransferCause::LogOnly) {
+            let recent_backoff = self.backoff.take().filter(|backoff| now.since(backoff.0) < BACKOFF_MAX);
+            let pause = recent_backoff.map_or(BACKOFF_MIN, |backoff| BACKOFF_MAX.min(2 * backoff.1));
+            self.backoff = Some(Box::new((now.after(pause), pause)));
+        }
         self.fail(clients, TransferReason::ChangeInProgress, "a newer transfer request superseded this one");
-        tracing::info!(partition = %replica.partition(), %target, "leadership transfer started");
+        tracing::info!(partition = %replica.partition(), %target, %cause, "leadership transfer started");
         // Five election timeouts allow for the target to catch up and to campaign, plus another election if it fails.
         let deadline = now.after(replica.status().election_timeout * 5);
-        self.0 = Some(Box::new(PendingTransfer {
+        self.pending = Some(Box::new(PendingTransfer {
             target,
             generation: replica.generation(),
             waiters: Vec::new(),
@@ -51,25 +68,35 @@ impl Transfers {
         }));
     }
 
+    /// Whether the pause after a transfer because of the state machine has yet to end.
+    pub(crate) fn is_backing_off(&self, now: Monotonic) -> bool {
+        self.backoff.as_ref().is_some_and(|backoff| now < backoff.0)
+    }
+
+    /// The cause of the last transfer that this replica has begun since the node started.
+    pub(crate) fn last_cause(&self) -> Option<TransferCause> {
+        self.last_cause
+    }
+
     /// Queues a request until the outcome of the ongoing transfer is known.
     pub(crate) fn add_waiter(&mut self, reply_to: ReplyTo) {
-        if let Some(transfer) = &mut self.0 {
+        if let Some(transfer) = &mut self.pending {
             transfer.waiters.push(reply_to);
         }
     }
 
     /// The number of waiting requests.
     pub(crate) fn waiter_count(&self) -> usize {
-        self.0.as_ref().map_or(0, |transfer| transfer.waiters.len())
+        self.pending.as_ref().map_or(0, |transfer| transfer.waiters.len())
     }
 
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        self.0.as_ref().map(|transfer| transfer.deadline)
+        self.pending.as_ref().map(|transfer| transfer.deadline)
     }
 
     /// Responds to the waiting requests if the next leader is known or the deadline has passed.
     pub(crate) fn poll(&mut self, clients: &mut Clients<'_>, replica: &Replica, now: Monotonic) {
-        let Some(transfer) = &self.0 else { return };
+        let Some(transfer) = &self.pending else { return };
         let Some(outcome) = transfer.outcome(replica.leader(), replica.generation(), now) else {
             return;
         };
@@ -85,7 +112,7 @@ impl Transfers {
     }
 
     fn finish(&mut self, clients: &mut Clients<'_>, outcome: impl Fn() -> Response) {
-        for reply_to in self.0.take().into_iter().flat_map(|transfer| transfer.waiters) {
+        for reply_to in self.pending.take().into_iter().flat_map(|transfer| transfer.waiters) {
             clients.respond(reply_to, outcome());
         }
     }
@@ -153,7 +180,7 @@ mod tests {
         let replica = follower(|_| {});
         let port = &mut clients.port();
         for to in [NodeId(2), NodeId(3)] {
-            transfers.begin(port, &replica, to, CLOCK.now);
+            transfers.begin(port, &replica, (to, TransferCause::Requested), CLOCK.now);
             transfers.add_waiter(CLIENT);
             transfers.poll(port, &replica, CLOCK.now);
         }
@@ -166,6 +193,19 @@ mod tests {
                 Err(RequestError::NotTransferred { reason: TransferReason::TimedOut, .. })
             ]
         ));
+    }
+
+    #[test]
+    fn pause_between_transfers_for_state_machine_doubles_until_they_end() {
+        let mut clients = TestClients::default();
+        let mut transfers = Transfers::default();
+        let replica = follower(|_| {});
+        let at = |seconds| CLOCK.now.after(Duration::from_secs(seconds));
+        let pause_after = |start| {
+            transfers.begin(&mut clients.port(), &replica, (NodeId(2), TransferCause::StateMachine), at(start));
+            (0..).find(|seconds| !transfers.is_backing_off(at(start + seconds))).unwrap()
+        };
+        assert_eq!([0, 1, 3, 100].map(pause_after), [1, 2, 4, 1]);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
-use tidelog_consensus::{DiskState, Input, Observation, Role};
+use tidelog_consensus::{DiskState, Input, Observation, Role, TransferCause};
 use tidelog_metadata::PartitionMap;
 use tidelog_types::{AppendOptions, Clock, Index, Monotonic, PartitionId};
 use tidelog_wal::Wal;
@@ -268,7 +268,7 @@ impl ReplicaSet {
                 return true;
             }
             self.touched.insert(local_replica);
-            let transfer_result = local_replica.begin_transfer(cx, None);
+            let transfer_result = local_replica.begin_transfer(cx, TransferCause::Shutdown, None);
             if let Err(reason) = &transfer_result {
                 tracing::warn!(partition = %id, %reason, "the node is stopping while it is still the leader: an election will follow");
                 tidelog_types::Branch::StopAsLeader.mark();

@@ -195,6 +195,7 @@ impl<'a> StatusView<'a> {
             role: role(replica),
             restoring: replica.state().is_restoring(),
             possible_loss: replica.state().possible_loss(),
+            last_transfer: local.last_transfer_cause().map(|cause| cause.to_string()),
             leader: replica.leader(),
             generation: replica.generation(),
             high_water: watermarks.high_water,

@@ -5,7 +5,7 @@
 //! at least once a second.
 
 use super::meter::Delays;
-use super::replica_scan::ReplicaScan;
+use super::replica_scan::{CatchUp, ReplicaScan, awaits_replicas};
 use crate::control::ReplicaSizes;
 use crate::mailbox::metrics::SharedMetrics;
 use crate::model::options::Options;
@@ -73,7 +73,10 @@ pub(in crate::shard) struct Monitor {
     /// A cursor raises an alarm if it retains this many bytes.
     cursor_bytes_max: u64,
     backup_age_max: Duration,
+    local_node: NodeId,
     scan: ReplicaScan,
+    /// How far the shard is from being ready after the start of its node. It stays `Done` once it has reached that.
+    catch_up: CatchUp,
     next_scan_at: Monotonic,
     next_report_at: Monotonic,
     last_report: Arc<ShardReport>,
@@ -96,7 +99,9 @@ impl Monitor {
             slow_round_trip: options.replication.election_timeout / 4,
             cursor_bytes_max: options.admin.cursor_bytes,
             backup_age_max: options.admin.backup_age,
+            local_node: options.node,
             scan: ReplicaScan::default(),
+            catch_up: CatchUp::InProgress,
             next_scan_at: Monotonic(0),
             next_report_at: Monotonic(0),
             last_report: empty_report,
@@ -140,6 +145,11 @@ impl Monitor {
             self.scan.start();
         }
         self.scan.step(clock, open, map);
+        if is_report_due && self.catch_up != CatchUp::Done {
+            let has_all_replicas =
+                self.scan.last.is_complete && !map.is_some_and(|map| awaits_replicas(self.local_node, map));
+            self.catch_up = if has_all_replicas { self.scan.last.catch_up } else { CatchUp::InProgress };
+        }
         is_report_due
     }
 
@@ -158,8 +168,7 @@ impl Monitor {
         self.delays.truncate(WINDOW_REPORTS - 1);
         self.delays.push_front(inputs.delays);
         report.replicas = self.scan.last.replicas;
-        report.has_caught_up =
-            self.last_report.has_caught_up || self.scan.last.is_complete && !self.scan.last.is_catching_up;
+        report.has_caught_up = self.catch_up != CatchUp::InProgress;
         if inputs.is_disk_full && inputs.open.is_none() {
             self.scan.last.sizes.get_or_insert_default();
         }

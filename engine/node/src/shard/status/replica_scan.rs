@@ -10,7 +10,7 @@ use crate::services::Liveness;
 use crate::shard::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::{DiskHealth, Peer, Replica};
-use tidelog_metadata::{ITEMS_MAX, PartitionMap, should_report_size};
+use tidelog_metadata::{ITEMS_MAX, MoveReason, PartitionMap, should_report_size};
 use tidelog_types::{Clock, CursorName, Monotonic, NodeId, PartitionId, PossibleLoss, ReplicatedMs, filled};
 
 /// The scan covers one replica for each such interval of elapsed time.
@@ -19,6 +19,34 @@ const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
 const REPLICAS_PER_STEP_MAX: u128 = 4000;
 /// The maximum number of committed bytes by which an in-sync replica may lag.
 const LAG_BYTES_MAX: u64 = 16 << 20;
+
+/// How far a replica is from having caught up for the first time since its node started.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(in crate::shard) enum CatchUp {
+    #[default]
+    Done,
+    /// The replica cannot catch up, because its partition has had no leader for a long time although this node reaches
+    /// other nodes. Waiting for this node would not help the partition.
+    AwaitsLeader,
+    InProgress,
+}
+
+impl CatchUp {
+    fn of(local: &PartitionReplica, liveness: &Liveness, now: Monotonic) -> CatchUp {
+        let status = local.replica().status();
+        let machine = local.machine();
+        let needs_leader = !status.has_been_up_to_date || machine.is_missing_state();
+        let may_find_leader =
+            !status.is_long_leaderless(now) || !liveness.has_peers() && !local.replica().is_sole_member();
+        // A state machine needs no leader to be opened, installed or replayed.
+        let is_replaying = machine.is_replaying() && !machine.is_missing_state();
+        match () {
+            () if is_replaying || needs_leader && may_find_leader => CatchUp::InProgress,
+            () if needs_leader => CatchUp::AwaitsLeader,
+            () => CatchUp::Done,
+        }
+    }
+}
 
 /// The result of one scan of all replicas.
 #[derive(Debug, Default)]
@@ -36,8 +64,8 @@ pub(in crate::shard) struct ScanResult {
     pub(in crate::shard) at_quota: Option<(PartitionId, u64)>,
     /// The first partition that may have given up records.
     pub(in crate::shard) possible_loss: Option<(PartitionId, PossibleLoss)>,
-    /// Whether a replica has not caught up since startup, although it has a leader or may soon learn of one.
-    pub(in crate::shard) is_catching_up: bool,
+    /// The progress of the replica that is furthest from having caught up since startup.
+    pub(in crate::shard) catch_up: CatchUp,
     /// Whether the WAL was open and the partition map was known, so that the scan saw all of the shard's replicas, even
     /// if there are none.
     pub(in crate::shard) is_complete: bool,
@@ -114,11 +142,8 @@ impl ScanResult {
             self.replicas.leaderless += 1;
         } else {
             self.stuck = self.stuck.or_else(|| waits::stuck_reason(local, now).map(|reason| (id, reason)));
-            self.is_catching_up |=
-                !replica.status().has_been_up_to_date || local.machine().is_missing_state();
         }
-        // Opening a state machine and installing a snapshot need no leader, so they count even without one.
-        self.is_catching_up |= local.machine().is_restoring() && !local.machine().is_missing_state();
+        self.catch_up = self.catch_up.max(CatchUp::of(local, liveness, now));
         let sizes = self.sizes.get_or_insert_default();
         let bytes = log.bytes_from(replica.watermarks().low_water);
         sizes.bytes = sizes.bytes.saturating_add(bytes);
@@ -169,6 +194,12 @@ impl ScanResult {
         }
         &mut self.peers[index]
     }
+}
+
+/// Whether `node` has replaced a data directory whose replicas it has yet to get back.
+pub(in crate::shard) fn awaits_replicas(node: NodeId, map: &PartitionMap) -> bool {
+    map.move_requests().any(|(_, request)| request.reason == MoveReason::Replaced(node))
+        || map.entries().any(|(_, entry)| map.is_lost(&entry.members, node))
 }
 
 /// The replication factor of a partition's log, or 0 if the partition is not in the map.

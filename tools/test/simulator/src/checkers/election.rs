@@ -306,6 +306,7 @@ impl ElectionChecker {
             | PeerBody::Command
             | PeerBody::Deleted { .. }
             | PeerBody::Link { .. }
+            | PeerBody::Fitness(_)
             | PeerBody::Copy { .. } => {
                 return Ok(());
             }

@@ -25,7 +25,7 @@ const MESSAGES_MAX: u64 = 8;
 /// The maximum number of messages in a frame during a flood.
 const FLOOD_MESSAGES_MAX: u64 = 1000;
 /// The number of message kinds. `FrameForger::message` defines them, and the constants below name some of them.
-const KIND_COUNT: u64 = 23;
+const KIND_COUNT: u64 = 24;
 /// An append for which `FrameForger::append_frame` builds entries.
 const APPEND_WITH_ENTRIES: u64 = 3;
 const HEARTBEAT: u64 = 4;
@@ -41,6 +41,7 @@ const FETCH_SNAPSHOT_POINT: u64 = 19;
 const FETCH_SNAPSHOT: u64 = 20;
 const SNAPSHOT_CHUNK: u64 = 21;
 const NO_SNAPSHOT: u64 = 22;
+const FITNESS: u64 = 23;
 
 /// The behaviours of one hostile member. Each run enables a random subset (swarm testing), because the absence of some
 /// behaviours lets others reach deeper states.
@@ -476,7 +477,7 @@ impl FrameForger<'_> {
     fn disk(&mut self) -> DiskState {
         let health = *self
             .random
-            .pick(&[DiskHealth::Steady, DiskHealth::Deprioritized, DiskHealth::Stalled])
+            .pick(&[DiskHealth::Steady, DiskHealth::Deprioritized, DiskHealth::Yielding, DiskHealth::Stalled])
             .unwrap_or(&DiskHealth::Steady);
         DiskState { oldest_write_age_ms: self.perturb(100), health }
     }
@@ -564,6 +565,7 @@ impl FrameForger<'_> {
             }
             FETCH_SNAPSHOT => return PeerBody::Snapshot(self.snapshot_request()),
             NO_SNAPSHOT => return PeerBody::Snapshot(SnapshotMessage::Unavailable),
+            FITNESS => return PeerBody::Fitness(tidelog_consensus::Fitness::Unable),
             // These messages normally have payloads, which only `payload_frame` adds.
             SNAPSHOT_POINT => {
                 Message::Immediate(ImmediateMessage::SnapshotPoint { generation, round: self.round() })
