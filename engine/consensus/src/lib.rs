@@ -174,11 +174,11 @@ pub use partition::{
 };
 pub use raft::{
     AckedHeartbeat, Anomaly, Append, AssertingMessage, ChangeRejected, Configuration, CorruptRange,
-    DiskHealth, DiskState, Effects, Environment, Fitness, TransferCause, ImmediateMessage, JoinedNode, LEASE_PROMISE_MAX, Leading,
-    LeadingView, Lease, LogDurability, LogOp, LogOpKind, Member, MembershipChange, Message, MissingReason,
-    MissingReport, Observation, Outgoing, Peer, READS_MAX, RECOVERY_GENERATION_GAP, ReadOutcome,
-    Reconfiguration, RecoveryRejected, RepairMessage, Role, RoundKind, SharedValues, Status, TransferError,
-    Unavailable, Watermarks,
+    DiskHealth, DiskState, Effects, Environment, Fitness, ImmediateMessage, JoinedNode, LEASE_PROMISE_MAX,
+    Leading, LeadingView, Lease, LogDurability, LogOp, LogOpKind, Member, MembershipChange, Message,
+    MissingReason, MissingReport, Observation, Outgoing, Peer, READS_MAX, RECOVERY_GENERATION_GAP,
+    ReadOutcome, Reconfiguration, RecoveryRejected, RepairMessage, Role, RoundKind, SharedValues, Status,
+    TransferCause, TransferError, Unavailable, Watermarks,
 };
 pub use repair_planner::{FetchBudget, RepairPlanner, RepairStep};
 pub use state_transfer::{Installation, MachineProgress, StateTransfer};

@@ -117,6 +117,12 @@ pub struct ShardReport {
     pub replicas: ReplicaCounts,
     /// Statistics of the shard's WAL files.
     pub storage: Storage,
+    /// The number of snapshots that were taken, including the flushes of states on disk.
+    pub snapshots: u64,
+    /// The total size of those snapshots, in bytes.
+    pub snapshot_bytes: u64,
+    /// The number of snapshots that have failed.
+    pub failed_snapshots: u64,
     /// Commit latency on leaders. Each advance of a high-water mark records the time since the oldest newly committed
     /// entry was proposed.
     pub commit_us: Histogram,
@@ -227,6 +233,8 @@ pub struct ReplicaCounts {
     pub corrupt_entries: u64,
     /// The largest number of bytes that a single cursor retains in any partition that this shard leads.
     pub cursor_bytes: u64,
+    /// The largest number of committed entries that a single state machine has yet to apply.
+    pub unapplied_entries: u64,
 }
 
 /// Another node, as one shard sees it.
@@ -299,6 +307,10 @@ pub enum AlarmKind {
     DiskLow,
     /// A partition may have given up acknowledged records. This alarm stays until an operator clears it.
     PossibleLoss,
+    /// The snapshots of a partition keep failing, or a peer's snapshot makes no progress.
+    SnapshotStuck,
+    /// A log's retention is suspended since a restore, so the log only grows.
+    RetentionSuspended,
     /// A kind that was added in a later version.
     #[default]
     #[serde(other)]
@@ -307,7 +319,7 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// The kinds that this version reports, with their names in JSON, metrics and the log.
-    pub const NAMES: [(AlarmKind, &str); 17] = [
+    pub const NAMES: [(AlarmKind, &str); 19] = [
         (AlarmKind::DiskFull, "disk_full"),
         (AlarmKind::DiskLow, "disk_low"),
         (AlarmKind::NodeSlow, "node_slow"),
@@ -325,6 +337,8 @@ impl AlarmKind {
         (AlarmKind::AcceptsPlaintext, "accepts_plaintext"),
         (AlarmKind::BackupOld, "backup_old"),
         (AlarmKind::PossibleLoss, "possible_loss"),
+        (AlarmKind::SnapshotStuck, "snapshot_stuck"),
+        (AlarmKind::RetentionSuspended, "retention_suspended"),
     ];
 
     /// Returns the name used in JSON, metrics and the log.

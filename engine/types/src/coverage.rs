@@ -108,6 +108,7 @@ branches! {
     SnapshotTaken: "snapshot: taken",
     SnapshotFailed: "snapshot: cannot be taken",
     SnapshotStreamed: "snapshot: a stream to a peer begins",
+    SnapshotAwaited: "snapshot: a fetch waits for a peer that is still producing it",
     SnapshotFetched: "snapshot: a fetch from a peer completes",
     StateInstalled: "state machine: installs a snapshot",
     RebuildRequested: "state machine: requests a rebuild",

@@ -114,6 +114,10 @@ fn advice_for(kind: &str) -> &'static str {
             "Fix the file's owner, permissions or attributes, and do not delete it. No restart is needed."
         }
         "peer_unreachable" | "peer_slow" => "Check the network between the nodes, in both directions.",
+        "snapshot_stuck" => "Check the state machine and the disk of the node. Its log names the errors.",
+        "retention_suspended" => {
+            "Once the old records may expire, run `tidelog log alter --resume-retention`."
+        }
         "cursor_behind" => "Start the consumer that advances this cursor, or run `tidelog cursor delete`.",
         "possible_loss" => {
             "List the partitions with `tidelog recover clear-alarm --dry-run`, check that your applications are not \
@@ -788,7 +792,9 @@ impl<'a> ClusterView<'a> {
                 // An old backup must not block a rolling restart.
                 AlarmKind::BackupOld => Severity::Note,
                 // These are for the owner of the log to resolve.
-                AlarmKind::QuotaReached | AlarmKind::CursorBehind => Severity::Note,
+                AlarmKind::QuotaReached | AlarmKind::CursorBehind | AlarmKind::RetentionSuspended => {
+                    Severity::Note
+                }
                 _ => Severity::Warning,
             };
             findings.push(Finding::new(

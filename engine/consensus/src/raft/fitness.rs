@@ -11,7 +11,9 @@ use super::{DerivedState, DiskHealth, Environment, RaftLog};
 use core::fmt;
 
 /// How well a replica could serve as the leader. The fittest level is the smallest.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, serde::Serialize, serde::Deserialize,
+)]
 pub enum Fitness {
     /// Nothing speaks against this replica.
     #[default]
@@ -86,8 +88,8 @@ impl TransferCause {
     /// voter, so no constant fault can make the leadership circulate.
     pub(super) fn accepts(self, leader: Fitness, target: Fitness) -> bool {
         use TransferCause::{
-            Balancing, CutLink, DiskFull, DiskLagging, DiskStalled, Drained, LogOnly, Removal, Requested, Shutdown,
-            StateMachine,
+            Balancing, CutLink, DiskFull, DiskLagging, DiskStalled, Drained, LogOnly, Removal, Requested,
+            Shutdown, StateMachine,
         };
         match self {
             Requested | Shutdown | Removal | DiskStalled => true,

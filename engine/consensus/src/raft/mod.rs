@@ -47,9 +47,9 @@ pub(crate) mod effects;
 mod election;
 mod election_timer;
 mod environment;
+mod fitness;
 #[cfg(test)]
 pub(crate) mod fixtures;
-mod fitness;
 mod follower;
 mod follower_reads;
 mod generation_limit;

@@ -280,8 +280,9 @@ impl LeaderBalancer {
             }
             let has_not_failed = |node: NodeId| !self.failed.contains(&(id, node));
             // Prefer a target that can keep the leadership, but any other voter is better than this node.
-            let lasting_target = replica
-                .successor(clock, self.cause(), &|node| has_not_failed(node) && can_remain_leader(view.map, (id, node)));
+            let lasting_target = replica.successor(clock, self.cause(), &|node| {
+                has_not_failed(node) && can_remain_leader(view.map, (id, node))
+            });
             match lasting_target.or_else(|| replica.successor(clock, self.cause(), &has_not_failed)) {
                 Some(to) => transfers.push((id, to)),
                 // Every voter has been tried without success, so the next check starts over.

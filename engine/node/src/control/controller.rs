@@ -304,7 +304,11 @@ impl Controller {
         let should_transfer = !remains_voter(self.local_node)
             && self.moves.claim_transfer_attempt(change.partition(), leader.generation());
         should_transfer
-            .then(|| leader.successor(clock, tidelog_consensus::TransferCause::Removal, &|node| remains_voter(node) && !change.is_log_only(node)))
+            .then(|| {
+                leader.successor(clock, tidelog_consensus::TransferCause::Removal, &|node| {
+                    remains_voter(node) && !change.is_log_only(node)
+                })
+            })
             .flatten()
     }
 

@@ -161,7 +161,12 @@ impl ReplicaView for FakeReplica {
     fn is_transferring(&self) -> bool {
         false
     }
-    fn successor(&self, clock: Clock, _: tidelog_consensus::TransferCause, is_candidate: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+    fn successor(
+        &self,
+        clock: Clock,
+        _: tidelog_consensus::TransferCause,
+        is_candidate: &dyn Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         let mut voters = self.configuration.voters().iter().copied();
         voters.find(|node| *node != LOCAL_NODE && is_candidate(*node) && self.has_caught_up(*node, clock))
     }

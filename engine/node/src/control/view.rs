@@ -19,7 +19,12 @@ pub(crate) trait ReplicaView {
     /// Whether a leadership transfer is in progress.
     fn is_transferring(&self) -> bool;
     /// Returns the fittest voter that satisfies `is_candidate`, and to which a transfer for `cause` could begin now.
-    fn successor(&self, clock: Clock, cause: TransferCause, is_candidate: &dyn Fn(NodeId) -> bool) -> Option<NodeId>;
+    fn successor(
+        &self,
+        clock: Clock,
+        cause: TransferCause,
+        is_candidate: &dyn Fn(NodeId) -> bool,
+    ) -> Option<NodeId>;
     /// The active membership configuration.
     fn configuration(&self) -> &Configuration;
     /// The position of the log entry that holds the active configuration.

@@ -8,13 +8,13 @@ use tidelog_types::{NodeId, PartitionId};
 /// The log size in bytes after which a small consistent core takes a snapshot, and the maximum that it retains for a
 /// lagging replica. With the limits of other partitions, creating and deleting logs would leave tens of MiB of commands
 /// behind.
-pub(crate) const CORE_LOG_BYTES: u64 = 1 << 20;
+const CORE_LOG_BYTES: u64 = 1 << 20;
 
 /// The snapshot and retention settings, which are the same for all partitions of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RetentionOptions {
     /// The number of applied bytes after which the node requests a snapshot from a state machine, or a flush if its
-    /// state is on disk.
+    /// state is on disk. A state that is larger than this waits for as many bytes as its last snapshot had.
     pub snapshot_every: u64,
     /// Time after which a snapshot is requested, if anything was applied. `None` disables this trigger.
     pub snapshot_interval: Option<Duration>,
@@ -32,9 +32,11 @@ impl RetentionOptions {
     /// The settings for one partition.
     pub(crate) fn for_partition(self, partition: PartitionId) -> RetentionOptions {
         match partition {
-            PartitionId::CORE => {
-                RetentionOptions { follower_bytes: self.follower_bytes.min(CORE_LOG_BYTES), ..self }
-            }
+            PartitionId::CORE => RetentionOptions {
+                snapshot_every: self.snapshot_every.min(CORE_LOG_BYTES),
+                follower_bytes: self.follower_bytes.min(CORE_LOG_BYTES),
+                ..self
+            },
             _ => self,
         }
     }

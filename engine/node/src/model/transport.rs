@@ -136,6 +136,8 @@ pub enum SnapshotMessage {
     },
     /// The sender currently has no suitable snapshot.
     Unavailable,
+    /// The sender's state machine is still producing the requested chunk. The receiver should ask this sender again.
+    Producing,
 }
 
 /// The sending and the receiving replica of a message, each identified by the entry that added it to the partition. A

@@ -15,7 +15,9 @@ use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::model::transport::{LeaderWatermarks, PeerBody, PeerMessage, SnapshotMessage, StateCopy};
 use crate::request::Request;
 use bytes::Bytes;
-use tidelog_consensus::{Observation, TransferCause, Append, Entries, ImmediateMessage, Input, Member, Message, RepairMessage};
+use tidelog_consensus::{
+    Append, Entries, ImmediateMessage, Input, Member, Message, Observation, RepairMessage, TransferCause,
+};
 use tidelog_metadata::PartitionMap;
 use tidelog_types::{AppendOptions, Index, Monotonic, NodeId, PartitionId};
 use tidelog_wal::RecordRange;
@@ -110,7 +112,11 @@ impl PartitionReplica {
                     _ = self.handle_requests(cx, &mut [QueuedRequest::new(ReplyTo::Node, self.id, append)]);
                 }
             }
-            PeerBody::Fitness(_) | PeerBody::Raft(_) | PeerBody::Repair(_) | PeerBody::Deleted { .. } | PeerBody::Link { .. } => {}
+            PeerBody::Fitness(_)
+            | PeerBody::Raft(_)
+            | PeerBody::Repair(_)
+            | PeerBody::Deleted { .. }
+            | PeerBody::Link { .. } => {}
         }
     }
 

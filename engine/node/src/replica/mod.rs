@@ -61,7 +61,7 @@ pub(crate) use members::TRANSFERS_WAITING_MAX;
 pub(crate) use ports::{ClusterView, Outbox, ReceivedSnapshotMessage, ReplicaMetrics};
 pub(crate) use read::{PARKED_MAX, READS_WAITING_MAX};
 pub(crate) use repair::send_repair_range;
-pub(crate) use retention::{SnapshotInput, SnapshotOffer, SnapshotStart};
+pub(crate) use retention::{DiskRoom, SnapshotInput, SnapshotOffer, SnapshotStart};
 pub(crate) use write::{BATCH_BYTES_TARGET, Blocked, CatalogProgress, deletion_bytes};
 
 use crate::mailbox::reply_to::ReplyTo;
@@ -138,7 +138,7 @@ impl PartitionReplica {
             applier: Applier::new(machine, applied_index),
             reads: ReadQueue::default(),
             repairer: LazyBox::default(),
-            retainer: Retainer::new(retention.for_partition(id), clock.now),
+            retainer: Retainer::new(retention.for_partition(id)),
             copies: LazyBox::default(),
             read_retry_at: None,
             publisher: Publisher::new(marks),
@@ -655,10 +655,21 @@ impl PartitionReplica {
         Snapshotter { replica, applier, retainer, repairer, copies }
     }
 
-    /// Whether a snapshot is due, by bytes or by time.
+    /// Whether a snapshot is due.
     #[inline]
     pub(crate) fn is_snapshot_due(&self, now: Monotonic) -> bool {
-        self.applier.machine().is_some() && self.retainer.is_snapshot_due(self.retention_view(), now)
+        self.applier.machine().is_some()
+            && self.retainer.snapshot_due_at(self.retention_view()).is_some_and(|at| at <= now)
+    }
+
+    /// See [`Retainer::snapshot_facts`].
+    pub(crate) fn snapshot_facts(&self) -> Option<retention::SnapshotFacts> {
+        self.retainer.snapshot_facts(self.retention_view())
+    }
+
+    /// See [`Retainer::set_disk_room`].
+    pub(crate) fn set_disk_room(&mut self, room: DiskRoom) {
+        self.retainer.set_disk_room(room);
     }
 
     /// Records that the file which the snapshot mark names is corrupt or missing. Until the file is replaced or a later

@@ -17,7 +17,9 @@ use crate::request::{
 };
 use crate::services::PendingRead;
 use bytes::Bytes;
-use tidelog_consensus::{Fitness, TransferCause, ChangeRejected, MembershipChange, Proposal, Rejection, TransferError, Unavailable};
+use tidelog_consensus::{
+    ChangeRejected, Fitness, MembershipChange, Proposal, Rejection, TransferCause, TransferError, Unavailable,
+};
 use tidelog_metadata::{DesiredState, InitialCursors};
 use tidelog_protocol::COALESCED_RECORD_BYTES_MAX;
 use tidelog_types::{Authority, NodeId, Offset, record};
@@ -414,17 +416,13 @@ impl PartitionReplica {
         Ok(())
     }
 
-    /// Transfers the leadership if the state machine cannot serve, or is still replaying the log after an election timeout.
-    /// By then the followers have reported whether they are any better.
-    ///
-    /// A state machine that merely falls behind under load is no reason, because the next leader's would do the same.
+    /// Transfers the leadership if the state machine cannot serve, or has been behind for an election timeout. By then the
+    /// followers have reported whether theirs are any better.
     pub(super) fn transfer_if_state_machine_is_unfit(&mut self, cx: &mut Context<'_>) {
         let now = cx.clock.now;
         let is_unfit = match self.replica.environment().machine_fitness {
             Fitness::Unable => true,
-            Fitness::Behind => {
-                self.machine().is_replaying() && self.fitness.unfit_for(now) >= self.replica.status().election_timeout
-            }
+            Fitness::Behind => self.fitness.unfit_for(now) >= self.replica.status().election_timeout,
             _ => false,
         };
         if is_unfit && self.replica.is_leader() && !self.transfers.is_backing_off(now) {

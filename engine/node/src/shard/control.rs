@@ -21,7 +21,7 @@ use crate::replica::{CatalogProgress, PartitionReplica};
 use crate::request::{Admin, Request, RequestError, Response};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{TransferCause, ChangeRejected, Configuration, DiskHealth};
+use tidelog_consensus::{ChangeRejected, Configuration, DiskHealth, TransferCause};
 use tidelog_io::{Io, Space};
 use tidelog_metadata::{Command, Core, DesiredState, Members, PartitionMap};
 use tidelog_types::{Address, Clock, Generation, LogId, NodeId, PartitionId, Position};
@@ -477,7 +477,12 @@ impl ReplicaView for PartitionReplica {
         self.replica().status().transferring_to.is_some()
     }
 
-    fn successor(&self, clock: Clock, cause: TransferCause, is_candidate: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+    fn successor(
+        &self,
+        clock: Clock,
+        cause: TransferCause,
+        is_candidate: &dyn Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         self.replica().leading_view()?.transfer_target(clock, cause, is_candidate)
     }
 

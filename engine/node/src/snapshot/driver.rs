@@ -9,6 +9,7 @@
 //! covers.
 
 use super::export::Exports;
+use super::failures::SnapshotFailures;
 use super::fetch::{FetchProgress, SnapshotReceiver};
 use super::format::SnapshotHeader;
 use super::io_tags::IoTags;
@@ -23,18 +24,15 @@ use crate::mailbox::reply_to::ReplyTo;
 use crate::model::data_dir::DataDir;
 use crate::model::transport::SnapshotMessage;
 use crate::replica::schedule::Partitions;
-use crate::replica::{Context, ReceivedSnapshotMessage, SnapshotOffer, SnapshotStart};
+use crate::replica::{Context, PartitionReplica, ReceivedSnapshotMessage, SnapshotOffer, SnapshotStart};
 use crate::request::{AdminReply, BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::time::Duration;
 use tidelog_io::Completion;
 use tidelog_types::{Monotonic, PartitionId};
 
 /// The maximum number of requests that wait for a snapshot of one partition.
 const REQUESTERS_MAX: usize = 64;
-/// The retry delay after a failed snapshot.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The retry delay for a snapshot that cannot start right now.
 const START_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a snapshot waits for its state machine before it is parked.
@@ -49,8 +47,7 @@ pub(crate) struct Snapshots {
     pending: BTreeMap<PartitionId, Vec<ReplyTo>>,
     /// The earliest time of the next attempt, for partitions whose snapshot failed or could not start.
     not_before: BTreeMap<PartitionId, Monotonic>,
-    /// The partition that was scheduled last. The round-robin search for the next one starts after it.
-    last_scheduled: PartitionId,
+    failures: SnapshotFailures,
     /// The snapshot that is being written.
     job: Option<SnapshotJob>,
     /// The time at which the job will be parked, if it is waiting for an apply thread.
@@ -80,7 +77,7 @@ impl Snapshots {
             data_dir,
             pending: BTreeMap::new(),
             not_before: BTreeMap::new(),
-            last_scheduled: PartitionId::CORE,
+            failures: SnapshotFailures::default(),
             job: None,
             park_at: None,
             parked: Vec::new(),
@@ -103,6 +100,7 @@ impl Snapshots {
     /// ended.
     pub(crate) fn forget(&mut self, partition: PartitionId) {
         self.not_before.remove(&partition);
+        self.failures.clear(partition);
         self.remover.schedule(partition);
     }
 
@@ -134,6 +132,16 @@ impl Snapshots {
     /// Whether a snapshot of this partition is in progress.
     pub(crate) fn is_taking(&self, partition: PartitionId) -> bool {
         self.job.iter().chain(&self.parked).any(|job| job.partition == partition)
+    }
+
+    /// The bytes that the snapshots in progress have written so far.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.job.iter().chain(&self.parked).map(|job| job.written_bytes).sum()
+    }
+
+    /// Describes a snapshot that keeps failing, or a peer's snapshot that makes no progress.
+    pub(crate) fn problem(&self, now: Monotonic) -> Option<String> {
+        self.failures.problem(now).or_else(|| self.receiver.problem())
     }
 
     /// Handles an admin request for a snapshot. The snapshot covers the entries that have been applied when it starts.
@@ -225,29 +233,29 @@ impl Snapshots {
                     .congestion(from.node, id)
                     .is_some_and(|channel| channel.is_queued),
             };
-            match partition.snapshots().offer(cx.clock.now, from.node, min_index) {
+            let response = match partition.snapshots().offer(cx.clock.now, from.node, min_index) {
                 SnapshotOffer::File(file_covered) => {
                     // If the peer has part of another snapshot, it must start from the beginning.
                     let offset = if file_covered == covered { offset } else { 0 };
                     let request = ChunkRequest { covered: file_covered, offset, ..request };
                     self.sender.handle_request(cx.clock.now, request, conditions);
-                    continue;
+                    None
                 }
-                SnapshotOffer::Stream
-                    if self.streams.handle_request(cx, partition, request, min_index, conditions) =>
-                {
-                    continue;
+                SnapshotOffer::Stream => {
+                    self.streams.handle_request(cx, partition, request, min_index, conditions)
                 }
-                // A new snapshot may cover enough for the peer.
-                SnapshotOffer::Unavailable if partition.machine().applied().is_some() => self.schedule(id),
-                SnapshotOffer::Stream | SnapshotOffer::Unavailable => {}
+                // A new snapshot may cover enough for the peer, which then need not make the other peers take one too.
+                SnapshotOffer::Unavailable if partition.machine().applied().is_some() => {
+                    self.schedule(id);
+                    let will_succeed =
+                        partition.snapshots().could_cover(min_index) && !self.failures.is_failing(id);
+                    Some(if will_succeed { SnapshotMessage::Producing } else { SnapshotMessage::Unavailable })
+                }
+                SnapshotOffer::Unavailable => Some(SnapshotMessage::Unavailable),
+            };
+            if let Some(response) = response {
+                cx.network.peers().send_snapshot(partition.replica(), from, response, Vec::new());
             }
-            cx.network.peers().send_snapshot(
-                partition.replica(),
-                from,
-                SnapshotMessage::Unavailable,
-                Vec::new(),
-            );
         }
     }
 
@@ -338,7 +346,8 @@ impl Snapshots {
                 JobStep::WriteMark => return, // the mark is not durable yet
                 JobStep::Finished(outcome) => {
                     if let Some(job) = self.job.take() {
-                        self.finish(cx, job, outcome);
+                        self.finish(cx, partition, job, outcome);
+                        on_changed(partition.id());
                     }
                 }
             }
@@ -348,15 +357,16 @@ impl Snapshots {
     /// Starts the next snapshot. Returns `false` if none is due.
     fn start_next(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) -> bool {
         let now = cx.clock.now;
-        let is_due =
-            |id: &PartitionId| self.not_before.get(id).is_none_or(|at| *at <= now) && !self.is_taking(*id);
-        let after_last = self.pending.range((Bound::Excluded(self.last_scheduled), Bound::Unbounded));
-        let Some(id) =
-            after_last.chain(self.pending.range(..=self.last_scheduled)).map(|(id, _)| *id).find(is_due)
-        else {
+        let may_start =
+            |id: PartitionId| self.not_before.get(&id).is_none_or(|at| *at <= now) && !self.is_taking(id);
+        // Somebody waits for a requested snapshot. A snapshot without new entries replaces a corrupt file.
+        let urgency = |(id, requesters): &(&PartitionId, &Vec<ReplyTo>)| {
+            let facts = partitions.get(**id).and_then(PartitionReplica::snapshot_facts);
+            (!requesters.is_empty() || facts.is_none(), facts.map(|facts| facts.urgency()))
+        };
+        let Some((&id, _)) = self.pending.iter().filter(|(id, _)| may_start(**id)).max_by_key(urgency) else {
             return false;
         };
-        self.last_scheduled = id;
         self.not_before.remove(&id);
         let requesters = self.pending.remove(&id).unwrap_or_default();
         let start = partitions
@@ -374,6 +384,7 @@ impl Snapshots {
                 self.resume_at = Some(now);
             }
             SnapshotStart::Unchanged(covered) => {
+                self.failures.clear(id);
                 for requester in requesters {
                     cx.respond(requester, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes: 0 })));
                 }
@@ -402,6 +413,7 @@ impl Snapshots {
     fn finish(
         &mut self,
         cx: &mut Context<'_>,
+        replica: &mut PartitionReplica,
         job: SnapshotJob,
         outcome: Result<super::format::SnapshotTotals, String>,
     ) {
@@ -412,6 +424,10 @@ impl Snapshots {
                 let ms = u64::try_from(cx.clock.now.since(started_at).as_millis()).unwrap_or(u64::MAX);
                 tracing::info!(%partition, ?covered, bytes, ms, "snapshot taken");
                 tidelog_types::Branch::SnapshotTaken.mark();
+                replica.snapshots().on_taken(bytes);
+                self.failures.clear(partition);
+                cx.outbox.metrics.snapshots += 1;
+                cx.outbox.metrics.snapshot_bytes += bytes;
                 for requester in requesters {
                     cx.respond(requester, Ok(Reply::Admin(AdminReply::Snapshot { covered, bytes })));
                 }
@@ -429,7 +445,8 @@ impl Snapshots {
     ) {
         tracing::warn!(%partition, %reason, "snapshot failed; it will be retried later");
         tidelog_types::Branch::SnapshotFailed.mark();
-        self.not_before.insert(partition, cx.clock.now.after(RETRY_AFTER));
+        cx.outbox.metrics.failed_snapshots += 1;
+        self.not_before.insert(partition, self.failures.record(partition, reason, cx.clock.now));
         for requester in requesters {
             let reason = format!("cannot take a snapshot of partition {partition}: {reason}");
             cx.respond(requester, Err(RequestError::unavailable(UnavailableReason::NoSnapshot, reason)));

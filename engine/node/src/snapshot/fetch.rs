@@ -9,7 +9,7 @@
 //! core also restarts its log after the snapshot.
 //!
 //! - **Every request has a timeout.** If a peer does not respond, the request is retried, and eventually sent to
-//!   another peer.
+//!   another peer. A peer that responds that it is still producing the chunk gets [much longer](super::patience).
 //! - **Valid data is kept.** A late or duplicated chunk is ignored, and a file is discarded only for a later snapshot
 //!   or if it is corrupt.
 //! - **The replica decides** whether it needs a snapshot and whether a snapshot is usable. This module knows neither.
@@ -22,6 +22,7 @@ use super::files::{self, META_BYTES_MAX};
 use super::format::{ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
 use super::incoming::{IncomingChunk, IncomingChunks};
 use super::io_tags::IoTags;
+use super::patience::Patience;
 use super::throttle::{SnapshotThrottle, io_bytes_max};
 use crate::model::atomic_file::{AtomicFile, ContentState, FileStep};
 use crate::model::data_dir::DataDir;
@@ -102,6 +103,11 @@ struct FetchJob {
     attempts: u32,
     /// The round-robin counter that selects the next peer to try.
     next_peer: usize,
+    /// The peer that got the last request.
+    asked_peer: Option<NodeId>,
+    /// Whether that peer has responded that it is producing the chunk. The request then does not count as an attempt.
+    is_peer_producing: bool,
+    patience: Patience,
     started_at: Monotonic,
     has_failed: bool,
 }
@@ -119,7 +125,7 @@ pub(crate) struct FetchProgress {
 pub(super) struct SnapshotReceiver {
     data_dir: DataDir,
     /// The replicas that need a snapshot, each with the earliest time of its next attempt.
-    pending: BTreeMap<PartitionId, Monotonic>,
+    pending: BTreeMap<PartitionId, (Monotonic, Patience)>,
     job: Option<FetchJob>,
     /// The I/O tag and start time of the operation in flight.
     in_flight: Option<(u64, Monotonic)>,
@@ -145,7 +151,7 @@ impl SnapshotReceiver {
 
     /// Schedules a fetch for a replica that needs a snapshot.
     pub(super) fn schedule(&mut self, partition: PartitionId) {
-        self.pending.entry(partition).or_insert(Monotonic(0));
+        self.pending.entry(partition).or_default();
     }
 
     pub(super) fn is_scheduled(&self, partition: PartitionId) -> bool {
@@ -169,6 +175,15 @@ impl SnapshotReceiver {
             bytes: job.verifier.offset(),
             file_bytes: job.file_bytes,
             started_at: job.started_at,
+        })
+    }
+
+    /// Describes a fetch whose peer has taken too long to produce its snapshot.
+    pub(super) fn problem(&self) -> Option<String> {
+        let pending = self.pending.iter().map(|(partition, (_, patience))| (*partition, patience));
+        self.job.iter().map(|job| (job.partition, &job.patience)).chain(pending).find_map(|(partition, patience)| {
+            let peer = patience.stalled_peer()?;
+            Some(format!("partition {partition} needs a snapshot, which the state machine on node {peer} has not produced"))
         })
     }
 
@@ -201,7 +216,7 @@ impl SnapshotReceiver {
                     .filter(|_| job.is_waiting_for_peer())
                     .map_or(self.resume_at, |at| at.max(self.resume_at)),
             ),
-            None => self.pending.values().copied().min(),
+            None => self.pending.values().map(|(at, _)| *at).min(),
         }
     }
 
@@ -222,15 +237,24 @@ impl SnapshotReceiver {
             }
             SnapshotMessage::Unavailable if job.response_deadline.is_some() => {
                 job.attempts += 1;
-                let is_current_source = job.source.is_some_and(|(source, _)| source == from.node);
-                job.response_deadline = None;
+                let is_current_source = job.preferred_peer() == Some(from.node);
+                (job.response_deadline, job.is_peer_producing) = (None, false);
                 self.resume_at = cx.clock.now.after(POLL_DELAY);
                 if is_current_source {
                     // The peer cannot continue this file, so allow the next request to go to any peer.
                     job.attempts = job.attempts.max(PEER_ATTEMPTS_MAX);
                 }
             }
-            SnapshotMessage::Unavailable | SnapshotMessage::Fetch { .. } => {}
+            SnapshotMessage::Producing
+                if job.response_deadline.is_some() && job.asked_peer == Some(from.node) =>
+            {
+                job.is_peer_producing = job.patience.on_producing(from.node, cx.clock.now);
+                if !job.is_peer_producing {
+                    job.attempts = PARTITION_ATTEMPTS_MAX;
+                }
+                tidelog_types::Branch::SnapshotAwaited.mark();
+            }
+            SnapshotMessage::Unavailable | SnapshotMessage::Producing | SnapshotMessage::Fetch { .. } => {}
         }
     }
 
@@ -280,7 +304,9 @@ impl SnapshotReceiver {
                 }
                 // Yield to other partitions, which may be able to find a snapshot.
                 ReceiveStage::Request
-                    if job.attempts >= PARTITION_ATTEMPTS_MAX && !self.pending.is_empty() =>
+                    if job.attempts >= PARTITION_ATTEMPTS_MAX
+                        && !job.is_peer_producing
+                        && !self.pending.is_empty() =>
                 {
                     let ops = job.close().into_iter().collect();
                     job.stage = ReceiveStage::RunOps(ops, Box::new(ReceiveStage::Finished));
@@ -308,7 +334,7 @@ impl SnapshotReceiver {
                 }
                 ReceiveStage::Finished => {
                     let pause = if job.has_failed { RETRY_AFTER } else { POLL_DELAY };
-                    self.pending.insert(job.partition, now.after(pause));
+                    self.pending.insert(job.partition, (now.after(pause), job.patience));
                     self.job = None;
                 }
                 _ => {
@@ -335,8 +361,8 @@ impl SnapshotReceiver {
                 .is_some_and(|replica| replica.retention_view().required_snapshot_index().is_some())
         };
         self.pending.retain(|id, _| needs_snapshot(id));
-        let due = self.pending.iter().filter(|(_, at)| **at <= now);
-        let Some(id) = due.min_by_key(|(_, at)| **at).map(|(id, _)| *id) else {
+        let due = self.pending.iter().filter(|(_, (at, _))| *at <= now);
+        let Some((&id, &(_, patience))) = due.min_by_key(|(_, (at, _))| *at) else {
             return false;
         };
         self.pending.remove(&id);
@@ -360,6 +386,9 @@ impl SnapshotReceiver {
             next_peer: 0,
             started_at: now,
             has_failed: false,
+            asked_peer: None,
+            is_peer_producing: false,
+            patience,
         });
         true
     }
@@ -383,17 +412,33 @@ impl FetchJob {
         SnapshotHeader { partition: self.partition, covered, cluster: self.cluster }
     }
 
-    /// Requests the next chunk from the peer that sent the current file, or else from the next peer in round-robin
-    /// order.
+    /// The peer that is producing the next chunk, or else the one that has sent the current file.
+    fn preferred_peer(&self) -> Option<NodeId> {
+        let source =
+            self.source.map(|(node, _)| node).filter(|node| self.patience.stalled_peer() != Some(*node));
+        self.patience.producer().or(source)
+    }
+
+    /// Requests the next chunk from the preferred peer, or else from the next peer in round-robin order.
     fn request_chunk(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) {
         let sources = StateTransfer::sources(replica.replica());
-        let is_current_source = |member: &&Member| self.source.is_some_and(|(node, _)| node == member.node);
-        let current_peer =
-            sources.iter().find(is_current_source).filter(|_| self.attempts < PEER_ATTEMPTS_MAX);
+        let is_peer_producing = std::mem::take(&mut self.is_peer_producing);
+        let is_preferred = |member: &&Member| self.preferred_peer() == Some(member.node);
+        let current_peer = sources
+            .iter()
+            .find(is_preferred)
+            .filter(|_| is_peer_producing || self.attempts < PEER_ATTEMPTS_MAX);
+        // A peer that has just taken too long is asked last.
+        let has_just_stalled = |member: &Member| {
+            self.patience.stalled_peer() == Some(member.node)
+                && self.asked_peer.is_none_or(|node| node == member.node)
+        };
+        self.next_peer =
+            sources.iter().position(has_just_stalled).map_or(self.next_peer, |stalled| stalled + 1);
         let peer_index = self.next_peer % sources.len().max(1);
         self.next_peer += usize::from(current_peer.is_none());
         self.response_deadline = Some(cx.clock.now.after(REQUEST_TIMEOUT));
-        self.attempts += 1;
+        self.attempts += u32::from(!is_peer_producing);
         if let (Some(to), Some(min_index)) =
             (current_peer.or(sources.get(peer_index)), replica.retention_view().required_snapshot_index())
         {
@@ -402,6 +447,7 @@ impl FetchJob {
             let (covered, offset) = resumable_source
                 .map_or((Position::ZERO, 0), |(_, covered)| (covered, self.verifier.offset()));
             let committed = StateTransfer::committed_entry(replica.replica(), min_index);
+            self.asked_peer = Some(to.node);
             let fetch = SnapshotMessage::Fetch { covered, offset, min_index, committed };
             cx.network.peers().send_snapshot(replica.replica(), *to, fetch, Vec::new());
         }
@@ -446,7 +492,11 @@ impl FetchJob {
         let replaces_file = match self.source {
             Some(source) if source == chunk_source => !self.verifier.matches_header(&bytes),
             Some((node, _)) if node == chunk_source.0 => true,
-            _ => is_later_snapshot || self.attempts >= PEER_ATTEMPTS_MAX,
+            _ => {
+                is_later_snapshot
+                    || self.attempts >= PEER_ATTEMPTS_MAX
+                    || self.preferred_peer().is_none_or(|peer| peer == chunk_source.0)
+            }
         };
         if !self.is_waiting_for_peer() || !(is_continuation || offset == 0 && replaces_file) {
             return Ok(());
@@ -465,6 +515,7 @@ impl FetchJob {
         let to_chunk = |buffer: Bytes| VerifiedChunk { data: buffer, offset, is_last };
         self.writing = Some(to_chunk(buffer.freeze()));
         (self.response_deadline, self.attempts) = (None, 0);
+        self.patience.on_chunk();
         self.stage = if is_continuation {
             ReceiveStage::Write
         } else {

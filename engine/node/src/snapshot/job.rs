@@ -67,7 +67,7 @@ pub(super) struct SnapshotJob {
     /// `None` after the last chunk has been produced.
     source: Option<SnapshotSource>,
     totals: SnapshotTotals,
-    written_bytes: u64,
+    pub(super) written_bytes: u64,
     verifier: SnapshotVerifier,
     expected_header: SnapshotHeader,
     pub(super) file: AtomicFile,

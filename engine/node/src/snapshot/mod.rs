@@ -3,12 +3,14 @@
 //! - `source`: the contents of a new snapshot, which an apply thread encodes.
 //! - `job`: the steps of writing one snapshot.
 //! - `driver`: schedules the snapshots of a shard, one at a time.
+//! - `failures`: the snapshots that keep failing.
 //! - `throttle`: limits the share of the disk's time that snapshots use.
 //! - `remove`: removes the snapshots of deleted partitions.
 //! - `serve`: sends a snapshot file to a peer.
 //! - `stream`: sends the state of an on-disk state machine to a peer, without a file.
 //! - `export`: provides a snapshot to a backup.
 //! - `fetch`: receives a peer's snapshot.
+//! - `patience`: how long `fetch` waits for a peer whose state machine is slow.
 //! - `window`: limits how far `serve` and `stream` send ahead of the peer's requests.
 //! - `incoming`: queues the chunks that `fetch` has yet to verify and write.
 //!
@@ -26,10 +28,12 @@
 
 mod driver;
 mod export;
+mod failures;
 mod fetch;
 mod incoming;
 mod io_tags;
 mod job;
+mod patience;
 mod remove;
 mod serve;
 mod source;

@@ -45,8 +45,8 @@ struct PeerStream {
 }
 
 impl PeerStreams {
-    /// Handles a request for a chunk of a snapshot that covers at least the entry at `min_index`. Returns `false` if no
-    /// such snapshot can be streamed.
+    /// Handles a request for a chunk of a snapshot that covers at least the entry at `min_index`. Returns the response if
+    /// the chunk cannot be sent at once, or if no such snapshot can be streamed.
     pub(super) fn handle_request(
         &mut self,
         cx: &mut Context<'_>,
@@ -54,7 +54,7 @@ impl PeerStreams {
         ChunkRequest { partition, to, covered, offset }: ChunkRequest,
         min_index: Index,
         conditions: SendConditions,
-    ) -> bool {
+    ) -> Option<SnapshotMessage> {
         let now = cx.clock.now;
         let existing_stream =
             self.0.extract_if(.., |stream| (stream.partition, stream.to) == (partition, to)).next();
@@ -76,13 +76,14 @@ impl PeerStreams {
                 last_request_at: now,
             })
         });
-        let Some(mut stream) = stream else { return false };
+        let Some(mut stream) = stream else { return Some(SnapshotMessage::Unavailable) };
         // The streams retain their windows in memory, so the limit is divided among them.
         let ahead_bytes_max = conditions.ahead_bytes_max / (self.0.len() as u64 + 1);
         stream.window.on_request(stream.acked_offset, SendConditions { ahead_bytes_max, ..conditions });
         replica.snapshots().record_fetcher(now, to.node, stream.covered.index);
+        let is_producing = stream.chunks.is_empty();
         self.0.push(PeerStream { last_request_at: now, ..stream });
-        true
+        is_producing.then_some(SnapshotMessage::Producing)
     }
 
     pub(super) fn has_work(&self) -> bool {

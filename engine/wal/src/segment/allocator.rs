@@ -105,6 +105,8 @@ pub(crate) struct SpareDemand {
     pub(crate) is_tight: bool,
     /// The minimum number of prepared segments.
     pub(crate) ready_min: usize,
+    /// If set, no spare is created while this many segments are prepared, because others need the free space.
+    pub(crate) created_max: Option<usize>,
 }
 
 /// The current step of a job. Each step is one I/O operation, and `spare_number` is part of a spare's file name.
@@ -514,7 +516,8 @@ impl SegmentAllocator {
                 None => AllocatorJob::RemoveDiscarded { path },
             });
         }
-        let needs_spare = self.ready_count() < self.ready_target();
+        let needs_spare =
+            self.ready_count() < self.ready_target().min(self.demand.created_max.unwrap_or(usize::MAX));
         // Reclaimed segments may have replaced the missing spare, so always clear an expired retry. Otherwise it would
         // keep the shard awake.
         self.retry_at.take_if(|retry_at| now >= *retry_at);

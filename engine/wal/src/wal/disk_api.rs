@@ -27,6 +27,14 @@ impl Wal {
         }
     }
 
+    /// Makes the WAL leave `bytes` of its file system free, by counting the disk as full that much earlier. The caller
+    /// needs them for files that let it release entries, such as snapshots.
+    pub fn keep_free(&mut self, bytes: u64) {
+        if std::mem::replace(&mut self.shared.space.kept_free_bytes, bytes) != bytes {
+            self.shared.idle_limits.expire();
+        }
+    }
+
     /// Rejects entries before `until`, because a batch write ran out of space before the WAL was reopened. Otherwise
     /// the WAL would immediately fail and reopen again.
     pub fn reject_entries_until(&mut self, until: Monotonic) {

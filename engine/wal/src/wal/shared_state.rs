@@ -444,7 +444,7 @@ impl SharedState {
     /// The bytes that a segment rewrite may allocate from the file system. It leaves half of the free space for
     /// appends.
     pub(super) fn rewrite_bytes_available(&self) -> u64 {
-        match self.space.free_bytes() {
+        match self.space.available_bytes() {
             Some(free_bytes) => (free_bytes / 2).saturating_sub(self.options.batch_bytes_max as u64 / 4),
             None if self.is_tight() => 0,
             None => u64::MAX,
@@ -458,6 +458,7 @@ impl SharedState {
             live_segments: self.files.counts().0.min(budget_segments.unwrap_or(usize::MAX)),
             is_tight: self.is_tight(),
             ready_min: if self.disk_pressure().is_short() { 1 + self.space.reserve() } else { 0 },
+            created_max: self.space.is_held_back(&self.options).then(|| self.space.reserve()),
         }
     }
 

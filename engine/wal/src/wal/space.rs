@@ -59,6 +59,8 @@ pub(super) struct SpaceState {
     checkpoint_reserve: u64,
     /// The size of the replica state that the caller expects to save in the next checkpoint, in bytes.
     pub(super) state_bytes: u64,
+    /// The free space that the caller needs for its own files, in bytes.
+    pub(super) kept_free_bytes: u64,
 }
 
 /// The space that the WAL occupies and has prepared, which determines whether the disk is full.
@@ -83,7 +85,7 @@ impl SpaceState {
     /// The pressure on the disk of a WAL whose files take `file_bytes`.
     #[inline]
     pub(super) fn pressure(&self, options: &Options, file_bytes: u64) -> DiskPressure {
-        let free_bytes = self.free_bytes().unwrap_or(u64::MAX);
+        let free_bytes = self.available_bytes().unwrap_or(u64::MAX);
         // Without retaining more entries, the WAL may still grow by the garbage that builds up under load, and by its
         // next checkpoints.
         let garbage_bytes = options.interleaved_budget.min(file_bytes / 2);
@@ -113,6 +115,8 @@ impl SpaceState {
         self.extra_reserve = (rewrite_reserve + checkpoint_reserve) as usize; // only a few segments
         if usage.ready_segments > self.reserve() {
             self.is_exhausted = false;
+        } else if self.is_held_back(options) {
+            self.is_exhausted = true;
         }
         let is_rejecting = now < self.reject_until;
         let is_full = is_rejecting || self.is_exhausted && !self.accepts_without_spare(options, usage);
@@ -135,6 +139,16 @@ impl SpaceState {
     /// The free space that was last reported, minus the size of the files that were created since.
     pub(super) fn free_bytes(&self) -> Option<u64> {
         self.reported.map(|space| space.free_bytes)
+    }
+
+    /// The part of the free space that the WAL may take.
+    pub(super) fn available_bytes(&self) -> Option<u64> {
+        self.free_bytes().map(|bytes| bytes.saturating_sub(self.kept_free_bytes))
+    }
+
+    /// Whether a further segment would take space that the caller needs. Only the reserve is then replenished.
+    pub(super) fn is_held_back(&self, options: &Options) -> bool {
+        self.kept_free_bytes > 0 && self.available_bytes().is_some_and(|bytes| bytes < options.segment_bytes)
     }
 
     /// Records that a spare could not be created. Returns `true` if that was not known before.

@@ -20,7 +20,7 @@ use tidelog_node::status::{
 type MetricRow<T> = (&'static str, MetricType, &'static str, fn(&T) -> f64);
 
 #[rustfmt::skip]
-const SHARD_METRICS: [MetricRow<ShardReport>; 32] = [
+const SHARD_METRICS: [MetricRow<ShardReport>; 36] = [
     ("tidelog_uptime_seconds", Gauge, "Time from the shard's start to its last report.", |r| r.uptime_ms as f64 / 1e3),
     ("tidelog_wal_records_total", Counter, "Records written to the WAL, as leader or follower.", |r| r.metrics.records as f64),
     ("tidelog_wal_payload_bytes_total", Counter, "Payload bytes written to the WAL.", |r| r.metrics.payload_bytes as f64),
@@ -52,6 +52,10 @@ const SHARD_METRICS: [MetricRow<ShardReport>; 32] = [
     ("tidelog_corrupt_entries", Gauge, "Corrupt entries that are waiting for repair.", |r| r.replicas.corrupt_entries as f64),
     ("tidelog_repaired_entries_total", Counter, "Entries that scrubbing queued for repair or rewrote.", |r| r.metrics.repaired as f64),
     ("tidelog_cursor_retained_bytes", Gauge, "The most bytes that a single cursor retains in a partition that this shard leads.", |r| r.replicas.cursor_bytes as f64),
+    ("tidelog_snapshots_total", Counter, "Snapshots of state machines that were taken, including the flushes of states on disk.", |r| r.snapshots as f64),
+    ("tidelog_snapshot_bytes_total", Counter, "Bytes of the snapshots that were taken.", |r| r.snapshot_bytes as f64),
+    ("tidelog_snapshot_failures_total", Counter, "Snapshots that have failed.", |r| r.failed_snapshots as f64),
+    ("tidelog_apply_lag_entries", Gauge, "The most committed entries that a single state machine has yet to apply.", |r| r.replicas.unapplied_entries as f64),
     ("tidelog_clock_skew_seconds", Gauge, "How far this host's clock is ahead of most peers; negative if it is behind.", |r| r.clock_skew_ms as f64 / 1e3),
 ];
 

@@ -107,6 +107,7 @@ fn rare_messages_match_documented_encoding() {
             &[2, 1, 21, 22, 23, 24],
         ),
         (PeerBody::Snapshot(SnapshotMessage::Unavailable), &[2, 2]),
+        (PeerBody::Snapshot(SnapshotMessage::Producing), &[2, 3]),
         (PeerBody::Command, &[3]),
         (PeerBody::Deleted { is_response: true }, &[5, 1]),
         (PeerBody::Link { node: tidelog_types::NodeId(23), is_up: true }, &[6, 23, 1]),

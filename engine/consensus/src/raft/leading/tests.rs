@@ -205,7 +205,10 @@ fn transfer_blocks_appends_until_it_times_out_and_ends_the_lease() {
     let mut leading = parts.leading();
     assert!(leading.view().lease().is_some());
 
-    assert_eq!(leading.begin_transfer(clock(0), crate::TransferCause::Requested, None, &mut effects), Ok(NodeId(2)));
+    assert_eq!(
+        leading.begin_transfer(clock(0), crate::TransferCause::Requested, None, &mut effects),
+        Ok(NodeId(2))
+    );
     let request = ImmediateMessage::TransferLeadership { generation: GENERATION, transfer: 1 };
     assert_eq!(effects.send_now[0].message, request);
     assert_eq!(leading.view().check_capacity(1), Err(Unavailable::Transferring));

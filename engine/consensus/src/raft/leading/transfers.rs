@@ -136,7 +136,8 @@ impl<S: DerivedState> Leading<'_, S> {
         }
         to.into_iter().try_for_each(|to| self.view().check_transfer_target(clock, to))?;
         let is_candidate = |node| to.is_none_or(|to| to == node);
-        let to = self.view().transfer_target(clock, cause, &is_candidate).ok_or(TransferError::NoCandidate)?;
+        let to =
+            self.view().transfer_target(clock, cause, &is_candidate).ok_or(TransferError::NoCandidate)?;
         effects.transfer_begun = Some((to, cause));
         let end = self.log.last().index;
         self.leader.transfer_started = true;
@@ -277,7 +278,8 @@ impl<S: DerivedState> Leading<'_, S> {
         let needs_local_disk =
             committed < self.log.last().index && committed <= self.durability.durable_index();
         let may_plan = !core::mem::replace(&mut self.leader.stall_transfer.has_tried_planned, true);
-        let planned = (may_plan && !needs_local_disk).then(|| self.begin_transfer(clock, TransferCause::DiskStalled, None, effects));
+        let planned = (may_plan && !needs_local_disk)
+            .then(|| self.begin_transfer(clock, TransferCause::DiskStalled, None, effects));
         if let Some(Ok(to)) = planned {
             self.leader.stall_transfer.tried_targets.push(to);
             return tidelog_types::Branch::StalledTransfer.mark();

@@ -291,8 +291,9 @@ impl World {
 
     /// Asks node `id` to transfer its leadership.
     pub fn transfer(&mut self, id: u64, to: Option<u64>) -> Option<Result<NodeId, TransferError>> {
-        let result =
-            self.input(id, &[], |replica, clock, effects| replica.transfer(clock, tidelog_consensus::TransferCause::Requested, to.map(NodeId), effects))?;
+        let result = self.input(id, &[], |replica, clock, effects| {
+            replica.transfer(clock, tidelog_consensus::TransferCause::Requested, to.map(NodeId), effects)
+        })?;
         self.transfer_outcome = match &result {
             Ok(to) => format!("to {to}"),
             Err(reason) => format!("rejected {}", show_transfer_error(reason)),

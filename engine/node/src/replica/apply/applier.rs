@@ -333,7 +333,10 @@ impl Applier {
     /// Lets the state machine of a new replica begin to restore its state. No request waits for it yet.
     pub(crate) fn start(&mut self, replica: &Replica, now: Monotonic) {
         let log_floor = self.log_floor;
-        self.machine_mut().map(|machine| machine.advance(replica, log_floor, now));
+        if let Some(machine) = self.machine_mut() {
+            machine.last_snapshot_at = now;
+            machine.advance(replica, log_floor, now);
+        }
     }
 
     /// See [`Machine::advance`]. Also acknowledges the appends of a batch that has completed.

@@ -68,8 +68,14 @@ mod tests {
     use super::*;
 
     /// Observes at a time in nanoseconds, with rounds of at most 100 ns.
-    fn observe(lag: &mut ApplyLag, now: u64, (applied, applicable): (u64, u64), is_log_up_to_date: bool) -> bool {
-        let progress = ApplyProgress { applied: Index(applied), applicable: Index(applicable), is_log_up_to_date };
+    fn observe(
+        lag: &mut ApplyLag,
+        now: u64,
+        (applied, applicable): (u64, u64),
+        is_log_up_to_date: bool,
+    ) -> bool {
+        let progress =
+            ApplyProgress { applied: Index(applied), applicable: Index(applicable), is_log_up_to_date };
         lag.observe(Monotonic(now), progress, Duration::from_nanos(100));
         lag.keeps_up()
     }

@@ -45,8 +45,6 @@ const SCHEDULED_SNAPSHOTS_MAX: usize = 16;
 /// entries that are not durable, so that the log can catch up. A leader whose disk hangs has handed over its leadership
 /// by then.
 const FLUSH_DEFERRAL_MAX: Duration = Duration::from_secs(1);
-/// A count of applied bytes so large that a snapshot is due immediately.
-const SNAPSHOT_DUE: u64 = u64::MAX / 2;
 
 /// The state machine's part of a snapshot, or the reason why there is none. It is `None` for an on-disk state that was
 /// only flushed.
@@ -96,6 +94,12 @@ pub(crate) struct Machine {
     retry_at: Option<Monotonic>,
     /// Record bytes applied since the last snapshot began.
     bytes_since_snapshot: u64,
+    /// The time at which the last snapshot began, or else at which the replica started.
+    pub(crate) last_snapshot_at: Monotonic,
+    /// The size of the last snapshot that a restart would install.
+    snapshot_bytes: u64,
+    /// Whether the state has changed in a way that only a new snapshot makes durable.
+    requires_snapshot: bool,
     range_size: ApplyRangeSize,
     /// Set if this is the consistent core's state machine and it has failed at an entry.
     halt: Option<Box<CoreHalt>>,
@@ -164,6 +168,9 @@ impl Machine {
             scheduled_snapshots: Vec::new(),
             retry_at: None,
             bytes_since_snapshot: 0,
+            last_snapshot_at: Monotonic(0),
+            snapshot_bytes: 0,
+            requires_snapshot: false,
             range_size: ApplyRangeSize::default(),
             halt: None,
             lag: ApplyLag::default(),
@@ -192,6 +199,21 @@ impl Machine {
     /// The record bytes applied since the last snapshot began.
     pub(crate) fn bytes_since_snapshot(&self) -> u64 {
         self.bytes_since_snapshot
+    }
+
+    /// The size of the last snapshot, which is only a flush for a state on disk.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes
+    }
+
+    /// Records the size of a snapshot that was taken.
+    pub(crate) fn set_snapshot_bytes(&mut self, bytes: u64) {
+        self.snapshot_bytes = bytes;
+    }
+
+    /// Whether a snapshot must be taken, however little was applied.
+    pub(crate) fn requires_snapshot(&self) -> bool {
+        self.requires_snapshot
     }
 
     pub(crate) fn is_on_disk(&self) -> bool {
@@ -652,13 +674,15 @@ impl Machine {
         match outcome {
             _ if self.is_halted() => {}
             InstallOutcome::Unneeded => self.applied = covered_index,
-            InstallOutcome::Done(end) => {
+            InstallOutcome::Done { end, file_bytes } => {
                 tidelog_types::Branch::StateInstalled.mark();
                 (self.applied, self.end_offset, self.health, self.halt) =
                     (covered_index, end, MachineHealth::Healthy, None);
                 // An on-disk state takes a snapshot immediately. That snapshot is only a flush, and it replaces the
                 // installed file, which is a second copy of the state.
-                self.bytes_since_snapshot = if self.is_on_disk() { SNAPSHOT_DUE } else { 0 };
+                self.requires_snapshot = self.is_on_disk();
+                self.bytes_since_snapshot = 0;
+                self.snapshot_bytes = if self.is_on_disk() { 0 } else { file_bytes };
             }
             InstallOutcome::Unusable { reason, has_begun } => {
                 tracing::warn!(partition = %self.partition, %reason, "the state machine must be rebuilt from the log or from a peer's snapshot");
@@ -666,7 +690,7 @@ impl Machine {
                     self.health = MachineHealth::Corrupt(reason.clone());
                 }
                 self.unusable_snapshot = (covered_index.max(self.unusable_snapshot.0), reason);
-                (self.unmarked_snapshot, self.bytes_since_snapshot) = (None, SNAPSHOT_DUE);
+                (self.unmarked_snapshot, self.requires_snapshot) = (None, true);
             }
             InstallOutcome::Rejected(error) => return Err(error),
         }
@@ -708,9 +732,7 @@ impl Machine {
     fn on_import_progress(&mut self, (last, end): (Index, Offset)) {
         (self.applied, self.end_offset) = (last, end);
         // The end offset is zero until the imported state is installed.
-        if end > Offset::ZERO {
-            self.bytes_since_snapshot = SNAPSHOT_DUE;
-        }
+        self.requires_snapshot |= end > Offset::ZERO;
     }
 
     // --- applying -------------------------------------------------------------------------------------------
@@ -814,7 +836,7 @@ impl Machine {
             .and_then(|machine| (machine as &mut dyn Any).downcast_mut::<CoreMachine>());
         core.expect("only the consistent core halts").skip(halt.index());
         // Force a snapshot, because a restart after an upgrade could otherwise apply the skipped entries.
-        (self.applied, self.bytes_since_snapshot) = (header.index.prev(), SNAPSHOT_DUE);
+        (self.applied, self.requires_snapshot) = (header.index.prev(), true);
         true
     }
 
@@ -864,6 +886,7 @@ impl Machine {
         }
         if purpose == SnapshotPurpose::Restart {
             self.bytes_since_snapshot = 0;
+            self.requires_snapshot = false;
         }
         Some(captured)
     }
@@ -924,7 +947,7 @@ fn install(
     }
     let stopping = caller.shutdown_flag();
     let outcome = caller.with_io(|fg| snapshot_files::install(fg, request, &mut *guarded.machine, stopping));
-    if matches!(outcome, Ok(InstallOutcome::Done(_))) {
+    if matches!(outcome, Ok(InstallOutcome::Done { .. })) {
         guarded.failure = None;
     }
     outcome.unwrap_or_else(|reason| InstallOutcome::Rejected(MachineError::StopNode(reason)))

@@ -134,8 +134,8 @@ pub(super) struct InstallRequest {
 pub(super) enum InstallOutcome {
     /// The state already has all records of the snapshot.
     Unneeded,
-    /// The state was replaced. Its records end at this offset.
-    Done(Offset),
+    /// The state was replaced. Its records end at the offset `end`.
+    Done { end: Offset, file_bytes: u64 },
     /// The file cannot be used. If the installation `has_begun`, the state may be incomplete.
     Unusable { reason: String, has_begun: bool },
     /// The state machine returned this error, or could not be called.
@@ -163,11 +163,9 @@ pub(super) fn install(
         }
         has_begun = true;
         let installed = machine.install(Applied { cluster, partition, position: covered, end }, &mut reader);
+        let done = InstallOutcome::Done { end, file_bytes: reader.verifier.offset() };
         // A read error takes precedence, because the state machine's error is then only its consequence.
-        reader
-            .error
-            .take()
-            .map_or(Ok(installed.map_or_else(InstallOutcome::Rejected, |()| InstallOutcome::Done(end))), Err)
+        reader.error.take().map_or(Ok(installed.map_or_else(InstallOutcome::Rejected, |()| done)), Err)
     };
     attempt().unwrap_or_else(|error: SnapshotFileError| {
         let reason = format!(

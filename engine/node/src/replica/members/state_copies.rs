@@ -38,11 +38,8 @@ pub(crate) struct StateCopies {
 }
 
 impl ConstDefault for StateCopies {
-    const DEFAULT: &'static StateCopies = &StateCopies {
-        responses: Vec::new(),
-        last_usable_index: Index::ZERO,
-        next_probe_at: Monotonic(0),
-    };
+    const DEFAULT: &'static StateCopies =
+        &StateCopies { responses: Vec::new(), last_usable_index: Index::ZERO, next_probe_at: Monotonic(0) };
 }
 
 impl StateCopies {

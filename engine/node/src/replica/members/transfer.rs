@@ -21,12 +21,16 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Tracks the leadership transfers of one replica. At most one transfer is pending at a time.
 #[derive(Debug, Default)]
-pub(crate) struct Transfers {
-    pending: Option<Box<PendingTransfer>>,
-    /// The cause of the last transfer.
-    last_cause: Option<TransferCause>,
-    /// The end and the length of the current pause.
-    backoff: Option<Box<(Monotonic, Duration)>>,
+pub(crate) struct Transfers(Option<Box<LastTransfer>>);
+
+/// The last transfer that a replica has begun.
+#[derive(Debug)]
+struct LastTransfer {
+    cause: TransferCause,
+    /// `None` once its outcome is known.
+    pending: Option<PendingTransfer>,
+    /// The end and the length of the last pause.
+    backoff: Option<(Monotonic, Duration)>,
 }
 
 impl Transfers {
@@ -50,53 +54,55 @@ impl Transfers {
         (target, cause): (NodeId, TransferCause),
         now: Monotonic,
     ) {
-        self.last_cause = Some(cause);
+        let mut backoff = self.0.as_ref().and_then(|last| last.backoff);
         if matches!(cause, TransferCause::StateMachine | TransferCause::LogOnly) {
-            let recent_backoff = self.backoff.take().filter(|backoff| now.since(backoff.0) < BACKOFF_MAX);
-            let pause = recent_backoff.map_or(BACKOFF_MIN, |backoff| BACKOFF_MAX.min(2 * backoff.1));
-            self.backoff = Some(Box::new((now.after(pause), pause)));
+            let recent_backoff = backoff.filter(|(end, _)| now.since(*end) < BACKOFF_MAX);
+            let pause = recent_backoff.map_or(BACKOFF_MIN, |(_, pause)| BACKOFF_MAX.min(2 * pause));
+            backoff = Some((now.after(pause), pause));
         }
         self.fail(clients, TransferReason::ChangeInProgress, "a newer transfer request superseded this one");
         tracing::info!(partition = %replica.partition(), %target, %cause, "leadership transfer started");
         // Five election timeouts allow for the target to catch up and to campaign, plus another election if it fails.
         let deadline = now.after(replica.status().election_timeout * 5);
-        self.pending = Some(Box::new(PendingTransfer {
-            target,
-            generation: replica.generation(),
-            waiters: Vec::new(),
-            deadline,
-        }));
+        let pending =
+            PendingTransfer { target, generation: replica.generation(), waiters: Vec::new(), deadline };
+        self.0 = Some(Box::new(LastTransfer { cause, pending: Some(pending), backoff }));
+    }
+
+    #[inline]
+    fn pending(&self) -> Option<&PendingTransfer> {
+        self.0.as_ref()?.pending.as_ref()
     }
 
     /// Whether the pause after a transfer because of the state machine has yet to end.
     pub(crate) fn is_backing_off(&self, now: Monotonic) -> bool {
-        self.backoff.as_ref().is_some_and(|backoff| now < backoff.0)
+        self.0.as_ref().and_then(|last| last.backoff).is_some_and(|(end, _)| now < end)
     }
 
     /// The cause of the last transfer that this replica has begun since the node started.
     pub(crate) fn last_cause(&self) -> Option<TransferCause> {
-        self.last_cause
+        self.0.as_ref().map(|last| last.cause)
     }
 
     /// Queues a request until the outcome of the ongoing transfer is known.
     pub(crate) fn add_waiter(&mut self, reply_to: ReplyTo) {
-        if let Some(transfer) = &mut self.pending {
+        if let Some(transfer) = self.0.as_mut().and_then(|last| last.pending.as_mut()) {
             transfer.waiters.push(reply_to);
         }
     }
 
     /// The number of waiting requests.
     pub(crate) fn waiter_count(&self) -> usize {
-        self.pending.as_ref().map_or(0, |transfer| transfer.waiters.len())
+        self.pending().map_or(0, |transfer| transfer.waiters.len())
     }
 
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        self.pending.as_ref().map(|transfer| transfer.deadline)
+        self.pending().map(|transfer| transfer.deadline)
     }
 
     /// Responds to the waiting requests if the next leader is known or the deadline has passed.
     pub(crate) fn poll(&mut self, clients: &mut Clients<'_>, replica: &Replica, now: Monotonic) {
-        let Some(transfer) = &self.pending else { return };
+        let Some(transfer) = self.pending() else { return };
         let Some(outcome) = transfer.outcome(replica.leader(), replica.generation(), now) else {
             return;
         };
@@ -112,7 +118,9 @@ impl Transfers {
     }
 
     fn finish(&mut self, clients: &mut Clients<'_>, outcome: impl Fn() -> Response) {
-        for reply_to in self.pending.take().into_iter().flat_map(|transfer| transfer.waiters) {
+        for reply_to in
+            self.0.iter_mut().filter_map(|last| last.pending.take()).flat_map(|transfer| transfer.waiters)
+        {
             clients.respond(reply_to, outcome());
         }
     }
@@ -202,7 +210,12 @@ mod tests {
         let replica = follower(|_| {});
         let at = |seconds| CLOCK.now.after(Duration::from_secs(seconds));
         let pause_after = |start| {
-            transfers.begin(&mut clients.port(), &replica, (NodeId(2), TransferCause::StateMachine), at(start));
+            transfers.begin(
+                &mut clients.port(),
+                &replica,
+                (NodeId(2), TransferCause::StateMachine),
+                at(start),
+            );
             (0..).find(|seconds| !transfers.is_backing_off(at(start + seconds))).unwrap()
         };
         assert_eq!([0, 1, 3, 100].map(pause_after), [1, 2, 4, 1]);

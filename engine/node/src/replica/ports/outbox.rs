@@ -49,6 +49,9 @@ pub(crate) struct ReplicaMetrics {
     pub(crate) commit_us: Histogram,
     pub(crate) apply_us: Histogram,
     pub(crate) corruption_found: u64,
+    pub(crate) snapshots: u64,
+    pub(crate) snapshot_bytes: u64,
+    pub(crate) failed_snapshots: u64,
 }
 
 /// A snapshot message from a peer, which the replica passes on to its shard.

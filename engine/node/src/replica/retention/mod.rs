@@ -2,8 +2,9 @@
 //!
 //! | File | Subject |
 //! |---|---|
-//! | `retainer` | the [`Retainer`]: when snapshots are due, and every reason to retain old entries |
+//! | `retainer` | the [`Retainer`]: every reason to retain old entries |
 //! | `follower_margin` | removable entries that are retained for peers whose progress is unknown |
+//! | `snapshot_policy` | when a snapshot is due, and which one comes first |
 //! | `snapshotter` | the [`Snapshotter`], which begins, offers and installs snapshots |
 //! | `view` | the [`RetentionView`] of the log, the state machine and the repairs, on which all decisions are based |
 //!
@@ -11,9 +12,11 @@
 
 mod follower_margin;
 mod retainer;
+mod snapshot_policy;
 mod snapshotter;
 mod view;
 
 pub(crate) use retainer::{IDLE_CHECK_INTERVAL, Retainer};
+pub(crate) use snapshot_policy::{DiskRoom, SnapshotFacts};
 pub(crate) use snapshotter::{SnapshotInput, SnapshotOffer, SnapshotStart, Snapshotter};
 pub(crate) use view::RetentionView;

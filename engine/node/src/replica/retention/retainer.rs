@@ -1,4 +1,4 @@
-//! Log retention: decides when a snapshot is due, and how far the low-water mark may advance to remove old entries.
+//! Log retention: decides how far the low-water mark may advance to remove old entries.
 //!
 //! The low-water mark may advance over entries below the committed log start, so only the log's own retention settings
 //! and its trims remove records. The log of the consistent core has no settings and belongs to its state machine, so
@@ -19,11 +19,11 @@
 //! applies.
 
 use super::follower_margin::FollowerMargin;
+use super::snapshot_policy::{DiskRoom, SnapshotFacts};
 use super::view::RetentionView;
-use crate::model::retention::{CORE_LOG_BYTES, RetentionBlocker, RetentionOptions};
-use crate::replica::apply::{CoreMachine, Machine};
+use crate::model::retention::{RetentionBlocker, RetentionOptions};
+use crate::replica::apply::Machine;
 use crate::replica::records::fitting_prefix;
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -65,8 +65,6 @@ pub(crate) struct Retainer {
     options: Arc<RetentionOptions>,
     /// The time of the last check for entries to apply or to remove.
     last_maintenance_at: Monotonic,
-    /// The time at which the last snapshot began.
-    last_snapshot_at: Monotonic,
     /// The time of the last check of the log's age and size, and the log's [`appended_bytes`] at that time.
     last_check_at: Monotonic,
     bytes_at_last_check: u32,
@@ -80,11 +78,10 @@ pub(crate) struct Retainer {
 }
 
 impl Retainer {
-    pub(crate) fn new(options: RetentionOptions, now: Monotonic) -> Retainer {
+    pub(crate) fn new(options: RetentionOptions) -> Retainer {
         Retainer {
             options: Arc::new(options),
             last_maintenance_at: Monotonic(0),
-            last_snapshot_at: now,
             last_check_at: Monotonic(0),
             bytes_at_last_check: 0,
             activity: Activity::Growing,
@@ -145,54 +142,45 @@ impl Retainer {
         if applied_index < last_applicable || view.applier.is_unavailable() {
             return Some(machine.retry_at().map_or(next_maintenance, |at| at.min(next_maintenance)));
         }
-        // An on-disk state must be flushed before entries below a new log start are removed, and a periodic snapshot is
-        // due after its interval.
         let may_remove_entries = view.may_expire() || view.replica.durability().log_start() > low_water;
-        let interval = self
-            .options
-            .snapshot_interval
-            .filter(|_| machine.applied() > view.replica.log().snapshot().index);
-        [
-            may_remove_entries.then(|| self.last_maintenance_at.after(LOW_WATER_ADVANCE_INTERVAL)),
-            interval.map(|interval| self.last_snapshot_at.after(interval)),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
-        .map(|at| at.max(next_maintenance))
+        let removal_at =
+            may_remove_entries.then(|| self.last_maintenance_at.after(LOW_WATER_ADVANCE_INTERVAL));
+        Monotonic::earliest([removal_at, self.snapshot_due_at(view)]).map(|at| at.max(next_maintenance))
     }
 
-    /// Whether a snapshot is due, by bytes or by time.
-    pub(crate) fn is_snapshot_due(&self, view: RetentionView<'_>, now: Monotonic) -> bool {
-        let Some(machine) = view.machine() else { return false };
+    /// Returns the time from which a snapshot is due, unless the replica changes.
+    #[inline]
+    pub(crate) fn snapshot_due_at(&self, view: RetentionView<'_>) -> Option<Monotonic> {
+        self.snapshot_facts(view)?.due_at(&self.options)
+    }
+
+    /// Returns the input of the snapshot policy, or `None` if a snapshot would cover nothing new.
+    #[inline]
+    pub(crate) fn snapshot_facts(&self, view: RetentionView<'_>) -> Option<SnapshotFacts> {
         let snapshot_mark = view.replica.log().snapshot().index;
-        let has_new_entries = machine.applied() > snapshot_mark && !view.applier.is_unavailable();
-        // If no replica has an intact copy of an applied entry, a restart could not rebuild the state from the log, so
-        // take a snapshot now.
+        let machine = view.machine().filter(|machine| machine.applied() > snapshot_mark)?;
+        // If no replica has an intact copy of an applied entry, a restart could not rebuild the state from the log.
         let has_applied_corrupt = view
             .replica
             .log()
             .corrupt_from(snapshot_mark.next())
             .is_some_and(|first| first <= machine.applied());
-        if has_applied_corrupt && (view.replica.is_sole_member() || view.unrepairable().is_some()) {
-            return has_new_entries;
-        }
-        let is_overdue = self
-            .options
-            .snapshot_interval
-            .is_some_and(|interval| now.since(self.last_snapshot_at) >= interval);
-        let blocks_removal = machine.is_on_disk()
-            && view.replica.durability().log_start() > snapshot_mark.next()
-            && now.since(self.last_snapshot_at) >= LOW_WATER_ADVANCE_INTERVAL;
-        has_new_entries
-            && (machine.bytes_since_snapshot() >= self.options.snapshot_every
-                || is_overdue
-                || blocks_removal
-                || core_log_outgrows_state(machine))
+        let is_unrepairable = || view.replica.is_sole_member() || view.unrepairable().is_some();
+        let blocks_trim = view.replica.durability().log_start() > snapshot_mark.next();
+        (!view.applier.is_unavailable()).then(|| SnapshotFacts {
+            log_bytes: machine.bytes_since_snapshot(),
+            snapshot_bytes: machine.snapshot_bytes(),
+            last_at: machine.last_snapshot_at,
+            is_required: machine.requires_snapshot() || has_applied_corrupt && is_unrepairable(),
+            releases_log: blocks_trim || view.is_truncated_by_snapshots(),
+            awaits_flush: blocks_trim && machine.is_on_disk(),
+            room: self.shortage.room,
+        })
     }
 
-    pub(super) fn on_snapshot_started(&mut self, now: Monotonic) {
-        self.last_snapshot_at = now;
+    /// Records how much room the disk has. The shard reports each change.
+    pub(crate) fn set_disk_room(&mut self, room: DiskRoom) {
+        self.shortage.room = room;
     }
 
     /// Adapts the limits for lagging peers to the free space of the WAL's disk.
@@ -591,6 +579,7 @@ struct SpaceShortage {
     is_short: bool,
     /// The WAL has run out of space.
     is_full: bool,
+    room: DiskRoom,
     /// The KiB that the disk can spare for lagging replicas, rounded up, if it sets a limit.
     lag_kib: Option<NonZeroU32>,
     /// The time since which the WAL has been full and no follower has acknowledged anything new.
@@ -606,13 +595,6 @@ impl SpaceShortage {
     fn has_timed_out(&self, last_progress_at: Monotonic, now: Monotonic) -> bool {
         self.is_full && now.since(last_progress_at.min(self.full_since)) >= FULL_DISK_LAG_TIMEOUT
     }
-}
-
-/// Whether the log of the consistent core has become large relative to its state. Every restart replays that log.
-fn core_log_outgrows_state(machine: &Machine) -> bool {
-    let core = || (machine.on_shard()? as &dyn Any).downcast_ref::<CoreMachine>().map(CoreMachine::core);
-    machine.bytes_since_snapshot() >= CORE_LOG_BYTES
-        && core().is_some_and(|core| machine.bytes_since_snapshot() >= 2 * core.approximate_bytes())
 }
 
 #[cfg(test)]
@@ -635,7 +617,7 @@ mod tests {
             repairer: &Repairer::default(),
             copies: &LazyBox::NONE,
         };
-        test(Retainer::new(retention(follower_bytes), NOW), view);
+        test(Retainer::new(retention(follower_bytes), NOW));
     }
 
     #[test]

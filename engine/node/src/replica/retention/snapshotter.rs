@@ -51,8 +51,19 @@ impl Snapshotter<'_> {
             return SnapshotStart::RetryLater;
         }
         let Some(input) = self.capture(SnapshotPurpose::Restart) else { return SnapshotStart::RetryLater };
-        self.retainer.on_snapshot_started(now);
+        self.applier.machine_mut().into_iter().for_each(|machine| machine.last_snapshot_at = now);
         SnapshotStart::Started(input)
+    }
+
+    /// Records the size of a snapshot that was taken.
+    pub(crate) fn on_taken(&mut self, bytes: u64) {
+        self.applier.machine_mut().into_iter().for_each(|machine| machine.set_snapshot_bytes(bytes));
+    }
+
+    /// Whether a snapshot that began now would cover the entry `min_index`.
+    pub(crate) fn could_cover(&self, min_index: Index) -> bool {
+        !self.applier.is_unavailable()
+            && self.applier.machine().is_some_and(|machine| machine.applied() >= min_index)
     }
 
     /// Begins a snapshot that is streamed to a peer. The snapshot must cover at least the entry `min_index`.

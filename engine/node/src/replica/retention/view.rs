@@ -1,11 +1,12 @@
 //! What the log, the state machine and the repairs allow to be removed, regardless of time and of the peers' needs.
 
+use super::snapshot_policy::room_bytes;
 use crate::replica::apply::{Applier, Machine};
 use crate::replica::members::StateCopies;
 use crate::replica::repair::Repairer;
 use tidelog_consensus::{CorruptRange, Replica};
-use tidelog_types::Index;
 use tidelog_types::memory::LazyBox;
+use tidelog_types::{Index, PartitionId};
 
 /// A read-only view of the replica's other components, for retention and snapshots.
 #[derive(Clone, Copy)]
@@ -57,6 +58,21 @@ impl RetentionView<'_> {
             .map(|cursor| cursor.offset)
             .min()
             .map(|first| log.index_at_or_before(first))
+    }
+
+    /// Whether the log's entries are removed once snapshots cover them.
+    #[inline]
+    pub(super) fn is_truncated_by_snapshots(&self) -> bool {
+        self.replica.partition() == PartitionId::CORE || self.replica.state().settings().until_snapshotted
+    }
+
+    /// The free space that the WAL must leave so that this replica's next snapshot can release its log. The consistent
+    /// core needs none, because it has a small log.
+    pub(crate) fn snapshot_room_bytes(&self) -> u64 {
+        let is_trimmed = self.replica.state().settings().has_retention()
+            || self.replica.durability().log_start() > Index(1);
+        let machine = self.machine().filter(|_| is_trimmed && self.replica.partition() != PartitionId::CORE);
+        machine.map_or(0, |machine| room_bytes(machine.snapshot_bytes()))
     }
 
     /// Whether this replica leads a log whose retention settings may remove records.

@@ -403,7 +403,7 @@ impl Replicas {
             if cx.outbox.has_corruption() && !local_replica.is_corrupt() {
                 cx.outbox.report_repaired(id);
             }
-            if local_replica.is_snapshot_due(now) && !self.writes.is_disk_full() {
+            if local_replica.is_snapshot_due(now) {
                 self.snapshots_due.insert(id);
             }
             if local_replica.retention_view().required_snapshot_index().is_some()

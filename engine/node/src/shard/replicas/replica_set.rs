@@ -12,7 +12,7 @@
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::model::transport::PeerShard;
 use crate::replica::schedule::{IdleTracker, Partitions, TickQueue, TouchedPartitions, WatermarkSenders};
-use crate::replica::{Context, PartitionReplica};
+use crate::replica::{Context, DiskRoom, PartitionReplica};
 use crate::request::Request;
 use crate::services::Liveness;
 use bytes::Bytes;
@@ -49,6 +49,8 @@ pub(in crate::shard) struct ReplicaSet {
     /// The campaigning replicas that count against `campaigns_max`.
     candidates: BTreeSet<PartitionId>,
     campaigns_max: usize,
+    /// The room on the disk, as last reported to the replicas.
+    disk_room: DiskRoom,
 }
 
 impl ReplicaSet {
@@ -57,7 +59,8 @@ impl ReplicaSet {
     }
 
     /// Adds a replica, and touches it.
-    pub(super) fn insert(&mut self, id: PartitionId, partition: PartitionReplica) {
+    pub(super) fn insert(&mut self, id: PartitionId, mut partition: PartitionReplica) {
+        partition.set_disk_room(self.disk_room);
         self.partitions.insert(id, partition);
         self.touch(id);
     }
@@ -284,6 +287,18 @@ impl ReplicaSet {
     /// because it has no timer due and its requests may be waiting for room in the WAL.
     pub(in crate::shard) fn on_disk_change(&mut self, disk: DiskState) {
         self.update_all(|partition| partition.set_disk_state(disk));
+    }
+
+    /// Notifies the replicas with state machines if the room on the disk has changed, so that idle ones take snapshots too.
+    pub(in crate::shard) fn set_disk_room(&mut self, room: DiskRoom) {
+        if std::mem::replace(&mut self.disk_room, room) != room {
+            for local_replica in
+                self.partitions.iter_mut().filter(|local| local.machine().applied().is_some())
+            {
+                local_replica.set_disk_room(room);
+                self.ticks.schedule(local_replica);
+            }
+        }
     }
 
     /// Resumes the state machines that have completed a call, or that ran out of budget in the last tick.

@@ -6,6 +6,7 @@
 use super::RunningShard;
 use crate::model::transport::{ClientRef, TransportEvent};
 use crate::model::view::ShardEvent;
+use crate::replica::DiskRoom;
 use crate::shard::disk_watch::SPACE_QUERY_ID;
 use crate::shard::files::scrubber::FileOwners;
 use crate::shard::link_reports;
@@ -78,6 +79,9 @@ impl RunningShard<'_> {
         services.control.balancer.record_disk_full(base.clock.now, open.wal.is_full());
         services.control.balancer.record_disk_lag(base.clock.now, services.disk.health.is_lagging());
         open.disk.health = services.reported_disk_health();
+        open.wal
+            .keep_free(services.monitor.snapshot_room_bytes().saturating_sub(open.snapshots.written_bytes()));
+        open.replicas.running.set_disk_room(DiskRoom::of(&open.wal));
     }
 
     /// Advances the scrubbing of the small files and the snapshots.

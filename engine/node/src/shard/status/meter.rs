@@ -104,8 +104,14 @@ impl Meter {
 
     /// Returns a report with the histograms, the storage statistics and the corruption count.
     pub(in crate::shard) fn report(&self, open: Option<&OpenWal>) -> ShardReport {
-        let ReplicaMetrics { commit_us, apply_us, corruption_found } =
-            open.map_or(self.earlier_replica_metrics, |open| self.replica_metrics(open));
+        let ReplicaMetrics {
+            commit_us,
+            apply_us,
+            corruption_found,
+            snapshots,
+            snapshot_bytes,
+            failed_snapshots,
+        } = open.map_or(self.earlier_replica_metrics, |open| self.replica_metrics(open));
         let Meter { write_us, tick_us, batch_bytes, .. } = *self;
         let stats = open.map(|open| open.wal.stats()).unwrap_or_default();
         let storage = filled!(Storage {
@@ -124,6 +130,9 @@ impl Meter {
             commit_us,
             apply_us,
             corruption_found,
+            snapshots,
+            snapshot_bytes,
+            failed_snapshots,
             write_us,
             tick_us,
             batch_bytes
@@ -143,6 +152,9 @@ impl Meter {
             corruption_found: earlier_metrics.corruption_found
                 + current_metrics.corruption_found
                 + harmless_corruptions,
+            snapshots: earlier_metrics.snapshots + current_metrics.snapshots,
+            snapshot_bytes: earlier_metrics.snapshot_bytes + current_metrics.snapshot_bytes,
+            failed_snapshots: earlier_metrics.failed_snapshots + current_metrics.failed_snapshots,
         }
     }
 

@@ -125,6 +125,11 @@ impl Monitor {
         self.scan.last.corrupt_snapshots
     }
 
+    /// The free space that the shard's largest snapshot needs, as of the last scan of the replicas.
+    pub(in crate::shard) fn snapshot_room_bytes(&self) -> u64 {
+        self.scan.last.snapshot_room_bytes
+    }
+
     /// Whether it is time to call [`Self::step_scan`].
     #[inline]
     pub(in crate::shard) fn is_due(&self, now: Monotonic) -> bool {
@@ -202,6 +207,8 @@ impl Monitor {
                 AlarmKind::PartitionStuck,
                 self.scan.last.stuck.map(|(id, reason)| format!("partition {id} is stuck: {reason}")),
             ),
+            (AlarmKind::SnapshotStuck, inputs.open.and_then(|open| open.snapshots.problem(inputs.now))),
+            (AlarmKind::RetentionSuspended, self.check_suspended_retention(inputs)),
             (AlarmKind::CursorBehind, self.check_cursor_lag(inputs)),
             (
                 AlarmKind::CertificateExpires,
@@ -412,6 +419,13 @@ impl Monitor {
         Some(format!(
             "partition {number} of log {log} has reached its quota of {}, so appends are rejected",
             format_rounded_size(quota)
+        ))
+    }
+
+    fn check_suspended_retention(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
+        let log = &inputs.open?.replicas.absent.origin(self.scan.last.suspended_retention?)?.log;
+        Some(format!(
+            "log {log} keeps all its records, because a restore or a recovery has suspended its retention"
         ))
     }
 

@@ -11,7 +11,9 @@ use crate::shard::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::{DiskHealth, Peer, Replica};
 use tidelog_metadata::{ITEMS_MAX, MoveReason, PartitionMap, should_report_size};
-use tidelog_types::{Clock, CursorName, Monotonic, NodeId, PartitionId, PossibleLoss, ReplicatedMs, filled};
+use tidelog_types::{
+    Clock, CursorName, Monotonic, NodeId, PartitionId, PossibleLoss, ReplicatedMs, Suspended, filled,
+};
 
 /// The scan covers one replica for each such interval of elapsed time.
 const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(250);
@@ -54,6 +56,10 @@ pub(in crate::shard) struct ScanResult {
     pub(in crate::shard) replicas: ReplicaCounts,
     /// The number of replicas whose snapshot is known to be corrupt.
     pub(in crate::shard) corrupt_snapshots: u64,
+    /// The free space that the largest snapshot needs.
+    pub(in crate::shard) snapshot_room_bytes: u64,
+    /// The first partition that this shard leads and whose retention a restore has suspended.
+    pub(in crate::shard) suspended_retention: Option<PartitionId>,
     /// The other members of the partitions, in ascending order.
     pub(in crate::shard) peers: Vec<PeerReport>,
     /// The cursor that prevents the most bytes from being trimmed.
@@ -138,6 +144,12 @@ impl ScanResult {
         self.replicas.corrupt_entries += log.corrupt_entries();
         self.possible_loss = self.possible_loss.or(replica.state().possible_loss().map(|loss| (id, loss)));
         self.corrupt_snapshots += u64::from(local.machine().is_snapshot_corrupt());
+        self.snapshot_room_bytes = self.snapshot_room_bytes.max(local.retention_view().snapshot_room_bytes());
+        let unapplied = local
+            .machine()
+            .applied()
+            .map(|applied| replica.watermarks().high_water.get().saturating_sub(applied.get()));
+        self.replicas.unapplied_entries = self.replicas.unapplied_entries.max(unapplied.unwrap_or(0));
         if replica.status().is_long_leaderless(now) {
             self.replicas.leaderless += 1;
         } else {
@@ -159,6 +171,8 @@ impl ScanResult {
         }
         // If the retention size does not exceed the quota, retention frees space by itself.
         let settings = replica.state().settings();
+        let is_suspended = settings.suspended == Suspended::Retention && settings.has_retention();
+        self.suspended_retention = self.suspended_retention.or(is_suspended.then_some(id));
         let quota = settings
             .quota_bytes
             .filter(|quota| settings.retention_bytes.is_none_or(|retention| retention > *quota));

@@ -564,6 +564,7 @@ impl FrameForger<'_> {
                 return PeerBody::Repair(RepairMessage::FetchSnapshotPoint { removed: self.index() });
             }
             FETCH_SNAPSHOT => return PeerBody::Snapshot(self.snapshot_request()),
+            NO_SNAPSHOT if self.random.coin() => return PeerBody::Snapshot(SnapshotMessage::Producing),
             NO_SNAPSHOT => return PeerBody::Snapshot(SnapshotMessage::Unavailable),
             FITNESS => return PeerBody::Fitness(tidelog_consensus::Fitness::Unable),
             // These messages normally have payloads, which only `payload_frame` adds.

@@ -57,11 +57,12 @@ pub(super) fn check_disk_stall(run: &mut Run) -> CheckResult {
     if !has_majority_without(testbed, node) {
         return Ok(());
     }
-    // A client with few request slots may use all of them for reads from the stalled node. So add a client that
-    // only appends, and that first asks this node for the leader. A slow disk does not count as stalled, so an
-    // append that waits for the leader's state machine may take as long as the previous batch plus its own (8 s
-    // with seed 20).
-    testbed.workload.add_appender(node, testbed.profile.stall_timeout() * 2, &mut testbed.random);
+    // A client with few request slots may use all of them for reads from the stalled node. So add a client that only
+    // appends, and that first asks this node for the leader. It must give up on a hung node in order to find the next
+    // leader. A slow disk need not count as stalled, so there the client waits for as long as the bound allows.
+    let is_slow = testbed.random.below(4) == 0;
+    let timeout = if is_slow { ack_gap_max(testbed) } else { testbed.profile.stall_timeout() * 2 };
+    testbed.workload.add_appender(node, timeout, &mut testbed.random);
     wait_for_progress(run)?;
     // A replica that still needs a snapshot cannot help to form a majority (a gap of 10 s with seed 386).
     if !run.run_within(CATCH_UP_MAX_NS, no_follower_needs_snapshot)? {
@@ -73,7 +74,6 @@ pub(super) fn check_disk_stall(run: &mut Run) -> CheckResult {
         Pace::Short => ack_gap_max(&run.testbed),
         Pace::Long => Schedule::draw_hang(Pace::Long, &mut run.testbed.random),
     };
-    let is_slow = run.testbed.random.below(4) == 0;
     if is_slow {
         run.testbed.world.slow_disk(node, Schedule::draw_slowdown(&mut run.testbed.random));
     } else {
