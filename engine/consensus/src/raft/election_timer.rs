@@ -103,17 +103,15 @@ impl ElectionTimer {
     }
 
     /// Restarts the timer after a process pause, unless there has been no contact with a leader since the last pause
-    /// that restarted it. Otherwise repeated pauses would postpone the campaign forever.
+    /// that restarted it. Otherwise repeated pauses would postpone the campaign forever. Nothing changes if a leader was
+    /// heard from after the pause, which ended at `now`.
     pub(super) fn restart_after_pause(
         &mut self,
         now: Monotonic,
         last_heard: Option<Monotonic>,
         timeout: Duration,
     ) {
-        if self
-            .last_pause_end
-            .is_none_or(|pause_end| last_heard.is_some_and(|last_heard| last_heard >= pause_end))
-        {
+        if last_heard <= Some(now) && self.last_pause_end <= last_heard && self.last_pause_end != Some(now) {
             self.last_pause_end = Some(now);
             self.restart(now, timeout);
         }
@@ -169,5 +167,13 @@ mod tests {
         assert!(timer.is_due(clock_at(2000)));
         timer.restart_after_pause(clock_at(2000), Some(clock_at(1000)), TIMEOUT);
         assert!(!timer.is_due(clock_at(2000)));
+        let deadline = timer.deadline();
+        timer.restart_after_pause(clock_at(2000), Some(clock_at(2000)), TIMEOUT);
+        timer.restart_after_pause(clock_at(2010), Some(clock_at(2020)), TIMEOUT);
+        assert_eq!(
+            timer.deadline(),
+            deadline,
+            "neither the same pause nor one before the last contact counts"
+        );
     }
 }

@@ -165,8 +165,8 @@ impl Node {
         &self.shard
     }
 
-    #[cfg(test)]
-    pub(crate) fn shard_mut(&mut self) -> &mut Shard {
+    /// The shard, for the simulator's faults.
+    pub fn shard_mut(&mut self) -> &mut Shard {
         &mut self.shard
     }
 

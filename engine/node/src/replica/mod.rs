@@ -295,6 +295,22 @@ impl PartitionReplica {
         self.poll_trim_check(cx);
     }
 
+    /// Keeps the next tick from blaming the peers for a silence that this shard has caused: by
+    /// a process pause that has only just ended, or by a `timer_delay` so long that a leader has missed its heartbeats.
+    pub(crate) fn excuse_silence(
+        &mut self,
+        last_pause_end: Option<Monotonic>,
+        timer_delay: Duration,
+        now: Monotonic,
+    ) {
+        let timeout = self.replica.status().election_timeout;
+        let is_late_leader = self.replica.is_leader() && timer_delay >= timeout / 2;
+        let recent_pause_end = last_pause_end.filter(|end| now.since(*end) < timeout);
+        if let Some(pause_end) = recent_pause_end.or(is_late_leader.then_some(now)) {
+            self.replica.observe(pause_end, Observation::Paused);
+        }
+    }
+
     /// Updates the replica's fitness to lead, and reports it to the leader.
     fn assess_fitness(&mut self, cx: &mut Context<'_>) {
         self.replica.environment_mut().machine_fitness = self.applier.assess(&self.replica, cx.clock.now);

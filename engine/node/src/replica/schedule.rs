@@ -120,6 +120,10 @@ impl<const KIND: usize> ReplicaList<KIND> {
         self.0.is_empty()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(crate) fn contains(&self, replica: &PartitionReplica) -> bool {
         replica.schedule.is_listed[KIND]
     }
@@ -233,12 +237,16 @@ impl TickQueue {
         self.next
     }
 
-    /// Takes a replica whose deadline has passed. Replicas whose deadlines were postponed are queued again.
+    /// Takes a replica whose deadline has passed, with the time under which it was queued. Replicas whose deadlines were postponed are queued again.
     #[inline]
-    pub(crate) fn pop(&mut self, now: Monotonic, partitions: &mut Partitions) -> Option<PartitionId> {
-        while self.next? <= now {
+    pub(crate) fn pop(
+        &mut self,
+        now: Monotonic,
+        partitions: &mut Partitions,
+    ) -> Option<(PartitionId, Monotonic)> {
+        while let Some(queued_at) = self.next.filter(|at| *at <= now) {
             if let Some(id) = self.pop_first(now, partitions) {
-                return Some(id);
+                return Some((id, queued_at));
             }
         }
         None
@@ -355,12 +363,13 @@ mod tests {
         }
         ticks.cancel(replicas.get_mut(IDS[0]).unwrap());
         // Returns the replica that is due at `now`, and the earliest time that remains in the queue.
-        let mut pop = |now| (ticks.pop(Monotonic(now), replicas), ticks.next().map(|at| at.0));
+        let mut pop =
+            |now| (ticks.pop(Monotonic(now), replicas).map(|(id, _)| id), ticks.next().map(|at| at.0));
         assert_eq!(pop(39), (None, Some(40)));
         assert_eq!(pop(50), (Some(IDS[2]), Some(50)));
         assert_eq!(pop(50), (None, Some(70)), "the later deadline is seen now");
         assert_eq!(pop(100), (Some(IDS[1]), None), "each replica is queued only once");
         ticks.schedule(replicas.get_mut(IDS[1]).unwrap());
-        assert_eq!(ticks.pop(Monotonic(70), replicas), Some(IDS[1]));
+        assert_eq!(ticks.pop(Monotonic(70), replicas), Some((IDS[1], Monotonic(70))));
     }
 }

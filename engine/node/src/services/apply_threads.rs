@@ -42,6 +42,8 @@ pub(crate) struct ApplyThreads {
     pool: Arc<Pool>,
     /// Without threads, the maximum delay before a call is executed.
     delay_max: Duration,
+    /// Without threads, a further delay for the calls with a certain name.
+    extra_delays: BTreeMap<&'static str, Duration>,
     /// Without threads, the time at which each lane's next call is due, and the earliest of these times.
     due_times: BTreeMap<LaneKey, Monotonic>,
     first_due_at: Option<Monotonic>,
@@ -218,11 +220,17 @@ impl ApplyThreads {
         ApplyThreads {
             pool: Arc::new(pool),
             delay_max,
+            extra_delays: BTreeMap::new(),
             due_times,
             first_due_at: None,
             running,
             next_check: Monotonic(0),
         }
+    }
+
+    /// Without threads, delays each later call with this name.
+    pub(crate) fn delay_calls(&mut self, name: &'static str, delay: Duration) {
+        self.extra_delays.insert(name, delay);
     }
 
     /// Returns the lane for a partition's state machine calls. Successive state machines of the partition share the
@@ -257,12 +265,15 @@ impl ApplyThreads {
 
     fn run_due_calls(&mut self, io: &mut dyn Io, other_completions: &mut Vec<Completion>) {
         let now = io.precise_now();
-        for key in std::mem::take(&mut self.pool.lock().ready) {
+        let ready_lanes = std::mem::take(&mut self.pool.lock().ready);
+        for key in ready_lanes {
+            let name = self.pool.lock().queues.get(&key).and_then(|queue| Some(queue.waiting.front()?.0));
+            let extra_delay = name.and_then(|name| self.extra_delays.get(name)).copied().unwrap_or_default();
             let delay_ns = match u64::try_from(self.delay_max.as_nanos()).unwrap_or(u64::MAX) {
                 0 => 0,
                 delay_max_ns => io.random() % delay_max_ns,
             };
-            self.due_times.insert(key, now.after(Duration::from_nanos(delay_ns)));
+            self.due_times.insert(key, now.after(Duration::from_nanos(delay_ns) + extra_delay));
         }
         for (key, _) in self.due_times.extract_if(.., |_, at| *at <= now) {
             let job = self.pool.lock().start_call(key);

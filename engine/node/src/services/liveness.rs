@@ -115,6 +115,8 @@ struct PeerLiveness {
     last_heard: Option<Monotonic>,
     /// Whether the peer's timeout was extended because this process was paused, and no heartbeat has arrived since.
     timeout_extended: bool,
+    /// The end of a process pause from which the timeout for the next ack counts. It does not affect any lease.
+    ack_timeout_extended_at: Option<Monotonic>,
     /// The number of the peer's heartbeat that must be acknowledged, or 0 if there is none.
     pending_ack: u64,
     /// Whether reads are waiting for a heartbeat that has not been sent to this peer yet.
@@ -138,6 +140,13 @@ struct PeerLiveness {
 }
 
 impl PeerLiveness {
+    /// The time from which the timeout for the next ack counts, or `None` while acks are not arriving.
+    fn ack_awaited_since(&self) -> Option<Monotonic> {
+        self.last_acked
+            .as_ref()
+            .map(|acked| acked.sent_at.max(self.ack_timeout_extended_at.unwrap_or_default()))
+    }
+
     /// Whether a message must be sent at the end of this tick, even if no heartbeat is due.
     fn has_pending_message(&self) -> bool {
         self.pending_ack > 0 || !self.ended_roles.is_empty() || self.has_urgent_marks
@@ -183,6 +192,8 @@ pub(crate) struct Liveness {
     lease_promises: BTreeMap<NodeId, Monotonic>,
     /// The time at which the newest subscription of any peer expires.
     subscribed_until: Monotonic,
+    /// The end of the last pause of this process.
+    last_pause_end: Option<Monotonic>,
 }
 
 impl Liveness {
@@ -202,6 +213,7 @@ impl Liveness {
             leases,
             lease_promises: BTreeMap::new(),
             subscribed_until: Monotonic(0),
+            last_pause_end: None,
         }
     }
 
@@ -386,6 +398,7 @@ impl Liveness {
             let lease_promised_until = sent_at.after(lease_promise);
             state.last_acked =
                 Some(AckedHeartbeat { number, sent_at, acked_at, wall, disk, lease_promised_until });
+            state.ack_timeout_extended_at.take_if(|pause_end| sent_at >= *pause_end);
             changes.acks_started = !std::mem::replace(&mut state.has_acked, true);
             self.version += 1;
         }
@@ -399,15 +412,22 @@ impl Liveness {
         changes
     }
 
-    /// Restarts the peers' timeouts after this process was paused, because their heartbeats may not have been read yet.
-    /// A peer that has sent no heartbeat since the previous pause is excluded, since repeated pauses could otherwise
-    /// hide its failure forever.
+    /// Restarts the peers' timeouts after this process was paused, because their heartbeats may not have been read yet,
+    /// and because they got none to acknowledge. A peer that has been silent since the previous pause is excluded, since
+    /// repeated pauses could otherwise hide its failure forever.
     pub(crate) fn on_process_pause(&mut self, now: Monotonic) {
+        self.last_pause_end = Some(now);
         for (_, state) in &mut self.peers {
             if !std::mem::replace(&mut state.timeout_extended, true) {
                 state.last_heard = state.last_heard.map(|_| now);
             }
+            state.ack_timeout_extended_at.get_or_insert(now);
         }
+    }
+
+    /// The end of the last pause of this process. The replicas learn of it only when their timers are due.
+    pub(crate) fn last_pause_end(&self) -> Option<Monotonic> {
+        self.last_pause_end
     }
 
     /// Restarts the expired timeouts of peers whose heartbeats are held up behind their own bulk data.
@@ -438,7 +458,8 @@ impl Liveness {
         let timeout = self.timeout;
         let version = &mut self.version;
         self.peers.iter_mut().find_map(|(peer, state)| {
-            state.last_acked.take_if(|acked| now.since(acked.sent_at) >= timeout)?;
+            state.ack_awaited_since().filter(|since| now.since(*since) >= timeout)?;
+            state.last_acked = None;
             *version += 1;
             Some(*peer)
         })
@@ -452,8 +473,7 @@ impl Liveness {
         for (_, state) in &self.peers {
             next_send_at = next_send_at.min(state.read_heartbeat_at(self.interval).unwrap_or(never));
             oldest_contact = oldest_contact.min(state.last_heard.unwrap_or(never));
-            oldest_contact =
-                oldest_contact.min(state.last_acked.as_ref().map_or(never, |acked| acked.sent_at));
+            oldest_contact = oldest_contact.min(state.ack_awaited_since().unwrap_or(never));
         }
         (!self.peers.is_empty()).then(|| next_send_at.min(oldest_contact.after(self.timeout)))
     }

@@ -320,6 +320,17 @@ impl Shard {
         self.state.as_open()?.replicas.running.get(partition).map(PartitionReplica::replica)
     }
 
+    /// How often a replica was polled since the WAL was opened. The simulator charges CPU time for that.
+    pub fn poll_count(&self) -> u64 {
+        self.state.as_open().map_or(0, |open| open.replicas.running.poll_count())
+    }
+
+    /// Makes each later call of a state machine with this name, such as `apply`, take `delay` longer. It has no effect on a
+    /// node with apply threads, and is meant for the simulator.
+    pub fn delay_calls(&mut self, name: &'static str, delay: std::time::Duration) {
+        self.base.services.modify().replica_manager.state_machines.threads.delay_calls(name, delay);
+    }
+
     /// The WAL, for the simulator's checkers and for measurements.
     pub fn wal(&self) -> Option<&Wal> {
         self.state.as_open().map(|open| &open.wal)

@@ -208,6 +208,14 @@ impl Process {
         self.inner.shards.iter_mut().for_each(|sim_shard| sim_shard.node.stop());
     }
 
+    /// See [`Shard::delay_calls`].
+    pub(crate) fn delay_calls(&mut self, name: &'static str, delay: std::time::Duration) {
+        self.inner
+            .shards
+            .iter_mut()
+            .for_each(|sim_shard| sim_shard.node.shard_mut().delay_calls(name, delay));
+    }
+
     /// The time of the last tick, on the node's own clock.
     pub(crate) fn now(&self) -> Monotonic {
         self.inner.now()

@@ -155,7 +155,7 @@ pub(crate) struct Profile {
     /// The limits, in bytes and in time, up to which a log is retained for a lagging replica. `None` means no limit.
     follower_lag_limit: Option<(u64, Duration)>,
     /// The bytes that a state machine applies between two snapshots.
-    snapshot_bytes: u64,
+    pub(crate) snapshot_bytes: u64,
     /// The time after which a state machine takes a snapshot, however little it has applied.
     pub(crate) snapshot_interval: Option<Duration>,
     /// How long the logs of removed replicas are retained.

@@ -11,6 +11,7 @@ mod addresses;
 mod backups;
 mod bare_majority;
 mod consistent_core;
+mod constant_faults;
 mod every_copy;
 mod fault_free;
 mod focus;
@@ -160,6 +161,7 @@ fn check_liveness(run: &mut Run) -> CheckResult {
     backups::take_last_backup(run)?;
     consistent_core::check_core_liveness(run)?;
     progress::check_progress(run)?;
+    constant_faults::check_constant_faults(run)?;
     maybe_run_trial(run, "trial-disk-stall", 5, stalls::check_disk_stall)?;
     maybe_run_trial(run, "trial-wal-space", 3, fault_free::check_wal_space)
 }
@@ -223,6 +225,7 @@ impl Run {
         testbed.fault_counts.declare(MarkedFaults::names());
         testbed.fault_counts.declare(Operator::names().chain([bare_majority::SERVED]));
         testbed.fault_counts.declare(progress::TRIALS);
+        testbed.fault_counts.declare(constant_faults::TRIALS);
         testbed.fault_counts.declare(idle_faults::FAULTS);
         testbed.fault_counts.declare([
             restarts::CORRUPT_END,

@@ -107,6 +107,10 @@ struct JournalState {
     current: BTreeMap<PartitionId, StateMachineState>,
     /// The partitions whose snapshots fail.
     failing_snapshots: Vec<PartitionId>,
+    /// The number of snapshots that have been captured. Flushes do not count.
+    snapshot_count: u64,
+    /// Whether the snapshots of all partitions fail.
+    fails_snapshots: bool,
     /// The size of every snapshot, if a run needs another than the usual one.
     snapshot_bytes: Option<usize>,
     /// Whether state machines fail with `StopPartition` instead of opening or applying.
@@ -146,6 +150,8 @@ impl Journal {
             disk,
             current: BTreeMap::new(),
             failing_snapshots,
+            snapshot_count: 0,
+            fails_snapshots: false,
             snapshot_bytes: None,
             stops_partition: false,
             counts,
@@ -206,6 +212,17 @@ impl Journal {
     #[cfg(test)]
     pub(crate) fn fail_snapshots(&self, partition: PartitionId) {
         self.lock().failing_snapshots.push(partition);
+    }
+
+    /// Sets whether the snapshots of all partitions fail.
+    pub(crate) fn set_fails_snapshots(&self, fails_snapshots: bool) {
+        self.lock().fails_snapshots = fails_snapshots;
+    }
+
+    /// The number of snapshots that the node's state machines have captured.
+    #[cfg(test)]
+    pub(crate) fn snapshot_count(&self) -> u64 {
+        self.lock().snapshot_count
     }
 
     /// Pads all further snapshots to this size.
@@ -373,9 +390,11 @@ impl StateMachine for RecordingStateMachine {
     }
 
     fn snapshot(&mut self) -> Result<Snapshot> {
-        if self.journal.lock().failing_snapshots.contains(&self.partition) {
+        let fails_all = self.journal.lock().fails_snapshots;
+        if fails_all || self.journal.lock().failing_snapshots.contains(&self.partition) {
             return Err(MachineError::Failed("the test refuses it".into()));
         }
+        self.journal.lock().snapshot_count += 1;
         // Pad the snapshot, so that its transfer takes more than one chunk.
         let mut bytes = self.state.at.map_or(0, |at| at.end.0).to_le_bytes().to_vec();
         bytes.extend_from_slice(&self.state.hash.to_le_bytes());

@@ -14,6 +14,7 @@ mod fault_counts;
 mod identities;
 mod impostors;
 mod restart_policy;
+mod slowdowns;
 
 pub(crate) use impostors::Impostor;
 pub(crate) use restart_policy::RestartPolicy;
@@ -57,6 +58,7 @@ pub(crate) struct Testbed {
     pub(crate) impostors: Impostors,
     pub(crate) restart_policy: RestartPolicy,
     pub(crate) fault_counts: FaultCounts,
+    pub(crate) slowdowns: slowdowns::Slowdowns,
     /// The corrupt entries that no other replica retains any more, as (node, partition, index).
     pub(crate) lost_entries: Vec<(u64, u64, u64)>,
     bootstrap_checker: BootstrapChecker,
@@ -101,6 +103,7 @@ impl Testbed {
             impostors: Impostors::default(),
             restart_policy,
             fault_counts: FaultCounts::default(),
+            slowdowns: slowdowns::Slowdowns::default(),
             lost_entries: Vec::new(),
             bootstrap_checker: BootstrapChecker::default(),
             crashes: 0,
@@ -217,6 +220,9 @@ impl Testbed {
         self.ticked_nodes.insert(id);
         let exit = self.cluster.tick(id);
         self.check_node(id)?;
+        if let Some(process) = self.cluster.nodes.get(&id).and_then(|node| node.process.as_ref()) {
+            self.slowdowns.charge_tick(&self.world, self.now(), id, process);
+        }
         inspect_node(self, id);
         let may_send = self.workload.may_send();
         let app_result = self.cluster.tick_app(id, may_send, !self.fault_free, &mut self.checkers);
@@ -256,6 +262,7 @@ impl Testbed {
         // Data that became durable during a crash belongs to the previous process.
         self.checkers.read_disk(id)?;
         let exit = if self.fault_free { self.start_process(id, None) } else { self.start_under_faults(id) };
+        self.apply_call_delays(id);
         self.check_node(id)?;
         self.atlas.prune(&self.checkers);
         exit.map_or(Ok(()), |exit| self.on_process_exit(id, exit))
@@ -456,6 +463,28 @@ impl Testbed {
     pub(crate) fn set_flush_delay(&mut self, id: u64, delay: Duration) {
         self.flush_delays.insert(id, delay);
         self.world.slow_flushes(id, delay);
+    }
+
+    /// Makes each call of a node's state machines with this name take `delay` longer, also after restarts. `apply` applies
+    /// entries on an apply thread, and `read` produces a chunk of a snapshot.
+    pub(crate) fn set_call_delay(&mut self, id: u64, name: &'static str, delay: Duration) {
+        self.slowdowns.set_call_delay(id, name, delay);
+        self.apply_call_delays(id);
+    }
+
+    fn apply_call_delays(&mut self, id: u64) {
+        if let Some(process) = self.cluster.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) {
+            self.slowdowns.apply_call_delays(id, process);
+        }
+    }
+
+    /// Ends the CPU limits, and makes all state machines fast and reliable again.
+    pub(crate) fn end_slowdowns(&mut self) {
+        self.slowdowns.clear();
+        for id in Vec::from_iter(self.cluster.nodes.keys().copied()) {
+            self.apply_call_delays(id);
+            self.cluster.nodes[&id].journal.set_fails_snapshots(false);
+        }
     }
 
     /// Partitions a node from all other nodes for `duration_ns`. Clients can still reach it.

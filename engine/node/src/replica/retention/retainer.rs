@@ -617,7 +617,7 @@ mod tests {
             repairer: &Repairer::default(),
             copies: &LazyBox::NONE,
         };
-        test(Retainer::new(retention(follower_bytes), NOW));
+        test(Retainer::new(retention(follower_bytes)), view);
     }
 
     #[test]

@@ -214,8 +214,8 @@ fn timeout_is_reported_once_and_pause_extends_it_once() {
     liveness.on_process_pause(clock(199).now);
     assert_eq!(liveness.take_heartbeat_timeout(clock(200).now), Some((PEER, clock(100).now)));
     assert_eq!(liveness.take_heartbeat_timeout(clock(300).now), None);
-    assert_eq!(liveness.take_ack_timeout(clock(99).now), None);
-    assert_eq!(liveness.take_ack_timeout(clock(100).now), Some(PEER));
+    assert_eq!(liveness.take_ack_timeout(clock(199).now), None);
+    assert_eq!(liveness.take_ack_timeout(clock(200).now), Some(PEER));
     assert_eq!(
         (liveness.take_ack_timeout(clock(300).now), liveness.last_acked(PEER.node, PARTITION)),
         (None, None)

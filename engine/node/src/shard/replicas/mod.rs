@@ -26,6 +26,7 @@ mod peer_backlog;
 mod peer_inbox;
 mod replica_set;
 mod retained_logs;
+mod timer_budget;
 pub(super) mod write_queue;
 
 use super::catalog::Presence;
@@ -76,7 +77,7 @@ pub(super) enum ReplicaChange<'a> {
 impl Replicas {
     pub(super) fn new(directory: Incarnation, options: &Options, origins: Origins) -> Replicas {
         Replicas {
-            running: ReplicaSet::new(options.campaigns_max),
+            running: ReplicaSet::new(options.campaigns_max, options.replication.heartbeat),
             peer_inbox: PeerInbox::new(options.limits.peer_bytes),
             absent: AbsentReplicas::new(directory, origins),
             ..Replicas::default()

@@ -306,7 +306,9 @@ fn deliver_heartbeat(
         }
     }
     if changes.heartbeats_resumed {
-        running.touch_shared(from, |_| {});
+        running.reschedule_shared(from, |local_replica| {
+            local_replica.heartbeats().quiesce_if_leader_alive(cx.network.liveness, now);
+        });
     }
 }
 
@@ -328,13 +330,13 @@ fn report_heartbeat_timeouts(running: &mut ReplicaSet, cx: &mut Context<'_>) {
         .extend_timeouts_during_bulk_data(now, |peer| cx.network.transport.receiving_bulk_at(peer));
     while let Some((peer, last_heard)) = cx.network.liveness.take_heartbeat_timeout(now) {
         tracing::info!(%peer, "no shard heartbeat received for an election timeout");
-        running.touch_shared(peer, |local_replica| {
+        running.reschedule_shared(peer, |local_replica| {
             local_replica.observe(now, Observation::HeartbeatsStopped(peer.node, last_heard))
         });
     }
     while let Some(peer) = cx.network.liveness.take_ack_timeout(now) {
         tracing::info!(%peer, "no response to shard heartbeats for an election timeout");
-        running.touch_shared(peer, |local_replica| {
+        running.reschedule_shared(peer, |local_replica| {
             local_replica.observe(now, Observation::HeartbeatAcksStopped(peer.node))
         });
     }

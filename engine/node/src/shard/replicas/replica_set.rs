@@ -9,6 +9,7 @@
 //! campaign at the same time. It knows neither the inputs that wait for the replicas, nor the partitions that have no
 //! running replica.
 
+use super::timer_budget::TimerBudget;
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::model::transport::PeerShard;
 use crate::replica::schedule::{IdleTracker, Partitions, TickQueue, TouchedPartitions, WatermarkSenders};
@@ -39,6 +40,9 @@ pub(in crate::shard) struct ReplicaSet {
     touched: TouchedPartitions,
     /// The time at which each replica's next timer is due.
     ticks: TickQueue,
+    timer_budget: TimerBudget,
+    /// The number of polls so far, which measures the shard's work on its replicas.
+    poll_count: u64,
     /// Leaders that were touched since the last shard heartbeat, so their watermarks may have advanced.
     touched_leaders: WatermarkSenders,
     /// Finds idle replicas, so that their queues can release memory.
@@ -54,8 +58,8 @@ pub(in crate::shard) struct ReplicaSet {
 }
 
 impl ReplicaSet {
-    pub(super) fn new(campaigns_max: usize) -> ReplicaSet {
-        ReplicaSet { campaigns_max, ..ReplicaSet::default() }
+    pub(super) fn new(campaigns_max: usize, heartbeat: Duration) -> ReplicaSet {
+        ReplicaSet { campaigns_max, timer_budget: TimerBudget::new(heartbeat), ..ReplicaSet::default() }
     }
 
     /// Adds a replica, and touches it.
@@ -143,6 +147,7 @@ impl ReplicaSet {
     /// it cannot send until more of its log is readable, `poll` returns its last readable index.
     #[inline]
     pub(super) fn poll_touched(&mut self, mut poll: impl FnMut(&mut PartitionReplica) -> Option<Index>) {
+        self.poll_count += self.touched.len() as u64;
         self.touched.drain(&mut self.partitions, |local_replica| {
             let id = local_replica.id();
             if let Some(last_readable) = poll(local_replica) {
@@ -157,6 +162,11 @@ impl ReplicaSet {
             self.ticks.schedule(local_replica);
             self.idle.record_poll(local_replica);
         });
+    }
+
+    /// The number of times that a replica was polled.
+    pub(in crate::shard) fn poll_count(&self) -> u64 {
+        self.poll_count
     }
 
     /// Touches the replicas for which more entries have become readable. Polling adds a replica to `unsent` again if
@@ -199,16 +209,35 @@ impl ReplicaSet {
     /// The time at which the next timer is due.
     #[inline]
     pub(super) fn deadline(&self) -> Option<Monotonic> {
-        self.ticks.next()
+        self.ticks.next().map(|due_at| self.timer_budget.permitted_at(due_at))
     }
 
-    /// Ticks the replicas whose timers are due. `map` supplies additional nodes that a candidate may query.
+    /// See [`TimerBudget::on_lost_time`].
+    pub(in crate::shard) fn on_lost_time(&mut self, lost_time: Duration) {
+        self.timer_budget.on_lost_time(lost_time);
+    }
+
+    /// Ticks the replicas whose timers are due, as far as the budget allows. `map` supplies additional nodes that a candidate may query.
     pub(in crate::shard) fn tick(&mut self, cx: &mut Context<'_>, map: Option<&PartitionMap>) {
         let now = cx.clock.now;
+        let is_due = |ticks: &TickQueue| ticks.next().is_some_and(|due_at| due_at <= now);
+        if !is_due(&self.ticks) {
+            return;
+        }
+        let count_max = self.timer_budget.begin_tick(now);
+        let mut count = 0;
         let mut postponed_count = 0;
-        while let Some(id) = self.ticks.pop(now, &mut self.partitions) {
+        while count < count_max
+            && let Some((id, due_at)) = self.ticks.pop(now, &mut self.partitions)
+        {
             let Some(local_replica) = self.partitions.get_mut(id) else { continue };
+            count += 1;
             self.touched.insert(local_replica);
+            local_replica.excuse_silence(
+                cx.network.liveness.last_pause_end(),
+                self.timer_budget.delay_of(due_at, now),
+                now,
+            );
             let is_campaign_due = |local_replica: &PartitionReplica| {
                 local_replica.replica().status().campaign_at.is_some_and(|at| at <= now)
                     && !local_replica.replica().is_sole_member()
@@ -233,6 +262,7 @@ impl ReplicaSet {
             }
             local_replica.tick(cx);
         }
+        self.timer_budget.end_tick(now, count, is_due(&self.ticks));
     }
 
     /// Lets the first replica of a newly created partition campaign immediately, unless too many replicas are
@@ -480,7 +510,7 @@ pub(super) mod tests {
 
     /// Returns a set of followers in which none is touched, and only one may campaign at a time.
     pub(in crate::shard::replicas) fn followers(ids: &[PartitionId]) -> ReplicaSet {
-        let mut set = ReplicaSet::new(1);
+        let mut set = ReplicaSet::new(1, Duration::from_millis(50));
         ids.iter().for_each(|id| set.insert(*id, follower_of(*id)));
         assert_eq!(poll(&mut set), ids, "a new replica is touched");
         set

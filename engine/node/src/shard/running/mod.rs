@@ -23,7 +23,6 @@ use crate::model::transport::TransportEvent;
 use crate::model::view::ShardEvent;
 use crate::replica::Context;
 use crate::request::Request;
-use tidelog_consensus::Observation;
 use tidelog_io::{Completion, Io, IoClass, Output, Wait};
 use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 use tidelog_types::{Monotonic, PartitionId};
@@ -132,8 +131,8 @@ impl RunningShard<'_> {
         }
         if self.base.detect_process_pause() {
             self.open.liveness.on_process_pause(now);
-            self.open.replicas.running.update_all(|replica| replica.observe(now, Observation::Paused));
         }
+        self.open.replicas.running.on_lost_time(self.base.meter.lost_time());
         if self.open.apply_budget.has_waiting() {
             let waiting_partitions = self.open.apply_budget.take_waiting();
             self.with_replicas(io, |replicas, cx| replicas.running.apply(cx, waiting_partitions));

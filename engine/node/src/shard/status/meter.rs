@@ -44,6 +44,7 @@ pub(in crate::shard) struct Meter {
     tick_us: Histogram,
     batch_bytes: Histogram,
     last_tick_us: u64,
+    lost_time: Duration,
     pub(in crate::shard) delays: Delays,
 }
 
@@ -89,10 +90,17 @@ impl Meter {
     #[inline]
     pub(in crate::shard) fn on_tick_start(&mut self, lateness: Duration) {
         let lost_time = lateness.max(Duration::from_micros(self.last_tick_us));
+        self.lost_time = lost_time;
         if lost_time >= SLOW_TICK {
             self.delays.slow_tick_time += lost_time;
             self.delays.longest_tick = self.delays.longest_tick.max(lost_time);
         }
+    }
+
+    /// The lateness of the current tick, or the duration of the previous one if that is longer.
+    #[inline]
+    pub(in crate::shard) fn lost_time(&self) -> Duration {
+        self.lost_time
     }
 
     /// Records the duration of a tick.

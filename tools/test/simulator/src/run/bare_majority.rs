@@ -45,7 +45,7 @@ pub(super) fn check_bare_majority(run: &mut Run) -> CheckResult {
     })?;
 
     let acked_before = run.testbed.workload.acked().to_vec();
-    let stall_max_ns = run.schedule.stall_max_ns() + run.gray.flush_delay_max_ns();
+    let stall_max_ns = run.schedule.stall_max_ns() + run.gray.delay_max_ns();
     let election_max_ns = nanos(run.testbed.cluster.leaderless_timeout());
     let deadline = run.testbed.now() + stall_max_ns + election_max_ns + PROGRESS_MAX_NS;
     let mut waiting = Vec::from_iter(with_core(run.testbed.checkers.partitions()));

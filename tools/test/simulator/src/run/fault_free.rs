@@ -48,6 +48,7 @@ pub(super) fn end_faults(run: &mut Run) {
     run.testbed.workload.set_owners_may_operate(false);
     run.testbed.world.clear_faults();
     run.testbed.world.clear_shapes();
+    run.testbed.end_slowdowns();
     for id in run.testbed.profile.nodes.clone() {
         run.testbed.restore_disk_and_reboot(id);
     }
@@ -72,7 +73,7 @@ pub(super) fn begin_fault_free_phase(run: &mut Run) -> CheckResult {
         run.testbed.workload.set_paused(false);
     }
     // Wait for operations that were stalled when the faults ended.
-    let stall_max_ns = run.schedule.stall_max_ns() + run.gray.flush_delay_max_ns();
+    let stall_max_ns = run.schedule.stall_max_ns() + run.gray.delay_max_ns();
     run.run_for_mostly_idle(stall_max_ns)?;
     wait_for_operator(run)?;
     let mut result = wait_for_leaders(run)?;

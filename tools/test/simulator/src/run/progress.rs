@@ -55,7 +55,7 @@ pub(super) fn check_progress(run: &mut Run) -> CheckResult {
 }
 
 /// Pauses the clients, and runs `trial` if the cluster converges.
-fn run_at_rest(run: &mut Run, trial: fn(&mut Run) -> CheckResult) -> CheckResult {
+pub(super) fn run_at_rest(run: &mut Run, trial: fn(&mut Run) -> CheckResult) -> CheckResult {
     run.testbed.workload.set_paused(true);
     let deadline = run.testbed.now() + REST_MAX_NS;
     while run.testbed.now() < deadline {
@@ -91,7 +91,7 @@ fn replicas_of(testbed: &Testbed, partition: u64) -> impl Iterator<Item = &Repli
 }
 
 /// Lets the measuring writer send a series, and returns the result.
-fn measure(run: &mut Run, series: Series) -> Result<Measurement, Violation> {
+pub(super) fn measure(run: &mut Run, series: Series) -> Result<Measurement, Violation> {
     let result = |testbed: &Testbed| testbed.measuring_writer.as_ref()?.measurement().cloned();
     run.testbed.measuring_writer.iter_mut().for_each(|writer| writer.start(series));
     run.run_within(SERIES_MAX_NS, |testbed| result(testbed).is_some())?;
@@ -215,7 +215,7 @@ fn check_no_election_on_busy_network(run: &mut Run) -> CheckResult {
 }
 
 /// Returns the highest generation of each partition, including the consistent core.
-fn generations(testbed: &Testbed) -> BTreeMap<u64, u64> {
+pub(super) fn generations(testbed: &Testbed) -> BTreeMap<u64, u64> {
     let highest = |partition| replicas_of(testbed, partition).map(|replica| replica.generation().0).max();
     with_core(testbed.checkers.partitions())
         .filter_map(|partition| Some((partition, highest(partition)?)))

@@ -9,7 +9,7 @@ const LAST_PARTITION: PartitionId = PartitionId(2);
 const ALL_PARTITIONS: [PartitionId; 3] = [P0, PartitionId(1), LAST_PARTITION];
 
 /// Configures three partitions whose state machines all keep their state on disk (`on_disk` counts out of four).
-fn states_on_disk(profile: &mut Profile) {
+pub(super) fn states_on_disk(profile: &mut Profile) {
     profile.limit_follower_lag();
     (profile.partitions, profile.state_machines, profile.state_machine_profile.on_disk) = (3, true, 4);
 }
@@ -19,7 +19,7 @@ fn fail_snapshots(s: &Scenario, node: u64, partition: PartitionId) {
 }
 
 /// Kills node 3, and appends until the other nodes have removed entries that it is missing.
-fn make_node_3_need_snapshot(s: &Scenario, partitions: &[PartitionId]) {
+pub(super) fn make_node_3_need_snapshot(s: &Scenario, partitions: &[PartitionId]) {
     s.kill(3);
     let client = s.client();
     for &partition in partitions {
@@ -35,7 +35,7 @@ fn make_node_3_need_snapshot(s: &Scenario, partitions: &[PartitionId]) {
 
 /// Whether the state machine of node 3 has caught up. The high-water mark does not show this, because it also rises
 /// when the replica receives only a snapshot point without the state.
-fn has_caught_up(s: &Scenario, partition: PartitionId) -> bool {
+pub(super) fn has_caught_up(s: &Scenario, partition: PartitionId) -> bool {
     let applied =
         |node| s.status(node).partitions.iter().find(|status| status.partition == partition)?.applied;
     applied(3) >= applied(1)

@@ -1,0 +1,112 @@
+//! Checks that a constant fault which affects the nodes alike, or merely slows them down, neither fails appends nor makes
+//! leaderships circulate (invariant 67).
+//!
+//! Like the trials of [`super::progress`], these run in the fault-free phase, on a cluster at rest.
+
+use super::Run;
+use super::fault_free::wait_for_catch_up;
+use super::progress::{generations, measure, run_at_rest};
+use crate::checkers::{CheckResult, ensure};
+use crate::measuring_writer::Series;
+use crate::time::nanos;
+use std::time::Duration;
+
+/// The names of the trials in reports.
+pub(super) const TRIALS: [&str; 3] = [SHARED_STALL_TRIAL, SLOW_STATE_MACHINES_TRIAL, LITTLE_CPU_TRIAL];
+const SHARED_STALL_TRIAL: &str = "progress: all disks stall together";
+const SLOW_STATE_MACHINES_TRIAL: &str = "progress: slow state machines";
+const LITTLE_CPU_TRIAL: &str = "progress: little CPU time";
+
+/// The interval between two appends.
+const APPEND_INTERVAL: Duration = Duration::from_millis(40);
+
+/// Runs the trials that the cluster's profile allows. Other transfers would be mistaken for the effects of the fault.
+pub(super) fn check_constant_faults(run: &mut Run) -> CheckResult {
+    let profile = &run.testbed.profile;
+    if !profile.is_free_of_lasting_faults()
+        || !profile.hides_slow_disk()
+        || !run.testbed.lost_entries.is_empty()
+    {
+        return Ok(());
+    }
+    if run.switches.is_on("trial-shared-stall", 10) {
+        run_at_rest(run, check_shared_stall)?;
+    }
+    if run.testbed.profile.state_machines && run.switches.is_on("trial-slow-state-machines", 30) {
+        run_at_rest(run, check_slow_state_machines)?;
+    }
+    if run.switches.is_on("trial-little-cpu", 10) {
+        run_at_rest(run, check_little_cpu)?;
+    }
+    Ok(())
+}
+
+/// All disks hang for less than the stall timeout, and that of a leader resumes a little later than the others.
+fn check_shared_stall(run: &mut Run) -> CheckResult {
+    let hang = run.testbed.profile.election_timeout * 3 / 2;
+    check_trial(run, SHARED_STALL_TRIAL, (2 * hang, 0), |run| {
+        let leader = run.testbed.checkers.leader(0);
+        for node in &run.testbed.profile.nodes {
+            run.testbed.world.hang_disk(*node, if leader == Some(*node) { hang + hang / 6 } else { hang });
+        }
+    })
+}
+
+/// Some or all nodes need two election timeouts for each batch. A replica may hand over its leadership once, and then
+/// again after its back-off of one and of two seconds.
+fn check_slow_state_machines(run: &mut Run) -> CheckResult {
+    let delay = 2 * run.testbed.profile.election_timeout_max();
+    let transfers_max = 3 * run.testbed.profile.replication as u64;
+    check_trial(run, SLOW_STATE_MACHINES_TRIAL, (Duration::from_secs(4), transfers_max), |run| {
+        for node in run.testbed.profile.nodes.clone() {
+            if run.gray.random().below(3) != 0 {
+                run.testbed.set_call_delay(node, "apply", delay);
+            }
+        }
+    })?;
+    run.run_for(nanos(delay))
+}
+
+/// All nodes get 1% of a core. They wait for up to 100 ms at a time, so the election timeout must allow for that.
+fn check_little_cpu(run: &mut Run) -> CheckResult {
+    if run.testbed.profile.election_timeout < Duration::from_millis(400) {
+        return Ok(());
+    }
+    check_trial(run, LITTLE_CPU_TRIAL, (Duration::from_secs(2), 0), |run| {
+        for node in run.testbed.profile.nodes.clone() {
+            run.testbed.slowdowns.limit_cpu(node, Duration::from_millis(1));
+        }
+    })
+}
+
+/// Injects a fault, and appends for `duration`. No append may fail, and no partition may change its leader more than
+/// `changes_max` times.
+fn check_trial(
+    run: &mut Run,
+    name: &'static str,
+    (duration, changes_max): (Duration, u64),
+    inject: impl FnOnce(&mut Run),
+) -> CheckResult {
+    let series = |duration| Series {
+        appends: nanos(duration) / nanos(APPEND_INTERVAL),
+        record_bytes: 100,
+        interval: APPEND_INTERVAL,
+    };
+    // The first appends also connect the writer and find the leaders.
+    measure(run, series(Duration::from_millis(400)))?;
+    let generations_before = generations(&run.testbed);
+    run.testbed.fault_counts.record(name);
+    inject(run);
+    let measurement = measure(run, series(duration))?;
+    run.testbed.end_slowdowns();
+    ensure(67, measurement.first_error.is_none(), || {
+        format!("{name}: an append has failed: {measurement:?}")
+    })?;
+    for (partition, generation) in generations(&run.testbed) {
+        let changes = generation - generations_before.get(&partition).copied().unwrap_or(generation);
+        ensure(67, changes <= changes_max, || {
+            format!("{name}: partition {partition} has changed its leader {changes} times in {duration:?}")
+        })?;
+    }
+    wait_for_catch_up(run)
+}
