@@ -741,6 +741,57 @@ fn completely_full_disk_is_freed_using_spares() {
     harness.crash_and_check();
 }
 
+/// Regression test: a rewrite into a spare gains nothing from a single source, so the disk stayed full.
+#[test]
+fn only_large_log_is_freed_without_any_free_space() {
+    for seed in seeds(20) {
+        let _seed_guard = SeedGuard(seed);
+        let mut random = Random::new(seed);
+        let options = SyntheticHarness::options(LARGE_SEGMENT_BYTES);
+        let mut harness = SyntheticHarness::new(seed, options, |_, _| 3000);
+        harness.idle_secs(1);
+        harness.world.set_capacity(NODE, Some(harness.world.disk_used(NODE)));
+        for large_log in 1..4 {
+            harness.report_space();
+            harness.write([0; 10]);
+            while !harness.wal.is_full() {
+                harness.write([large_log; 10]);
+            }
+            harness.forget(large_log);
+            harness.wait_until_durable();
+            if seed % 2 == 1 {
+                let crash_at = harness.world.disk_ops(NODE) + random.below(20);
+                harness.world.crash_at(NODE, crash_at, *random.pick(&CRASH_POINTS).unwrap());
+                harness.idle_secs(2);
+                harness.world.crash(NODE);
+                harness.open().unwrap();
+            }
+            harness.idle_secs(6);
+            assert!(!harness.wal.is_full(), "log {large_log}: {:?}", harness.stats());
+            harness.check_all_entries();
+        }
+        harness.crash_and_check();
+    }
+}
+
+/// Regression test: each restart ends a segment, and a trickle of appends kept all these segments from being rewritten.
+#[test]
+fn restarts_under_light_load_leave_bounded_garbage() {
+    let options =
+        Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(4 * LARGE_SEGMENT_BYTES) };
+    let mut harness = SyntheticHarness::new(1, options, |_, _| 3000);
+    for _ in 0..18 {
+        for _ in 0..3 {
+            (0..4).for_each(|_| harness.write(0..20));
+            harness.idle_secs(1);
+        }
+        harness.world.crash(NODE);
+        harness.open().unwrap();
+    }
+    assert!(harness.used_segments() <= 12, "{} segments: {:?}", harness.used_segments(), harness.stats());
+    harness.check_all_entries();
+}
+
 /// Mixes appends, truncations, trims and deletions with rewrites of every trigger, and with power losses.
 #[test]
 #[ignore = "a search: `cargo xtask sim` runs it"]

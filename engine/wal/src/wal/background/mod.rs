@@ -20,6 +20,7 @@ impl Wal {
         let shared = &mut self.shared;
         if shared.arbiter.admit_background() {
             let appended_work = (self.checkpoints.append_next(shared).then_some(SlowCause::Checkpoint))
+                .or_else(|| self.rewriter.append_next(shared).then_some(SlowCause::Rewrite))
                 .or_else(|| self.scrubber.append_next(shared).then_some(SlowCause::Scrub));
             shared.arbiter.set_has_background(appended_work.is_some());
             appended_work.into_iter().for_each(|cause| shared.slow.record_cause(cause));
@@ -28,7 +29,9 @@ impl Wal {
 
     /// Whether background work is waiting for a batch, and there is room for it.
     pub(super) fn has_background_work(&self) -> bool {
-        self.checkpoints.has_work(&self.shared) || self.scrubber.has_work(&self.shared)
+        self.checkpoints.has_work(&self.shared)
+            || self.rewriter.awaits_batch(&self.shared)
+            || self.scrubber.has_work(&self.shared)
     }
 
     /// Requests a checkpoint soon, because the saved state of a partition has changed in a way that no record

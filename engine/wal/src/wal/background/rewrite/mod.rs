@@ -2,7 +2,8 @@
 //! which the entries of each partition are contiguous. This makes reads of old entries sequential, keeps the index
 //! small, and frees the space of dead entries.
 //!
-//! [`Rewriter`] runs one job at a time: either a [`segment_rewrite`] or a [`recount`] of a file's live bytes.
+//! [`Rewriter`] runs one job at a time: a [`segment_rewrite`], a [`recount`] of a file's live bytes, or an
+//! [`evacuation`] on a full disk.
 //! [`planner`] selects the job, and [`throttle`] limits its speed. A job has one read and one write in flight, and does
 //! a bounded amount of work per tick. A failed write abandons only the job, and a source file that cannot be opened is
 //! skipped.
@@ -10,8 +11,10 @@
 //! The *surplus* is the spares beyond those that an idle WAL needs.
 
 mod corrupt_sources;
+mod evacuation;
 pub(crate) mod output;
 mod planner;
+mod recent_writes;
 mod recount;
 mod segment_rewrite;
 mod source;
@@ -28,7 +31,9 @@ use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use core::time::Duration;
 use corrupt_sources::CorruptSources;
+use evacuation::Evacuation;
 use planner::RewriteConditions;
+use recent_writes::RecentWrites;
 use recount::Recount;
 use segment_rewrite::{Progress, SegmentRewrite};
 use source::Need;
@@ -45,6 +50,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 enum Job {
     Rewrite(Box<SegmentRewrite>),
     Recount(Box<Recount>),
+    Evacuation(Box<Evacuation>),
 }
 
 /// The state that determines when the next job is planned.
@@ -81,6 +87,7 @@ pub(crate) struct Rewriter {
     writer: FileWriter,
     throttle: Throttle,
     schedule: Schedule,
+    recent_writes: RecentWrites,
     corrupt_sources: CorruptSources,
     /// Set when the last tick stopped throttling appends, so that the throttled appends need another tick.
     has_unblocked_appends: bool,
@@ -96,6 +103,7 @@ impl Rewriter {
             writer,
             throttle: Throttle::new(now),
             schedule: Schedule::default(),
+            recent_writes: RecentWrites::default(),
             corrupt_sources: CorruptSources::default(),
             has_unblocked_appends: false,
             findings: RewriteFindings::default(),
@@ -115,6 +123,23 @@ impl Rewriter {
 
     pub(crate) const fn is_rewriting(&self) -> bool {
         matches!(self.job, Some(Job::Rewrite(_)))
+    }
+
+    /// Whether an evacuation has copies for the next batch, and the WAL has room for them.
+    #[inline]
+    pub(crate) fn awaits_batch(&self, shared: &SharedState) -> bool {
+        matches!(&self.job, Some(Job::Evacuation(evacuation)) if evacuation.awaits_batch(shared))
+    }
+
+    /// Puts those copies into the growing batch, which must be empty. Returns `false` if nothing was appended.
+    #[inline]
+    pub(crate) fn append_next(&mut self, shared: &mut SharedState) -> bool {
+        match &mut self.job {
+            Some(Job::Evacuation(evacuation)) if evacuation.awaits_batch(shared) => {
+                evacuation.append_copies(shared)
+            }
+            _ => false,
+        }
     }
 
     /// The files that are open for writing.
@@ -139,7 +164,7 @@ impl Rewriter {
         let step_at = match self.progress {
             _ if self.has_unblocked_appends => Some(now),
             _ if self.job.is_none() => self.next_plan_at(shared).filter(|_| may_begin),
-            _ if self.is_reading => None,
+            _ if self.is_reading || self.awaits_batch(shared) => None,
             _ if self.writer.has_failed() => (self.writer.backlog() == 0).then_some(now),
             Progress::Needs(Need::Read { .. }) => may_read.then(|| self.next_read_at(shared)),
             Progress::Needs(_) => Some(now),
@@ -171,7 +196,7 @@ impl Rewriter {
         if Self::is_urgent(shared) { shared.clock.now } else { self.throttle.next_write_at() }
     }
 
-    /// The conditions for planning, assuming that appends have not paused.
+    /// The conditions for planning, assuming that no writes are recent.
     fn conditions(&self, shared: &SharedState) -> RewriteConditions {
         let segment_bytes = shared.options.segment_bytes;
         let pressure = shared.disk_pressure();
@@ -179,7 +204,7 @@ impl Rewriter {
             segment_bytes,
             interleaved_budget: shared.options.interleaved_budget,
             reclaims_eagerly: shared.options.reclaims_eagerly,
-            is_aggressive: pressure.is_short(),
+            recent: None,
             pressure,
             available_bytes: if self.schedule.is_out_of_space { 0 } else { shared.rewrite_bytes_available() },
             has_spare: shared.allocator.spares.iter().any(|spare| spare.bytes == segment_bytes),
@@ -225,8 +250,10 @@ impl Rewriter {
         self.corrupt_sources.forget_released(shared);
         candidates.retain(|(base, _)| !(conditions.is_tight() && self.corrupt_sources.contains(*base)));
         let totals = shared.files.totals();
-        let aggressive_conditions = RewriteConditions { is_aggressive: true, ..conditions };
-        let current_conditions = if is_paused { aggressive_conditions } else { conditions };
+        let end = shared.growing.lsn;
+        let recent = (Lsn(end.0 - self.recent_writes.observe(end, now)), end);
+        let is_lenient = !is_paused && !conditions.pressure.is_short();
+        let current_conditions = RewriteConditions { recent: is_lenient.then_some(recent), ..conditions };
         let recount_candidate = candidates.iter().find(|(_, file)| {
             file.is_estimated && (current_conditions.reclaims_eagerly || current_conditions.is_tight())
         });
@@ -238,14 +265,18 @@ impl Rewriter {
                 "segment rewrite started"
             );
             self.job = Some(Job::Rewrite(Box::new(SegmentRewrite::new(plan))));
-        } else if let Some(&(base, _)) = recount_candidate.filter(|_| current_conditions.is_aggressive) {
+        } else if let Some(&(base, _)) = recount_candidate.filter(|_| !is_lenient) {
             self.job = Some(Job::Recount(Box::new(Recount::new(shared, base))));
+        } else if shared.is_full()
+            && let Some(base) = conditions.plan_evacuation(&candidates, shared.evacuation_bytes_available())
+        {
+            self.job = Some(Job::Evacuation(Box::new(Evacuation::new(base))));
         }
         let awaits_pause = self.job.is_none()
             && !is_paused
             && (recount_candidate.is_some()
                 || shared.allocator.has_surplus()
-                || aggressive_conditions.plan(&candidates, totals).is_some());
+                || conditions.plan(&candidates, totals).is_some());
         // After a job ran out of space, the planner may only overwrite a spare. If that yields no job either, another
         // attempt follows, which trusts the reported free space again.
         let has_no_work = self.job.is_none() && !std::mem::take(&mut self.schedule.is_out_of_space);
@@ -304,14 +335,22 @@ impl Rewriter {
             return;
         }
         let mut budget = self.throttle.tick_budget();
-        while budget > 0 && self.progress == Progress::Needs(Need::Step) {
+        while budget > 0 && self.progress == Progress::Needs(Need::Step) && !self.awaits_batch(shared) {
             self.progress = match &mut self.job {
                 Some(Job::Rewrite(rewrite)) => {
                     rewrite.step(shared, &mut self.writer, next_checkpoint, &mut budget)
                 }
                 Some(Job::Recount(recount)) => Progress::Needs(recount.step(shared, &mut budget)),
+                Some(Job::Evacuation(evacuation)) => Progress::Needs(evacuation.step(shared, &mut budget)),
                 None => return,
             };
+            if let Some(Job::Evacuation(evacuation)) = &mut self.job
+                && let Some(entries) = evacuation.reader.corrupt_entries.take()
+                && self.corrupt_sources.insert(shared, evacuation.base(), entries)
+            {
+                self.job = None;
+                return;
+            }
             // A corrupt entry keeps its file alive. On a tight disk, copying the other entries would then use up space
             // and free none, so the rewrite is abandoned.
             if let Some(Job::Rewrite(rewrite)) = &mut self.job
@@ -333,7 +372,13 @@ impl Rewriter {
             }
         }
         if self.progress == Progress::Needs(Need::Nothing) {
-            if let Some(Job::Rewrite(rewrite)) = self.job.take() {
+            let job = self.job.take();
+            if let Some(Job::Evacuation(evacuation)) = &job
+                && shared.files.get(evacuation.base()).is_some_and(|file| file.stats.live_bytes > 0)
+            {
+                return self.back_off(shared.clock.now);
+            }
+            if let Some(Job::Rewrite(rewrite)) = job {
                 shared.stats.rewrites += 1;
                 tidelog_types::Branch::RewriteFinished.mark();
                 self.findings = RewriteFindings {
@@ -349,11 +394,14 @@ impl Rewriter {
     fn fail(&mut self, shared: &SharedState, error: &IoError) {
         tracing::warn!(%error, "segment rewrite abandoned; its sources are retained and it will be retried");
         tidelog_types::Branch::RewriteAbandoned.mark();
-        let schedule = &mut self.schedule;
-        schedule.backoff =
-            Some(schedule.backoff.map_or(PLAN_INTERVAL, |backoff| BACKOFF_MAX.min(2 * backoff)));
-        schedule.is_out_of_space = matches!(error.kind, IoErrorKind::NoSpace | IoErrorKind::ShortWrite);
-        (schedule.planned_at, self.job) = (shared.clock.now, None);
+        self.schedule.is_out_of_space = matches!(error.kind, IoErrorKind::NoSpace | IoErrorKind::ShortWrite);
+        self.back_off(shared.clock.now);
+    }
+
+    /// Ends the job, and delays the next one.
+    fn back_off(&mut self, now: Monotonic) {
+        let backoff = self.schedule.backoff.map_or(PLAN_INTERVAL, |backoff| BACKOFF_MAX.min(2 * backoff));
+        (self.schedule.backoff, self.schedule.planned_at, self.job) = (Some(backoff), now, None);
     }
 
     fn submit_next_write(&mut self, shared: &mut SharedState, io: &mut dyn Io) {
@@ -379,9 +427,12 @@ impl Rewriter {
                 // bytes, so an inaccessible summary makes the job scan the segment instead.
                 if matches!(&error, ReadError::Io(error) if is_access_error(error))
                     && name::segment_of(extent) == extent
-                    && let Some(Job::Rewrite(rewrite)) = &mut self.job
                 {
-                    return rewrite.skip_source();
+                    match &mut self.job {
+                        Some(Job::Rewrite(rewrite)) => return rewrite.skip_source(),
+                        Some(Job::Evacuation(_)) => return self.job = None,
+                        _ => {}
+                    }
                 }
                 Bytes::new()
             }
@@ -389,6 +440,7 @@ impl Rewriter {
         match &mut self.job {
             Some(Job::Rewrite(rewrite)) => rewrite.on_read(extent, bytes),
             Some(Job::Recount(recount)) => recount.on_read(extent, bytes),
+            Some(Job::Evacuation(evacuation)) => evacuation.on_read(extent, bytes),
             None => {}
         }
     }

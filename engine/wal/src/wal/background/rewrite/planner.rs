@@ -10,7 +10,7 @@
 //! |---|---|
 //! | a file is corrupt or missing | those files |
 //! | the interleaved segments exceed the budget | the oldest half |
-//! | in four segments, less than 1/16 of the entries or 1/256 of the file is live | those segments |
+//! | in four segments, less than 1/16 of the entries is live | those segments |
 //! | garbage exceeds a quarter of the live bytes and four segments, or the free space | the emptiest files |
 //! | sixteen small-partition files of one merge level share a partition | those files |
 
@@ -39,9 +39,9 @@ pub(super) struct RewriteConditions {
     pub(super) interleaved_budget: u64,
     /// Whether space is reclaimed even while the WAL is within its budget.
     pub(super) reclaims_eagerly: bool,
-    /// Whether recent segments are rewritten without waiting for their entries to be trimmed, because space is short or
-    /// appends have paused.
-    pub(super) is_aggressive: bool,
+    /// The range of the WAL whose entries may be trimmed soon, so that copying them could be wasted work. It is `None` if
+    /// space is short or appends have paused.
+    pub(super) recent: Option<(Lsn, Lsn)>,
     pub(super) pressure: DiskPressure,
     /// The disk space that new files may take, in bytes.
     pub(super) available_bytes: u64,
@@ -132,10 +132,7 @@ impl RewriteConditions {
 
     fn plan_nearly_empty(&self, candidates: &[Candidate]) -> Option<RewritePlan> {
         let is_nearly_empty = |(base, file): &Candidate| {
-            // A segment that a restart has ended may have held little, and `stored_bytes` omits what was trimmed from
-            // it before the restart. It takes up a whole file nevertheless.
-            let stored_bytes = file.stored_bytes.max(file.capacity_bytes / NEARLY_EMPTY_DIVISOR);
-            !is_sorted(*base) && file.live_bytes * NEARLY_EMPTY_DIVISOR < stored_bytes
+            !is_sorted(*base) && file.live_bytes * NEARLY_EMPTY_DIVISOR < file.stored_bytes
         };
         let nearly_empty = candidates.iter().copied().filter(is_nearly_empty);
         (self.reclaims_eagerly && nearly_empty.clone().count() as u64 >= SLACK_SEGMENTS)
@@ -146,23 +143,26 @@ impl RewriteConditions {
         if !self.reclaims_eagerly && !self.is_tight() {
             return None;
         }
-        // Under load, interleaved segments are exempt, because their recent entries may be trimmed soon anyway.
-        let is_exempt = |file: &SegmentStats| !self.is_aggressive && file.is_interleaved();
-        let exempt_files = candidates.iter().filter(|(_, file)| is_exempt(file));
+        let is_exempt = |(base, file): &Candidate| {
+            file.is_interleaved()
+                && self.recent.is_some_and(|(start, _)| base.plus(self.segment_bytes) > start)
+        };
+        let exempt_files = candidates.iter().filter(|candidate| is_exempt(candidate));
         let (live_bytes, mut garbage_bytes) = exempt_files.fold(
             (totals.live_bytes, totals.garbage_bytes),
             |(live_bytes, garbage_bytes), (_, file)| {
                 (live_bytes - file.live_bytes, garbage_bytes - file.garbage_bytes())
             },
         );
-        let slack_bytes = SLACK_SEGMENTS * self.segment_bytes
-            + if self.is_aggressive { 0 } else { self.interleaved_budget / 2 };
+        let recent_bytes = self.recent.map_or(0, |(start, end)| end.0 - start.0);
+        let slack_bytes = SLACK_SEGMENTS * self.segment_bytes + recent_bytes.min(self.interleaved_budget / 2);
         let tolerated_bytes = self.pressure.garbage_max(live_bytes, slack_bytes);
         if garbage_bytes <= tolerated_bytes {
             return None;
         }
         let copy_ratio_max = self.pressure.copy_ratio_max(live_bytes);
-        let is_worthwhile = |(_, file): &Candidate| file.costs_less_than(copy_ratio_max) && !is_exempt(file);
+        let is_worthwhile =
+            |candidate: &Candidate| candidate.1.costs_less_than(copy_ratio_max) && !is_exempt(candidate);
         let mut worthwhile_files: Vec<_> = candidates.iter().copied().filter(is_worthwhile).collect();
         // Put the emptiest files first. The key is the live fraction as a fixed-point number.
         worthwhile_files.sort_by_key(|(_, file)| (file.live_bytes << 16) / file.capacity_bytes);
@@ -193,6 +193,14 @@ impl RewriteConditions {
             level: 0,
             fills_spare: true,
         })
+    }
+
+    /// Chooses the file to [evacuate](super::evacuation) when no rewrite can be planned on a full disk: the emptiest one
+    /// that frees a whole segment, if its live entries take at most `room_bytes`.
+    pub(super) fn plan_evacuation(&self, candidates: &[Candidate], room_bytes: u64) -> Option<Lsn> {
+        let frees_segment = |(_, file): &&Candidate| 2 * file.capacity_bytes > self.segment_bytes;
+        let emptiest = candidates.iter().filter(frees_segment).min_by_key(|(_, file)| file.live_bytes);
+        emptiest.filter(|(_, file)| file.live_bytes <= room_bytes).map(|(base, _)| *base)
     }
 
     fn plan_merge(&self, candidates: &[Candidate]) -> Option<RewritePlan> {
@@ -231,13 +239,13 @@ mod tests {
         segment_bytes: 100,
         interleaved_budget: 1000,
         reclaims_eagerly: true,
-        is_aggressive: false,
+        recent: Some((Lsn(0), Lsn(1000))),
         pressure: DiskPressure::new(u64::MAX, false, 300, 0),
         available_bytes: u64::MAX,
         has_spare: true,
         has_surplus: false,
     };
-    const PAUSED: RewriteConditions = RewriteConditions { is_aggressive: true, ..LOADED };
+    const PAUSED: RewriteConditions = RewriteConditions { recent: None, ..LOADED };
     const FULL: RewriteConditions =
         RewriteConditions { pressure: DiskPressure::new(0, true, 300, 0), available_bytes: 0, ..PAUSED };
 
@@ -249,7 +257,7 @@ mod tests {
         let file = |(i, (layout, live)): (u64, (Layout, u64))| {
             let start = if matches!(layout, Layout::SmallPartitions { .. }) { SORTED_START } else { Lsn(0) };
             (
-                start.plus(i),
+                start.plus(100 * i),
                 SegmentStats {
                     layout,
                     live_bytes: live,
@@ -273,7 +281,7 @@ mod tests {
         plan(conditions, files)
             .iter()
             .flat_map(|plan| &plan.sources)
-            .map(|source| source.base.0 % (1 << 32))
+            .map(|source| source.base.0 % (1 << 32) / 100)
             .collect()
     }
 
@@ -311,6 +319,12 @@ mod tests {
         assert_eq!(sources(PAUSED, files), [1, 3, 6, 7, 8, 9]);
         assert_eq!(sources(LOADED, [(Layout::Sorted, 30); 14]), []);
         assert_eq!(sources(LOADED, [(Layout::Sorted, 30); 15]).len(), 8);
+    }
+
+    #[test]
+    fn garbage_that_is_no_longer_recent_is_reclaimed_under_load() {
+        let trickle = RewriteConditions { recent: Some((Lsn(990), Lsn(1000))), ..LOADED };
+        assert_eq!(sources(trickle, [(INTERLEAVED, 10); 10]), [0, 1, 2, 3, 4, 5, 6]);
     }
 
     #[test]
