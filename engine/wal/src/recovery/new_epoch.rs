@@ -72,9 +72,10 @@ impl WalOpener<'_, '_> {
             starts_small &= bytes <= small_bytes;
             let has_usable_size = bytes == full_bytes || self.options.starts_small && bytes == small_bytes;
             if has_usable_size && usable_spares.len() <= self.options.spares.max(RESERVED_SEGMENTS) {
-                // A recycled file still has its old segment header.
+                // A recycled file still has its old segment header. If that is unreadable, the file may be recycled.
                 let mut reader = ReadAhead::new(file, bytes);
-                let recycled = reader.view(disk, 0, PAGE_BYTES)?.iter().any(|b| *b != 0);
+                let recycled = reader.view(disk, 0, PAGE_BYTES)?.iter().any(|b| *b != 0)
+                    || reader.has_unreadable_page(0, 1);
                 usable_spares.push_back(Spare { file, path, bytes, recycled });
             } else {
                 disk.close(file)?;
@@ -347,6 +348,10 @@ fn load_batch(disk: &mut BlockingDisk<'_>, batch: TailBatch) -> Result<LoadedBat
     let mut reader = ReadAhead::new(file, file_bytes);
     let bytes = reader.view(disk, offset, header.total_len as usize)?.to_vec();
     disk.close(file)?;
+    // The scan has just read this batch, so the error may be transient, and is no evidence of corruption.
+    if let Some(error) = reader.read_error(offset, header.total_len.into()) {
+        return Err(error.clone().into());
+    }
     if let Err(reason) = check_records(&bytes, &header) {
         return Err(OpenError::Corrupt(Box::new(Finding {
             classification: Classification::Suspect,

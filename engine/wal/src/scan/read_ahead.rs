@@ -13,7 +13,7 @@
 //! recorded as unreadable and read as zeros. Any other error is returned once the affected bytes are needed.
 
 use crate::scan::disk::BlockingDisk;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use tidelog_io::{AlignedBuf, FileId, IoError, IoErrorKind, Op, OpHandle, Output};
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 
@@ -79,8 +79,8 @@ pub(crate) struct ReadAhead {
     read_ahead_bytes: u64,
     /// Whether a view waits only for its own bytes, and not for the read-ahead.
     is_background: bool,
-    /// The file offsets of the pages that could not be read.
-    unreadable_pages: BTreeSet<u64>,
+    /// The pages that could not be read, by file offset, each with its error unless the read was merely short.
+    unreadable_pages: BTreeMap<u64, Option<IoError>>,
     /// The number of bytes for which reads have been issued.
     pub(crate) bytes_read: u64,
 }
@@ -100,7 +100,7 @@ impl ReadAhead {
             joined_offset: 0,
             read_ahead_bytes: READ_AHEAD_BYTES_MIN,
             is_background: false,
-            unreadable_pages: BTreeSet::new(),
+            unreadable_pages: BTreeMap::new(),
             bytes_read: 0,
         }
     }
@@ -237,6 +237,13 @@ impl ReadAhead {
         self.unreadable_pages.range(offset / PAGE * PAGE..offset.saturating_add(len)).next().is_some()
     }
 
+    /// The first error of such a page.
+    pub(crate) fn read_error(&self, offset: u64, len: u64) -> Option<&IoError> {
+        self.unreadable_pages
+            .range(offset / PAGE * PAGE..offset.saturating_add(len))
+            .find_map(|(_, error)| error.as_ref())
+    }
+
     /// Issues reads for the range `start..end`, and for up to `read_ahead_bytes` from `start` on.
     /// `other_bytes_in_flight` is the number of bytes that another reader has in flight.
     fn issue_reads(
@@ -306,9 +313,7 @@ impl ReadAhead {
             match disk.run(Op::Read { file: self.file, offset, buffer }) {
                 Ok(Output::Read { buffer, bytes }) if bytes == PAGE_BYTES => page.copy_from_slice(&buffer),
                 Err(error) if error.kind != IoErrorKind::Device => return Err(error),
-                _ => {
-                    self.unreadable_pages.insert(offset);
-                }
+                result => _ = self.unreadable_pages.insert(offset, result.err()),
             }
         }
         Ok(data)

@@ -8,8 +8,8 @@
 use crate::common::{DIR, ModelHarness, NODE, allocating_options, no_checkpoint_options, tiny_options};
 use std::time::Duration;
 use tidelog_io::Wait;
-use tidelog_sim::{DiskFault, Random};
-use tidelog_wal::{OpenError, Options, SlowBatchStats, SlowCause, Wal, WalBusyReason};
+use tidelog_sim::{DiskFault, DiskFaults, Random, Rate};
+use tidelog_wal::{Classification, OpenError, Options, SlowBatchStats, SlowCause, Wal, WalBusyReason};
 
 /// Appends enough entries to roll to a new segment.
 fn script(harness: &mut ModelHarness) {
@@ -518,4 +518,27 @@ fn payload_above_record_limit_is_rejected() {
     harness.append_entry(0, &vec![2; payload_max]).unwrap();
     harness.reopen();
     assert_eq!(harness.wal().last(tidelog_types::PartitionId(0)).index.0, 1);
+}
+
+/// Regression test (simulator seed 14379): recovery reads the last batches twice, and reported a read error in the second
+/// pass as corruption.
+#[test]
+fn read_error_after_a_successful_scan_is_not_reported_as_corruption() {
+    let mut io_failures = 0;
+    for seed in 0..100 {
+        let mut harness = ModelHarness::opened(seed, tiny_options());
+        script(&mut harness);
+        harness.close();
+        // The verifier would meet other read errors than the recovery.
+        harness.compares_with_verifier = false;
+        let faults = DiskFaults { read_error: Rate::percent(25), ..DiskFaults::NONE };
+        harness.world.set_disk_faults(NODE, faults);
+        match harness.open() {
+            Err(OpenError::Corrupt(finding)) => {
+                assert_ne!(finding.classification, Classification::Suspect, "seed {seed}")
+            }
+            result => io_failures += u32::from(matches!(result, Err(OpenError::Io(_)))),
+        }
+    }
+    assert!(io_failures > 0);
 }
