@@ -107,12 +107,9 @@ impl SingleNodeChecker {
         let watermarks = replica.watermarks();
         let log = disk.log(partition);
         let observed = self.replicas.entry((node, partition)).or_default();
-        // A node that was dropped by a lost-quorum recovery gets a new replica with an empty log.
+        // A node that was removed from the partition and added again gets a new replica with an empty log.
         let added_at = replica.member().added_at;
-        if std::mem::replace(&mut observed.added_at, added_at).generation.recovery_epoch()
-            < added_at.generation.recovery_epoch()
-            && watermarks.last == Index::ZERO
-        {
+        if std::mem::replace(&mut observed.added_at, added_at) < added_at && watermarks.last == Index::ZERO {
             *observed = ObservedState { added_at, ..ObservedState::default() };
         }
         observed.check_retention(world, node, partition, replica, &context)?;

@@ -140,9 +140,13 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
             .extend(run.testbed.cluster.corrupt_entries().into_iter().filter(|entry| !is_repairable(entry)));
         // A file with an entry that no replica can repair cannot be replaced.
         let mut files = run.testbed.atlas.corrupt_files(&run.testbed.world, &run.testbed.checkers);
-        // An idle WAL writes no checkpoint to free a segment without live entries, and never reads its summary.
+        // An idle WAL writes no checkpoint to free a file without live entries, and never reads such a sorted segment or
+        // the summary of such a segment.
         if !run.testbed.workload.may_send() {
-            files.retain(|(shard, path)| !is_unused_segment(&run.testbed, *shard, path));
+            files.retain(|(shard, path)| {
+                !is_unused_segment(&run.testbed, *shard, path)
+                    && !is_unused_sorted_segment(&run.testbed, *shard, path)
+            });
         }
         files.retain(|(shard, _)| unrepairable_entries.iter().all(|(node, ..)| *node != shard.0));
         let are_entries_repaired = detected_corruption.is_empty() && repairable_entries.is_empty();
@@ -178,6 +182,15 @@ fn is_unused_segment(testbed: &Testbed, shard: NodeShard, path: &str) -> bool {
     let mut entries =
         disk.live_entries().filter(|(_, entry)| (base..disk.segment_end(base)).contains(&entry.batch));
     entries.all(|(key, _)| disk.sorted.containing(key).next().is_some())
+}
+
+/// Whether `path` is a sorted segment whose live entries all have a copy in a later one.
+fn is_unused_sorted_segment(testbed: &Testbed, shard: NodeShard, path: &str) -> bool {
+    let Some(disk) = testbed.checkers.disk(shard) else { return false };
+    disk.sorted.iter().find(|file| file.path == path).is_some_and(|file| {
+        let mut entries = disk.live_entries().filter(|(key, _)| file.contains(*key));
+        entries.all(|(key, _)| disk.sorted.containing(key).any(|other| other.number > file.number))
+    })
 }
 
 /// Checks that each WAL shrinks to little more than the entries that its replicas retain (invariant 25). Under load
