@@ -1037,6 +1037,11 @@ impl<'a, P: AsRef<[u8]>> BufferReader<'a, P> {
     /// Consumes one record, and returns its header, the buffer that contains its payload, and the payload.
     fn next_record(&mut self) -> Result<(RecordHeader, &'a P, &'a [u8]), RecordError> {
         let header = RecordHeader::decode(self.rest)?;
+        // Most records lie in a single buffer.
+        if let Some(record) = self.rest.split_off(..header.record_bytes()) {
+            let (payload, padding) = record[header.header_bytes()..].split_at(header.payload_len as usize);
+            return check_padding(padding).map(|()| (header, self.buffer, payload));
+        }
         self.take(header.header_bytes())?;
         let payload = self.take(header.payload_len as usize)?;
         let buffer = self.buffer;

@@ -39,7 +39,7 @@ impl<S: DerivedState> Raft<S> {
     ///
     /// The entry is not written to the WAL yet. The caller either emits a log operation (a request to write) for it, or
     /// writes the entry itself under a [ticket](super::LogDurability::issue_ticket).
-    #[inline]
+    #[inline(always)] // a call would copy the entry twice
     pub(crate) fn append_entry(
         &mut self,
         clock: Clock,

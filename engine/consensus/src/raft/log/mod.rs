@@ -342,7 +342,7 @@ impl<S: DerivedState> RaftLog<S> {
     ///
     /// # Errors
     /// If the entry does not fit the derived state. The entry is then not appended.
-    #[inline]
+    #[inline(always)] // a leader has just set the fields that this checks
     pub(crate) fn append(&mut self, entry: &EntryMeta) -> Result<(), S::Fault> {
         self.derived.append(entry, self.high_water)?;
         self.push(entry);

@@ -149,6 +149,7 @@ impl ApplierHost for ApplyPorts<'_> {
         self.log.precise_now()
     }
 
+    #[inline(always)] // the callers know whether there is a result
     fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Result<Bytes, NoResult>) {
         self.clients.record_ack(self.now, self.log.wal().last_write_duration(), &waiter.reply_to);
         waiter.acknowledge(position, result, &mut self.clients);

@@ -766,7 +766,7 @@ impl Machine {
         let bytes = range.bytes;
         let lane = self.slot.lane().clone();
         let task = self.slot.call("apply", move |guarded| {
-            let mut batch = Vec::new();
+            let mut batch = Vec::with_capacity((range.last.0 + 1 - range.first.0) as usize); // at most a batch
             let mut results = Results::default();
             let mut end = Offset::ZERO;
             for record in record::records_in_buffers(&range.buffers) {

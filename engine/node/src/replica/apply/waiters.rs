@@ -34,7 +34,7 @@ impl Waiter {
     }
 
     /// Responds to the request, whose entry is committed at `position`.
-    #[inline]
+    #[inline(always)] // the callers know whether there is a result
     pub(crate) fn acknowledge(
         self,
         position: Position,

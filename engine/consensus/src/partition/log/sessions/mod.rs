@@ -331,6 +331,7 @@ impl Sessions {
         match (entry.control.session(), entry.session) {
             (Some(key_and_expiry), _) => self.open(key_and_expiry, entry, high_water)?,
             (_, Some(request)) => self.record_request(request, entry, high_water)?,
+            _ if matches!(entry.control, Control::None) => {}
             _ => self.end_session(entry),
         }
         if let Some((fence, newest)) = fence_and_newest {
@@ -343,6 +344,7 @@ impl Sessions {
     }
 
     /// Adds the session that `entry` opens, and ends the session that it evicts, if any.
+    #[cold]
     fn open(
         &mut self,
         key_and_expiry: (SessionKey, u64),
@@ -507,7 +509,7 @@ impl Sessions {
 }
 
 /// Checks that `entry`, which holds `request`, may follow the entries of its session.
-#[inline]
+#[inline(always)] // the common case is one comparison
 fn check_sequence(
     session: &Session,
     request: SessionRef,
