@@ -379,9 +379,9 @@ configuration! {
     /// Snapshots of state machines.
     snapshot: SnapshotSection {
         /// Number of bytes appended to a partition's log after which its state machine takes a snapshot, or flushes if
-        /// it keeps its state on disk. A state that is larger than this waits for as many bytes as its last snapshot had.
-        /// Snapshots are taken earlier when disk space is short, and once a minute if the log has outgrown the state. A
-        /// partition without a state machine has no snapshots.
+        /// it keeps its state on disk. A state that is larger than this waits for as many bytes as its last snapshot
+        /// had. Snapshots are taken earlier when disk space is short, and once a minute if the log has outgrown the
+        /// state. A partition without a state machine has no snapshots.
         every: u64 = Node, Size(MIB, 1 << 40, 1), Literal("64MiB");
     } constants {
         /// Time after which a state machine takes a snapshot, if it has applied anything since the last one. Tests set

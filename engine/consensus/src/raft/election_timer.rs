@@ -103,8 +103,8 @@ impl ElectionTimer {
     }
 
     /// Restarts the timer after a process pause, unless there has been no contact with a leader since the last pause
-    /// that restarted it. Otherwise repeated pauses would postpone the campaign forever. Nothing changes if a leader was
-    /// heard from after the pause, which ended at `now`.
+    /// that restarted it. Otherwise repeated pauses would postpone the campaign forever. Nothing changes if a leader
+    /// was heard from after the pause, which ended at `now`.
     pub(super) fn restart_after_pause(
         &mut self,
         now: Monotonic,

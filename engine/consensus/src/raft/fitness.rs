@@ -1,8 +1,8 @@
 //! Fitness to lead: one ranking of a partition's replicas, from their logs, their disks and their state machines.
 //!
 //! The ranking chooses the target of every leadership transfer ([`TransferCause`]), and lets the fit replicas campaign
-//! first. It only orders the replicas that may campaign anyway, so the least unfit of them always leads. It never affects
-//! a vote, and safety does not depend on it.
+//! first. It only orders the replicas that may campaign anyway, so the least unfit of them always leads. It never
+//! affects a vote, and safety does not depend on it.
 //!
 //! A leader learns of a peer's disk from the responses to its heartbeats, and of the rest from the peer's
 //! [reports](super::Observation::PeerFitness).
@@ -84,8 +84,8 @@ pub enum TransferCause {
 impl TransferCause {
     /// Whether a leader may transfer to a target for this cause.
     ///
-    /// A leader that has to go takes the fittest voter that there is. A leader that could stay gives way only to a fitter
-    /// voter, so no constant fault can make the leadership circulate.
+    /// A leader that has to go takes the fittest voter that there is. A leader that could stay gives way only to a
+    /// fitter voter, so no constant fault can make the leadership circulate.
     pub(super) fn accepts(self, leader: Fitness, target: Fitness) -> bool {
         use TransferCause::{
             Balancing, CutLink, DiskFull, DiskLagging, DiskStalled, Drained, LogOnly, Removal, Requested,

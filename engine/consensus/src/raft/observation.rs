@@ -44,10 +44,10 @@ pub enum Observation<'a> {
     LeasePromised(NodeId, Monotonic),
     /// The replica may have given a lease promise before its restart, and must honour it.
     EarlierLeasePromises,
-    /// The local process was paused until the time of this observation, so the peers are not blamed for the silence. The
-    /// shard may report the same pause before each tick, and need not report it to a replica without one. A second pause is not excused unless
-    /// the peers were heard from in between, because otherwise a process that is paused repeatedly would never notice
-    /// that they are unreachable.
+    /// The local process was paused until the time of this observation, so the peers are not blamed for the silence.
+    /// The shard may report the same pause before each tick, and need not report it to a replica without one. A second
+    /// pause is not excused unless the peers were heard from in between, because otherwise a process that is paused
+    /// repeatedly would never notice that they are unreachable.
     Paused,
     /// This node is excluded, because it has lost acknowledged data: the replica no longer votes, campaigns or confirms
     /// entries. A leader steps down at its next tick, which is due at once.

@@ -1,7 +1,7 @@
 //! Balances partition leadership across nodes, and moves leadership away from a drained node.
 //!
-//! This module decides *when* the state of the shard calls for transfers. Whether a voter is fit enough to be the target
-//! is decided by [`TransferCause`].
+//! This module decides *when* the state of the shard calls for transfers. Whether a voter is fit enough to be the
+//! target is decided by [`TransferCause`].
 //!
 //! **Drained nodes.** An operator drains a node so that it leads no partition. The node then transfers its leaderships
 //! to fitter voters, and remains the leader of a partition that has none. A node whose disk is full does the same until

@@ -416,8 +416,8 @@ impl PartitionReplica {
         Ok(())
     }
 
-    /// Transfers the leadership if the state machine cannot serve, or has been behind for an election timeout. By then the
-    /// followers have reported whether theirs are any better.
+    /// Transfers the leadership if the state machine cannot serve, or has been behind for an election timeout. By then
+    /// the followers have reported whether theirs are any better.
     pub(super) fn transfer_if_state_machine_is_unfit(&mut self, cx: &mut Context<'_>) {
         let now = cx.clock.now;
         let is_unfit = match self.replica.environment().machine_fitness {

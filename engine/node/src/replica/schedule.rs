@@ -237,7 +237,8 @@ impl TickQueue {
         self.next
     }
 
-    /// Takes a replica whose deadline has passed, with the time under which it was queued. Replicas whose deadlines were postponed are queued again.
+    /// Takes a replica whose deadline has passed, with the time under which it was queued. Replicas whose deadlines
+    /// were postponed are queued again.
     #[inline]
     pub(crate) fn pop(
         &mut self,

@@ -34,8 +34,8 @@ const BLOCKING_LAG_MIN: Duration = Duration::from_millis(25);
 /// A disk lags if the age of its oldest write is this many times the latency of a commit by the followers alone. A
 /// record may wait for two writes here and for only one at a follower, so equally slow disks reach a factor of 2.
 const LAG_FACTOR: u32 = 4;
-/// After a stall that the disks share, they resume at slightly different times. So a write must remain pending for its age
-/// at the followers' commit divided by this number.
+/// After a stall that the disks share, they resume at slightly different times. So a write must remain pending for its
+/// age at the followers' commit divided by this number.
 const RESUME_SKEW_DIVISOR: u32 = 4;
 
 /// The commit of an entry that the leader's own disk has yet to write.

@@ -413,8 +413,8 @@ impl Liveness {
     }
 
     /// Restarts the peers' timeouts after this process was paused, because their heartbeats may not have been read yet,
-    /// and because they got none to acknowledge. A peer that has been silent since the previous pause is excluded, since
-    /// repeated pauses could otherwise hide its failure forever.
+    /// and because they got none to acknowledge. A peer that has been silent since the previous pause is excluded,
+    /// since repeated pauses could otherwise hide its failure forever.
     pub(crate) fn on_process_pause(&mut self, now: Monotonic) {
         self.last_pause_end = Some(now);
         for (_, state) in &mut self.peers {

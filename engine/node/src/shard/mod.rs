@@ -325,8 +325,8 @@ impl Shard {
         self.state.as_open().map_or(0, |open| open.replicas.running.poll_count())
     }
 
-    /// Makes each later call of a state machine with this name, such as `apply`, take `delay` longer. It has no effect on a
-    /// node with apply threads, and is meant for the simulator.
+    /// Makes each later call of a state machine with this name, such as `apply`, take `delay` longer. It has no effect
+    /// on a node with apply threads, and is meant for the simulator.
     pub fn delay_calls(&mut self, name: &'static str, delay: std::time::Duration) {
         self.base.services.modify().replica_manager.state_machines.threads.delay_calls(name, delay);
     }

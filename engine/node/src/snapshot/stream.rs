@@ -45,8 +45,8 @@ struct PeerStream {
 }
 
 impl PeerStreams {
-    /// Handles a request for a chunk of a snapshot that covers at least the entry at `min_index`. Returns the response if
-    /// the chunk cannot be sent at once, or if no such snapshot can be streamed.
+    /// Handles a request for a chunk of a snapshot that covers at least the entry at `min_index`. Returns the response
+    /// if the chunk cannot be sent at once, or if no such snapshot can be streamed.
     pub(super) fn handle_request(
         &mut self,
         cx: &mut Context<'_>,

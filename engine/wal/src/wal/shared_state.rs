@@ -451,8 +451,8 @@ impl SharedState {
         }
     }
 
-    /// The bytes that an evacuation may copy into the active segment. It leaves half of the room for the checkpoints that
-    /// free the evacuated file.
+    /// The bytes that an evacuation may copy into the active segment. It leaves half of the room for the checkpoints
+    /// that free the evacuated file.
     pub(super) fn evacuation_bytes_available(&self) -> u64 {
         let free_bytes = self.active.header.end().0 - self.growing.lsn.0;
         free_bytes.saturating_sub(self.options.batch_bytes_max as u64) / 2

@@ -520,8 +520,8 @@ fn payload_above_record_limit_is_rejected() {
     assert_eq!(harness.wal().last(tidelog_types::PartitionId(0)).index.0, 1);
 }
 
-/// Regression test (simulator seed 14379): recovery reads the last batches twice, and reported a read error in the second
-/// pass as corruption.
+/// Regression test (simulator seed 14379): recovery reads the last batches twice, and reported a read error in the
+/// second pass as corruption.
 #[test]
 fn read_error_after_a_successful_scan_is_not_reported_as_corruption() {
     let mut io_failures = 0;

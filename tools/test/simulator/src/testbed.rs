@@ -465,8 +465,8 @@ impl Testbed {
         self.world.slow_flushes(id, delay);
     }
 
-    /// Makes each call of a node's state machines with this name take `delay` longer, also after restarts. `apply` applies
-    /// entries on an apply thread, and `read` produces a chunk of a snapshot.
+    /// Makes each call of a node's state machines with this name take `delay` longer, also after restarts. `apply`
+    /// applies entries on an apply thread, and `read` produces a chunk of a snapshot.
     pub(crate) fn set_call_delay(&mut self, id: u64, name: &'static str, delay: Duration) {
         self.slowdowns.set_call_delay(id, name, delay);
         self.apply_call_delays(id);

@@ -117,8 +117,8 @@ impl StallTransfer {
 }
 
 impl<S: DerivedState> Leading<'_, S> {
-    /// Begins a planned transfer to `to`, or to the fittest voter if that is `None`, and returns the target. If the same
-    /// transfer is already in progress, it continues. Every planned transfer begins here.
+    /// Begins a planned transfer to `to`, or to the fittest voter if that is `None`, and returns the target. If the
+    /// same transfer is already in progress, it continues. Every planned transfer begins here.
     pub(in crate::raft) fn begin_transfer(
         &mut self,
         clock: Clock,

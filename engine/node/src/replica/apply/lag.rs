@@ -1,8 +1,8 @@
 //! Finds out whether a state machine keeps up with its log, without knowing how fast it applies.
 //!
-//! Time is divided into *rounds*. A round ends when the state machine has applied the entries that were committed at its
-//! start. The state machine is *behind* from the moment that a round takes too long, until a round ends in time. Raft
-//! uses the same measure for a new member's log (Ongaro's thesis, 4.2.1).
+//! Time is divided into *rounds*. A round ends when the state machine has applied the entries that were committed at
+//! its start. The state machine is *behind* from the moment that a round takes too long, until a round ends in time.
+//! Raft uses the same measure for a new member's log (Ongaro's thesis, 4.2.1).
 
 use std::time::Duration;
 use tidelog_types::{Index, Monotonic};

@@ -2,8 +2,8 @@
 //!
 //! Shard heartbeats carry the state of the disk for all partitions together, so a report covers only the replica's log
 //! and its state machine. A leader assumes that those are fit, so a fit follower sends nothing, and its partition can
-//! quiesce. A follower that is not fit reports that to each new leader at once, and repeats it. Reports expire, so a lost
-//! one does no lasting harm.
+//! quiesce. A follower that is not fit reports that to each new leader at once, and repeats it. Reports expire, so a
+//! lost one does no lasting harm.
 
 use crate::model::transport::PeerBody;
 use crate::replica::ports::Peers;

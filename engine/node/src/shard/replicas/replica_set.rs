@@ -217,7 +217,8 @@ impl ReplicaSet {
         self.timer_budget.on_lost_time(lost_time);
     }
 
-    /// Ticks the replicas whose timers are due, as far as the budget allows. `map` supplies additional nodes that a candidate may query.
+    /// Ticks the replicas whose timers are due, as far as the budget allows. `map` supplies additional nodes that a
+    /// candidate may query.
     pub(in crate::shard) fn tick(&mut self, cx: &mut Context<'_>, map: Option<&PartitionMap>) {
         let now = cx.clock.now;
         let is_due = |ticks: &TickQueue| ticks.next().is_some_and(|due_at| due_at <= now);
@@ -319,7 +320,8 @@ impl ReplicaSet {
         self.update_all(|partition| partition.set_disk_state(disk));
     }
 
-    /// Notifies the replicas with state machines if the room on the disk has changed, so that idle ones take snapshots too.
+    /// Notifies the replicas with state machines if the room on the disk has changed, so that idle ones take snapshots
+    /// too.
     pub(in crate::shard) fn set_disk_room(&mut self, room: DiskRoom) {
         if std::mem::replace(&mut self.disk_room, room) != room {
             for local_replica in

@@ -5,8 +5,8 @@
 //! further timers expire on all nodes, and the cluster would never recover. The budget breaks that loop in two ways:
 //!
 //! - A tick runs only a few timers, so shard heartbeats and other inputs are served in between.
-//! - A heartbeat interval has an allowance of timers, which is halved when the shard loses time while it runs timers, and
-//!   grows again otherwise, like TCP's congestion window.
+//! - A heartbeat interval has an allowance of timers, which is halved when the shard loses time while it runs timers,
+//!   and grows again otherwise, like TCP's congestion window.
 //!
 //! Timers run in the order of their deadlines, so each one only gets later.
 

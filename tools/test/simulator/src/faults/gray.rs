@@ -1,6 +1,6 @@
 //! Gray failures under random faults: networks with a low bandwidth, a long round trip or packet loss, disks that stay
-//! slow or stall together, leaders whose disk hangs for a moment, slow state machines and snapshots, and nodes with little
-//! CPU time. None of them stops a node, so the cluster keeps working while the other faults strike.
+//! slow or stall together, leaders whose disk hangs for a moment, slow state machines and snapshots, and nodes with
+//! little CPU time. None of them stops a node, so the cluster keeps working while the other faults strike.
 //!
 //! These faults have a random stream of their own, so a seed that enables none of them runs as if they did not exist.
 

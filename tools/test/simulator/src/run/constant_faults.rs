@@ -1,5 +1,5 @@
-//! Checks that a constant fault which affects the nodes alike, or merely slows them down, neither fails appends nor makes
-//! leaderships circulate (invariant 67).
+//! Checks that a constant fault which affects the nodes alike, or merely slows them down, neither fails appends nor
+//! makes leaderships circulate (invariant 67).
 //!
 //! Like the trials of [`super::progress`], these run in the fault-free phase, on a cluster at rest.
 

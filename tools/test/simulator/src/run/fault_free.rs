@@ -140,8 +140,8 @@ pub(super) fn wait_for_repairs(run: &mut Run) -> CheckResult {
             .extend(run.testbed.cluster.corrupt_entries().into_iter().filter(|entry| !is_repairable(entry)));
         // A file with an entry that no replica can repair cannot be replaced.
         let mut files = run.testbed.atlas.corrupt_files(&run.testbed.world, &run.testbed.checkers);
-        // An idle WAL writes no checkpoint to free a file without live entries, and never reads such a sorted segment or
-        // the summary of such a segment.
+        // An idle WAL writes no checkpoint to free a file without live entries, and never reads such a sorted segment
+        // or the summary of such a segment.
         if !run.testbed.workload.may_send() {
             files.retain(|(shard, path)| {
                 !is_unused_segment(&run.testbed, *shard, path)

@@ -1,5 +1,5 @@
-//! The snapshot policy: snapshots free a small disk, do not outweigh the log, arrive however slow they are, and raise an
-//! alarm if they fail.
+//! The snapshot policy: snapshots free a small disk, do not outweigh the log, arrive however slow they are, and raise
+//! an alarm if they fail.
 
 use super::snapshot_fairness::{has_caught_up, make_node_3_need_snapshot, states_on_disk};
 use super::*;
@@ -23,8 +23,8 @@ fn has_alarm(s: &Scenario, node: u64) -> bool {
     s.status(node).alarms.iter().any(|alarm| alarm.kind == AlarmKind::SnapshotStuck)
 }
 
-/// Appends `bytes` to the partitions of a new log that is retained until snapshotted, at 2 MB/s. A full disk may reject an
-/// append for a moment.
+/// Appends `bytes` to the partitions of a new log that is retained until snapshotted, at 2 MB/s. A full disk may reject
+/// an append for a moment.
 fn fill_new_log(s: &Scenario, partition_count: u32, bytes: usize) {
     let client = s.client();
     let options = LogOptions::until_snapshotted().partitions(partition_count);

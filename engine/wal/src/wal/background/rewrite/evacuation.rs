@@ -12,8 +12,8 @@ use crate::wal::shared_state::SharedState;
 use bytes::Bytes;
 use tidelog_types::{Lsn, RecordHeader};
 
-/// The copies in one batch take at most its maximum size divided by this number, unless a single one is larger. The rest
-/// is ample for the batch's footer, however small the entries are.
+/// The copies in one batch take at most its maximum size divided by this number, unless a single one is larger. The
+/// rest is ample for the batch's footer, however small the entries are.
 const BATCH_SHARE_DIVISOR: usize = 8;
 
 /// The evacuation of one file.
@@ -60,7 +60,8 @@ impl Evacuation {
         self.awaits_batch && shared.has_background_room(RecordClass::Bulk)
     }
 
-    /// Does one step, unless the copies [await a batch](Self::awaits_batch). The evacuation ends early if they find no room.
+    /// Does one step, unless the copies [await a batch](Self::awaits_batch). The evacuation ends early if they find no
+    /// room.
     pub(super) fn step(&mut self, shared: &SharedState, budget: &mut usize) -> Need {
         if self.awaits_batch || self.has_failed {
             return Need::Nothing;

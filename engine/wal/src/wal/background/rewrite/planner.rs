@@ -39,8 +39,8 @@ pub(super) struct RewriteConditions {
     pub(super) interleaved_budget: u64,
     /// Whether space is reclaimed even while the WAL is within its budget.
     pub(super) reclaims_eagerly: bool,
-    /// The range of the WAL whose entries may be trimmed soon, so that copying them could be wasted work. It is `None` if
-    /// space is short or appends have paused.
+    /// The range of the WAL whose entries may be trimmed soon, so that copying them could be wasted work. It is `None`
+    /// if space is short or appends have paused.
     pub(super) recent: Option<(Lsn, Lsn)>,
     pub(super) pressure: DiskPressure,
     /// The disk space that new files may take, in bytes.
@@ -195,8 +195,8 @@ impl RewriteConditions {
         })
     }
 
-    /// Chooses the file to [evacuate](super::evacuation) when no rewrite can be planned on a full disk: the emptiest one
-    /// that frees a whole segment, if its live entries take at most `room_bytes`.
+    /// Chooses the file to [evacuate](super::evacuation) when no rewrite can be planned on a full disk: the emptiest
+    /// one that frees a whole segment, if its live entries take at most `room_bytes`.
     pub(super) fn plan_evacuation(&self, candidates: &[Candidate], room_bytes: u64) -> Option<Lsn> {
         let frees_segment = |(_, file): &&Candidate| 2 * file.capacity_bytes > self.segment_bytes;
         let emptiest = candidates.iter().filter(frees_segment).min_by_key(|(_, file)| file.live_bytes);

@@ -3,8 +3,8 @@
 use core::time::Duration;
 use tidelog_types::{Lsn, Monotonic};
 
-/// A write is recent for at least this long. If the end of the WAL is observed regularly, it is recent for at most twice
-/// as long.
+/// A write is recent for at least this long. If the end of the WAL is observed regularly, it is recent for at most
+/// twice as long.
 const RECENT_FOR: Duration = Duration::from_secs(30);
 
 /// The last two observations of the end of the WAL that were [`RECENT_FOR`] apart, and the time of the later one.
@@ -12,8 +12,8 @@ const RECENT_FOR: Duration = Duration::from_secs(30);
 pub(super) struct RecentWrites(Option<(Lsn, Lsn, Monotonic)>);
 
 impl RecentWrites {
-    /// Observes the `end` of the WAL, and returns the number of bytes before it that are recent. Nothing that was written
-    /// before the first observation is recent, so frequent restarts cannot postpone the collection.
+    /// Observes the `end` of the WAL, and returns the number of bytes before it that are recent. Nothing that was
+    /// written before the first observation is recent, so frequent restarts cannot postpone the collection.
     pub(super) fn observe(&mut self, end: Lsn, now: Monotonic) -> u64 {
         let (older_end, newer_end, observed_at) = self.0.get_or_insert((end, end, now));
         if now.since(*observed_at) >= RECENT_FOR {
