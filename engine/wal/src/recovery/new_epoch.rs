@@ -348,11 +348,11 @@ fn load_batch(disk: &mut BlockingDisk<'_>, batch: TailBatch) -> Result<LoadedBat
     let mut reader = ReadAhead::new(file, file_bytes);
     let bytes = reader.view(disk, offset, header.total_len as usize)?.to_vec();
     disk.close(file)?;
-    // The scan has just read this batch, so the error may be transient, and is no evidence of corruption.
-    if let Some(error) = reader.read_error(offset, header.total_len.into()) {
-        return Err(error.clone().into());
-    }
     if let Err(reason) = check_records(&bytes, &header) {
+        // The scan has just read these records, so a read error may be transient, and is no evidence of corruption.
+        if let Some(error) = reader.read_error(offset, header.total_len.into()) {
+            return Err(error.clone().into());
+        }
         return Err(OpenError::Corrupt(Box::new(Finding {
             classification: Classification::Suspect,
             file: source.path,
