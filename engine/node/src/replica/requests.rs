@@ -15,7 +15,7 @@ use crate::request::{
     Admin, AdminReply, ConsistencyLevel, InvalidReason, Operation, Read, Reply, Request, RequestError,
     Response, Until, Write,
 };
-use crate::services::PendingRead;
+use crate::services::{CALL_STUCK_AFTER, PendingRead};
 use bytes::Bytes;
 use tidelog_consensus::{
     ChangeRejected, Fitness, MembershipChange, Proposal, Rejection, TransferCause, TransferError, Unavailable,
@@ -416,13 +416,19 @@ impl PartitionReplica {
         Ok(())
     }
 
-    /// Transfers the leadership if the state machine cannot serve, or has been behind for an election timeout. By then
-    /// the followers have reported whether theirs are any better.
+    /// Transfers the leadership if the state machine cannot serve, or has been behind for too long.
+    ///
+    /// One that is still replaying gets an election timeout, in which the followers report whether theirs are any
+    /// better. Any other gets as long as a hung call, because the appends that wait for it lose their results in a
+    /// transfer.
     pub(super) fn transfer_if_state_machine_is_unfit(&mut self, cx: &mut Context<'_>) {
         let now = cx.clock.now;
         let is_unfit = match self.replica.environment().machine_fitness {
             Fitness::Unable => true,
-            Fitness::Behind => self.fitness.unfit_for(now) >= self.replica.status().election_timeout,
+            Fitness::Behind if self.machine().is_replaying() => {
+                self.fitness.unfit_for(now) >= self.replica.status().election_timeout
+            }
+            Fitness::Behind => self.fitness.unfit_for(now) >= CALL_STUCK_AFTER,
             _ => false,
         };
         if is_unfit && self.replica.is_leader() && !self.transfers.is_backing_off(now) {

@@ -73,6 +73,8 @@ fn leader_with_the_only_slow_state_machine_hands_over_once() {
         let probe = s.probe(P0, ms(50));
         let generation = s.generation(P0);
         s.testbed.borrow_mut().set_call_delay(1, "apply", secs(2));
+        s.run_for(secs(9));
+        assert_eq!(s.generation(P0), generation, "the waiting appends would lose their results");
         s.run_for(secs(5));
         assert!(s.measure(&probe, secs(10)).max < ms(100));
         assert_eq!(
