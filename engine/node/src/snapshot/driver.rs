@@ -359,12 +359,12 @@ impl Snapshots {
         let now = cx.clock.now;
         let may_start =
             |id: PartitionId| self.not_before.get(&id).is_none_or(|at| *at <= now) && !self.is_taking(id);
-        // Somebody waits for a requested snapshot. A snapshot without new entries replaces a corrupt file.
-        let urgency = |(id, requesters): &(&PartitionId, &Vec<ReplyTo>)| {
-            let facts = partitions.get(**id).and_then(PartitionReplica::snapshot_facts);
-            (!requesters.is_empty() || facts.is_none(), facts.map(|facts| facts.urgency()))
+        // A snapshot without new entries either takes no time, or replaces a corrupt file.
+        let urgency = |id: &PartitionId| {
+            let facts = partitions.get(*id).and_then(PartitionReplica::snapshot_facts);
+            (facts.is_none(), facts.map(|facts| facts.urgency()))
         };
-        let Some((&id, _)) = self.pending.iter().filter(|(id, _)| may_start(**id)).max_by_key(urgency) else {
+        let Some(id) = self.pending.keys().copied().filter(|id| may_start(*id)).max_by_key(urgency) else {
             return false;
         };
         self.not_before.remove(&id);
