@@ -414,8 +414,9 @@ impl Sessions {
         session.push(sequence.0, index.0, RequestDigest::of(entry));
         session.uses.record(index, entry.timestamp);
         session.uses.prune(high_water);
-        let last_pruned_index = session.prune_excess(ranges_max, high_water);
-        self.pruned_to = self.pruned_to.max(last_pruned_index);
+        if session.has_excess(ranges_max, sequence.0) {
+            self.pruned_to = self.pruned_to.max(session.prune_excess(ranges_max, high_water));
+        }
         if index.0.is_multiple_of(PRUNE_INTERVAL_ENTRIES) {
             self.prune_results(Index(high_water.0.saturating_sub(HISTORY_ENTRIES)), Index::ZERO);
         }

@@ -224,13 +224,19 @@ impl Session {
         last_pruned_index
     }
 
+    /// Whether [`Self::prune_excess`] may have anything to prune, given the `newest_sequence` number.
+    #[inline]
+    pub(super) fn has_excess(&self, ranges_max: usize, newest_sequence: u64) -> bool {
+        self.ranges.len() > ranges_max || newest_sequence - self.last_pruned > RETRY_WINDOW as u64
+    }
+
     /// Prunes the oldest committed requests while the session has more than `ranges_max` ranges or [`RETRY_WINDOW`]
     /// requests. Returns the index of the last pruned request.
     #[inline]
     pub(super) fn prune_excess(&mut self, ranges_max: usize, high_water: Index) -> Index {
         let mut last_pruned_index = Index::ZERO;
         let newest_sequence = self.next_sequence() - 1;
-        while self.ranges.len() > ranges_max || newest_sequence - self.last_pruned > RETRY_WINDOW as u64 {
+        while self.has_excess(ranges_max, newest_sequence) {
             let retained_count = newest_sequence - self.last_pruned;
             let range_count = self.ranges.len();
             let Some(range) = self.ranges.front_mut().filter(|range| range.index <= high_water.0) else {
