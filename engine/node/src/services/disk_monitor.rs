@@ -405,16 +405,16 @@ mod tests {
     fn disk_lags_only_behind_followers_that_are_much_faster_now() {
         let mut monitor = new_monitor();
         assert!(!lags(&mut monitor, (0, 90), commit(90, 1), false), "this is ordinary jitter");
+        assert!(!lags(&mut monitor, (0, 120), commit(120, 60), false), "the followers are equally slow");
         assert!(!lags(&mut monitor, (0, 150), None, false), "the followers may have stalled since");
-        assert!(!lags(&mut monitor, (0, 160), commit(160, 80), false), "the followers are equally slow");
         assert!(
-            !lags(&mut monitor, (0, 168), commit(168, 40), false),
+            !lags(&mut monitor, (0, 152), commit(152, 30), false),
             "they may have resumed a moment earlier"
         );
-        assert_eq!(monitor.deadline(), Some(at(210)));
-        assert!(lags(&mut monitor, (0, 210), commit(210, 1), false));
+        assert_eq!(monitor.deadline(), Some(at(190)));
+        assert!(lags(&mut monitor, (0, 190), commit(190, 1), false));
         assert_eq!(monitor.disk_state().health, DiskHealth::Deprioritized);
-        assert!(!lags(&mut monitor, (215, 220), None, false), "the next write is prompt");
+        assert!(!lags(&mut monitor, (195, 199), None, false), "the next write is prompt");
     }
 
     #[test]
@@ -441,7 +441,7 @@ mod tests {
     #[test]
     fn disk_that_has_lagged_stays_deprioritized_while_its_writes_are_slow() {
         let mut monitor = new_monitor();
-        assert!(lags(&mut monitor, (0, 150), commit(150, 1), false));
+        assert!(lags(&mut monitor, (0, 150), commit(120, 1), false));
         for now in (200..5000).step_by(500) {
             monitor.observe(at(now), None);
             monitor.observe(at(now + 150), Some(at(now)));

@@ -53,8 +53,12 @@ fn snapshots_free_a_disk_that_is_smaller_than_the_snapshot_threshold() {
         };
         scenario_with(configure, |s| {
             set_snapshot_bytes(s, snapshot_bytes);
-            let disk_bytes = 12 * s.testbed.borrow().profile.segment_bytes();
+            // A simulated disk frees a removed snapshot only at the next fsync of its directory, so each state needs
+            // room for two.
+            let disk_bytes = 8 * snapshot_bytes as u64 + 10 * s.testbed.borrow().profile.segment_bytes();
             s.world.set_capacity(1, Some(disk_bytes));
+            // The node queries its free space only every five seconds.
+            s.run_for(secs(6));
             fill_new_log(s, 4, 3 * disk_bytes as usize);
         });
     }
