@@ -14,7 +14,7 @@ use tidelog_types::{Generation, Monotonic, NodeId};
 /// The number of election timeouts for which a leader relies on a report. It is repeated after one.
 const REPORT_TIMEOUTS: u32 = 4;
 
-/// What a replica has reported. It is `None` while the replica is fit.
+/// The fitness reports of one replica. They have no state while the replica is fit.
 #[derive(Debug, Default)]
 pub(crate) struct FitnessReports(Option<Box<UnfitPeriod>>);
 
