@@ -56,7 +56,12 @@ impl<S: DerivedState> Raft<S> {
         if !is_in_log || first > last {
             return;
         }
+        let corrupt_before = self.log().corrupt_entries();
         self.durability.log_mut().mark_corrupt(first, last);
+        // Every read of a corrupt entry reports it again. If that ended a campaign, a reader could prevent elections.
+        if self.log().corrupt_entries() == corrupt_before && !self.is_sole_member() {
+            return;
+        }
         tidelog_types::Branch::LeaderLogCorrupt.mark_if(self.is_leader());
         // A leader keeps leading: it does not count itself for the corrupt entries, and fetches them from peers. A sole
         // member has no peer to fetch from, so it steps down if an entry blocks it.

@@ -310,6 +310,10 @@ impl Interpreter {
                 self.world.corrupt_entry(number(node)?, number(index)?),
                 "there is no entry to corrupt",
             )?,
+            ["read-corrupt", node, index] => ensure(
+                self.world.read_corrupt_entry(number(node)?, number(index)?),
+                "the entry is not corrupt",
+            )?,
             ["fetch", node, peer] => {
                 ensure(self.world.fetch(number(node)?, number(peer)?), "no entry needs repair")?
             }
@@ -681,6 +685,7 @@ transcripts! {
     configuration_is_truncated
     corrupt_candidate_is_repaired
     corrupt_candidate_learns_of_commit
+    corrupt_candidate_survives_failed_reads
     corrupt_candidate_truncates
     corrupt_configurations_do_not_make_sole_member
     corrupt_follower

@@ -140,6 +140,15 @@ impl World {
         was_corrupted
     }
 
+    /// Lets a read fail on an entry that the node already knows to be corrupt. Returns false if there is no such entry.
+    pub fn read_corrupt_entry(&mut self, id: u64, index: u64) -> bool {
+        let disk = &self.node_mut(id).disk;
+        let entry = disk.entry(Index(index)).filter(|_| disk.is_corrupt(Index(index)));
+        let Some(range) = entry.map(|entry| entry_range(entry.meta.position)) else { return false };
+        self.plan_repairs(id, &[], |planner, step| planner.mark_corrupt(step, range));
+        true
+    }
+
     /// Lets leader `id` propose the removal of its first corrupt entries, which it must do if a trim has removed all
     /// their records and nothing else is in progress.
     pub fn release_corrupt_entries(&mut self, id: u64) {

@@ -209,17 +209,22 @@ impl Replicas {
         result: Result<RecordRange, ReadError>,
     ) {
         let purpose = cx.storage.reads.finish(read);
-        if let (Some(purpose), Err(error)) = (&purpose, &result) {
-            let partition = purpose.partition();
-            if let Some(local_replica) = self.running.touch(partition) {
+        if let Err(error) = &result {
+            let local_replica = purpose.as_ref().and_then(|purpose| self.running.touch(purpose.partition()));
+            let is_news = match error {
+                // Retention or a truncation may remove entries while they are being read, which is not a fault.
+                ReadError::Busy | ReadError::NotInLog { .. } => false,
+                ReadError::Corrupt { index, .. } => local_replica
+                    .as_ref()
+                    .is_none_or(|local| local.replica().log().corrupt_from(*index) != Some(*index)),
+                _ => true,
+            };
+            if is_news {
+                tracing::warn!(%error, "a read from the WAL failed");
+            }
+            if let Some(local_replica) = local_replica {
                 local_replica.on_read_failed(cx, error);
             }
-        }
-        // Retention or a truncation may remove entries while they are being read, which is not a fault.
-        if let Err(error) = &result
-            && !matches!(error, ReadError::Busy | ReadError::NotInLog { .. })
-        {
-            tracing::warn!(%error, "a read from the WAL failed");
         }
         match purpose {
             Some(ReadPurpose::Client { partition, request: pending_read }) => {
