@@ -322,6 +322,11 @@ impl PartitionReplica {
         self.transfers.last_cause()
     }
 
+    /// See [`Transfers::delays_shutdown_retry`].
+    pub(crate) fn delays_shutdown_retry(&self, now: Monotonic) -> bool {
+        self.transfers.delays_shutdown_retry(now)
+    }
+
     /// The time of the partition's next tick, or `bound` if that is earlier. The protocol, repair, retention and
     /// waiting requests can each need a tick.
     #[inline]

@@ -18,6 +18,8 @@ pub(crate) const TRANSFERS_WAITING_MAX: usize = 64;
 /// because appends wait while a transfer is failing, and because state machines may hang and resume in turns.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// The shortest time between two transfers of a node that is stopping. A target may reject each of them at once.
+const SHUTDOWN_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Tracks the leadership transfers of one replica. At most one transfer is pending at a time.
 #[derive(Debug, Default)]
@@ -27,6 +29,7 @@ pub(crate) struct Transfers(Option<Box<LastTransfer>>);
 #[derive(Debug)]
 struct LastTransfer {
     cause: TransferCause,
+    began_at: Monotonic,
     /// `None` once its outcome is known.
     pending: Option<PendingTransfer>,
     /// The end and the length of the last pause.
@@ -66,7 +69,7 @@ impl Transfers {
         let deadline = now.after(replica.status().election_timeout * 5);
         let pending =
             PendingTransfer { target, generation: replica.generation(), waiters: Vec::new(), deadline };
-        self.0 = Some(Box::new(LastTransfer { cause, pending: Some(pending), backoff }));
+        self.0 = Some(Box::new(LastTransfer { cause, began_at: now, pending: Some(pending), backoff }));
     }
 
     #[inline]
@@ -77,6 +80,13 @@ impl Transfers {
     /// Whether the pause after a transfer because of the state machine has yet to end.
     pub(crate) fn is_backing_off(&self, now: Monotonic) -> bool {
         self.0.as_ref().and_then(|last| last.backoff).is_some_and(|(end, _)| now < end)
+    }
+
+    /// Whether it is too early to try another transfer for a shutdown.
+    pub(crate) fn delays_shutdown_retry(&self, now: Monotonic) -> bool {
+        self.0.as_ref().is_some_and(|last| {
+            last.cause == TransferCause::Shutdown && now.since(last.began_at) < SHUTDOWN_RETRY_DELAY
+        })
     }
 
     /// The cause of the last transfer that this replica has begun since the node started.
@@ -219,6 +229,27 @@ mod tests {
             (0..).find(|seconds| !transfers.is_backing_off(at(start + seconds))).unwrap()
         };
         assert_eq!([0, 1, 3, 100].map(pause_after), [1, 2, 4, 1]);
+    }
+
+    /// Regression test: a node that was stopping repeated a rejected transfer 1,600 times in a second.
+    #[test]
+    fn only_a_recent_transfer_for_shutdown_delays_the_next() {
+        let mut transfers = Transfers::default();
+        let delays = |(cause, later)| {
+            transfers.begin(
+                &mut TestClients::default().port(),
+                &follower(|_| {}),
+                (NodeId(2), cause),
+                CLOCK.now,
+            );
+            transfers.delays_shutdown_retry(CLOCK.now.after(later))
+        };
+        let cases = [
+            (TransferCause::StateMachine, Duration::ZERO),
+            (TransferCause::Shutdown, Duration::ZERO),
+            (TransferCause::Shutdown, SHUTDOWN_RETRY_DELAY),
+        ];
+        assert_eq!(cases.map(delays), [false, true, false]);
     }
 
     #[test]

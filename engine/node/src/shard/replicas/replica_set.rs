@@ -298,7 +298,9 @@ impl ReplicaSet {
             if !local_replica.replica().is_leader() {
                 return local_replica.replica().leader().is_none();
             }
-            if local_replica.replica().status().transferring_to.is_some() {
+            if local_replica.replica().status().transferring_to.is_some()
+                || local_replica.delays_shutdown_retry(cx.clock.now)
+            {
                 return true;
             }
             self.touched.insert(local_replica);
