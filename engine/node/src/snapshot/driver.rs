@@ -27,6 +27,7 @@ use crate::replica::schedule::Partitions;
 use crate::replica::{Context, PartitionReplica, ReceivedSnapshotMessage, SnapshotOffer, SnapshotStart};
 use crate::request::{AdminReply, BusyReason, InvalidReason, Reply, RequestError, UnavailableReason};
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::time::Duration;
 use tidelog_io::Completion;
 use tidelog_types::{Monotonic, PartitionId};
@@ -39,6 +40,8 @@ const START_RETRY_DELAY: Duration = Duration::from_millis(50);
 const PARK_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of parked snapshots.
 const PARKED_MAX: usize = 32;
+/// The number of pending partitions among which the most urgent snapshot is chosen.
+const CANDIDATES_MAX: usize = 64;
 
 /// Drives all snapshot work of a shard: taking, sending, receiving, exporting and removing snapshots.
 pub(crate) struct Snapshots {
@@ -47,6 +50,8 @@ pub(crate) struct Snapshots {
     pending: BTreeMap<PartitionId, Vec<ReplyTo>>,
     /// The earliest time of the next attempt, for partitions whose snapshot failed or could not start.
     not_before: BTreeMap<PartitionId, Monotonic>,
+    /// The last of the pending partitions that the previous choice has considered.
+    last_candidate: PartitionId,
     failures: SnapshotFailures,
     /// The snapshot that is being written.
     job: Option<SnapshotJob>,
@@ -77,6 +82,7 @@ impl Snapshots {
             data_dir,
             pending: BTreeMap::new(),
             not_before: BTreeMap::new(),
+            last_candidate: PartitionId(0),
             failures: SnapshotFailures::default(),
             job: None,
             park_at: None,
@@ -247,8 +253,8 @@ impl Snapshots {
                 // A new snapshot may cover enough for the peer, which then need not make the other peers take one too.
                 SnapshotOffer::Unavailable if partition.machine().applied().is_some() => {
                     self.schedule(id);
-                    let will_succeed =
-                        partition.snapshots().could_cover(min_index) && !self.failures.is_failing(id);
+                    let will_succeed = partition.snapshots().could_cover(cx.clock.now, min_index)
+                        && !self.failures.is_failing(id);
                     Some(if will_succeed { SnapshotMessage::Producing } else { SnapshotMessage::Unavailable })
                 }
                 SnapshotOffer::Unavailable => Some(SnapshotMessage::Unavailable),
@@ -364,9 +370,12 @@ impl Snapshots {
             let facts = partitions.get(*id).and_then(PartitionReplica::snapshot_facts);
             (facts.is_none(), facts.map(|facts| facts.urgency()))
         };
-        let Some(id) = self.pending.keys().copied().filter(|id| may_start(*id)).max_by_key(urgency) else {
-            return false;
-        };
+        // With thousands of pending partitions, each choice considers the next few, so that its work is bounded.
+        let later = self.pending.range((Bound::Excluded(self.last_candidate), Bound::Unbounded));
+        let in_turn = later.chain(self.pending.range(..=self.last_candidate)).map(|(id, _)| *id);
+        let candidates = Vec::from_iter(in_turn.filter(|id| may_start(*id)).take(CANDIDATES_MAX));
+        let Some(id) = candidates.iter().copied().max_by_key(urgency) else { return false };
+        self.last_candidate = candidates.last().copied().unwrap_or(id);
         self.not_before.remove(&id);
         let requesters = self.pending.remove(&id).unwrap_or_default();
         let start = partitions

@@ -60,9 +60,10 @@ impl Snapshotter<'_> {
         self.applier.machine_mut().into_iter().for_each(|machine| machine.set_snapshot_bytes(bytes));
     }
 
-    /// Whether a snapshot that began now would cover the entry `min_index`.
-    pub(crate) fn could_cover(&self, min_index: Index) -> bool {
+    /// Whether a snapshot could begin now, and would cover the entry `min_index`.
+    pub(crate) fn could_cover(&self, now: Monotonic, min_index: Index) -> bool {
         !self.applier.is_unavailable()
+            && !self.retainer.is_being_fetched(self.view(), now)
             && self.applier.machine().is_some_and(|machine| machine.applied() >= min_index)
     }
 

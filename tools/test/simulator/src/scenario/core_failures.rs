@@ -184,3 +184,31 @@ fn random_commands_yield_same_state_after_restart() {
         (1..=3).for_each(|node| assert_eq!(state_of(node), state_before, "node {node}"));
     });
 }
+
+/// Seed 17108: a leader retains its snapshot for some time after a peer has fetched it. Meanwhile it told a halted node
+/// that it was producing a newer one, so that node did not ask the other peers.
+#[test]
+fn halted_core_gets_a_snapshot_while_the_leader_retains_its_own_for_another_peer() {
+    let configure = |profile: &mut Profile| {
+        (profile.nodes, profile.failing_cores) = ((1..=5).collect(), vec![4]);
+        profile.state_machines = true;
+        profile.limit_follower_lag();
+    };
+    scenario_with(configure, |s| {
+        s.make_leader(1, CORE);
+        s.kill(5);
+        let client = s.client();
+        let marks = |node| s.replica(node, CORE).map(|replica| replica.watermarks());
+        let first_missing_index = marks(1).unwrap().last.next();
+        while marks(1).unwrap().low_water <= first_missing_index {
+            s.wait(client.core().put("filler", "x".repeat(2000))).unwrap();
+        }
+        s.start(5);
+        s.wait_until(WAIT_TIMEOUT, "node 5 installs a snapshot", || {
+            marks(5).is_some_and(|marks| marks.high_water >= first_missing_index)
+        });
+        s.wait(client.core().put("poison", "1")).unwrap();
+        s.wait_until(WAIT_TIMEOUT, "node 4 halts", || halted_at(s, 4).is_some());
+        s.wait_until(secs(4), "node 4 gets a snapshot", || halted_at(s, 4).is_none());
+    });
+}
