@@ -495,7 +495,9 @@ impl FaultAtlas {
         }
         let live = checkers.disk(shard).into_iter().flat_map(DiskChecker::live_entries);
         live.filter(|(key, entry)| is_affected(*key, entry)).all(|(key @ (partition, index, _), entry)| {
-            let others = checkers.disks().filter(|(other, _)| other.0 != shard.0);
+            // Seed 17403: a replica that has left its partition keeps its log for a while, but serves no repairs.
+            let others =
+                checkers.disks().filter(|(other, disk)| other.0 != shard.0 && !disk.log(partition).replica.1);
             let copies: Vec<_> = others
                 .filter_map(|other| Some((other, other.1.log(partition).entry(index)?)))
                 .filter(|(_, copy)| copy.generation == entry.generation)

@@ -519,7 +519,7 @@ impl Checkers {
                     quiescence.observe(world.now(), id, partition, replica)?;
                 }
                 if let Some(single_node) = single_node {
-                    single_node.observe(world, (id, run_id), partition, replica, disk)?;
+                    single_node.observe(world, (id, run_id), partition, replica, disk, commits)?;
                 } else {
                     commits.in_history_of(partition, lost_entry, |commits| {
                         retention.observe(world, id, partition, replica, commits)

@@ -10,6 +10,7 @@
 //!
 //! A reopened WAL starts from its durable hint of the commit index, so entries above the hint may then be replaced.
 
+use super::commit::Commits;
 use super::disk::DiskChecker;
 use super::durable_log::DurableLog;
 use super::retention::verify_snapshot;
@@ -102,6 +103,7 @@ impl SingleNodeChecker {
         partition: u64,
         replica: &Replica,
         disk: &DiskChecker,
+        commits: &Commits,
     ) -> CheckResult {
         let context = || format!("node {node} partition {partition}, with a hostile member in the cluster");
         let watermarks = replica.watermarks();
@@ -112,6 +114,8 @@ impl SingleNodeChecker {
         if std::mem::replace(&mut observed.added_at, added_at) < added_at && watermarks.last == Index::ZERO {
             *observed = ObservedState { added_at, ..ObservedState::default() };
         }
+        // Seed 16938: the replica may have forgotten a log start that was committed before these checks began.
+        observed.log_start = observed.log_start.max(Index(commits.log_start(partition, u64::MAX)));
         observed.check_retention(world, node, partition, replica, &context)?;
         let high_water = watermarks.high_water.0;
         if observed.run_id != run_id {
