@@ -197,7 +197,11 @@ fn failed_replacement_never_removes_the_marked_snapshot() {
             assert!(node.world.flip_bit(NODE, &path, META_OFFSET));
             let corrupt_file = node.world.read_raw(NODE, &path).unwrap();
             node.world.fail_at(NODE, node.world.disk_ops(NODE) + op, fault);
-            node.run_for(2 * SECOND);
+            // A failed snapshot is soon retried, which would put a removed file back.
+            for _ in 0..40 {
+                node.run_for(SECOND / 20);
+                assert!(node.world.read_raw(NODE, &path).is_some(), "{fault:?} at operation {op}");
+            }
             node.world.clear_faults();
             assert_old_or_new_snapshot(node, &store, &path, &corrupt_file);
         }

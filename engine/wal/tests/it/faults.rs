@@ -5,11 +5,15 @@
 //! epoch in a new segment. It rewrites there the batches that are not known durable, or the entire previous epoch if
 //! that is short, which frees its segment.
 
-use crate::common::{DIR, ModelHarness, NODE, allocating_options, no_checkpoint_options, tiny_options};
+use crate::common::{
+    DIR, ModelHarness, NODE, allocating_options, no_checkpoint_options, segments, tiny_options,
+};
 use std::time::Duration;
 use tidelog_io::Wait;
-use tidelog_sim::{DiskFault, DiskFaults, Random, Rate};
-use tidelog_wal::{Classification, OpenError, Options, SlowBatchStats, SlowCause, Wal, WalBusyReason};
+use tidelog_sim::{DiskFault, DiskFaults, Random, Rate, World};
+use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
+use tidelog_wal::format::BATCHES_START;
+use tidelog_wal::{LostEntries, OpenError, Options, Replay, SlowBatchStats, SlowCause, Wal, WalBusyReason};
 
 /// Appends enough entries to roll to a new segment.
 fn script(harness: &mut ModelHarness) {
@@ -524,21 +528,25 @@ fn payload_above_record_limit_is_rejected() {
 /// second pass as corruption.
 #[test]
 fn read_error_after_a_successful_scan_is_not_reported_as_corruption() {
-    let mut io_failures = 0;
-    for seed in 0..100 {
-        let mut harness = ModelHarness::opened(seed, tiny_options());
-        script(&mut harness);
-        harness.close();
-        // The verifier would meet other read errors than the recovery.
-        harness.compares_with_verifier = false;
-        let faults = DiskFaults { read_error: Rate::percent(25), ..DiskFaults::NONE };
-        harness.world.set_disk_faults(NODE, faults);
-        match harness.open() {
-            Err(OpenError::Corrupt(finding)) => {
-                assert_ne!(finding.classification, Classification::Suspect, "seed {seed}")
-            }
-            result => io_failures += u32::from(matches!(result, Err(OpenError::Io(_)))),
+    /// Makes a segment's batches unreadable as soon as the scan has replayed an entry.
+    struct FailingAfterScan(World, String);
+
+    impl Replay for FailingAfterScan {
+        fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {
+            assert!(self.0.make_unreadable(NODE, &self.1, BATCHES_START, 64 << 10));
         }
+        fn truncate(&mut self, _: PartitionId, _: Position) {}
+        fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
+        fn corrupt(&mut self, _: PartitionId, _: LostEntries) {}
+        fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
+        fn high_water(&mut self, _: PartitionId, _: Index) {}
+        fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
     }
-    assert!(io_failures > 0);
+
+    let mut harness = ModelHarness::opened(1, tiny_options());
+    harness.write(0, b"read twice");
+    let mut replay = FailingAfterScan(harness.world.clone(), segments(&harness).remove(0));
+    harness.world.kill(NODE);
+    let result = Wal::open(&mut harness.world.boot(NODE), tiny_options(), &mut replay).map(drop);
+    assert!(matches!(result, Err(OpenError::Io(_))), "{result:?}");
 }

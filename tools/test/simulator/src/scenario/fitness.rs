@@ -35,10 +35,10 @@ fn stopping_leader_avoids_a_replica_that_is_replaying() {
             let probe = s.probe(P0, ms(50));
             s.run_for(secs(1));
             restart_with_slow_replay(s, replaying, secs(15));
-            let stopped_at = s.now();
+            let (stopped_at, generation) = (s.now(), s.generation(P0));
             s.stop(1);
             s.run_for(secs(2));
-            assert_eq!(s.leader(P0), current);
+            assert_eq!((s.leader(P0), s.generation(P0)), (current, generation + 1));
             let figures = s.figures(&probe, stopped_at..s.now());
             assert!(figures.first_error.is_none() && figures.max < ms(500), "{figures:?}");
             probe.stop();

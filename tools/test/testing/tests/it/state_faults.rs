@@ -24,11 +24,15 @@ fn watermarks(cluster: &TestCluster, node: u64) -> Watermarks {
 
 /// Runs the cluster for ten seconds, and asserts that none of `nodes` starts an election in that time.
 fn assert_no_campaign(cluster: &mut TestCluster, nodes: &[u64]) {
+    let leadership =
+        |cluster: &TestCluster, node| cluster.replica(NodeId(node), PARTITION).leadership().unwrap();
+    let mut first_generation = None;
     for _ in 0..100 {
         cluster.run_for(SECOND / 10);
-        for node in nodes {
-            assert_eq!(cluster.replica(NodeId(*node), PARTITION).leadership().unwrap().role, Role::Follower);
-        }
+        assert!(nodes.iter().all(|node| leadership(cluster, *node).role == Role::Follower));
+        // A leader may hand over to a fitter replica between two checks.
+        let generation = nodes.iter().map(|node| leadership(cluster, *node).generation).max();
+        assert_eq!(*first_generation.get_or_insert(generation), generation);
     }
 }
 
