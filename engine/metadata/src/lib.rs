@@ -183,15 +183,6 @@ impl Core {
         &self.map
     }
 
-    /// The approximate size of a snapshot in bytes.
-    pub fn approximate_bytes(&self) -> u64 {
-        /// The assumed size of a partition, a lease or a leased resource.
-        const ITEM_BYTES: u64 = 128;
-        self.keys.bytes()
-            + ITEM_BYTES
-                * (self.map.partition_count() as u64 + self.leases.lease_count + self.leases.resource_count)
-    }
-
     /// The keys that are not attached to a lease, with their values and owners, in key order.
     pub fn unleased_keys(&self) -> impl Iterator<Item = (&[u8], &[u8], PrincipalId)> {
         self.keys

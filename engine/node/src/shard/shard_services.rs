@@ -68,7 +68,7 @@ impl ShardServices {
     }
 
     /// The health that the replicas report for the disk. A node that gives up its leaderships reports a healthy disk as
-    /// deprioritized, so that other nodes are preferred as leaders.
+    /// [yielding](DiskHealth::Yielding), so that other nodes are preferred as leaders.
     pub(super) fn reported_disk_health(&self) -> DiskHealth {
         match self.disk.health.disk_state().health {
             health if self.control.balancer.is_drained_or_full() => health.max(DiskHealth::Yielding),
