@@ -177,9 +177,9 @@ configuration! {
 
     /// The WAL of each shard.
     wal: WalSection {
-        /// Size of a segment, which is one file of the WAL. New segments are preallocated before they are used, and
-        /// freed segments are recycled as they are. Space is freed in whole segments. The disk needs room for at least
-        /// four segments for each shard.
+        /// Size of a segment, which is one file of the WAL. A shard with few records and a light load uses shorter
+        /// ones, down to 8MiB. New segments are preallocated before they are used, and freed segments are recycled as
+        /// they are. Space is freed in whole segments. The disk needs room for at least four segments for each shard.
         segment_size: u64 = Node, Size(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX, MIB), Literal("64MiB");
 
         /// How a batch reaches stable storage: by a write followed by fdatasync, or by one write with RWF_DSYNC. Both
@@ -242,7 +242,7 @@ configuration! {
         /// this.
         batch_max: usize = BATCH_BYTES_MAX;
 
-        /// Whether the first segments of a new WAL are only 1.5 times the size of the largest batch, so that an empty
+        /// Whether the length of segments follows the load, from two batches up to `wal.segment_size`, so that a light
         /// node starts quickly and takes little space. `tidelog bench` turns this off, because it measures a WAL that
         /// has grown.
         start_small: bool = true;

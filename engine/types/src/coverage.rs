@@ -102,6 +102,7 @@ branches! {
     FileReclaimed: "WAL space: a file is reclaimed",
     DiskFull: "WAL space: a full disk rejects entries",
     SpaceAvailable: "WAL space: a full disk accepts entries again",
+    SegmentsResized: "WAL: changes the length of new segments",
     FileEvacuated: "WAL: moves the last entries of a file into the active segment, on a full disk",
     ScrubFoundCorruption: "WAL scrubber: finds a corrupt range",
     ScrubMovedEntries: "WAL scrubber: moves intact entries out of a corrupt range",

@@ -37,8 +37,9 @@ pub struct Options {
     /// The length of a new segment. It must be a multiple of the page size, and hold at least two batches of the
     /// maximum size.
     pub segment_bytes: u64,
-    /// Whether recovery creates short segments ([`Options::small_segment_bytes`]) while all existing ones are short.
-    /// The segments that a running WAL prepares always have the full length.
+    /// Whether `segment_bytes` is only an upper limit. The WAL then starts with the
+    /// [shortest segments](Options::segment_bytes_min), and adapts their length to its live data and its rate of
+    /// writes.
     pub starts_small: bool,
     /// The mean batch size, in bytes, from which a new segment's space is only allocated instead of being filled with
     /// zeros. The segment reads as zeros either way.
@@ -105,10 +106,9 @@ impl Options {
         }
     }
 
-    /// The length of the first segments of a WAL that starts small: the headers, plus one and a half batches of the
-    /// maximum size.
-    pub const fn small_segment_bytes(batch_bytes_max: usize) -> u64 {
-        BATCHES_START + (batch_bytes_max + batch_bytes_max / 2).next_multiple_of(PAGE_BYTES) as u64
+    /// The length of the shortest segments, which hold two batches of the maximum size.
+    pub const fn segment_bytes_min(batch_bytes_max: usize) -> u64 {
+        BATCHES_START + 2 * batch_bytes_max as u64
     }
 
     pub(crate) fn validate(&self) -> Result<(), OpenError> {
@@ -121,7 +121,7 @@ impl Options {
         }
         if !self.segment_bytes.is_multiple_of(page)
             || self.segment_bytes > SEGMENT_BYTES_MAX
-            || self.segment_bytes < BATCHES_START + 2 * self.batch_bytes_max as u64
+            || self.segment_bytes < Options::segment_bytes_min(self.batch_bytes_max)
         {
             return invalid(
                 "segment_bytes must be a multiple of 4 KiB, hold at least two batches of the maximum size, \

@@ -69,7 +69,7 @@ pub struct Options {
     pub scrub: ScrubSection,
     /// `[admin]`.
     pub admin: AdminSection,
-    /// Whether the first segments of a new WAL are short. That needs segments that are large enough.
+    /// Whether the length of the WAL's segments follows the load, up to `wal.segment_size`.
     pub starts_small: bool,
     /// The configuration keys that the node's status shows, with their values.
     pub settings: Arc<BTreeMap<String, String>>,
@@ -227,8 +227,7 @@ impl From<&Config> for Options {
             limits: config.limits.clone(),
             scrub: config.scrub.clone(),
             admin: config.admin.clone(),
-            starts_small: wal.start_small
-                && wal.segment_size >= 4 * tidelog_wal::Options::small_segment_bytes(wal.batch_max),
+            starts_small: wal.start_small,
             settings: Arc::new(
                 keys_shown_in_status
                     .filter_map(|key| Some((key.name.to_owned(), config.get(key.name)?)))

@@ -100,7 +100,7 @@ impl StateMachine for RecordingMachine {
 }
 
 pub(crate) fn options(retention: RetentionOptions) -> Options {
-    // Disable scrubbing and the small first segment, which would soon be rolled, because tests count the WAL's
+    // Disable scrubbing and short segments, which would soon be rolled, because tests count the WAL's
     // operations and expect a fault at one of them to hit a write.
     let mut options = Options { starts_small: false, retention, ..Options::from(&Config::single(DIR)) };
     (options.scrub.rate, options.wal.segment_size) = (0, 8192 + (10 << 20));

@@ -316,20 +316,20 @@ fn segment_lengths(dir: &Path) -> Vec<u64> {
 fn engine_uses_little_disk_until_log_grows() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = Config::single(dir.path());
-    (config.node.shards, config.wal.segment_size) = (1, 32 << 20);
+    (config.node.shards, config.wal.segment_size) = (1, 16 << 20);
     for _ in 0..3 {
         tidelog::open(config.clone()).wait().unwrap().close().wait().unwrap();
-        assert!(segment_lengths(dir.path()).iter().sum::<u64>() < 32 << 20);
+        assert!(segment_lengths(dir.path()).iter().sum::<u64>() < 33 << 20);
     }
     let engine = tidelog::open(config.clone()).wait().unwrap();
     let partition = engine.replica(PartitionId(0));
-    for n in 0..64u8 {
+    for n in 0..200u8 {
         partition.append(vec![n; 512 << 10]).wait().unwrap();
     }
     engine.close().wait().unwrap();
-    assert!(segment_lengths(dir.path()).contains(&(32 << 20)));
+    assert!(segment_lengths(dir.path()).contains(&(16 << 20)));
     let engine = tidelog::open(config).wait().unwrap();
-    assert_eq!(engine.replica(PartitionId(0)).append("a").wait().unwrap().offsets.start.0, 64);
+    assert_eq!(engine.replica(PartitionId(0)).append("a").wait().unwrap().offsets.start.0, 200);
 }
 
 /// Regression test (seed 71): the election timer of a sole voter stayed due while its vote was being written.

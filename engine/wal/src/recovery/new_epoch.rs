@@ -7,7 +7,6 @@
 use crate::batch::builder::GrowingBatch;
 use crate::error::{Classification, Finding, OpenError};
 use crate::format::{FLAG_DONE, FLAG_OPEN, SegmentHeader};
-use crate::options::Options;
 use crate::recovery::epoch_tail::TailBatch;
 use crate::recovery::epoch_writer::EpochWriter;
 use crate::recovery::open::WalOpener;
@@ -19,6 +18,7 @@ use crate::scan::salvage::{SalvagedContent, SalvagedItem, lost_entries_record};
 use crate::scan::scanner::{SegmentSource, check_records};
 use crate::segment::allocator::{JobOutcome, RESERVED_SEGMENTS, SegmentAllocator, Spare};
 use crate::segment::name;
+use crate::segment::sizing::SegmentSizing;
 use crate::state::log_state::{ReplayedState, is_checkpoint_record};
 use crate::wal::{BadFile, Wal};
 use std::collections::{BTreeSet, VecDeque};
@@ -42,10 +42,10 @@ impl WalOpener<'_, '_> {
         let epoch = 1 + headers().map(|h| h.epoch).max().unwrap_or(0);
         self.report.epoch = epoch;
         let segment_ends = state.files.segments().map(|(_, file)| file.end).chain(headers().map(|h| h.end()));
-        let full_bytes = self.options.segment_bytes;
-        let small_bytes = Options::small_segment_bytes(self.options.batch_bytes_max);
-        let mut starts_small =
-            self.options.starts_small && headers().all(|header| header.bytes <= small_bytes);
+        let clock = disk.clock();
+        let sizing = SegmentSizing::new(self.options, clock.now);
+        let newest_header = headers().max_by_key(|header| header.segment_seq);
+        let segment_bytes = sizing.clamp(newest_header.map_or(0, |header| header.bytes));
         let first_header = SegmentHeader {
             shard: self.options.shard,
             incarnation: self.options.incarnation,
@@ -54,7 +54,7 @@ impl WalOpener<'_, '_> {
             // Start after all segments, including those that are no longer part of the log, because their files still
             // exist.
             base: segment_ends.max().unwrap_or(Lsn(0)),
-            bytes: full_bytes,
+            bytes: segment_bytes,
             epoch,
             prev_epoch_end: scan_result.end,
             recycled: false,
@@ -69,9 +69,9 @@ impl WalOpener<'_, '_> {
                 self.discard(disk, &path);
                 continue;
             };
-            starts_small &= bytes <= small_bytes;
-            let has_usable_size = bytes == full_bytes || self.options.starts_small && bytes == small_bytes;
-            if has_usable_size && usable_spares.len() <= self.options.spares.max(RESERVED_SEGMENTS) {
+            if sizing.clamp(bytes) == bytes
+                && usable_spares.len() <= self.options.spares.max(RESERVED_SEGMENTS)
+            {
                 // A recycled file still has its old segment header. If that is unreadable, the file may be recycled.
                 let mut reader = ReadAhead::new(file, bytes);
                 let recycled = reader.view(disk, 0, PAGE_BYTES)?.iter().any(|b| *b != 0)
@@ -83,16 +83,15 @@ impl WalOpener<'_, '_> {
             }
         }
         let pool = disk.buffers();
-        let clock = disk.clock();
         let dir = self.options.dir.clone();
         let mut allocator =
             SegmentAllocator::new(self.options, pool.clone(), first_header, usable_spares, next_spare_number);
-        if starts_small {
-            allocator.start_small(small_bytes);
+        if sizing.is_light(segment_bytes) {
+            allocator.start_small();
         }
         let next_only = true;
         if let Some(error) = self.prepare_segments(disk, &mut allocator, next_only)? {
-            return Err(OpenError::NoSpace { dir, segment_bytes: full_bytes, error });
+            return Err(OpenError::NoSpace { dir, segment_bytes, error });
         }
         let Some(active) = allocator.roll() else {
             return Err(OpenError::SegmentMissing { dir, lsn: first_header.base });

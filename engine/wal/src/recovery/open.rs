@@ -216,7 +216,7 @@ impl WalOpener<'_, '_> {
         }
         let next_only = false; // prepare the spares as well as the next segment
         let no_space_error = self.prepare_segments(disk, writer.allocator(), next_only)?;
-        writer.allocator().finish_recovery(self.options.segment_bytes);
+        writer.allocator().finish_recovery();
         wal.add_bad_files(&self.report.bad_files);
         if let Some(error) = no_space_error {
             tracing::warn!(%error, "not enough disk space to create all spare segments");

@@ -19,8 +19,7 @@
 //! prepared, because recycling the next reclaimed segment saves those writes. For the same reason, a burst of reclaimed
 //! segments is retained, up to a limit.
 //!
-//! Opening a new or nearly empty WAL may create short segments, so that an empty WAL takes little time and space. These
-//! are not recycled.
+//! The length of new files [may change](super::sizing). A file of another length is not recycled.
 //!
 //! The jobs are state machines that do no I/O themselves. The running WAL submits their operations to its io_uring, and
 //! recovery runs them to completion.
@@ -210,6 +209,8 @@ pub(crate) struct SegmentAllocator {
     pool: BufferPool,
     /// The header of the next segment to be prepared. Its length is also the length of new files.
     next_header: SegmentHeader,
+    /// The length that new files get once the current job has ended, if it is to change.
+    resized_bytes: Option<u64>,
     /// Everything in this epoch before this LSN is durable. 0 means that the epoch is not in use yet.
     durable: Lsn,
     /// The normal number of spares, not counting the next segment.
@@ -261,6 +262,7 @@ impl SegmentAllocator {
             dir: options.dir.clone(),
             pool,
             next_header,
+            resized_bytes: None,
             durable: Lsn(0),
             spares_target: options.spares.max(RESERVED_SEGMENTS),
             allocation_policy: AllocationPolicy::new(options.allocate_from),
@@ -324,17 +326,25 @@ impl SegmentAllocator {
         }
     }
 
-    /// Makes the files that recovery creates `bytes` long, and only allocates them without zero-filling.
-    pub(crate) fn start_small(&mut self, bytes: u64) {
-        (self.next_header.bytes, self.starts_small) = (bytes, true);
+    /// Makes recovery only allocate the files that it creates, without zero-filling.
+    pub(crate) const fn start_small(&mut self) {
+        self.starts_small = true;
     }
 
-    /// Ends recovery mode. New files get `segment_bytes`, and zero-filling is throttled, so that it does not delay
-    /// appends.
-    pub(crate) fn finish_recovery(&mut self, segment_bytes: u64) {
+    /// Ends recovery mode. Zero-filling is now throttled, so that it does not delay appends.
+    pub(crate) fn finish_recovery(&mut self) {
         debug_assert!(self.job.is_none(), "recovery must run its jobs to completion");
-        (self.is_throttled, self.starts_small, self.next_header.bytes, self.zeros) =
-            (true, false, segment_bytes, None);
+        (self.is_throttled, self.starts_small, self.zeros) = (true, false, None);
+    }
+
+    /// The length of new files.
+    pub(crate) const fn segment_bytes(&self) -> u64 {
+        self.next_header.bytes
+    }
+
+    /// Changes the length of new files, from the next job on.
+    pub(crate) const fn resize(&mut self, segment_bytes: u64) {
+        self.resized_bytes = Some(segment_bytes);
     }
 
     /// The pause after a zero-fill write, as a multiple of that write's duration. Appends have the disk to themselves
@@ -493,6 +503,11 @@ impl SegmentAllocator {
     /// Chooses the next job. In order of priority, it turns a spare into the next segment, recycles or deletes a file,
     /// or creates a spare.
     fn next_job(&mut self, now: Monotonic) -> Option<AllocatorJob> {
+        if let Some(bytes) = self.resized_bytes.take() {
+            (self.next_header.bytes, self.zeros) = (bytes, None);
+            // A recycled file is taken to have the current length.
+            self.reclaimed.iter_mut().for_each(|reclaimed| reclaimed.is_reusable = false);
+        }
         if self.next.is_none()
             && let Some(spare) = self.spares.pop_front()
         {
@@ -872,7 +887,7 @@ mod tests {
             harness.run();
             let active = harness.allocator.roll().unwrap();
             harness.run();
-            harness.allocator.finish_recovery(SEGMENT_BYTES);
+            harness.allocator.finish_recovery();
             (harness, active)
         }
 

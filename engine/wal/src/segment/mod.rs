@@ -7,5 +7,6 @@ pub(crate) mod file_writer;
 pub(crate) mod name;
 pub(crate) mod open_files;
 pub(crate) mod owner;
+pub(crate) mod sizing;
 pub(crate) mod stats;
 pub(crate) mod table;

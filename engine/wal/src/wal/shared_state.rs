@@ -29,6 +29,7 @@ use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator, Sp
 use crate::segment::end_mark::EndMarkWriter;
 use crate::segment::name;
 use crate::segment::open_files::OpenFiles;
+use crate::segment::sizing::SegmentSizing;
 use crate::segment::table::{SegmentFile, SegmentTable};
 use bytes::Bytes;
 use std::path::PathBuf;
@@ -40,7 +41,9 @@ use tidelog_types::{
 /// The state that all parts of the running WAL share.
 #[derive(Debug)]
 pub(crate) struct SharedState {
+    /// The WAL's options, in which `segment_bytes` is the current length of new segments.
     pub(super) options: Options,
+    sizing: SegmentSizing,
     /// The WAL epoch, which increases each time the WAL is opened.
     pub(super) epoch: u64,
     pub(super) clock: Clock,
@@ -123,7 +126,8 @@ impl SharedState {
     ) -> SharedState {
         let first_segment = active.clone();
         let mut shared = SharedState {
-            options,
+            sizing: SegmentSizing::new(&options, clock.now),
+            options: Options { segment_bytes: allocator.segment_bytes(), ..options },
             epoch,
             clock,
             partitions: PartitionIndexes::default(),
@@ -341,7 +345,28 @@ impl SharedState {
         // The size limit of 0 is a placeholder, which `activate` replaces.
         self.growing.start_at(next.header.start(), 0);
         self.activate(next);
+        self.sizing.record_roll(stored_payload_bytes, self.clock.now);
+        self.resize_segments();
         true
+    }
+
+    /// Adapts the length of new segments to the load. It stays as it is when space is short, because the reserve and
+    /// the spares that a rewrite fills must then have that length.
+    fn resize_segments(&mut self) {
+        let free_bytes = self.space.available_bytes().unwrap_or(u64::MAX);
+        let bytes =
+            self.sizing.next_length(self.options.segment_bytes, self.files.totals().live_bytes, free_bytes);
+        if bytes != self.options.segment_bytes && !self.disk_pressure().is_short() {
+            tracing::debug!(bytes, "the length of new segments changes");
+            tidelog_types::Branch::SegmentsResized.mark();
+            self.options.segment_bytes = bytes;
+            self.allocator.resize(bytes);
+        }
+    }
+
+    /// Whether the WAL has so few live and recent records that its segments have the shortest length.
+    pub(super) const fn is_light(&self) -> bool {
+        self.sizing.is_light(self.options.segment_bytes)
     }
 
     /// Makes `segment` the active segment.

@@ -259,7 +259,7 @@ fn roll_into_allocated_segments_survives_every_crash_point() {
 fn outgrowing_small_initial_segments_survives_every_crash_point() {
     crash_at_every_point(
         &Options { starts_small: true, ..tiny_options() },
-        rolling_script,
+        |harness| (0..6).for_each(|_| rolling_script(harness)),
         1,
         Recovery::Undisturbed,
     );

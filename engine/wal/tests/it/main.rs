@@ -13,6 +13,7 @@ mod foreign_files;
 mod forget;
 mod golden;
 mod kernel;
+mod light_load;
 mod long_running;
 mod lost_end;
 mod many_partitions;

@@ -65,7 +65,7 @@ pub(crate) struct Args {
     /// Simulate a hung disk when standard input says so. Only for `tidelog demo --hang-disk`
     #[arg(long, hide = true, requires = "until_stdin_closes")]
     pub(crate) hang_disk_from_stdin: bool,
-    /// Give the first segments of a new WAL their full size. Only for `tidelog bench`
+    /// Give the WAL's segments their full size at any load. Only for `tidelog bench`
     #[arg(long, hide = true)]
     pub(crate) full_size_segments: bool,
     /// Claim one feature level more than this version has. Only for upgrade tests

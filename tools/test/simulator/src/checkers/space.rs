@@ -33,7 +33,8 @@ pub(crate) enum Load {
 /// The space limits of a WAL.
 #[derive(Debug)]
 pub(crate) struct SpaceLimits {
-    segment_bytes: u64,
+    /// The setting `wal.segment_size`.
+    segment_bytes_max: u64,
     /// The setting `wal.budget`: the bytes of unsorted segments above which the WAL starts a segment rewrite.
     budget: u64,
     /// The maximum number of bytes that a replica of the log `default` retains.
@@ -45,7 +46,7 @@ pub(crate) struct SpaceLimits {
 impl SpaceLimits {
     pub(crate) fn new(profile: &Profile) -> SpaceLimits {
         SpaceLimits {
-            segment_bytes: profile.segment_bytes(),
+            segment_bytes_max: profile.segment_bytes(),
             budget: profile.wal_budget_bytes,
             retained_bytes_max: profile.retained_bytes_max(),
             partitions: profile.partitions,
@@ -64,6 +65,10 @@ impl SpaceLimits {
         let files = world.files(node);
         let used_bytes: u64 =
             files.iter().filter(|(path, _)| path.starts_with(&directory)).map(|(_, bytes)| bytes).sum();
+        // The allowances shrink with the segments of a lightly loaded WAL.
+        let segments =
+            files.iter().filter(|(path, _)| path.starts_with(&directory) && path.ends_with(".wal"));
+        let segment_bytes = segments.map(|(_, bytes)| *bytes).max().unwrap_or(0).min(self.segment_bytes_max);
         let mut retained_bytes = 0;
         for (partition, log) in disk.logs() {
             let max_bytes = self
@@ -83,14 +88,14 @@ impl SpaceLimits {
         }
         let paused_bytes_max = retained_bytes
             + retained_bytes / 4
-            + EXTRA_SEGMENTS * self.segment_bytes
+            + EXTRA_SEGMENTS * segment_bytes
             + EXTRA_CHECKPOINTS * disk.checkpoint_bytes();
         let max_bytes = match load {
             Load::Paused => paused_bytes_max,
             Load::Appends { extra_segments } => self
                 .budget
                 .saturating_mul(EXTRA_BUDGETS)
-                .saturating_add(paused_bytes_max + extra_segments * self.segment_bytes),
+                .saturating_add(paused_bytes_max + extra_segments * segment_bytes),
         };
         if used_bytes <= max_bytes {
             return Ok(());

@@ -202,6 +202,7 @@ impl Rewriter {
         let pressure = shared.disk_pressure();
         RewriteConditions {
             segment_bytes,
+            is_light: shared.is_light(),
             interleaved_budget: shared.options.interleaved_budget,
             reclaims_eagerly: shared.options.reclaims_eagerly,
             recent: None,
@@ -252,7 +253,7 @@ impl Rewriter {
         let totals = shared.files.totals();
         let end = shared.growing.lsn;
         let recent = (Lsn(end.0 - self.recent_writes.observe(end, now)), end);
-        let is_lenient = !is_paused && !conditions.pressure.is_short();
+        let is_lenient = !is_paused && !conditions.pressure.is_short() && !conditions.is_light;
         let current_conditions = RewriteConditions { recent: is_lenient.then_some(recent), ..conditions };
         let recount_candidate = candidates.iter().find(|(_, file)| {
             file.is_estimated && (current_conditions.reclaims_eagerly || current_conditions.is_tight())

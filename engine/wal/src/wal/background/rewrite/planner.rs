@@ -28,6 +28,8 @@ const SOURCES_MAX: usize = 256;
 const NEARLY_EMPTY_DIVISOR: u64 = 16;
 /// The number of nearly empty segments, or of segments' worth of garbage, that is tolerated.
 const SLACK_SEGMENTS: u64 = 4;
+/// The number of segments' worth of garbage that a light WAL tolerates.
+const LIGHT_SLACK_SEGMENTS: u64 = 2;
 /// The number of small-partition files that one rewrite merges.
 const MERGE_FAN_IN: usize = 16;
 
@@ -35,12 +37,14 @@ const MERGE_FAN_IN: usize = 16;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct RewriteConditions {
     pub(super) segment_bytes: u64,
+    /// Whether the WAL has few live and recent records. Copying them is then cheap, so less garbage is tolerated.
+    pub(super) is_light: bool,
     /// The bytes of interleaved segments above which the oldest half is rewritten.
     pub(super) interleaved_budget: u64,
     /// Whether space is reclaimed even while the WAL is within its budget.
     pub(super) reclaims_eagerly: bool,
     /// The range of the WAL whose entries may be trimmed soon, so that copying them could be wasted work. It is `None`
-    /// if space is short or appends have paused.
+    /// if space is short, appends have paused, or the WAL is light.
     pub(super) recent: Option<(Lsn, Lsn)>,
     pub(super) pressure: DiskPressure,
     /// The disk space that new files may take, in bytes.
@@ -155,7 +159,8 @@ impl RewriteConditions {
             },
         );
         let recent_bytes = self.recent.map_or(0, |(start, end)| end.0 - start.0);
-        let slack_bytes = SLACK_SEGMENTS * self.segment_bytes + recent_bytes.min(self.interleaved_budget / 2);
+        let slack_segments = if self.is_light { LIGHT_SLACK_SEGMENTS } else { SLACK_SEGMENTS };
+        let slack_bytes = slack_segments * self.segment_bytes + recent_bytes.min(self.interleaved_budget / 2);
         let tolerated_bytes = self.pressure.garbage_max(live_bytes, slack_bytes);
         if garbage_bytes <= tolerated_bytes {
             return None;
@@ -237,6 +242,7 @@ mod tests {
     /// A WAL under load, on a disk with plenty of room.
     const LOADED: RewriteConditions = RewriteConditions {
         segment_bytes: 100,
+        is_light: false,
         interleaved_budget: 1000,
         reclaims_eagerly: true,
         recent: Some((Lsn(0), Lsn(1000))),
