@@ -225,7 +225,12 @@ impl AdmissionRules<'_> {
         self.check_cursor_position(name, at, now)?;
         let offset = at.map(|at| at.offset);
         match existing_cursor {
-            None if offset.is_none() => return Ok(None),
+            // A cursor that has expired only by this leader's clock would be back under the next leader.
+            None if offset.is_none()
+                && self.0.newest_state().cursor(name, self.0.newest_timestamp()).is_none() =>
+            {
+                return Ok(None);
+            }
             Some(cursor) if (Some(cursor.offset), cursor.token) == (offset, token) => {
                 // A renewal lasts an eighth longer than requested, so that the next renewals need no entry.
                 let allowed_remaining_ms = expiry_ms..=expiry_ms.saturating_add(expiry_ms / 8);

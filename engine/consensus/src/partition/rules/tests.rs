@@ -192,6 +192,18 @@ fn trim_is_exact_and_blocked_by_earlier_cursor() {
     assert_eq!(log.request_receipt(simple_append(1)).unwrap().offset, Offset(30));
 }
 
+/// Seed 19952: the deletion wrote no entry, so it was not replicated.
+#[test]
+fn cursor_that_has_expired_only_by_the_clock_is_deleted_by_an_entry() {
+    let mut log = Partition::new(LogSettings::default());
+    log.request_receipt(cursor("a", Some(0), 100)).unwrap();
+    log.clock.now = log.clock.now.after(core::time::Duration::from_secs(1));
+    log.clock.wall.0 += 1000;
+    let last = log.replica.log().last().index;
+    (0..2).for_each(|_| _ = log.request_receipt(cursor("a", None, 0)).unwrap());
+    assert_eq!(log.replica.log().last().index, last.next());
+}
+
 #[test]
 fn cursors_are_bounded() {
     let mut log = Partition::new(LogSettings::default());

@@ -2,7 +2,7 @@
 
 use super::Run;
 use crate::backups::Backups;
-use crate::checkers::backups::FINISHES;
+use crate::checkers::backups::{FINISHES, holds};
 use crate::checkers::{CheckResult, ensure};
 use crate::testbed::Testbed;
 use crate::time::SECOND;
@@ -51,7 +51,9 @@ pub(super) fn take_last_backup(run: &mut Run) -> CheckResult {
 fn delete_holds(run: &mut Run) -> CheckResult {
     let deadline = run.testbed.now() + STEP_MAX_NS;
     while with_backups(run, Backups::start_deleting_holds)? {
-        ensure(FINISHES, run.testbed.now() < deadline, || "the holds cannot be deleted".into())?;
+        ensure(FINISHES, run.testbed.now() < deadline, || {
+            format!("the holds {:?} cannot be deleted", holds(&run.testbed.checkers).unwrap_or_default())
+        })?;
         wait_until_idle(run, deadline)?;
     }
     Ok(())
