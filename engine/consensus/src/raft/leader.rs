@@ -123,7 +123,11 @@ impl<S: DerivedState> Raft<S> {
             return self.step_down(clock, effects);
         }
         let timeout = self.settings.election_timeout;
-        if self.durability.is_blocked_by_corruption(clock.now, &self.environment, timeout) {
+        // Only a follower can fetch a snapshot, and the member that has the state may be no target for a transfer.
+        let needs_snapshot = self.environment.missing_state && !self.is_sole_member();
+        if needs_snapshot && self.status().transferring_to.is_none()
+            || self.durability.is_blocked_by_corruption(clock.now, &self.environment, timeout)
+        {
             return self.step_down(clock, effects);
         }
         if let Some(mut leading) = self.leading() {

@@ -725,6 +725,7 @@ transcripts! {
     leader_process_ended
     leader_reopened
     leader_with_unapplied_corruption_steps_down
+    leader_without_state_steps_down
     learner_becomes_a_voter
     leases
     log_start
@@ -750,6 +751,7 @@ transcripts! {
     recovery_drops_an_undecidable_entry
     recovery_during_a_transfer
     recovery_is_abandoned
+    recovery_is_overruled_by_an_abandoned_one
     recovery_keeps_committed_entries
     recovery_keeps_learners
     recovery_needs_entries_up_to_snapshot_state

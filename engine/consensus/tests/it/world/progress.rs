@@ -27,6 +27,7 @@ impl World {
         }
         if self.commit_among(&all_nodes)? || (self.recover(&all_nodes) && self.commit_among(&all_nodes)?) {
             self.run_until(&all_nodes, "a member does not catch up", |world| {
+                world.remove_overruled_survivor();
                 world.has_converged(&all_nodes)
             })?;
             self.check_readable(&all_nodes)?;
@@ -80,6 +81,28 @@ impl World {
             self.run(nodes, HEARTBEAT_INTERVAL.max(elapsed / 8));
         }
         Ok(true)
+    }
+
+    /// Removes a member whose replica has become another member in a recovery, if that recovery was given up and the
+    /// old members have then elected a leader. The operator has to replace such a member.
+    fn remove_overruled_survivor(&mut self) {
+        let Some(leader) = self.leader() else { return };
+        let configuration = self.replica(leader).configuration().clone();
+        let is_overruled = |node: &NodeId| {
+            let own_added_at = self.node(node.0).disk.added_at;
+            own_added_at.generation.recovery_epoch().0 > 0
+                && configuration.member(*node).is_some_and(|member| member.added_at < own_added_at)
+        };
+        let Some(overruled) = configuration.members().into_iter().find(is_overruled) else { return };
+        let others = |nodes: &[NodeId]| {
+            Vec::from_iter(nodes.iter().filter(|node| **node != overruled).map(|node| node.0))
+        };
+        self.change_membership(
+            leader,
+            None,
+            &others(configuration.voters()),
+            &others(configuration.learners()),
+        );
     }
 
     /// Whether every running member has committed what the leader has, and has its state. Only a recovery can lose the

@@ -534,7 +534,14 @@ impl World {
         let node = &self.nodes[&id];
         let Some(log) = node.replica.as_ref().map(|replica| replica.log()) else { return };
         // After a snapshot point, the table may be that of an entry that has not arrived yet.
-        if log.unknown_from(Index(1)).is_some() || log.last().index < node.disk.covered_to {
+        let covered_to = node.disk.covered_to;
+        if log.unknown_from(Index(1)).is_some()
+            || log.last().index < covered_to
+            || self
+                .checker
+                .committed_entry(covered_to)
+                .is_some_and(|entry| node.disk.entry(covered_to) != Some(entry))
+        {
             return;
         }
         self.rules.follow(node.disk.log());

@@ -50,6 +50,10 @@ impl World {
             {
                 witness.had_leader_at = now
             }
+            // A leader whose removal of this replica is committed no longer counts on its lease promise.
+            Message::Immediate(ImmediateMessage::Removed { .. }) if replica.leader() == Some(from.node) => {
+                witness.abstains_until = witness.abstains_until.min(now.after(ELECTION_TIMEOUT))
+            }
             // A channel keeps its small messages in order, so the end of a leadership never overtakes its campaign. If
             // this network lets it, the replica need not remember the announcement.
             Message::Immediate(ImmediateMessage::PreVote { generation, .. })

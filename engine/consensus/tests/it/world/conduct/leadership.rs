@@ -189,6 +189,7 @@ impl World {
         };
         let is_recent = |at: Option<Monotonic>| at.is_some_and(|at| now.since(at) < RECENT);
         let must_stay = !replica.log().is_corrupt()
+            && !replica.environment().missing_state
             && node.has_majority(Some(id), |peer| is_recent(peer.answered_at.max(peer.congested_at)));
         let is_healthy = |peer: &Follower| {
             let keeps_up = |disk: DiskState| {
@@ -205,7 +206,8 @@ impl World {
             && node.has_majority(None, |peer| is_healthy(peer) || peer.is_down && self.has_cut_link(id));
         let with_queued_entries = Vec::from_iter(leadership.followers.iter().filter_map(|(member, peer)| {
             let is_queued = peer.congested_at.is_some_and(|at| now.since(at) < ELECTION_TIMEOUT);
-            (is_queued && peer.is_pipelined).then_some(member.node.0)
+            (is_queued && peer.is_pipelined && replica.configuration().contains(*member))
+                .then_some(member.node.0)
         }));
         let first_sent = self.wire.len();
         tick(self);
