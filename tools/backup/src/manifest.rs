@@ -160,7 +160,7 @@ pub(crate) struct SavedState {
 }
 
 /// The summary of a backup.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Summary {
     /// The backup's number within its destination. Prunes also consume numbers, so backup numbers are not consecutive.
     pub backup: u64,

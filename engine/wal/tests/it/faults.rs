@@ -10,7 +10,7 @@ use crate::common::{
 };
 use std::time::Duration;
 use tidelog_io::Wait;
-use tidelog_sim::{DiskFault, DiskFaults, Random, Rate, World};
+use tidelog_sim::{DiskFault, Random, World};
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
 use tidelog_wal::format::BATCHES_START;
 use tidelog_wal::{LostEntries, OpenError, Options, Replay, SlowBatchStats, SlowCause, Wal, WalBusyReason};

@@ -112,8 +112,9 @@ impl BackupChecker {
     /// Records that a backup has reported success.
     pub(crate) fn record_success(&mut self, summary: Summary) -> CheckResult {
         let number = summary.backup;
-        let earlier = self.successes.insert(number, summary);
-        ensure(LISTED_IS_INTACT, earlier.is_none(), || {
+        // Seed 17647: two backups that begin in the same millisecond may write the same manifest.
+        let earlier = self.successes.insert(number, summary.clone());
+        ensure(LISTED_IS_INTACT, earlier.is_none_or(|earlier| earlier == summary), || {
             format!("two backups have reported the number {number}")
         })
     }

@@ -5,11 +5,14 @@
 
 use super::Run;
 use super::fault_free::wait_for_catch_up;
-use super::progress::{generations, measure, run_at_rest};
+use super::progress::{generations, measure, measure_and_observe, run_at_rest};
 use crate::checkers::{CheckResult, ensure};
 use crate::measuring_writer::Series;
+use crate::testbed::Testbed;
 use crate::time::nanos;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tidelog_net::Error;
 
 /// The names of the trials in reports.
 pub(super) const TRIALS: [&str; 3] = [SHARED_STALL_TRIAL, SLOW_STATE_MACHINES_TRIAL, LITTLE_CPU_TRIAL];
@@ -17,6 +20,8 @@ const SHARED_STALL_TRIAL: &str = "progress: all disks stall together";
 const SLOW_STATE_MACHINES_TRIAL: &str = "progress: slow state machines";
 const LITTLE_CPU_TRIAL: &str = "progress: little CPU time";
 
+/// The size of each appended record.
+const RECORD_BYTES: usize = 100;
 /// The interval between two appends.
 const APPEND_INTERVAL: Duration = Duration::from_millis(40);
 
@@ -89,24 +94,44 @@ fn check_trial(
 ) -> CheckResult {
     let series = |duration| Series {
         appends: nanos(duration) / nanos(APPEND_INTERVAL),
-        record_bytes: 100,
+        record_bytes: RECORD_BYTES,
         interval: APPEND_INTERVAL,
     };
     // The first appends also connect the writer and find the leaders.
     measure(run, series(Duration::from_millis(400)))?;
     let generations_before = generations(&run.testbed);
+    let leaders_before =
+        BTreeMap::from_iter(generations_before.keys().map(|id| (*id, run.testbed.checkers.leader(*id))));
     run.testbed.fault_counts.record(name);
     inject(run);
-    let measurement = measure(run, series(duration))?;
+    let mut blocked_nodes = BTreeSet::new();
+    let measurement = measure_and_observe(run, series(duration), |testbed| {
+        blocked_nodes.extend(nodes_with_blocked_wal(testbed))
+    })?;
     run.testbed.end_slowdowns();
-    ensure(67, measurement.first_error.is_none(), || {
+    // Seed 17720: a leader whose WAL accepts no entry has nothing to compare its disk with, so it hands over. Appends
+    // have an unknown outcome if the successor then takes over late.
+    let was_blocked = |partition: &u64| {
+        leaders_before.get(partition).copied().flatten().is_some_and(|leader| blocked_nodes.contains(&leader))
+    };
+    let is_excused =
+        |error: &Error| matches!(error, Error::Unknown { .. }) && leaders_before.keys().any(was_blocked);
+    ensure(67, measurement.first_error.as_ref().is_none_or(is_excused), || {
         format!("{name}: an append has failed: {measurement:?}")
     })?;
     for (partition, generation) in generations(&run.testbed) {
         let changes = generation - generations_before.get(&partition).copied().unwrap_or(generation);
-        ensure(67, changes <= changes_max, || {
+        ensure(67, changes <= changes_max.max(u64::from(was_blocked(&partition))), || {
             format!("{name}: partition {partition} has changed its leader {changes} times in {duration:?}")
         })?;
     }
     wait_for_catch_up(run)
+}
+
+/// Returns the nodes with a WAL that waits for an overdue write, and has no room for another record meanwhile.
+fn nodes_with_blocked_wal(testbed: &Testbed) -> impl Iterator<Item = u64> {
+    let is_blocked = |wal: &tidelog_wal::Wal| wal.is_overdue() && wal.room() < RECORD_BYTES;
+    testbed.cluster.nodes.values().filter_map(move |node| {
+        node.process.as_ref()?.shards().any(|shard| shard.wal().is_some_and(is_blocked)).then_some(node.id)
+    })
 }

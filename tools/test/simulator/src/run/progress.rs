@@ -92,9 +92,21 @@ fn replicas_of(testbed: &Testbed, partition: u64) -> impl Iterator<Item = &Repli
 
 /// Lets the measuring writer send a series, and returns the result.
 pub(super) fn measure(run: &mut Run, series: Series) -> Result<Measurement, Violation> {
+    measure_and_observe(run, series, |_| {})
+}
+
+/// Like [`measure`], and calls `observe` after each event.
+pub(super) fn measure_and_observe(
+    run: &mut Run,
+    series: Series,
+    mut observe: impl FnMut(&Testbed),
+) -> Result<Measurement, Violation> {
     let result = |testbed: &Testbed| testbed.measuring_writer.as_ref()?.measurement().cloned();
     run.testbed.measuring_writer.iter_mut().for_each(|writer| writer.start(series));
-    run.run_within(SERIES_MAX_NS, |testbed| result(testbed).is_some())?;
+    run.run_within(SERIES_MAX_NS, |testbed| {
+        observe(testbed);
+        result(testbed).is_some()
+    })?;
     match result(&run.testbed) {
         Some(measurement) => Ok(measurement),
         None => violated(18, format!("{series:?} does not end")),
