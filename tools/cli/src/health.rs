@@ -294,7 +294,8 @@ pub(crate) fn served_leaders(reports: &[NodeReport]) -> Vec<&PartitionStatus> {
 }
 
 /// Returns the reason why `nodes` must not be stopped now, or `None` if that is safe. It is safe if every partition in
-/// which they vote can be served without them, and keeps a working copy of its state.
+/// which they vote can be served without them, keeps a working copy of its state, and has no other voter whose state
+/// machine is still replaying its log.
 pub(crate) fn reason_not_to_stop(reports: &[NodeReport], nodes: &[NodeId]) -> Option<String> {
     let view = ClusterView::new(reports);
     if view.reachable.is_empty() || !reports.iter().any(|report| nodes.contains(&report.status.node)) {
@@ -325,6 +326,10 @@ pub(crate) fn reason_not_to_stop(reports: &[NodeReport], nodes: &[NodeId]) -> Op
     (dependent_count > 0)
         .then(|| describe_partitions(dependent_count, &dependent, "would have no quorum").1)
         .or_else(|| (!losing_state.is_empty()).then(describe_state_loss))
+        .or_else(|| {
+            let node = view.replaying_peer_of(nodes)?;
+            Some(format!("the state machines of node {node} have not caught up since it started"))
+        })
 }
 
 /// Describes `total` partitions that have `problem`. Only the partitions in `reported` can be named, because no
@@ -482,6 +487,23 @@ impl<'a> ClusterView<'a> {
             }
         }
         view
+    }
+
+    /// Returns another node that runs the state machine of a partition in which one of `nodes` votes, and that is not
+    /// ready yet by the rule of `/readyz`.
+    fn replaying_peer_of(&self, nodes: &[NodeId]) -> Option<NodeId> {
+        let is_shared = |replica: &PartitionStatus| {
+            replica.applied.is_some() && replica.voters.iter().any(|voter| nodes.contains(voter))
+        };
+        let is_replaying = |status: &&&NodeStatus| {
+            !nodes.contains(&status.node)
+                && status.reports.iter().any(|report| !report.has_caught_up)
+                && status
+                    .partitions
+                    .iter()
+                    .any(|replica| replica.partition != PartitionId::CORE && is_shared(replica))
+        };
+        self.reachable.values().find(is_replaying).map(|status| status.node)
     }
 
     /// Reports why the replicas of an offline or drained node are not being re-replicated.
@@ -1124,6 +1146,19 @@ pub(crate) mod tests {
         for reports in [lagging, corrupt, joint] {
             assert_eq!(may_stop(&reports), [false, false, true, true, false]);
         }
+    }
+
+    /// Regression test: a rolling restart that followed the manual stopped the last node that had replayed its log.
+    #[test]
+    fn node_may_not_stop_while_a_peer_replays_its_log() {
+        let mut reports = cluster();
+        let may_stop = |reports: &[NodeReport]| {
+            [1, 2, 4].map(|node| reason_not_to_stop(reports, &[NodeId(node)]).is_none())
+        };
+        reports[1].status.partitions[0].applied = Some(Default::default());
+        assert_eq!(may_stop(&reports), [false, true, true]);
+        reports[1].status.reports[0].has_caught_up = true;
+        assert_eq!(may_stop(&reports), [true; 3]);
     }
 
     #[test]
