@@ -147,7 +147,7 @@ impl Snapshots {
 
     /// Describes a snapshot that keeps failing, or a peer's snapshot that makes no progress.
     pub(crate) fn problem(&self, now: Monotonic) -> Option<String> {
-        self.failures.problem(now).or_else(|| self.receiver.problem())
+        self.failures.problem(now).or_else(|| self.streams.problem(now)).or_else(|| self.receiver.problem())
     }
 
     /// Handles an admin request for a snapshot. The snapshot covers the entries that have been applied when it starts.

@@ -37,8 +37,6 @@ impl SnapshotFailures {
         let (partition, (since, reason)) =
             self.0.iter().find(|(_, (since, _))| now.since(*since) >= ALARM_AFTER)?;
         let seconds = now.since(*since).as_secs();
-        Some(format!(
-            "the snapshots of partition {partition} have failed for {seconds} s, so its log grows: {reason}"
-        ))
+        Some(format!("the snapshots of partition {partition} have failed for {seconds} s: {reason}"))
     }
 }

@@ -4,6 +4,7 @@
 //! chunks of its [window](super::window), so the transfer can resume after a broken channel. A peer that requests any
 //! other offset gets a new snapshot from the beginning.
 
+use super::failures::SnapshotFailures;
 use super::format::SnapshotHeader;
 use super::serve::{ChunkRequest, ROOM_MIN};
 use super::source::{EncodedParts, SnapshotSource};
@@ -26,7 +27,12 @@ const CHANNEL_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The snapshots that a shard's state machines are streaming to peers.
 #[derive(Default)]
-pub(super) struct PeerStreams(Vec<PeerStream>);
+pub(super) struct PeerStreams {
+    streams: Vec<PeerStream>,
+    /// The streams that keep failing. A peer retries at once, so a failure is forgotten unless it is repeated.
+    failures: SnapshotFailures,
+    last_failed_at: Monotonic,
+}
 
 struct PeerStream {
     partition: PartitionId,
@@ -57,9 +63,9 @@ impl PeerStreams {
     ) -> Option<SnapshotMessage> {
         let now = cx.clock.now;
         let existing_stream =
-            self.0.extract_if(.., |stream| (stream.partition, stream.to) == (partition, to)).next();
+            self.streams.extract_if(.., |stream| (stream.partition, stream.to) == (partition, to)).next();
         let stream = existing_stream.filter(|stream| stream.covered.index >= min_index).and_then(|stream| stream.resume_stream(covered, offset)).or_else(|| {
-            let input = (self.0.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(min_index))??;
+            let input = (self.streams.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(min_index))??;
             tracing::info!(%partition, to = %to.node, covered = %input.covered.index, "started streaming a snapshot to a peer");
             tidelog_types::Branch::SnapshotStreamed.mark();
             let header = SnapshotHeader { partition, covered: input.covered, cluster: cx.cluster.tag };
@@ -78,21 +84,26 @@ impl PeerStreams {
         });
         let Some(mut stream) = stream else { return Some(SnapshotMessage::Unavailable) };
         // The streams retain their windows in memory, so the limit is divided among them.
-        let ahead_bytes_max = conditions.ahead_bytes_max / (self.0.len() as u64 + 1);
+        let ahead_bytes_max = conditions.ahead_bytes_max / (self.streams.len() as u64 + 1);
         stream.window.on_request(stream.acked_offset, SendConditions { ahead_bytes_max, ..conditions });
         replica.snapshots().record_fetcher(now, to.node, stream.covered.index);
         let is_producing = stream.chunks.is_empty();
-        self.0.push(PeerStream { last_request_at: now, ..stream });
+        self.streams.push(PeerStream { last_request_at: now, ..stream });
         is_producing.then_some(SnapshotMessage::Producing)
     }
 
+    /// Describes a partition whose streams have failed for a long time, and still do.
+    pub(super) fn problem(&self, now: Monotonic) -> Option<String> {
+        self.failures.problem(self.last_failed_at).filter(|_| now.since(self.last_failed_at) < IDLE_TIMEOUT)
+    }
+
     pub(super) fn has_work(&self) -> bool {
-        !self.0.is_empty()
+        !self.streams.is_empty()
     }
 
     /// The time of the next step that is not triggered by an apply thread, which encodes the chunks.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
-        self.0
+        self.streams
             .iter()
             .map(|stream| stream.retry_at.unwrap_or(stream.last_request_at.after(IDLE_TIMEOUT)))
             .min()
@@ -101,12 +112,16 @@ impl PeerStreams {
     /// Sends the chunks that peers are waiting for, and ends the streams that have failed, timed out or lost their
     /// replica.
     pub(super) fn run(&mut self, cx: &mut Context<'_>, partitions: &Partitions) {
-        self.0.retain_mut(|stream| {
+        self.streams.retain_mut(|stream| {
             let replica =
                 partitions.get(stream.partition).filter(|_| cx.clock.now.since(stream.last_request_at) < IDLE_TIMEOUT);
             replica.is_some_and(|replica| {
                 let Err(reason) = stream.send(cx, replica) else { return true };
                 tracing::warn!(partition = %stream.partition, %reason, "failed to stream a snapshot to a peer");
+                if cx.clock.now.since(std::mem::replace(&mut self.last_failed_at, cx.clock.now)) >= IDLE_TIMEOUT {
+                    self.failures = SnapshotFailures::default();
+                }
+                self.failures.record(stream.partition, &reason, cx.clock.now);
                 cx.network.peers().send_snapshot(replica.replica(), stream.to, SnapshotMessage::Unavailable, Vec::new());
                 false
             })

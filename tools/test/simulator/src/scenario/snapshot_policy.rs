@@ -132,3 +132,20 @@ fn failing_snapshots_raise_an_alarm_until_one_succeeds() {
         assert!(!has_alarm(s, 2));
     });
 }
+
+/// Regression test: only the snapshots that a node took for itself could raise the alarm.
+#[test]
+fn failing_snapshots_for_a_peer_raise_an_alarm_on_the_senders() {
+    scenario_with(states_on_disk, |s| {
+        make_node_3_need_snapshot(s, &[P0]);
+        [1, 2]
+            .into_iter()
+            .for_each(|node| s.testbed.borrow().cluster.nodes[&node].journal.set_fails_snapshots(true));
+        s.start(3);
+        s.run_for(secs(14));
+        assert_eq!([1, 2].map(|node| has_alarm(s, node)), [true; 2]);
+        s.testbed.borrow_mut().end_slowdowns();
+        s.run_for(secs(12));
+        assert!(has_caught_up(s, P0) && !has_alarm(s, 1) && !has_alarm(s, 2));
+    });
+}
