@@ -11,6 +11,7 @@ use crate::reads::Target;
 use crate::status::NodeStatus;
 use crate::{Client, ClientRequest, Error, NodeId, PartitionId, Pending, Reply, RequestError};
 use core::pin::Pin;
+use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Poll;
 use core::time::Duration;
 use tidelog_metadata::Command;
@@ -348,12 +349,19 @@ impl AdminCall {
         let clock = &self.admin.client.shared.clock;
         let admission = AdmissionId(clock.unique_id());
         self.deadline = self.deadline.max(clock.now().after(ADMISSION_TIME_MIN));
+        let was_admitted = AtomicBool::new(false);
         self.retry(|| async {
             // The admission is repeated at each poll, because the node may lose its new data directory too, and must
             // then be admitted again.
-            self.request(ClientRequest::admit_as(admission, node, address.clone(), replaces)).await?;
+            let request = ClientRequest::admit_as(admission, node, address.clone(), replaces);
+            let result = self.request(request).await.map(drop).map_err(StepFailure::from);
+            // The leader looks the node up again every few seconds, and rejects the request meanwhile. That is not
+            // worth reporting unless it lasts.
+            let is_routine = was_admitted.swap(result.is_ok(), Ordering::Relaxed)
+                && matches!(result, Err(StepFailure::Retry(_)));
+            let result = if is_routine { result } else { Ok(result?) };
             match self.progress(node).await? {
-                progress @ NodeProgress { lost_partitions: 0, .. } => Ok(progress),
+                progress @ NodeProgress { lost_partitions: 0, .. } => result.map(|()| progress),
                 NodeProgress { lost_partitions: lost, partitions: total, lost_bytes, .. } => {
                     Err(still_moving(
                         lost,
