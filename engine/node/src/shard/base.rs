@@ -280,7 +280,7 @@ impl ShardBase {
         if let Some(disk) = self.services.disk.space.last_report()
             && let Some(sizes) = self.services.modify().monitor.take_sizes()
         {
-            self.control_host().report_sizes(sizes, disk, wal.wal_bytes(), shard_events);
+            self.control_host().report_sizes(sizes, disk, wal, shard_events);
         }
     }
 

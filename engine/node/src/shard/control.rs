@@ -5,6 +5,7 @@
 use super::network::Network;
 use super::open_wal::OpenWal;
 use super::stop::StopState;
+use super::wal_state::WalView;
 use crate::control::{
     AdmissionAction, BalancerView, ClusterNodes, ControlActions, ControlPlane, CoreView, MemberChange,
     ReplicaSizes, ReplicaView, ReplicaViews, check_members, placement_nodes,
@@ -12,7 +13,7 @@ use crate::control::{
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::identity::ExclusionReason;
 use crate::model::options::Options;
-use crate::model::space::{ShardSpace, SpaceRequirement};
+use crate::model::space::ShardSpace;
 use crate::model::transport::LookupId;
 use crate::model::transport::ReportedExclusion;
 use crate::model::view::{NodeView, ShardEvent};
@@ -160,13 +161,15 @@ impl ControlHost<'_> {
         &mut self,
         sizes: ReplicaSizes,
         disk: Space,
-        wal_file_bytes: u64,
+        wal: WalView<'_>,
         shard_events: &mut Vec<ShardEvent>,
     ) {
+        let segment_bytes =
+            wal.as_open().map_or(self.options.wal.segment_size, |open| open.wal.segment_bytes());
         let space = ShardSpace {
             disk,
-            wal_file_bytes,
-            used_bytes: sizes.bytes.saturating_add(SpaceRequirement::for_shard(self.options).min_bytes),
+            wal_file_bytes: wal.wal_bytes(),
+            used_bytes: sizes.bytes.saturating_add(tidelog_wal::Options::disk_bytes_min(segment_bytes)),
             is_full: self.control.balancer.debounced_disk_full(self.clock.now),
         };
         self.control.controller.report_space(space, shard_events);

@@ -74,8 +74,7 @@ impl DiskWatch {
             wal.check_segment(io);
         }
         if let Some(free_bytes) = wal.free_bytes()
-            && let Some(event) =
-                self.space.observe(free_bytes, wal.needed_bytes(), self.options.wal.segment_size)
+            && let Some(event) = self.space.observe(free_bytes, wal.needed_bytes(), wal.segment_bytes())
         {
             events.publish(event);
         }

@@ -55,6 +55,11 @@ impl Wal {
         self.shared.options.needed_bytes()
     }
 
+    /// The current length of new segments, which is at most [`crate::Options::segment_bytes`].
+    pub const fn segment_bytes(&self) -> u64 {
+        self.shared.options.segment_bytes
+    }
+
     /// The total size of the WAL's segments and sorted segments in bytes, including the prepared segments.
     pub fn disk_bytes(&self) -> u64 {
         self.shared.files.bytes() + self.shared.allocator.ready_bytes()
