@@ -196,7 +196,10 @@ impl CostCase {
              [wal]\nsegment_size = \"16MiB\"\n",
             nodes.join(", ")
         );
-        Config::parse(&text, "the case").expect("the case's configuration is valid")
+        let mut config = Config::parse(&text, "the case").expect("the case's configuration is valid");
+        // A case is too short for the segments to grow, and stands for a node that has been running under its load.
+        config.wal.start_small = false;
+        config
     }
 }
 

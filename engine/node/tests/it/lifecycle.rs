@@ -319,7 +319,8 @@ fn engine_uses_little_disk_until_log_grows() {
     (config.node.shards, config.wal.segment_size) = (1, 16 << 20);
     for _ in 0..3 {
         tidelog::open(config.clone()).wait().unwrap().close().wait().unwrap();
-        assert!(segment_lengths(dir.path()).iter().sum::<u64>() < 33 << 20);
+        let lengths = segment_lengths(dir.path());
+        assert!(lengths.len() <= 5 && lengths.iter().all(|bytes| *bytes < 9 << 20), "{lengths:?}");
     }
     let engine = tidelog::open(config.clone()).wait().unwrap();
     let partition = engine.replica(PartitionId(0));
