@@ -190,6 +190,9 @@ impl Cluster {
         if self.upgraded.contains(&id) {
             options.feature_level += 1;
         }
+        if self.profile.resizes_segments {
+            options.starts_small = self.nodes[&id].boots.is_multiple_of(2);
+        }
         options
     }
 

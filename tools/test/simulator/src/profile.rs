@@ -130,6 +130,9 @@ pub(crate) struct Profile {
     batches_in_flight: usize,
     tuning: Tuning,
     batch_size: BatchSize,
+    /// Whether the length of segments follows the load after every second start of a node. Few seeds write enough for
+    /// it to grow, so the other starts bring back the full length, from which it shrinks again.
+    pub(crate) resizes_segments: bool,
     cache_bytes: usize,
     checkpoint_every: u64,
     /// The number of empty segments that a WAL prepares in advance.
@@ -243,6 +246,7 @@ impl Profile {
             batches_in_flight: if random.below(4) == 0 { 2 } else { 1 },
             tuning: Tuning::DEFAULT,
             batch_size: BatchSize::Medium,
+            resizes_segments: false,
             // A small cache forces disk reads. Otherwise injected corruption would go unnoticed.
             cache_bytes: 64 << 10,
             spare_segments: usize::try_from(random.between((1, 2))).unwrap_or(1),
@@ -532,6 +536,7 @@ impl Profile {
     pub(crate) const fn segment_bytes(&self) -> u64 {
         let batch_bytes = self.batch_bytes_max() as u64;
         8192 + match self.batch_size {
+            BatchSize::Small if self.resizes_segments => 3 * batch_bytes,
             BatchSize::Small => 2 * batch_bytes,
             BatchSize::Medium => 5 * batch_bytes / 2,
             BatchSize::Large => 3 * batch_bytes,

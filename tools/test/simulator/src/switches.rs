@@ -64,6 +64,7 @@ pub(crate) const NAMES: &[&str] = &[
     "member-changes",
     "pause-leader",
     "replacement",
+    "resized-segments",
     "restart-while-full",
     "retention-by-age",
     "retention-by-size",

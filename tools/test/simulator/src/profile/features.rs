@@ -11,6 +11,7 @@ impl Profile {
     /// Adds the features whose switches are on, as far as the cluster can have them together.
     pub(crate) fn add_features(&mut self, switches: &Switches) {
         self.choose_sizes(switches);
+        self.resizes_segments = switches.is_on("resized-segments", 15);
         self.choose_retention(switches);
         self.choose_workloads(switches);
         self.choose_operations(switches);
