@@ -227,6 +227,11 @@ impl PartitionMap {
         }
     }
 
+    /// The lowest id that a partition can get from now on.
+    pub fn next_partition_id(&self) -> PartitionId {
+        self.ids.next()
+    }
+
     /// Returns a log by its id.
     pub fn log(&self, id: LogId) -> Option<&LogInfo> {
         self.catalog.get(id)

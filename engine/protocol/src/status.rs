@@ -66,6 +66,10 @@ pub struct NodeStatus {
     /// The version of the partition map that all shards of the node have, if they have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub map_version: Option<u64>,
+    /// The node has started its initial replicas of all partitions with a lower ID. It may still start a replica of any
+    /// other partition, once its copy of the catalog has caught up.
+    #[serde(default)]
+    pub started_below: PartitionId,
     /// Peers to which the node has an established connection.
     pub connected: Vec<NodeId>,
     /// The node's replicas, limited to the requested range of partitions.

@@ -114,6 +114,15 @@ impl CatalogFollower {
         })
     }
 
+    /// Returns the lowest ID of a partition whose initial replica the shard may still start.
+    pub(super) fn started_below(&self) -> PartitionId {
+        let pending_start = self.steps.iter().find_map(|step| match step {
+            CatalogStep::Start(id) => Some(*id),
+            _ => None,
+        });
+        pending_start.unwrap_or_else(|| self.map().map_or(PartitionId(0), PartitionMap::next_partition_id))
+    }
+
     fn should_start(&self, entry: &PartitionEntry) -> bool {
         entry.created_version > self.mark.version && entry.starts_on(self.local_node.0, self.local_node.1)
     }
@@ -226,6 +235,19 @@ pub(super) mod tests {
             [CatalogStep::WriteMark(mark_of(&map_after_delete)), Drop(id)]
         );
         assert!(!follower.awaits_partition(id));
+    }
+
+    #[test]
+    fn partition_counts_as_started_only_after_its_step() {
+        let (id, [map_before_create, map_with_log, _]) = history();
+        let mut follower = CatalogFollower::new(LOCAL_NODE, CatalogMark::default(), BTreeSet::new());
+        assert_eq!(follower.started_below(), PartitionId(0));
+        run_steps(&mut follower, &map_before_create, Presence::Absent);
+        assert_eq!(follower.started_below(), id);
+        follower.follow(&map_with_log, |_| Presence::Absent);
+        assert_eq!(follower.started_below(), id);
+        follower.complete_step();
+        assert!(follower.started_below() > id);
     }
 
     #[test]

@@ -27,7 +27,8 @@ use tidelog_types::{Generation, Index, NodeId, PartitionId, Position, is_before_
 pub enum RecoveryOutlook {
     /// The partition has a leader.
     Works,
-    /// A majority of the voters responds, and can elect a leader by itself.
+    /// A majority of the voters responds, and can elect a leader by itself. Voters of a new partition may first need a
+    /// leader of the consistent core, from which they learn of the partition.
     Waits,
     /// The quorum is lost. One of the surviving replicas can continue.
     Recoverable,
@@ -483,7 +484,10 @@ impl PartitionPlan {
             |end: Position| skipping_replica.is_some_and(|(_, skipping)| end.index < skipping.high_water);
         let best_replica =
             best_replica(&replicas, &members, &commits).filter(|(.., end)| !loses_more_than_skip(*end));
-        let has_majority = is_majority(&members, has_active_replica);
+        // Voters that have yet to start their replicas would elect a leader of their own after a recovery.
+        let has_majority = is_majority(&members, |node| {
+            has_active_replica(node) || nodes.may_start_replica(node, partition)
+        });
         let outcome = match best_replica {
             _ if leader.is_some() => RecoveryOutlook::Works,
             _ if has_majority && !is_blocked_by_corruption(&members, &replicas) => RecoveryOutlook::Waits,

@@ -7,6 +7,12 @@ use crate::status::{NodeStatus, PartitionStatus};
 use std::collections::BTreeMap;
 use tidelog_types::PartitionId;
 
+/// Whether a node is fully in service, and so has reported all of its replicas. Such a node reports no reason to wait,
+/// has all of its shards running, and is not excluded for having lost acknowledged entries.
+pub(super) fn is_in_service(node: &NodeStatus) -> bool {
+    node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.excluded)
+}
+
 /// The replicas on the nodes that have responded, by partition.
 pub(super) struct ReplicaIndex<'a> {
     nodes: Vec<&'a NodeStatus>,
@@ -43,6 +49,13 @@ impl<'a> ReplicaIndex<'a> {
 
     pub(super) fn has_responded(&self, node: u64) -> bool {
         self.nodes.iter().any(|status| status.node.get() == node)
+    }
+
+    /// Whether a node has not learned of a partition's creation yet, and so may still start an initial replica of it.
+    pub(super) fn may_start_replica(&self, node: u64, partition: u64) -> bool {
+        let is_behind =
+            |status: &&NodeStatus| status.node.get() == node && status.started_below.get() <= partition;
+        !self.is_core(partition) && self.nodes.iter().copied().find(is_behind).is_some_and(is_in_service)
     }
 
     /// Whether the partition is the consistent core.

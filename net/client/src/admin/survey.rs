@@ -5,6 +5,7 @@
 //! A node that was down does not know the nodes that joined meanwhile, and one of those may have the newest log. So any
 //! evidence of a node that the survey did not query blocks a recovery.
 
+use super::replicas::is_in_service;
 use super::{Nodes, RecoveryError};
 use crate::placement::PartitionView;
 use crate::status::NodeStatus;
@@ -79,13 +80,9 @@ impl Survey {
         partitions
     }
 
-    /// Returns the nodes that are fully in service, and so have reported all of their replicas. Such a node reports no
-    /// reason to wait, has all of its shards running, and is not excluded for having lost acknowledged entries.
+    /// Returns the nodes that are [in service](is_in_service).
     pub(super) fn serving(&self) -> Nodes {
-        let serves = |node: &&NodeStatus| {
-            node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.excluded)
-        };
-        self.statuses.iter().filter(serves).map(|node| node.node.get()).collect()
+        self.statuses.iter().filter(|node| is_in_service(node)).map(|node| node.node.get()).collect()
     }
 
     /// Fails if there is evidence of a node that the survey does not include.

@@ -102,6 +102,24 @@ fn excluded_replica_does_not_count_as_surviving_voter() {
     );
 }
 
+/// Seed 21070: the core had no leader, so two of three voters had not started their initial replicas. The partition was
+/// recovered on the third, and the other two later elected a second leader.
+#[test]
+fn voters_that_have_yet_to_start_their_replicas_prevent_a_recovery() {
+    let outlook = |change: fn(&mut NodeStatus)| {
+        let mut nodes = [1, 2, 3].map(|id| survivor(id, &[1, 2, 3], 90));
+        for node in &mut nodes[1..] {
+            node.partitions.clear();
+            node.scrub = vec![Default::default()];
+            change(node);
+        }
+        partition_plan_for(&nodes).outcome
+    };
+    assert_eq!(outlook(|_| {}), RecoveryOutlook::Waits);
+    assert_eq!(outlook(|node| node.started_below = PartitionId(1)), RecoveryOutlook::Recoverable);
+    assert_eq!(outlook(|node| node.waiting = "the disk was wiped".into()), RecoveryOutlook::Recoverable);
+}
+
 /// A learner that misses a recovery does not follow the new leader by itself. Regression test: a learner that was
 /// paused during the recovery lagged forever, and so did the grants of the consistent core.
 #[test]

@@ -129,6 +129,7 @@ impl<'a> StatusView<'a> {
             cluster_partitions: self.node.map.as_ref().map_or(0, |map| map.first_log_partition_count()),
             core_partition: Some(PartitionId::CORE),
             map_version: self.node.map.as_ref().map(|map| map.version()),
+            started_below: self.state.as_open().map_or(PartitionId(0), |open| open.catalog.started_below()),
             feature_level: self.node.feature_level,
             feature_level_supported: self.options.feature_level,
             replication: self.node.map.as_ref().map_or(0, |map| map.replication() as u32),
@@ -495,6 +496,7 @@ fn merge_queues(merged: &mut Vec<QueueStatus>, other: Vec<QueueStatus>) {
 fn merge_status(merged: &mut NodeStatus, other: NodeStatus) {
     merged.partitions.extend(other.partitions);
     merged.map_version = merged.map_version.min(other.map_version);
+    merged.started_below = merged.started_below.min(other.started_below);
     merged.next_partition = merged.next_partition.into_iter().chain(other.next_partition).min();
     merged.connected.extend(other.connected);
     merged.connected.sort_unstable();
