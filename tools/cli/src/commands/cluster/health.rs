@@ -24,7 +24,8 @@ is 1, and the output lists the problems. The check includes the consistent core.
 `tidelog status`.
 
 In a rolling restart, use --can-stop before you stop each node. The exit code is then 0 if every partition keeps a \
-working quorum without that node, or without all nodes of that host.";
+working quorum without that node, or without all nodes of that host. The state machines of the other nodes must also \
+have caught up since those nodes started.";
 
 /// The maximum number of lines of findings. With the summary and the result of `--can-stop`, the output has ten lines.
 const FINDING_LINES_MAX: usize = 8;
