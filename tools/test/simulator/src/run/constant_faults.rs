@@ -106,7 +106,9 @@ fn check_trial(
     inject(run);
     let mut blocked_nodes = BTreeSet::new();
     let measurement = measure_and_observe(run, series(duration), |testbed| {
-        blocked_nodes.extend(nodes_with_blocked_wal(testbed))
+        if name == SHARED_STALL_TRIAL {
+            blocked_nodes.extend(nodes_with_blocked_wal(testbed));
+        }
     })?;
     run.testbed.end_slowdowns();
     // Seed 17720: a leader whose WAL accepts no entry has nothing to compare its disk with, so it hands over. Appends

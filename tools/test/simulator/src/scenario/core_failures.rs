@@ -185,8 +185,8 @@ fn random_commands_yield_same_state_after_restart() {
     });
 }
 
-/// Seed 17108: a leader retains its snapshot for some time after a peer has fetched it. Meanwhile it told a halted node
-/// that it was producing a newer one, so that node did not ask the other peers.
+/// Seed 17108: a leader retains its snapshot for some time after a peer has fetched it. Meanwhile it reported to a
+/// halted node that it was producing a newer one, so that node did not ask the other peers.
 #[test]
 fn halted_core_gets_a_snapshot_while_the_leader_retains_its_own_for_another_peer() {
     let configure = |profile: &mut Profile| {
