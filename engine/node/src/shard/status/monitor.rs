@@ -77,6 +77,10 @@ pub(in crate::shard) struct Monitor {
     scan: ReplicaScan,
     /// How far the shard is from being ready after the start of its node. It stays `Done` once it has reached that.
     catch_up: CatchUp,
+    /// The time of the last report for which the scan found a replica that could still catch up.
+    catching_up_at: Monotonic,
+    /// How long a node that has just regained its network needs to hear from the leaders.
+    leader_contact_time: Duration,
     next_scan_at: Monotonic,
     next_report_at: Monotonic,
     last_report: Arc<ShardReport>,
@@ -102,6 +106,8 @@ impl Monitor {
             local_node: options.node,
             scan: ReplicaScan::default(),
             catch_up: CatchUp::InProgress,
+            catching_up_at: Monotonic(0),
+            leader_contact_time: 2 * options.replication.election_timeout,
             next_scan_at: Monotonic(0),
             next_report_at: Monotonic(0),
             last_report: empty_report,
@@ -153,7 +159,17 @@ impl Monitor {
         if is_report_due && self.catch_up != CatchUp::Done {
             let has_all_replicas =
                 self.scan.last.is_complete && !map.is_some_and(|map| awaits_replicas(self.local_node, map));
-            self.catch_up = if has_all_replicas { self.scan.last.catch_up } else { CatchUp::InProgress };
+            let catch_up = if has_all_replicas { self.scan.last.catch_up } else { CatchUp::InProgress };
+            if catch_up == CatchUp::InProgress {
+                self.catching_up_at = now;
+            }
+            // After a time without peers, every partition seems to have lacked a leader for long.
+            let may_hear_from_leader =
+                now.since(self.catching_up_at) < REPORT_INTERVAL + self.leader_contact_time;
+            self.catch_up = match catch_up {
+                CatchUp::AwaitsLeader if may_hear_from_leader => CatchUp::InProgress,
+                other => other,
+            };
         }
         is_report_due
     }
