@@ -634,11 +634,12 @@ impl RecoveryPlan {
     ///
     /// # Errors
     /// If no node has responded, or if there is no such partition.
-    pub fn new(survey: Survey, only: Option<u64>) -> Result<RecoveryPlan, RecoveryError> {
+    pub fn new(mut survey: Survey, only: Option<u64>) -> Result<RecoveryPlan, RecoveryError> {
         if survey.statuses.is_empty() {
             let reason = "no node of the cluster is reachable".into();
             return Err(RecoveryError::new(reason, "run `tidelog status` to see which nodes are up"));
         }
+        survey.ignore_core_of_removed_nodes();
         let mut selected = survey.partitions();
         selected.retain(|partition| only.is_none_or(|only| only == *partition));
         if let Some(only) = only.filter(|_| selected.is_empty()) {

@@ -11,6 +11,7 @@ use crate::placement::PartitionView;
 use crate::status::NodeStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_metadata::PartitionLifecycle;
+use tidelog_protocol::ReplicaRole;
 use tidelog_types::{NodeId, PartitionId};
 
 /// The responses of all nodes, collected at about the same time.
@@ -45,6 +46,16 @@ impl Survey {
             {
                 self.map.insert(view.partition.get(), view);
             }
+        }
+    }
+
+    /// Drops the learners of the consistent core that run on removed nodes. The cluster closes its connections to such
+    /// a node, so the learner may never hear of its removal, and a recovery would add it to the cluster again.
+    pub(super) fn ignore_core_of_removed_nodes(&mut self) {
+        for node in self.statuses.iter_mut().filter(|node| self.removed.contains(&node.node.get())) {
+            node.partitions.retain(|replica| {
+                replica.partition != PartitionId::CORE || replica.role != ReplicaRole::Learner
+            });
         }
     }
 

@@ -562,17 +562,18 @@ fn survivor_without_replica_of_core_stays_in_cluster() {
     }
 }
 
+/// The removed node may or may not have received the notice that makes it drop its replica of the core.
 #[test]
 fn recovery_does_not_add_removed_node_that_still_runs() {
     scenario_with(with_nodes(4), |s| {
         s.run_for(secs(2));
         s.remove(4);
-        s.wait_until(WAIT_TIMEOUT, "node 4 has no replicas", || s.status(4).partitions.is_empty());
-        s.run_for(secs(1));
+        s.run_for(secs(3));
         [2, 3].into_iter().for_each(|node| s.kill(node));
         apply(s, [2, 3]).unwrap();
         assert!(plan(s).partitions.iter().all(PartitionPlan::is_healthy));
-        assert!(!s.has_replica(4, CORE));
+        let core = s.status(1).partitions.into_iter().find(|replica| replica.partition == CORE).unwrap();
+        assert_eq!((core.voters, core.learners), (vec![NodeId(1)], Vec::new()));
     });
 }
 
