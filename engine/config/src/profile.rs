@@ -52,6 +52,18 @@ pub static PROFILES: &[Profile] = &[
         settings: &[("replication.heartbeat", "100ms"), ("replication.election_timeout", "1s")],
     },
     Profile {
+        name: "network-volume",
+        kind: ProfileKind::Device,
+        summary: "A cloud volume that takes about a millisecond for a write, and serves several at once. A shard keeps \
+                  four writes in flight, which lowers the latency and costs CPU time. The timeouts are those of \
+                  `cloud-ssd`.",
+        settings: &[
+            ("wal.in_flight", "4"),
+            ("replication.heartbeat", "100ms"),
+            ("replication.election_timeout", "1s"),
+        ],
+    },
+    Profile {
         name: "nvme",
         kind: ProfileKind::Device,
         summary: "A local NVMe disk. At 1 GB/s the default segment and cache fill in 67 ms, and these larger ones in \
@@ -83,9 +95,11 @@ pub static PROFILES: &[Profile] = &[
         name: "latency",
         kind: ProfileKind::Goal,
         summary: "The lowest append latency, and fast failover. Shards and callers busy-poll instead of sleeping, \
-                  which needs idle CPUs. The timeouts need a quiet network; the Raft paper recommends 150 to 300 ms.",
+                  which needs idle CPUs. Busy shards start their own writes, so a hung disk can freeze one. The \
+                  timeouts need a quiet network; the Raft paper recommends 150 to 300 ms.",
         settings: &[
             ("io.spin", "500us"),
+            ("io.inline_writes", "true"),
             ("replication.heartbeat", "20ms"),
             ("replication.election_timeout", "200ms"),
         ],

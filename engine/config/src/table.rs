@@ -154,11 +154,10 @@ configuration! {
         /// to blocking calls and logs a message.
         backend: BackEnd = Node, BackEnd, Literal("auto");
 
-        /// Whether other threads start a shard's disk reads and writes, so that the shard keeps serving its peers and
-        /// clients while the disk hangs. This adds the wake-up of one thread to each write, which takes tens of
-        /// microseconds. With false, a hung disk can freeze the shard, and its partitions then fail over only after an
-        /// election timeout.
-        offload: bool = Node, Flag, Literal("true");
+        /// Whether a busy shard starts its WAL writes itself, instead of waking a kernel worker for each. This saves
+        /// tens of microseconds, and needs io_uring. In return, a disk that hangs can occasionally freeze the shard,
+        /// and its partitions then fail over only after an election timeout.
+        inline_writes: bool = Node, Flag, Literal("false");
 
         /// Longest time for which a shard busy-polls for a request before it sleeps. It polls only while that pays off.
         /// Above 50us it also busy-polls for the disk and the network, and so do embedded callers that wait for a

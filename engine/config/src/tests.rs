@@ -394,7 +394,11 @@ fn invalid_profile_lists_are_rejected() {
     for (profile, column, expected) in [
         ("[\"laptop\", \"hdd\"]", 22, "second device profile, in addition to \"laptop\""),
         ("[\"tiny\", \"latency\"]", 20, "second goal profile"),
-        ("[\"turbo\"]", 12, "device profiles: laptop, cloud-ssd, nvme, hdd; goal profiles: balanced"),
+        (
+            "[\"turbo\"]",
+            12,
+            "device profiles: laptop, cloud-ssd, network-volume, nvme, hdd; goal profiles: balanced",
+        ),
         ("7", 11, "must be a list of names"),
         ("[7]", 11, "must be a list of names"),
     ] {

@@ -84,6 +84,10 @@ pub struct IoOptions {
     /// costs each operation one more wake-up of a thread. It is off by default, because it only helps a thread that has
     /// other work, such as a shard with its network.
     pub offload: bool,
+    /// Whether io_uring starts a durable write on the backend's thread in spite of [`Self::offload`], if a fast write
+    /// to the same file has just ended. This saves the wake-up, but a disk that hangs at that moment can block the
+    /// thread.
+    pub inline_writes: bool,
     /// Whether the operator has pinned the backend's thread to a core. A busy io_uring backend then pauses for kernel
     /// workers only while its own file operations are slow, instead of every 100 ms.
     pub pinned: bool,
@@ -107,6 +111,7 @@ impl Default for IoOptions {
             spin: crate::spin::DEFAULT_LIMIT,
             polled: false,
             offload: false,
+            inline_writes: false,
             pinned: false,
             file_operations_max: 256,
             files_max: 4096,

@@ -74,14 +74,20 @@ impl UringIo {
     /// `io_uring_enter`. That attempt is meant not to block, but ext4 waits for its journal in order to update the
     /// modification time, and any file system can wait for room in the device's queue. The kernel passes an fsync or a
     /// `fallocate` to a worker in any case.
-    fn transfer_flags(&self) -> Flags {
+    pub(super) fn transfer_flags(&self) -> Flags {
         if self.options.offload { Flags::ASYNC } else { Flags::empty() }
     }
 
     /// Queues a slot's ring entries. A durable write goes to the polled ring (`IORING_SETUP_IOPOLL`) if there is one,
     /// and everything else to the main ring.
     pub(super) fn issue_file(&mut self, slot_index: u32) {
-        let flags = self.transfer_flags();
+        let mut flags = self.transfer_flags();
+        if let Some(inline_writes) = &mut self.inline_writes
+            && let SubmittedOp::Write { file, durable: true, .. } = self.slots.get(slot_index).op
+            && inline_writes.begin(file, sys::monotonic())
+        {
+            flags = Flags::empty();
+        }
         if let Some(polled) = &mut self.polled
             && let slot = self.slots.get(slot_index)
             && let SubmittedOp::Write { file, offset, data, durable: true, .. } = &slot.op
@@ -92,13 +98,12 @@ impl UringIo {
             // SAFETY: the slot owns the iovecs and their memory, and is emptied only after the completion.
             return unsafe { polled.write(u64::from(slot_index) << 1, fd, *offset, &slot.iovecs, flags) };
         }
-        self.issue_unpolled(slot_index);
+        self.issue_unpolled(slot_index, flags);
     }
 
-    /// Queues a slot's entries on the main ring.
-    pub(super) fn issue_unpolled(&mut self, slot_index: u32) {
+    /// Queues a slot's entries on the main ring. `flags` apply to a read or a write.
+    pub(super) fn issue_unpolled(&mut self, slot_index: u32, flags: Flags) {
         let user_data = u64::from(slot_index) << 1;
-        let flags = self.transfer_flags();
         let slot = self.slots.get(slot_index);
         let fd = Fd(self.files.acquired(file_of(&slot.op)).fd.as_raw_fd());
         let mut needs_linked_sync = false;
@@ -172,6 +177,11 @@ impl UringIo {
     fn complete_file(&mut self, slot_index: u32, result: i32) {
         let (tag, op) = self.release_slot(slot_index);
         let file = file_of(&op);
+        if let (Some(inline_writes), SubmittedOp::Write { durable: true, .. }) =
+            (&mut self.inline_writes, &op)
+        {
+            inline_writes.end(file, sys::monotonic());
+        }
         let check = |operation| {
             usize::try_from(result)
                 .map_err(|_| file_error(-result, operation, &self.files.acquired(file).path))

@@ -19,6 +19,7 @@
 mod files;
 mod hosted;
 mod inline_sends;
+mod inline_writes;
 mod polled;
 mod ring;
 mod shutdown;
@@ -42,6 +43,7 @@ use crate::{
 use crate::{FileId, IoClass, IoTag, SharedFile, SyncMode, Wait, Waker};
 use core::time::Duration;
 use inline_sends::InlineSends;
+use inline_writes::InlineWrites;
 use io_uring::{opcode, types};
 use polled::PolledRing;
 use ring::{KernelWait, Ring};
@@ -85,6 +87,8 @@ pub struct UringIo {
     slots: OpSlots,
     zero_copy_sends: ZeroCopySends,
     inline_sends: InlineSends,
+    /// Present if [`IoOptions::inline_writes`] is set.
+    inline_writes: Option<InlineWrites>,
     /// The destination of the wake-up eventfd read. Its value is never used.
     wake_fd_buffer: Box<u64>,
     /// Whether a read of the wake-up eventfd is queued or in flight.
@@ -166,6 +170,7 @@ impl UringIo {
             zero_copy_sends: ZeroCopySends::new(features.zero_copy_sends),
             // Inline sends and zero-copy sends both need Linux 6.1, but only the zero-copy opcode can be probed.
             inline_sends: InlineSends::new(features.zero_copy_sends),
+            inline_writes: options.inline_writes.then(InlineWrites::default),
             wake_fd_buffer: Box::new(0),
             wake_fd_armed: false,
             files: Files::on_threads(options, &wake_fd),
@@ -343,7 +348,7 @@ impl UringIo {
         while let Some((user_data, result)) = self.polled.as_mut().and_then(PolledRing::next_completion) {
             if polled::is_declined(result) {
                 // The kernel cannot poll for this write, so repeat it on the main ring.
-                self.issue_unpolled((user_data >> 1) as u32);
+                self.issue_unpolled((user_data >> 1) as u32, self.transfer_flags());
             } else {
                 self.on_completion(user_data, result, 0);
             }

@@ -81,6 +81,11 @@ fn uring_conforms_with_offload() {
 }
 
 #[test]
+fn uring_conforms_with_inline_writes() {
+    run_conformance(BackEnd::Uring, &filled!(IoOptions { offload: true, inline_writes: true }));
+}
+
+#[test]
 fn blocking_conforms_with_offload() {
     run_conformance(BackEnd::Blocking, &filled!(IoOptions { offload: true, ..IoOptions::small() }));
 }

@@ -29,7 +29,8 @@ pub fn io_plan(config: &Config) -> IoPlan {
         sync,
         spin: config.io.spin,
         polled: config.io.polled,
-        offload: config.io.offload,
+        offload: true,
+        inline_writes: config.io.inline_writes,
         file_operations_max: u16::try_from(config.io.ring_entries).unwrap_or(u16::MAX),
         connections_max: u16::try_from(connections).unwrap_or(u16::MAX)
     });
