@@ -1,21 +1,58 @@
 //! Tracks the batch writes in flight. They may complete in any order, but count as durable only in the order of their
 //! sequence numbers.
 //!
-//! A write is *overdue* once it has taken longer than a healthy disk needs for its size. The records of the growing
-//! batch would have to wait for it, so the WAL then lets them be read, and thereby replicated, ahead of their own write.
+//! A write is *overdue* once it has taken clearly longer than recent writes, allowing for its size. The records of the
+//! growing batch would have to wait for it, so the WAL then lets them be read, and thereby replicated, ahead of their
+//! own write.
 
 use crate::batch::frozen::BatchExtent;
 use core::time::Duration;
 use std::collections::VecDeque;
 use tidelog_types::{Lsn, Monotonic, PartitionId, Ticket};
 
-/// The age at which a small write is overdue.
-const OVERDUE_MIN: Duration = Duration::from_millis(4);
+/// The limits of the duration that counts as typical of a small write, in nanoseconds. The lower one keeps the jitter
+/// of a fast disk from making writes overdue, which would cost more CPU time than it saves latency. The upper one keeps
+/// a slow disk from pacing the followers.
+const TYPICAL_NANOS_MIN: u64 = 750_000;
+const TYPICAL_NANOS_MAX: u64 = 3_000_000;
+/// A write is overdue when it has exceeded the typical duration by that duration divided by this number.
+const OVERDUE_MARGIN_DIVISOR: u64 = 3;
+/// Each write moves the typical duration towards its own by the typical duration divided by this number.
+const TYPICAL_STEP_DIVISOR: u64 = 32;
 /// The additional time for each byte of a write, which corresponds to 200 MB/s. Reading the growing batch costs a copy
 /// and splits the replication into smaller messages, so the large writes of a busy but healthy disk must not cause it.
 const OVERDUE_NANOS_PER_BYTE: u64 = 5;
 /// The age at which a write of any size is overdue.
 const OVERDUE_MAX: Duration = Duration::from_millis(20);
+
+/// An estimate of the median duration of recent writes, without the time for their bytes. It takes a small step towards
+/// each sample, so outliers hardly move it (Ma, Muthukrishnan and Sandler, "Frugal Streaming for Estimating
+/// Quantiles").
+#[derive(Clone, Copy, Debug)]
+struct TypicalWrite {
+    nanos: u64,
+}
+
+impl Default for TypicalWrite {
+    fn default() -> TypicalWrite {
+        TypicalWrite { nanos: TYPICAL_NANOS_MAX }
+    }
+}
+
+impl TypicalWrite {
+    fn record(&mut self, bytes: u64, duration_nanos: u64) {
+        let step = self.nanos / TYPICAL_STEP_DIVISOR;
+        let is_slower = duration_nanos > self.nanos + bytes * OVERDUE_NANOS_PER_BYTE;
+        let nanos = if is_slower { self.nanos + step } else { self.nanos - step };
+        self.nanos = nanos.clamp(TYPICAL_NANOS_MIN, TYPICAL_NANOS_MAX);
+    }
+
+    /// The age at which a write of this size is overdue.
+    fn overdue_after(self, bytes: u64) -> Duration {
+        let nanos = self.nanos + self.nanos / OVERDUE_MARGIN_DIVISOR + bytes * OVERDUE_NANOS_PER_BYTE;
+        Duration::from_nanos(nanos).min(OVERDUE_MAX)
+    }
+}
 
 /// A submitted batch.
 #[derive(Debug)]
@@ -27,6 +64,7 @@ pub(super) struct BatchWrite {
     /// The callers' sequence numbers for the writes in this batch, which are reported back once it is durable.
     pub(super) tickets: Vec<(PartitionId, Ticket)>,
     submitted_at: Monotonic,
+    overdue_at: Monotonic,
     /// The time since which its first record has been waiting.
     pub(super) waiting_since: Monotonic,
     has_succeeded: bool,
@@ -40,6 +78,7 @@ pub(super) struct BatchWrites {
     growing_since: Option<Monotonic>,
     /// The duration of the write that completed last, in nanoseconds.
     last_duration_nanos: u64,
+    typical: TypicalWrite,
     /// Whether the growing batch has waited for an overdue write. This stays set until the batch is submitted, because
     /// a record that has been readable must remain so.
     is_overdue: bool,
@@ -75,9 +114,7 @@ impl BatchWrites {
     /// The time at which the oldest write becomes overdue, unless that has been recorded already.
     #[inline]
     pub(super) fn overdue_at(&self) -> Option<Monotonic> {
-        let write = self.in_flight.front().filter(|_| !self.is_overdue)?;
-        let transfer_time = Duration::from_nanos((write.end.0 - write.lsn.0) * OVERDUE_NANOS_PER_BYTE);
-        Some(write.submitted_at.after((OVERDUE_MIN + transfer_time).min(OVERDUE_MAX)))
+        self.in_flight.front().filter(|_| !self.is_overdue).map(|write| write.overdue_at)
     }
 
     pub(super) const fn set_overdue(&mut self, is_overdue: bool) {
@@ -111,6 +148,7 @@ impl BatchWrites {
             end: extent.end(),
             tickets,
             submitted_at: now,
+            overdue_at: now.after(self.typical.overdue_after(extent.end().0 - extent.pointer.lsn.0)),
             waiting_since: self.growing_since.take().unwrap_or(now),
             has_succeeded: false,
         });
@@ -133,7 +171,9 @@ impl BatchWrites {
     pub(super) fn mark_succeeded(&mut self, seq: u64, now: Monotonic) -> bool {
         let Some(write) = self.find(seq) else { return false };
         write.has_succeeded = true;
+        let bytes = write.end.0 - write.lsn.0;
         self.last_duration_nanos = now.0.saturating_sub(write.submitted_at.0);
+        self.typical.record(bytes, self.last_duration_nanos);
         true
     }
 
@@ -145,5 +185,23 @@ impl BatchWrites {
 
     pub(super) fn clear(&mut self) {
         self.in_flight.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the age in microseconds at which a small write is overdue, after many with these durations in turn.
+    fn overdue_micros(durations_micros: &[u64]) -> u128 {
+        let mut typical = TypicalWrite::default();
+        durations_micros.iter().cycle().take(200).for_each(|micros| typical.record(0, micros * 1000));
+        typical.overdue_after(0).as_micros()
+    }
+
+    #[test]
+    fn write_is_overdue_a_third_after_the_median_within_limits() {
+        assert!((1250..1450).contains(&overdue_micros(&[900, 1000, 50_000, 1000, 950])));
+        assert_eq!([overdue_micros(&[100]), overdue_micros(&[50_000])], [1000, 4000]);
     }
 }

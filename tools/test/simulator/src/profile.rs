@@ -243,7 +243,7 @@ impl Profile {
             state_machine_profile: StateMachineProfile::default(),
             payload_max: 80 << 10,
             payload_min: 0,
-            batches_in_flight: if random.below(4) == 0 { 2 } else { 1 },
+            batches_in_flight: [4, 2, 1, 1, 1, 1][random.below(6) as usize],
             tuning: Tuning::DEFAULT,
             batch_size: BatchSize::Medium,
             resizes_segments: false,

@@ -21,6 +21,9 @@ struct Ledger {
     recovery_epoch: u64,
 }
 
+/// A configuration key and its value.
+type Setting = (&'static str, &'static str);
+
 /// A three-node cluster, with the appends that were sent to it.
 struct Harness {
     cluster: TestCluster,
@@ -31,10 +34,10 @@ struct Harness {
 }
 
 impl Harness {
-    fn new(seed: u64, partitions: usize, leader_first: Option<&'static str>) -> Harness {
+    fn new(seed: u64, partitions: usize, setting: Option<Setting>) -> Harness {
         let partition_count = partitions.to_string();
         let mut settings = vec![("cluster.partitions", partition_count.as_str())];
-        settings.extend(leader_first.map(|value| ("replication.leader_first", value)));
+        settings.extend(setting);
         let mut cluster = TestCluster::stopped(seed, 3, &settings, |_| tidelog::embedded::no_machines());
         for node in NODES {
             let wal = &mut cluster.config_mut(node).wal;
@@ -156,13 +159,13 @@ fn write_torn_on_two_replicas_costs_a_recovery_epoch_unless_leader_first() {
 
 /// Cuts the power of busy clusters, five times for each cluster, and returns the number of new recovery epochs.
 /// `TIDELOG_TEST_ROUNDS=100` raises the number of power losses from 100 to 10,000, and `--nocapture` shows the counts.
-fn cut_power_repeatedly(partitions: usize, leader_first: Option<&'static str>) -> usize {
+fn cut_power_repeatedly(partitions: usize, setting: Option<Setting>) -> usize {
     const LOSSES_PER_CLUSTER: u64 = 5;
     let losses =
         100 * std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| rounds.parse::<u64>().unwrap());
     let mut epochs_by_loss = Vec::new();
     for seed in 0..losses / LOSSES_PER_CLUSTER {
-        let mut harness = Harness::new(seed, partitions, leader_first);
+        let mut harness = Harness::new(seed, partitions, setting);
         let mut random = Random::new(seed);
         // On slow disks, the replicas are more often writing the same entries at the same time.
         let flush_delay = Duration::from_millis([0, 2][random.below(2) as usize]);
@@ -176,7 +179,7 @@ fn cut_power_repeatedly(partitions: usize, leader_first: Option<&'static str>) -
     }
     let epochs = epochs_by_loss.iter().sum();
     println!(
-        "{partitions} partitions, leader_first {leader_first:?}: {} of {losses} power losses began {epochs} epochs",
+        "{partitions} partitions, {setting:?}: {} of {losses} power losses began {epochs} epochs",
         epochs_by_loss.iter().filter(|epochs| **epochs > 0).count()
     );
     epochs
@@ -197,5 +200,12 @@ fn power_loss_with_many_busy_partitions_needs_no_operator() {
 #[test]
 #[ignore = "randomized search"]
 fn power_loss_with_leader_first_needs_no_recovery_epoch() {
-    assert_eq!(cut_power_repeatedly(1, Some("on")), 0);
+    assert_eq!(cut_power_repeatedly(1, Some(("replication.leader_first", "on"))), 0);
+}
+
+/// The profile `network-volume` has this setting, with which up to four batches are unproven at a crash.
+#[test]
+#[ignore = "randomized search"]
+fn power_loss_with_four_writes_in_flight_needs_no_operator() {
+    cut_power_repeatedly(4, Some(("wal.in_flight", "4")));
 }
