@@ -103,6 +103,7 @@ branches! {
     DiskFull: "WAL space: a full disk rejects entries",
     SpaceAvailable: "WAL space: a full disk accepts entries again",
     SegmentsResized: "WAL: changes the length of new segments",
+    SpareReleased: "WAL space: a surplus spare is deleted",
     FileEvacuated: "WAL: moves the last entries of a file into the active segment, on a full disk",
     ScrubFoundCorruption: "WAL scrubber: finds a corrupt range",
     ScrubMovedEntries: "WAL scrubber: moves intact entries out of a corrupt range",

@@ -51,6 +51,9 @@ pub struct Options {
     pub in_flight_max: usize,
     /// The number of spare segments kept ready in addition to the next segment, at least 1.
     pub spares: usize,
+    /// The time after which the WAL begins to delete further spares, which were segments before, if it has never used
+    /// all of them up meanwhile.
+    pub surplus_retained_for: Duration,
     /// The idle time after which the WAL writes a sync marker.
     pub marker_after: Duration,
     /// The maximum bytes of recent batches that are cached in memory for readers and peers. Batches in flight are
@@ -80,6 +83,9 @@ pub struct Options {
 }
 
 impl Options {
+    /// The default of [`Self::surplus_retained_for`].
+    pub const SURPLUS_RETAINED_FOR: Duration = Duration::from_secs(120);
+
     /// Returns the default options for a directory.
     pub fn new(dir: impl Into<PathBuf>, node: NodeId, shard: ShardId, incarnation: Incarnation) -> Options {
         Options {
@@ -94,6 +100,7 @@ impl Options {
             batch_bytes_max: BATCH_BYTES_MAX,
             in_flight_max: 1,
             spares: 2,
+            surplus_retained_for: Options::SURPLUS_RETAINED_FOR,
             marker_after: Duration::from_millis(5),
             cache_bytes_max: 32 << 20,
             checkpoint_every: 64 << 20,

@@ -71,6 +71,8 @@ pub struct Options {
     pub admin: AdminSection,
     /// Whether the length of the WAL's segments follows the load, up to `wal.segment_size`.
     pub starts_small: bool,
+    /// The time for which the WAL retains freed segments that it does not need again.
+    pub surplus_retained_for: Duration,
     /// The configuration keys that the node's status shows, with their values.
     pub settings: Arc<BTreeMap<String, String>>,
     /// The maximum drift of any node's clock in parts per million, if lease reads are allowed.
@@ -228,6 +230,7 @@ impl From<&Config> for Options {
             scrub: config.scrub.clone(),
             admin: config.admin.clone(),
             starts_small: wal.start_small,
+            surplus_retained_for: tidelog_wal::Options::SURPLUS_RETAINED_FOR,
             settings: Arc::new(
                 keys_shown_in_status
                     .filter_map(|key| Some((key.name.to_owned(), config.get(key.name)?)))

@@ -16,10 +16,11 @@
 //! A reclaimed segment is first renamed to a spare, and the directory is fsynced. Its old bytes stay in the file: its
 //! next header records that it was recycled, and the old batches are recognized as stale by their segment sequence
 //! number. While segments are being reclaimed, no new spare is zero-filled as long as `READY_MIN` segments are
-//! prepared, because recycling the next reclaimed segment saves those writes. For the same reason, a burst of reclaimed
-//! segments is retained, up to a limit.
+//! prepared, because recycling the next reclaimed segment saves those writes. For the same reason, reclaimed segments
+//! are [retained as a surplus](super::surplus) for some time.
 //!
-//! The length of new files [may change](super::sizing). A file of another length is not recycled.
+//! The length of new files [may change](super::sizing). A file of another length is not recycled, and longer spares are
+//! replaced.
 //!
 //! The jobs are state machines that do no I/O themselves. The running WAL submits their operations to its io_uring, and
 //! recovery runs them to completion.
@@ -29,6 +30,7 @@ use crate::format::SegmentHeader;
 use crate::options::Options;
 use crate::segment::allocation_policy::{AllocationMethod, AllocationPolicy};
 use crate::segment::name;
+use crate::segment::surplus::{SURPLUS_MAX, Surplus};
 use bytes::Bytes;
 use core::time::Duration;
 use std::collections::VecDeque;
@@ -49,12 +51,6 @@ const RECLAIM_WAIT_ROLLS: usize = 8;
 /// With fewer segments ready, a new one is created even if a reclaimed one is expected, so that the roll after next
 /// does not wait.
 const READY_MIN: usize = 2;
-/// The allocator retains as many surplus spares as there are rolls between two reclaims, up to a limit. That limit is
-/// `SURPLUS_MIN`, or half of the WAL's segments (counted up to its size budget) if that is more, because a segment
-/// rewrite frees that many at once.
-const SURPLUS_MIN: usize = 4;
-/// The absolute limit on surplus spares.
-const SURPLUS_MAX: usize = 32;
 /// The maximum pause between two zero-fill writes.
 const FILL_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The limits of the exponential backoff between attempts to create a spare on a full disk.
@@ -97,10 +93,9 @@ pub(crate) struct ReclaimedSegment {
 /// The state of the WAL and its disk that determines how many spares the allocator maintains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct SpareDemand {
-    /// The number of segments in the WAL, capped at its size budget.
-    pub(crate) live_segments: usize,
-    /// Whether the disk is nearly full. The allocator then retains no surplus, and does not wait for reclaimed
-    /// segments.
+    /// Whether space is short. The allocator then retains no surplus, and replaces no spare.
+    pub(crate) is_short: bool,
+    /// Whether the disk is nearly full. The allocator then does not wait for reclaimed segments.
     pub(crate) is_tight: bool,
     /// The minimum number of prepared segments.
     pub(crate) ready_min: usize,
@@ -228,8 +223,7 @@ pub(crate) struct SegmentAllocator {
     reclaimed: VecDeque<ReclaimedSegment>,
     /// The number of rolls since a reusable segment was last reclaimed.
     rolls_since_reclaim: usize,
-    /// The recent number of rolls between two reclaims.
-    rolls_per_reclaim: usize,
+    surplus: Surplus,
     demand: SpareDemand,
     /// Reclaimed summaries that are waiting to be deleted. Their removal need not be durable.
     discarded: Vec<(PathBuf, Option<FileId>)>,
@@ -273,7 +267,7 @@ impl SegmentAllocator {
             allocated_bytes: 0,
             reclaimed: VecDeque::new(),
             rolls_since_reclaim: RECLAIM_WAIT_ROLLS,
-            rolls_per_reclaim: 0,
+            surplus: Surplus::new(options.surplus_retained_for),
             demand: SpareDemand::default(),
             discarded: Vec::new(),
             job: None,
@@ -317,10 +311,10 @@ impl SegmentAllocator {
         std::mem::take(&mut self.allocated_bytes)
     }
 
-    /// The time of the next retry or throttled write, if one is waiting.
+    /// The time of the next retry, release of a spare or throttled write, if one is waiting.
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         match self.job {
-            None => self.retry_at,
+            None => Monotonic::earliest([self.retry_at, self.surplus.release_at()]),
             Some(AllocatorJob::Fill { .. }) if !self.in_flight => Some(self.next_fill_at),
             Some(_) => None,
         }
@@ -388,10 +382,7 @@ impl SegmentAllocator {
 
     /// Accepts a reclaimed segment, which becomes a spare, or is deleted if there are enough spares.
     pub(crate) fn recycle(&mut self, reclaimed: ReclaimedSegment) {
-        if reclaimed.is_reusable && self.rolls_since_reclaim > 0 {
-            // The estimate rises at once, but falls by at most an eighth each time.
-            self.rolls_per_reclaim =
-                self.rolls_since_reclaim.max(self.rolls_per_reclaim - self.rolls_per_reclaim.div_ceil(8));
+        if reclaimed.is_reusable {
             self.rolls_since_reclaim = 0;
         }
         self.reclaimed.push_back(reclaimed);
@@ -450,23 +441,24 @@ impl SegmentAllocator {
 
     /// The number of prepared segments at which reclaimed segments are deleted instead of recycled.
     fn ready_max(&self) -> usize {
-        let surplus_max = (self.demand.live_segments / 2).clamp(SURPLUS_MIN, SURPLUS_MAX);
-        self.ready_baseline() + if self.demand.is_tight { 0 } else { self.rolls_per_reclaim.min(surplus_max) }
+        self.ready_baseline() + if self.demand.is_short { 0 } else { SURPLUS_MAX }
     }
 
-    /// Whether more segments are prepared than an idle WAL needs.
-    pub(crate) fn has_surplus(&self) -> bool {
-        self.ready_count() > self.ready_baseline()
+    /// The number of spares that are to be replaced, because new files have become shorter.
+    fn oversized_spares(&self) -> usize {
+        let is_oversized = |spare: &&Spare| spare.bytes > self.segment_bytes() && !self.demand.is_short;
+        self.spares.iter().filter(is_oversized).count()
     }
 
-    /// Deletes the surplus spares, and retains none until the WAL rolls again.
-    pub(crate) fn drop_surplus(&mut self) {
-        (self.rolls_per_reclaim, self.rolls_since_reclaim) = (0, 0);
-        while self.has_surplus()
-            && let Some(Spare { file, path, .. }) = self.spares.pop_back()
-        {
-            self.reclaimed.push_back(ReclaimedSegment { path, file: Some(file), is_reusable: false });
+    /// Takes a spare that should be deleted now, the longest first.
+    fn take_unneeded_spare(&mut self, now: Monotonic) -> Option<Spare> {
+        let has_surplus = self.ready_count() > self.ready_baseline();
+        let is_due = self.surplus.is_release_due(has_surplus, now);
+        if !(is_due || has_surplus && (self.demand.is_short || self.oversized_spares() > 0)) {
+            return None;
         }
+        let (longest, _) = self.spares.iter().enumerate().max_by_key(|(_, spare)| spare.bytes)?;
+        self.spares.remove(longest)
     }
 
     /// Takes the prepared next segment, which a later job replaces with a spare.
@@ -507,6 +499,7 @@ impl SegmentAllocator {
             (self.next_header.bytes, self.zeros) = (bytes, None);
             // A recycled file is taken to have the current length.
             self.reclaimed.iter_mut().for_each(|reclaimed| reclaimed.is_reusable = false);
+            self.rolls_since_reclaim = RECLAIM_WAIT_ROLLS;
         }
         if self.next.is_none()
             && let Some(spare) = self.spares.pop_front()
@@ -516,6 +509,10 @@ impl SegmentAllocator {
             self.next_header.base = header.end();
             self.next_header.segment_seq += 1;
             return Some(AllocatorJob::ClaimSpare { spare, header });
+        }
+        if let Some(Spare { file, path, .. }) = self.take_unneeded_spare(now) {
+            tidelog_types::Branch::SpareReleased.mark();
+            return Some(AllocatorJob::CloseReclaimed { path, file, is_reusable: false });
         }
         // Deleting the files of a large log takes a long time, so it must not delay the next roll.
         let is_short_of_segments = self.ready_count() < READY_MIN && self.retry_at.is_none();
@@ -531,8 +528,8 @@ impl SegmentAllocator {
                 None => AllocatorJob::RemoveDiscarded { path },
             });
         }
-        let needs_spare =
-            self.ready_count() < self.ready_target().min(self.demand.created_max.unwrap_or(usize::MAX));
+        let needs_spare = self.ready_count() - self.oversized_spares()
+            < self.ready_target().min(self.demand.created_max.unwrap_or(usize::MAX));
         // Reclaimed segments may have replaced the missing spare, so always clear an expired retry. Otherwise it would
         // keep the shard awake.
         self.retry_at.take_if(|retry_at| now >= *retry_at);
@@ -985,7 +982,7 @@ mod tests {
     fn retry_is_cleared_once_reclaimed_segments_suffice() {
         let header = SegmentHeader::nth(0, 1 << 20);
         let spare = |n| Spare { file: FileId(n), path: PathBuf::new(), bytes: header.bytes, recycled: true };
-        let spares = (1..=4).map(spare).collect();
+        let spares = (1..=2).map(spare).collect();
         let options = Options::new("wal", header.node, header.shard, header.incarnation);
         let mut allocator = SegmentAllocator::new(&options, BufferPool::new(0), header, spares, 5);
         allocator.next = Some(Segment { file: FileId(0), path: PathBuf::new(), header });

@@ -9,4 +9,5 @@ pub(crate) mod open_files;
 pub(crate) mod owner;
 pub(crate) mod sizing;
 pub(crate) mod stats;
+mod surplus;
 pub(crate) mod table;

@@ -4,8 +4,8 @@
 //! needs long segments, because each new segment costs a few fsyncs, whereas a light one should take little space. So
 //! the length follows the *demand*, which is the larger of the live bytes and the bytes of the last minute's records.
 //!
-//! A change affects only the files that are created afterwards. Existing segments and spares are used as they are, and
-//! are then deleted instead of recycled.
+//! A change affects only the files that are created afterwards. Existing segments are used as they are, and are then
+//! deleted instead of recycled.
 
 use crate::options::Options;
 use core::time::Duration;
@@ -16,7 +16,7 @@ use tidelog_types::limits::PAGE_BYTES;
 const RECENT_FOR: Duration = Duration::from_secs(60);
 /// The length doubles when the demand would fill this many segments.
 const GROW_AT_SEGMENTS: u64 = 8;
-/// The length is halved when the demand would fill fewer segments than this.
+/// The length is halved while the demand would fill fewer segments than this.
 const SHRINK_BELOW_SEGMENTS: u64 = 2;
 
 /// The limits of the segment length, and the rate of writes.
@@ -27,6 +27,8 @@ pub(crate) struct SegmentSizing {
     /// The bytes of records that were written in about [`RECENT_FOR`] before `rolled_at`.
     recent_bytes: u64,
     rolled_at: Monotonic,
+    /// The time at which the length was last decided.
+    decided_at: Monotonic,
 }
 
 impl SegmentSizing {
@@ -37,7 +39,7 @@ impl SegmentSizing {
         } else {
             bytes_max
         };
-        SegmentSizing { bytes_min, bytes_max, recent_bytes: 0, rolled_at: now }
+        SegmentSizing { bytes_min, bytes_max, recent_bytes: 0, rolled_at: now, decided_at: now }
     }
 
     /// Returns the permitted length that is closest to `bytes`.
@@ -52,27 +54,47 @@ impl SegmentSizing {
 
     /// Records that the WAL has filled a segment with `record_bytes` of records.
     pub(crate) fn record_roll(&mut self, record_bytes: u64, now: Monotonic) {
-        let elapsed = now.since(std::mem::replace(&mut self.rolled_at, now));
-        let share = |bytes: u64, part: Duration, whole: Duration| {
-            (u128::from(bytes) * part.as_nanos() / whole.as_nanos()) as u64 // the part is at most the whole
-        };
-        self.recent_bytes = share(self.recent_bytes, RECENT_FOR.saturating_sub(elapsed), RECENT_FOR)
-            + share(record_bytes, RECENT_FOR, RECENT_FOR.max(elapsed));
+        let elapsed = now.since(self.rolled_at);
+        self.recent_bytes =
+            self.recent_bytes_at(now) + share(record_bytes, RECENT_FOR, RECENT_FOR.max(elapsed));
+        self.rolled_at = now;
     }
 
-    /// Returns the length that should follow `segment_bytes`. It grows only if `free_bytes` have room for as many of
-    /// the longer segments as the demand may fill.
-    pub(crate) fn next_length(&self, segment_bytes: u64, live_bytes: u64, free_bytes: u64) -> u64 {
-        let demand_segments = live_bytes.max(self.recent_bytes) / segment_bytes;
-        let longer_bytes = self.clamp(2 * segment_bytes);
-        if demand_segments >= GROW_AT_SEGMENTS && free_bytes / longer_bytes >= GROW_AT_SEGMENTS {
-            longer_bytes
-        } else if demand_segments < SHRINK_BELOW_SEGMENTS {
-            self.clamp(segment_bytes / 2)
-        } else {
-            segment_bytes
-        }
+    fn recent_bytes_at(&self, now: Monotonic) -> u64 {
+        share(self.recent_bytes, RECENT_FOR.saturating_sub(now.since(self.rolled_at)), RECENT_FOR)
     }
+
+    /// The time at which the length must be decided again. After a burst, the next roll may be far away.
+    pub(crate) fn review_at(&self, segment_bytes: u64) -> Option<Monotonic> {
+        (segment_bytes > self.bytes_min).then(|| self.decided_at.after(RECENT_FOR))
+    }
+
+    /// Decides the length that should follow `segment_bytes`. It grows only if `free_bytes` have room for as many of
+    /// the longer segments as the demand may fill.
+    pub(crate) fn next_length(
+        &mut self,
+        segment_bytes: u64,
+        live_bytes: u64,
+        free_bytes: u64,
+        now: Monotonic,
+    ) -> u64 {
+        self.decided_at = now;
+        let demand_bytes = live_bytes.max(self.recent_bytes_at(now));
+        let longer_bytes = self.clamp(2 * segment_bytes);
+        if demand_bytes / segment_bytes >= GROW_AT_SEGMENTS && free_bytes / longer_bytes >= GROW_AT_SEGMENTS {
+            return longer_bytes;
+        }
+        let mut bytes = segment_bytes;
+        while bytes > self.bytes_min && demand_bytes / bytes < SHRINK_BELOW_SEGMENTS {
+            bytes = self.clamp(bytes / 2);
+        }
+        bytes
+    }
+}
+
+/// Returns the share of `bytes` that `part` is of `whole`, which must not be shorter.
+fn share(bytes: u64, part: Duration, whole: Duration) -> u64 {
+    (u128::from(bytes) * part.as_nanos() / whole.as_nanos()) as u64
 }
 
 #[cfg(test)]
@@ -95,7 +117,7 @@ mod tests {
         for _ in 0..40 {
             now = now.after(Duration::from_millis(1000 * segment_bytes / bytes_per_second));
             sizing.record_roll(segment_bytes, now);
-            segment_bytes = sizing.next_length(segment_bytes, 0, u64::MAX);
+            segment_bytes = sizing.next_length(segment_bytes, 0, u64::MAX, now);
         }
         segment_bytes / MIB
     }
@@ -109,7 +131,8 @@ mod tests {
 
     #[test]
     fn live_data_lengthens_segments_only_if_the_disk_has_room() {
-        let next_length = |free_mib| sizing().next_length(16 * MIB, 128 * MIB, free_mib * MIB) / MIB;
+        let next_length =
+            |free_mib| sizing().next_length(16 * MIB, 128 * MIB, free_mib * MIB, Monotonic(0)) / MIB;
         assert_eq!([255, 256].map(next_length), [16, 32]);
     }
 }

@@ -19,6 +19,7 @@ impl Wal {
         if self.shared.failed {
             return;
         }
+        self.shared.resize_segments_if_due();
         self.checkpoints.abandon_if_stuck(&mut self.shared);
         if self.shared.growing.is_empty()
             && let Some(save) = save
@@ -92,6 +93,7 @@ impl Wal {
             // a tick.
             self.checkpoints.due_at(shared).filter(|at| *at > shared.clock.now),
             shared.allocator.next_deadline(),
+            shared.resize_at(),
             shared.bad_files.retry_at(),
             self.scrubber.next_deadline(shared, is_idle, self.reader.is_busy()),
             shared.space.rejection_deadline(shared.clock.now),

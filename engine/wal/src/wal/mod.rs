@@ -169,7 +169,7 @@ impl Wal {
         self.shared.readable(partition)
     }
 
-    /// The time at which the oldest write in flight will have taken longer than a healthy disk needs. A caller that
+    /// The time at which the oldest write in flight will have taken clearly longer than is typical. A caller that
     /// replicates entries then calls [`Self::mark_overdue`].
     #[inline]
     pub fn overdue_at(&self) -> Option<Monotonic> {

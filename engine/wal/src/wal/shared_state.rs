@@ -354,13 +354,25 @@ impl SharedState {
     /// the spares that a rewrite fills must then have that length.
     fn resize_segments(&mut self) {
         let free_bytes = self.space.available_bytes().unwrap_or(u64::MAX);
+        let live_bytes = self.files.totals().live_bytes;
         let bytes =
-            self.sizing.next_length(self.options.segment_bytes, self.files.totals().live_bytes, free_bytes);
+            self.sizing.next_length(self.options.segment_bytes, live_bytes, free_bytes, self.clock.now);
         if bytes != self.options.segment_bytes && !self.disk_pressure().is_short() {
             tracing::debug!(bytes, "the length of new segments changes");
             tidelog_types::Branch::SegmentsResized.mark();
             self.options.segment_bytes = bytes;
             self.allocator.resize(bytes);
+        }
+    }
+
+    /// The time at which the length of new segments is decided again, if no segment is filled before.
+    pub(super) fn resize_at(&self) -> Option<Monotonic> {
+        self.sizing.review_at(self.options.segment_bytes)
+    }
+
+    pub(super) fn resize_segments_if_due(&mut self) {
+        if self.resize_at().is_some_and(|at| self.clock.now >= at) {
+            self.resize_segments();
         }
     }
 
@@ -485,9 +497,8 @@ impl SharedState {
 
     /// The state that determines how many spares the allocator maintains.
     pub(super) fn spare_demand(&self) -> SpareDemand {
-        let budget_segments = usize::try_from(self.options.interleaved_budget / self.options.segment_bytes);
         SpareDemand {
-            live_segments: self.files.counts().0.min(budget_segments.unwrap_or(usize::MAX)),
+            is_short: self.disk_pressure().is_short(),
             is_tight: self.is_tight(),
             ready_min: if self.disk_pressure().is_short() { 1 + self.space.reserve() } else { 0 },
             created_max: self.space.is_held_back(&self.options).then(|| self.space.reserve()),

@@ -36,6 +36,7 @@ fn harness_with(segment_bytes: u64, batch_bytes_max: usize) -> SyntheticHarness 
         batch_bytes_max,
         starts_small: true,
         spares: 2,
+        surplus_retained_for: Options::SURPLUS_RETAINED_FOR,
         checkpoint_every: 64 * MIB,
         ..tiny_options()
     };
@@ -70,5 +71,35 @@ fn segments_grow_with_the_load_and_shrink_after_it() {
         harness.idle_secs(2);
     }
     assert_eq!(newest_length(&harness), shortest);
+    harness.crash_and_check();
+}
+
+/// Writes about 20 segments of 1 MiB, and then trims all but the last record.
+fn write_and_trim(harness: &mut SyntheticHarness) {
+    harness.write([0; 4000]);
+    harness.trim(0, harness.last_index(0));
+    harness.idle_secs(10);
+}
+
+#[test]
+fn freed_segments_are_reused_while_the_load_returns() {
+    let mut harness = harness_with(MIB, 64 << 10);
+    (0..2).for_each(|_| write_and_trim(&mut harness));
+    let used_bytes = harness.world.disk_used(NODE);
+    assert!(used_bytes > 16 * MIB, "{used_bytes} bytes");
+    for _ in 0..20 {
+        write_and_trim(&mut harness);
+        assert!(harness.world.disk_used(NODE).abs_diff(used_bytes) <= 4 * MIB);
+    }
+    harness.crash_and_check();
+}
+
+#[test]
+fn idle_wal_keeps_only_two_long_segments_after_a_burst() {
+    let mut harness = harness_with(MIB, 64 << 10);
+    write_and_trim(&mut harness);
+    harness.idle_secs(180);
+    let long_files = harness.world.files(NODE).into_iter().filter(|(_, bytes)| *bytes >= MIB).count();
+    assert_eq!(long_files, 2, "the active segment and the next one: {:?}", harness.world.files(NODE));
     harness.crash_and_check();
 }

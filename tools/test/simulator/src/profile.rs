@@ -706,6 +706,8 @@ impl Profile {
             retention_age: self.retention.age,
             retention_bytes: self.retention.bytes,
             starts_small: self.tuning.starts_small,
+            // A run lasts only seconds.
+            surplus_retained_for: Duration::from_millis(500),
             settings: Default::default(),
             lease_drift_ppm: self.lease_drift_ppm,
             fences_retained: self.fences_retained,

@@ -249,6 +249,7 @@ pub(crate) fn wal_options(
         cluster_tag: bootstrapped.cluster.tag(),
         segment_bytes: options.wal.segment_size,
         starts_small: options.starts_small,
+        surplus_retained_for: options.surplus_retained_for,
         allocate_from: options.wal.allocate_from,
         batch_bytes_max: options.wal.batch_max,
         in_flight_max: options.wal.in_flight,

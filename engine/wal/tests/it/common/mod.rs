@@ -56,6 +56,7 @@ pub fn tiny_options() -> Options {
         segment_bytes: 192 << 10,
         batch_bytes_max: 64 << 10,
         spares: 1,
+        surplus_retained_for: std::time::Duration::from_secs(2),
         cache_bytes_max: 48 << 10,
         cluster_tag: CLUSTER_TAG,
         checkpoint_every: 96 << 10,

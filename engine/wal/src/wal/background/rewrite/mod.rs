@@ -7,8 +7,6 @@
 //! [`planner`] selects the job, and [`throttle`] limits its speed. A job has one read and one write in flight, and does
 //! a bounded amount of work per tick. A failed write abandons only the job, and a source file that cannot be opened is
 //! skipped.
-//!
-//! The *surplus* is the spares beyond those that an idle WAL needs.
 
 mod corrupt_sources;
 mod evacuation;
@@ -209,7 +207,6 @@ impl Rewriter {
             pressure,
             available_bytes: if self.schedule.is_out_of_space { 0 } else { shared.rewrite_bytes_available() },
             has_spare: shared.allocator.spares.iter().any(|spare| spare.bytes == segment_bytes),
-            has_surplus: shared.allocator.has_surplus(),
         }
     }
 
@@ -225,7 +222,7 @@ impl Rewriter {
         let version = shared.files.version();
         let has_sources = shared.files.candidates().next().is_some() || Self::considers_all_files(shared);
         match last_inputs {
-            _ if !has_sources && !shared.allocator.has_surplus() => None,
+            _ if !has_sources => None,
             None => Some(planned_at.after(backoff.unwrap_or_default())),
             // A file got a summary or was removed, so plan again immediately.
             Some((last_version, _)) if last_version.files != version.files => Some(planned_at),
@@ -241,9 +238,6 @@ impl Rewriter {
         let now = shared.clock.now;
         let conditions = self.conditions(shared);
         let is_paused = now >= self.throttle.paused_from();
-        if is_paused {
-            shared.allocator.drop_surplus();
-        }
         let mut candidates = match Self::considers_all_files(shared) {
             true => Vec::from_iter(shared.files.rewritable()),
             false => Vec::from_iter(shared.files.candidates()),
@@ -275,9 +269,7 @@ impl Rewriter {
         }
         let awaits_pause = self.job.is_none()
             && !is_paused
-            && (recount_candidate.is_some()
-                || shared.allocator.has_surplus()
-                || conditions.plan(&candidates, totals).is_some());
+            && (recount_candidate.is_some() || conditions.plan(&candidates, totals).is_some());
         // After a job ran out of space, the planner may only overwrite a spare. If that yields no job either, another
         // attempt follows, which trusts the reported free space again.
         let has_no_work = self.job.is_none() && !std::mem::take(&mut self.schedule.is_out_of_space);

@@ -51,9 +51,6 @@ pub(super) struct RewriteConditions {
     pub(super) available_bytes: u64,
     /// Whether a spare segment is available to be overwritten instead of creating a new file.
     pub(super) has_spare: bool,
-    /// Whether there are more spares than an idle WAL needs. These are deleted when appends pause. The flag is among
-    /// the conditions because such spares appear only some time after their files have left the segment table.
-    pub(super) has_surplus: bool,
 }
 
 /// A file whose live entries a rewrite copies.
@@ -249,7 +246,6 @@ mod tests {
         pressure: DiskPressure::new(u64::MAX, false, 300, 0),
         available_bytes: u64::MAX,
         has_spare: true,
-        has_surplus: false,
     };
     const PAUSED: RewriteConditions = RewriteConditions { recent: None, ..LOADED };
     const FULL: RewriteConditions =
